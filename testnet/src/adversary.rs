@@ -1,7 +1,7 @@
 //! A member of a cluster that misbehaves: `testnet adversary`.
 //!
 //! It joins with a real ticket, gets a real certificate, follows the logs, and claims to hold every
-//! NAR. It then acts out its [`Mode`] until killed. It runs as a separate process and shares only
+//! NAR. It then acts out its [`AdversaryMode`] until killed. It runs as a separate process and shares only
 //! the wire with the nodes.
 
 use std::error::Error;
@@ -13,9 +13,9 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{GossipTopic, Network, NetworkOptions};
 use clap::Args;
 
-use self::admission::Admission;
-use self::member::Member;
-pub use self::mode::Mode;
+use self::admission::AdversaryGateState;
+use self::member::AdversaryMember;
+pub use self::mode::AdversaryMode;
 
 mod admission;
 mod bulk;
@@ -41,7 +41,7 @@ pub struct AdversaryArgs {
     pub listen: libp2p::Multiaddr,
     /// Kind of misbehaviour
     #[arg(value_enum)]
-    pub mode: Mode,
+    pub mode: AdversaryMode,
 }
 
 /// The key of the adversary with this seed.
@@ -55,7 +55,7 @@ pub async fn run(args: AdversaryArgs) -> Result<(), Box<dyn Error>> {
     let identity = identity(args.seed);
     let cluster = ticket.genesis().cluster_id();
     let topic = GossipTopic::new(format!("attic-node/{cluster}/log"));
-    let admission = Admission::new(&identity, &ticket);
+    let admission = AdversaryGateState::new(&identity, &ticket);
     let addresses: Vec<libp2p::Multiaddr> = { ticket.addresses() }
         .iter()
         .filter_map(|address| address.multiaddr().parse().ok())
@@ -73,7 +73,7 @@ pub async fn run(args: AdversaryArgs) -> Result<(), Box<dyn Error>> {
     let (network, inbox) = Network::start(options, gate.clone(), identity.clone())?;
     let certificate = admission.certificate().await;
     println!("joined as {}", identity.node_id());
-    let mut member = Member::new(
+    let mut member = AdversaryMember::new(
         &identity,
         &ticket,
         certificate,
@@ -82,7 +82,7 @@ pub async fn run(args: AdversaryArgs) -> Result<(), Box<dyn Error>> {
         args.mode,
     )?;
     match args.mode {
-        Mode::Streams | Mode::SlowLoris => {
+        AdversaryMode::Streams | AdversaryMode::SlowLoris => {
             member.until_known().await;
             member.network.shutdown().await;
             raw::run(args.mode, &identity, gate, &addresses).await

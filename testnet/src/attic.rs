@@ -13,13 +13,13 @@ use tempfile::TempDir;
 
 use self::api::Result;
 pub use self::api::{
-    Api, AtticError, CacheConfig, CreateCache, KeypairConfig, NarInfo, Refusal, RetentionPeriod,
-    Uploaded, UploadedKind,
+    AtticApiClient, AtticError, AtticErrorBody, CacheConfig, CreateCacheRequest, KeypairConfig,
+    RetentionPeriod, UploadNarInfo, UploadResult, UploadResultKind,
 };
-use self::config::Config;
-pub use self::push::{Push, Pushed};
+use self::config::AtticClientConfig;
+pub use self::push::{AtticPushOptions, AtticPushSummary};
 use crate::http::Request;
-use crate::netns::Netns;
+use crate::netns::NetnsHandle;
 use crate::node::TestNode;
 use crate::sys::temp_dir;
 
@@ -32,17 +32,17 @@ mod push;
 ///
 /// Caches are named as in attic: `cache` on the default server, or `server:cache`.
 #[derive(Debug)]
-pub struct Attic {
+pub struct AtticClient {
     home: TempDir,
-    place: Netns,
+    netns: NetnsHandle,
 }
 
-impl Attic {
+impl AtticClient {
     /// A user on the host of `node`.
-    pub fn beside(node: &TestNode) -> Attic {
+    pub fn on_host_of(node: &TestNode) -> AtticClient {
         let home = temp_dir();
-        let place = node.place().clone();
-        Attic { home, place }
+        let netns = node.netns().clone();
+        AtticClient { home, netns }
     }
 
     /// The user's configuration directory (`XDG_CONFIG_HOME`).
@@ -55,10 +55,10 @@ impl Attic {
         self.login_at(server, &format!("http://{}", node.address()), token)
     }
 
-    /// As [`login`](Attic::login), with any `http://` URL. Like attic, requests drop the last
+    /// As [`login`](AtticClient::login), with any `http://` URL. Like attic, requests drop the last
     /// segment of its path unless a slash follows it.
     pub fn login_at(&self, server: &str, endpoint: &str, token: Option<&str>) -> Result<()> {
-        let mut config = Config::load(&self.user_config())?;
+        let mut config = AtticClientConfig::load(&self.user_config())?;
         config.login(server, endpoint, token);
         config.save(&self.user_config())
     }
@@ -75,24 +75,29 @@ impl Attic {
     }
 
     /// `attic push cache paths…`.
-    pub fn push<P: AsRef<str>>(&self, cache: &str, paths: &[P]) -> Result<Pushed> {
-        self.push_as(&Push::default(), cache, paths)
+    pub fn push<P: AsRef<str>>(&self, cache: &str, paths: &[P]) -> Result<AtticPushSummary> {
+        self.push_as(&AtticPushOptions::default(), cache, paths)
     }
 
     /// `attic push options… cache paths…`, of the machine's store.
     ///
     /// **Errors**: a planning error, or the first failed upload after all paths were tried.
-    pub fn push_as<P: AsRef<str>>(&self, push: &Push, cache: &str, paths: &[P]) -> Result<Pushed> {
+    pub fn push_as<P: AsRef<str>>(
+        &self,
+        push: &AtticPushOptions,
+        cache: &str,
+        paths: &[P],
+    ) -> Result<AtticPushSummary> {
         let paths: Vec<&str> = paths.iter().map(AsRef::as_ref).collect();
         let (api, cache) = self.resolve(cache)?;
-        self.place.enter(|| push::push(push, api, cache, &paths))
+        self.netns.enter(|| push::push(push, api, cache, &paths))
     }
 
     /// `attic cache create cache`.
-    pub fn create(&self, cache: &str, request: &CreateCache) -> Result<()> {
+    pub fn create(&self, cache: &str, request: &CreateCacheRequest) -> Result<()> {
         let (api, cache) = self.resolve(cache)?;
         let post = |target: &str| Request::json("POST", target, request);
-        self.place.enter(|| api.cache_route(cache, post).map(drop))
+        self.netns.enter(|| api.cache_route(cache, post).map(drop))
     }
 
     /// `attic cache configure cache`. Like attic, resets the retention period to the server's
@@ -101,30 +106,33 @@ impl Attic {
         let (api, cache) = self.resolve(cache)?;
         change.retention_period = change.retention_period.or(Some(RetentionPeriod::Global));
         let patch = |target: &str| Request::json("PATCH", target, &change);
-        self.place.enter(|| api.cache_route(cache, patch).map(drop))
+        self.netns.enter(|| api.cache_route(cache, patch).map(drop))
     }
 
     /// `attic cache destroy --no-confirm cache`.
     pub fn destroy(&self, cache: &str) -> Result<()> {
         let (api, cache) = self.resolve(cache)?;
         let request = |target: &str| Request::new("DELETE", target);
-        self.place.enter(|| api.cache_route(cache, request))?;
+        self.netns.enter(|| api.cache_route(cache, request))?;
         Ok(())
     }
 
     /// `attic cache info cache`.
     pub fn info(&self, cache: &str) -> Result<CacheConfig> {
         let (api, cache) = self.resolve(cache)?;
-        self.place.enter(|| api.cache_config(cache))
+        self.netns.enter(|| api.cache_config(cache))
     }
 
     /// The server of a cache, and the cache's name there.
-    fn resolve<'a>(&self, cache: &'a str) -> Result<(Api, &'a str)> {
-        let config = Config::load(&self.user_config())?;
+    fn resolve<'a>(&self, cache: &'a str) -> Result<(AtticApiClient, &'a str)> {
+        let config = AtticClientConfig::load(&self.user_config())?;
         let (server, cache) = match cache.split_once(':') {
             Some((server, cache)) => (config.server(server)?, cache),
             None => (config.default_server()?, cache),
         };
-        Ok((Api::new(&server.endpoint, server.token.as_deref())?, cache))
+        Ok((
+            AtticApiClient::new(&server.endpoint, server.token.as_deref())?,
+            cache,
+        ))
     }
 }

@@ -34,7 +34,7 @@ mod wrk;
 
 /// The available benchmarks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Subject {
+pub enum Benchmark {
     /// Everything
     All,
     /// A warm NAR in one stream, bytes per second
@@ -108,67 +108,67 @@ pub enum Subject {
 
 /// One line of the results.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct ResultRow {
     what: String,
-    ours: Figure,
+    ours: Measurement,
     /// Further figures of the same measurement.
-    details: Vec<NamedFigure>,
-    against: Option<NamedFigure>,
-    wanted: Option<Bound>,
+    details: Vec<NamedMeasurement>,
+    against: Option<NamedMeasurement>,
+    wanted: Option<TargetBound>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Figure {
+struct Measurement {
     value: f64,
     unit: &'static str,
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct NamedFigure {
+struct NamedMeasurement {
     name: String,
-    figure: Figure,
+    figure: Measurement,
 }
 
 /// The target for a figure, or for its ratio if it has a baseline.
 #[derive(Clone, Copy, Debug, Serialize)]
-enum Bound {
+enum TargetBound {
     AtLeast(f64),
     AtMost(f64),
 }
 
-impl Row {
-    fn new(what: impl Into<String>, value: f64, unit: &'static str) -> Row {
-        Row {
+impl ResultRow {
+    fn new(what: impl Into<String>, value: f64, unit: &'static str) -> ResultRow {
+        ResultRow {
             what: what.into(),
-            ours: Figure { value, unit },
+            ours: Measurement { value, unit },
             details: Vec::new(),
             against: None,
             wanted: None,
         }
     }
 
-    fn detail(mut self, name: &str, value: f64, unit: &'static str) -> Row {
+    fn detail(mut self, name: &str, value: f64, unit: &'static str) -> ResultRow {
         let name = name.to_owned();
-        let figure = Figure { value, unit };
-        self.details.push(NamedFigure { name, figure });
+        let figure = Measurement { value, unit };
+        self.details.push(NamedMeasurement { name, figure });
         self
     }
 
     /// With a baseline in the same unit.
-    fn against(mut self, name: &str, value: f64) -> Row {
+    fn against(mut self, name: &str, value: f64) -> ResultRow {
         let name = name.to_owned();
-        let figure = Figure { value, ..self.ours };
-        self.against = Some(NamedFigure { name, figure });
+        let figure = Measurement { value, ..self.ours };
+        self.against = Some(NamedMeasurement { name, figure });
         self
     }
 
-    fn at_least(mut self, bound: f64) -> Row {
-        self.wanted = Some(Bound::AtLeast(bound));
+    fn at_least(mut self, bound: f64) -> ResultRow {
+        self.wanted = Some(TargetBound::AtLeast(bound));
         self
     }
 
-    fn at_most(mut self, bound: f64) -> Row {
-        self.wanted = Some(Bound::AtMost(bound));
+    fn at_most(mut self, bound: f64) -> ResultRow {
+        self.wanted = Some(TargetBound::AtMost(bound));
         self
     }
 }
@@ -176,38 +176,40 @@ impl Row {
 /// Runs the benchmarks in turn, printing progress to stderr.
 ///
 /// Panics when something that it needs is missing.
-pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
+pub fn run(subjects: &[Benchmark], repeat: u32) -> Vec<ResultRow> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 24] = [
-        (Subject::Nar, true, serve::warm_nar),
-        (Subject::Narinfo, true, serve::narinfo_hits),
-        (Subject::Push, true, push::push),
-        (Subject::Closure, true, closure::closure),
-        (Subject::Hooks, true, hooks::hooks),
-        (Subject::Memory, true, |_| memory::memory()),
-        (Subject::Locators, true, |_| locators::locators()),
-        (Subject::Mesh, true, cluster::cluster),
-        (Subject::Crowd, false, closure::crowd::crowd),
-        (Subject::Home, false, closure::home::home),
-        (Subject::Update, false, closure::update::update),
-        (Subject::Lines, false, |_| closure::lines::lines()),
-        (Subject::ClosureMemory, false, |_| closure::memory::memory()),
-        (Subject::Huge, false, |_| huge::huge()),
-        (Subject::Dead, false, |_| dead::dead()),
-        (Subject::Collection, false, |_| collection::collection()),
-        (Subject::Scale, false, |_| scale::scale()),
-        (Subject::Plan, false, |_| plan::plan()),
-        (Subject::S3, false, |_| s3::s3()),
-        (Subject::Sharing, false, cluster::sharing::sharing),
-        (Subject::BuildOnce, false, build_once::build_once),
-        (Subject::Team, false, team::team),
-        (Subject::Versions, false, versions::versions),
-        (Subject::Rivals, false, closure::rivals::rivals),
+    let benchmarks: [(Benchmark, bool, BenchmarkFn); 24] = [
+        (Benchmark::Nar, true, serve::warm_nar),
+        (Benchmark::Narinfo, true, serve::narinfo_hits),
+        (Benchmark::Push, true, push::push),
+        (Benchmark::Closure, true, closure::closure),
+        (Benchmark::Hooks, true, hooks::hooks),
+        (Benchmark::Memory, true, |_| memory::memory()),
+        (Benchmark::Locators, true, |_| locators::locators()),
+        (Benchmark::Mesh, true, cluster::cluster),
+        (Benchmark::Crowd, false, closure::crowd::crowd),
+        (Benchmark::Home, false, closure::home::home),
+        (Benchmark::Update, false, closure::update::update),
+        (Benchmark::Lines, false, |_| closure::lines::lines()),
+        (Benchmark::ClosureMemory, false, |_| {
+            closure::memory::memory()
+        }),
+        (Benchmark::Huge, false, |_| huge::huge()),
+        (Benchmark::Dead, false, |_| dead::dead()),
+        (Benchmark::Collection, false, |_| collection::collection()),
+        (Benchmark::Scale, false, |_| scale::scale()),
+        (Benchmark::Plan, false, |_| plan::plan()),
+        (Benchmark::S3, false, |_| s3::s3()),
+        (Benchmark::Sharing, false, cluster::sharing::sharing),
+        (Benchmark::BuildOnce, false, build_once::build_once),
+        (Benchmark::Team, false, team::team),
+        (Benchmark::Versions, false, versions::versions),
+        (Benchmark::Rivals, false, closure::rivals::rivals),
     ];
     let mut rows = Vec::new();
     for (subject, in_all, measure) in benchmarks {
-        if subjects.contains(&subject) || (in_all && subjects.contains(&Subject::All)) {
+        if subjects.contains(&subject) || (in_all && subjects.contains(&Benchmark::All)) {
             let measured = measure(repeat);
             for row in &measured {
                 progress(&row.to_string());
@@ -219,10 +221,10 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
 }
 
 /// A benchmark, given the number of repetitions.
-type Measure = fn(u32) -> Vec<Row>;
+type BenchmarkFn = fn(u32) -> Vec<ResultRow>;
 
 /// The rows as a Markdown table.
-pub fn table(rows: &[Row]) -> String {
+pub fn table(rows: &[ResultRow]) -> String {
     let mut text = String::from("| what | attic-node | against | ratio | wanted | |\n");
     text += "|---|---|---|---|---|---|\n";
     for row in rows {
@@ -231,34 +233,38 @@ pub fn table(rows: &[Row]) -> String {
     text
 }
 
-impl Display for Row {
+impl Display for ResultRow {
     /// A line of a Markdown table.
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        let Row { what, ours, .. } = self;
+        let ResultRow { what, ours, .. } = self;
         write!(f, "| {what} | {ours}")?;
-        for NamedFigure { name, figure } in &self.details {
+        for NamedMeasurement { name, figure } in &self.details {
             write!(f, "; {name} {figure}")?;
         }
         write!(f, " | ")?;
         let mut value = ours.value;
-        if let Some(NamedFigure { name, figure }) = &self.against {
+        if let Some(NamedMeasurement { name, figure }) = &self.against {
             value /= figure.value;
             write!(f, "{figure} {name} | {value:.2} | ")?;
         } else {
             write!(f, "– | – | ")?;
         }
-        let verdict = |met| if met { "met" } else { "**missed**" };
+        let result_text = |met| if met { "met" } else { "**missed**" };
         match self.wanted {
-            Some(Bound::AtLeast(bound)) => write!(f, "≥ {bound} | {} |", verdict(value >= bound)),
-            Some(Bound::AtMost(bound)) => write!(f, "≤ {bound} | {} |", verdict(value <= bound)),
+            Some(TargetBound::AtLeast(bound)) => {
+                write!(f, "≥ {bound} | {} |", result_text(value >= bound))
+            }
+            Some(TargetBound::AtMost(bound)) => {
+                write!(f, "≤ {bound} | {} |", result_text(value <= bound))
+            }
             None => write!(f, "– |  |"),
         }
     }
 }
 
-impl Display for Figure {
+impl Display for Measurement {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        let Figure { value, unit } = self;
+        let Measurement { value, unit } = self;
         let digits = match value.abs() {
             100.0.. => 0,
             10.0.. => 1,

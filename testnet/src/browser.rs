@@ -9,32 +9,32 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::http::Request;
-use crate::netns::Netns;
-use crate::program::{Daemon, soon};
+use crate::netns::NetnsHandle;
+use crate::program::{ServerProcess, soon};
 use crate::sys::temp_dir;
 use crate::tools;
 
 /// One tab. Chromium ends when this is dropped.
-pub struct Browser {
-    _driver: Daemon,
-    place: Netns,
+pub struct ChromiumTab {
+    _driver: ServerProcess,
+    netns: NetnsHandle,
     address: SocketAddr,
     session: String,
     _home: TempDir,
 }
 
-impl Browser {
+impl ChromiumTab {
     /// Starts Chromium on a host of a test network, from which it reaches nothing else.
-    pub fn start(place: &Netns) -> Browser {
+    pub fn start(netns: &NetnsHandle) -> ChromiumTab {
         let home = temp_dir();
         let log = home.path().join("log");
-        let mut command = place.command(tools::chromedriver());
+        let mut command = netns.command(tools::chromedriver());
         command.envs([("HOME", home.path()), ("TMPDIR", home.path())]);
-        let driver = Daemon::start(command.arg("--port=0"), &log);
+        let driver = ServerProcess::start(command.arg("--port=0"), &log);
         let port: u16 = driver.wait_for_logged("successfully on port ", '.');
-        let mut browser = Browser {
+        let mut browser = ChromiumTab {
             _driver: driver,
-            place: place.clone(),
+            netns: netns.clone(),
             address: ([127, 0, 0, 1], port).into(),
             session: "/session".to_owned(),
             _home: home,
@@ -48,8 +48,11 @@ impl Browser {
         if rustix::process::geteuid().is_root() {
             args.push("--no-sandbox");
         }
-        let wanted = json!({ "goog:chromeOptions": { "args": args } });
-        let session = browser.command("", json!({ "capabilities": { "alwaysMatch": wanted } }));
+        let capabilities = json!({ "goog:chromeOptions": { "args": args } });
+        let session = browser.command(
+            "",
+            json!({ "capabilities": { "alwaysMatch": capabilities } }),
+        );
         browser.session = format!("/session/{}", session["sessionId"].as_str().expect("an id"));
         browser
     }
@@ -60,16 +63,19 @@ impl Browser {
     }
 
     /// The value of a JavaScript expression.
-    pub fn value(&self, expression: &str) -> Value {
+    pub fn evaluate(&self, expression: &str) -> Value {
         let script = json!({ "script": format!("return {expression}"), "args": [] });
         self.command("/execute/sync", script)
     }
 
     /// Waits until the page shows `text`, and returns all its text.
     #[track_caller]
-    pub fn shows(&self, text: &str) -> String {
+    pub fn wait_for_text(&self, text: &str) -> String {
         soon(&format!("the page to show {text:?}"), || {
-            let all = self.value("document.body.innerText").as_str()?.to_owned();
+            let all = self
+                .evaluate("document.body.innerText")
+                .as_str()?
+                .to_owned();
             all.contains(text).then_some(all)
         })
     }
@@ -90,7 +96,7 @@ impl Browser {
 
     /// Saves the page as a dark phone and a light desktop show it. Neither may scroll sideways.
     #[track_caller]
-    pub fn pictures(&self, dir: &Path, name: &str) {
+    pub fn save_screenshots(&self, dir: &Path, name: &str) {
         let devtools = |cmd: &str, params| {
             self.command("/goog/cdp/execute", json!({ "cmd": cmd, "params": params }))
         };
@@ -102,10 +108,10 @@ impl Browser {
             let media =
                 json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
             devtools("Emulation.setEmulatedMedia", media);
-            let page_width = self.value("document.documentElement.scrollWidth");
+            let page_width = self.evaluate("document.documentElement.scrollWidth");
             assert_eq!(page_width, width, "{name}");
-            let whole_page = json!({ "captureBeyondViewport": true });
-            let shot = devtools("Page.captureScreenshot", whole_page);
+            let full_page = json!({ "captureBeyondViewport": true });
+            let shot = devtools("Page.captureScreenshot", full_page);
             let png = shot["data"].as_str().expect("a picture");
             let png = BASE64.decode(png.as_bytes()).expect("base64");
             fs::write(dir.join(format!("{name}-{scheme}.png")), png).expect("save a picture");
@@ -131,7 +137,7 @@ impl Browser {
 
     fn try_command(&self, route: &str, body: Value) -> Result<Value, Box<dyn std::error::Error>> {
         let request = Request::post(&format!("{}{route}", self.session), body.to_string());
-        let response = self.place.enter(|| request.send(self.address))?;
+        let response = self.netns.enter(|| request.send(self.address))?;
         match response.status {
             200 => Ok(serde_json::from_slice::<Value>(&response.body)?["value"].take()),
             _ => Err(response.text().into()),
@@ -139,7 +145,7 @@ impl Browser {
     }
 }
 
-impl Drop for Browser {
+impl Drop for ChromiumTab {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let text = json!({ "script": "return document.body.innerText", "args": [] });
@@ -150,7 +156,7 @@ impl Drop for Browser {
         }
         let request = Request::new("DELETE", &self.session);
         let address = self.address;
-        let _ = self.place.enter(|| request.send(address));
+        let _ = self.netns.enter(|| request.send(address));
     }
 }
 

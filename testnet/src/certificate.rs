@@ -10,16 +10,16 @@ use crate::sys::temp_dir;
 
 /// A certificate and its key as PEM files, deleted when dropped.
 #[derive(Debug)]
-pub struct Certificate {
+pub struct SelfSignedCertificate {
     pub(crate) file: String,
     pub(crate) key_file: String,
     dir: TempDir,
 }
 
-impl Certificate {
+impl SelfSignedCertificate {
     /// Makes one that is valid for `ip`.
     #[track_caller]
-    pub fn generate(ip: IpAddr) -> Certificate {
+    pub fn generate(ip: IpAddr) -> SelfSignedCertificate {
         let dir = temp_dir();
         let in_dir = |name| dir.path().join(name).display().to_string();
         let file = in_dir("certificate.pem");
@@ -31,7 +31,7 @@ impl Certificate {
         let mut openssl = Command::new("openssl");
         openssl.args(request.split(' '));
         program::run(openssl.args(["-out", &file, "-keyout", &key_file])).succeeds();
-        Certificate {
+        SelfSignedCertificate {
             file,
             key_file,
             dir,

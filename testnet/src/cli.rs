@@ -6,31 +6,36 @@ use std::process::Command;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::netns::Netns;
-use crate::program::{self, Outcome, Running};
+use crate::netns::NetnsHandle;
+use crate::program::{self, ProgramOutcome, RunningProgram};
 use crate::sys::temp_dir;
 
 /// A user of a node: knows its data directory, and has a home.
 #[derive(Debug)]
-pub struct Cli {
+pub struct CliUser {
     program: PathBuf,
     data_dir: PathBuf,
     config: PathBuf,
     home: TempDir,
-    place: Netns,
+    netns: NetnsHandle,
     env: Vec<(String, String)>,
 }
 
-impl Cli {
+impl CliUser {
     /// A user with an empty home, of the node with this data directory and configuration file.
-    pub(crate) fn new(data_dir: &Path, config: &Path, place: &Netns, env: &[(&str, &str)]) -> Cli {
+    pub(crate) fn new(
+        data_dir: &Path,
+        config: &Path,
+        netns: &NetnsHandle,
+        env: &[(&str, &str)],
+    ) -> CliUser {
         let own = |&(name, value): &(&str, &str)| (name.to_owned(), value.to_owned());
-        Cli {
+        CliUser {
             program: program::attic_node(),
             data_dir: data_dir.to_owned(),
             config: config.to_owned(),
             home: temp_dir(),
-            place: place.clone(),
+            netns: netns.clone(),
             env: env.iter().map(own).collect(),
         }
     }
@@ -53,7 +58,7 @@ impl Cli {
     /// `attic-node args…`, ready to run.
     pub fn command(&self, args: &[&str]) -> Command {
         let home = self.home.path();
-        let mut command = self.place.command(&self.program);
+        let mut command = self.netns.command(&self.program);
         command
             .args(args)
             .env("ATTIC_NODE_CONFIG", &self.config)
@@ -74,19 +79,19 @@ impl Cli {
 
     /// Runs `attic-node args…` to its end.
     #[track_caller]
-    pub fn run(&self, args: &[&str]) -> Outcome {
+    pub fn run(&self, args: &[&str]) -> ProgramOutcome {
         program::run(&mut self.command(args))
     }
 
     /// Runs `attic-node args…`, which must succeed.
     #[track_caller]
-    pub fn run_ok(&self, args: &[&str]) -> Outcome {
+    pub fn run_ok(&self, args: &[&str]) -> ProgramOutcome {
         self.run(args).succeeds()
     }
 
     /// Starts `attic-node args…`.
     #[track_caller]
-    pub fn start(&self, args: &[&str]) -> Running {
+    pub fn start(&self, args: &[&str]) -> RunningProgram {
         program::start(&mut self.command(args))
     }
 
@@ -98,7 +103,7 @@ impl Cli {
 
     /// Runs `attic-node push main paths…`.
     #[track_caller]
-    pub fn push<P: AsRef<str>>(&self, paths: &[P]) -> Outcome {
+    pub fn push<P: AsRef<str>>(&self, paths: &[P]) -> ProgramOutcome {
         program::run(&mut self.push_command(paths))
     }
 

@@ -1,6 +1,6 @@
 //! Real clusters: nodes as processes, each on a host of its own.
 //!
-//! As root, hosts are network namespaces on one switch ([`Network`]): they have addresses, find each
+//! As root, hosts are network namespaces on one switch ([`SwitchedNetwork`]): they have addresses, find each
 //! other, and can be cut off. Otherwise they are loopback addresses, where only processes can fail.
 
 use std::ops::{Index, IndexMut};
@@ -8,12 +8,12 @@ use std::ops::{Index, IndexMut};
 use attic_node_core::api::{PeerState, PeerView};
 use rustix::process::geteuid;
 
-pub use self::network::{Family, Network};
-pub use self::sites::{Nat, Site, Sites};
-use crate::netns::{Namespace, Netns};
+pub use self::network::{IpFamily, SwitchedNetwork};
+pub use self::sites::{HostSite, NatNetwork, NatPortMapping};
+use crate::netns::{NetnsHandle, NetworkNamespace};
 use crate::nix::NixClient;
 use crate::node::TestNode;
-use crate::program::{self, Outcome, soon, until};
+use crate::program::{self, ProgramOutcome, soon, until};
 use crate::sys::free_loopback;
 
 mod delay;
@@ -22,63 +22,63 @@ mod sites;
 
 /// Nodes on one network, numbered from 0. Killed and cleaned up when dropped.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct ProcessCluster {
     // Drop order matters: processes must exit before their namespaces are removed.
     nodes: Vec<TestNode>,
-    hosts: Hosts,
+    hosts: HostTopology,
     config: String,
     env: &'static [(&'static str, &'static str)],
 }
 
 #[derive(Debug)]
-enum Hosts {
-    Namespaces(Network),
-    Sites(Sites),
+enum HostTopology {
+    Namespaces(SwitchedNetwork),
+    Sites(NatNetwork),
     /// Host `i` is at address `i + 1` of this /24.
     Loopback([u8; 3]),
 }
 
-impl Cluster {
+impl ProcessCluster {
     /// `count` nodes with the default configuration, ready, in no cluster yet.
     #[track_caller]
-    pub fn new(count: usize) -> Cluster {
-        Cluster::with_config(count, "")
+    pub fn new(count: usize) -> ProcessCluster {
+        ProcessCluster::with_config(count, "")
     }
 
     /// `count` nodes with this configuration file, ready, in no cluster yet.
     #[track_caller]
-    pub fn with_config(count: usize, config: &str) -> Cluster {
+    pub fn with_config(count: usize, config: &str) -> ProcessCluster {
         let hosts = if geteuid().is_root() {
-            Hosts::Namespaces(Network::new())
+            HostTopology::Namespaces(SwitchedNetwork::new())
         } else {
-            Hosts::Loopback(free_loopback(1, &[PEER_PORT]))
+            HostTopology::Loopback(free_loopback(1, &[PEER_PORT]))
         };
-        Cluster::on(hosts, count, config)
+        ProcessCluster::on(hosts, count, config)
     }
 
-    /// No nodes yet: [`add_at`](Cluster::add_at) starts them with this configuration, in
+    /// No nodes yet: [`add_at`](ProcessCluster::add_at) starts them with this configuration, in
     /// [`Sites`]. Needs root and `nft`.
     #[track_caller]
-    pub fn in_sites(config: &str) -> Cluster {
-        Cluster::on(Hosts::Sites(Sites::new()), 0, config)
+    pub fn in_sites(config: &str) -> ProcessCluster {
+        ProcessCluster::on(HostTopology::Sites(NatNetwork::new()), 0, config)
     }
 
-    /// Like [`with_config`](Cluster::with_config), on an existing network.
+    /// Like [`with_config`](ProcessCluster::with_config), on an existing network.
     #[track_caller]
-    pub fn on_network(network: Network, count: usize, config: &str) -> Cluster {
-        Cluster::on(Hosts::Namespaces(network), count, config)
+    pub fn on_network(network: SwitchedNetwork, count: usize, config: &str) -> ProcessCluster {
+        ProcessCluster::on(HostTopology::Namespaces(network), count, config)
     }
 
     /// `count` nodes on loopback addresses, even as root.
     #[track_caller]
-    pub fn on_loopback(count: usize, config: &str) -> Cluster {
-        let hosts = Hosts::Loopback(free_loopback(1, &[PEER_PORT]));
-        Cluster::on(hosts, count, config)
+    pub fn on_loopback(count: usize, config: &str) -> ProcessCluster {
+        let hosts = HostTopology::Loopback(free_loopback(1, &[PEER_PORT]));
+        ProcessCluster::on(hosts, count, config)
     }
 
     #[track_caller]
-    fn on(hosts: Hosts, count: usize, config: &str) -> Cluster {
-        let mut cluster = Cluster {
+    fn on(hosts: HostTopology, count: usize, config: &str) -> ProcessCluster {
+        let mut cluster = ProcessCluster {
             nodes: Vec::new(),
             hosts,
             config: config.to_owned(),
@@ -92,19 +92,19 @@ impl Cluster {
 
     /// `count` nodes in one cluster, which node 0 made, all connected and allowed everything.
     #[track_caller]
-    pub fn joined(count: usize) -> Cluster {
-        Cluster::new(count).join_all()
+    pub fn joined(count: usize) -> ProcessCluster {
+        ProcessCluster::new(count).join_all()
     }
 
-    /// As [`joined`](Cluster::joined), with this configuration file.
+    /// As [`joined`](ProcessCluster::joined), with this configuration file.
     #[track_caller]
-    pub fn joined_with_config(count: usize, config: &str) -> Cluster {
-        Cluster::with_config(count, config).join_all()
+    pub fn joined_with_config(count: usize, config: &str) -> ProcessCluster {
+        ProcessCluster::with_config(count, config).join_all()
     }
 
     /// Makes a cluster on node 0, lets all others in, and waits until all are connected.
     #[track_caller]
-    pub fn join_all(self) -> Cluster {
+    pub fn join_all(self) -> ProcessCluster {
         let ticket = self.invite(0, &["--write", "*", "--uses", "1000"]);
         for node in 1..self.size() {
             self.join(node, &ticket).succeeds();
@@ -119,7 +119,7 @@ impl Cluster {
 
     /// The nodes that are added from now on take five members for too many to connect to all. Only a
     /// program with the feature `testing` heeds that.
-    pub fn with_few_peers(mut self) -> Cluster {
+    pub fn with_few_peers(mut self) -> ProcessCluster {
         self.env = &[("ATTIC_NODE_TEST_FEW_PEERS", "1")];
         self
     }
@@ -129,12 +129,12 @@ impl Cluster {
     pub fn add(&mut self) -> usize {
         let number = self.nodes.len();
         let node = match &mut self.hosts {
-            Hosts::Namespaces(network) => {
+            HostTopology::Namespaces(network) => {
                 let host = network.add_host();
-                TestNode::on_host(network.place(host), &self.config, self.env)
+                TestNode::on_host(network.netns(host), &self.config, self.env)
             }
-            Hosts::Sites(_) => return self.add_at(Site::Public),
-            Hosts::Loopback([a, b, c]) => {
+            HostTopology::Sites(_) => return self.add_at(HostSite::Public),
+            HostTopology::Loopback([a, b, c]) => {
                 let part = u8::try_from(number + 1).expect("at most 255 nodes on loopback");
                 let listen = format!("{a}.{b}.{c}.{part}:{PEER_PORT}");
                 let env = [
@@ -142,7 +142,11 @@ impl Cluster {
                     // The machine's interfaces do not belong to this node.
                     ("ATTIC_NODE_MESH_MDNS", "false"),
                 ];
-                TestNode::on_host(Netns::machine(), &self.config, &[&env, self.env].concat())
+                TestNode::on_host(
+                    NetnsHandle::machine(),
+                    &self.config,
+                    &[&env, self.env].concat(),
+                )
             }
         };
         self.nodes.push(node);
@@ -151,10 +155,10 @@ impl Cluster {
 
     /// Adds a node at a site, in no cluster yet, and gives its number.
     #[track_caller]
-    pub fn add_at(&mut self, site: Site) -> usize {
-        let place = self.sites().add_host(site);
+    pub fn add_at(&mut self, site: HostSite) -> usize {
+        let netns = self.sites().add_host(site);
         self.nodes
-            .push(TestNode::on_host(place, &self.config, self.env));
+            .push(TestNode::on_host(netns, &self.config, self.env));
         self.nodes.len() - 1
     }
 
@@ -180,7 +184,7 @@ impl Cluster {
 
     /// `attic-node join ticket` on a node.
     #[track_caller]
-    pub fn join(&self, node: usize, ticket: &str) -> Outcome {
+    pub fn join(&self, node: usize, ticket: &str) -> ProgramOutcome {
         self[node].run(&["join", ticket])
     }
 
@@ -227,7 +231,7 @@ impl Cluster {
 
     /// Waits until `nodes` are connected to each other, ignoring other connections.
     #[track_caller]
-    pub fn wait_among(&self, nodes: &[usize]) {
+    pub fn wait_connected_among(&self, nodes: &[usize]) {
         for node in nodes {
             let what = format!("node {node} to be connected to {nodes:?}");
             until(&what, || {
@@ -252,7 +256,7 @@ impl Cluster {
     /// Waits until a node stores at least `bytes` bytes of NARs. A client can have a whole NAR
     /// before its node has stored it.
     #[track_caller]
-    pub fn wait_held(&self, node: usize, bytes: u64) {
+    pub fn wait_stored_bytes(&self, node: usize, bytes: u64) {
         until(&format!("node {node} to hold {bytes} bytes"), || {
             let caches = self[node].usage().caches;
             caches.iter().map(|cache| cache.file_bytes).sum::<u64>() >= bytes
@@ -275,14 +279,14 @@ impl Cluster {
             "node", "namespace", "url", "pid"
         );
         for (number, node) in self.nodes.iter().enumerate() {
-            let namespace = node.place().namespace().map_or("-", Namespace::name);
+            let namespace = node.netns().namespace().map_or("-", NetworkNamespace::name);
             let url = node.url("main");
             let pid = node.pid().as_raw_nonzero();
             let data_dir = node.data_dir().display();
             table += &format!("{number:<5}{namespace:<40}{url:<30}{pid:<9}{data_dir}\n");
         }
         let last = self.nodes.last().expect("a cluster has a node");
-        let mut words = last.place().command(program::attic_node());
+        let mut words = last.netns().command(program::attic_node());
         words.args(["peers", "--data-dir"]).arg(last.data_dir());
         table + &format!("\n$ {}", program::describe(&words))
     }
@@ -295,25 +299,25 @@ impl Cluster {
 
     /// The sites in which the nodes are. Panics if they are not in any.
     #[track_caller]
-    pub fn sites(&mut self) -> &mut Sites {
+    pub fn sites(&mut self) -> &mut NatNetwork {
         match &mut self.hosts {
-            Hosts::Sites(sites) => sites,
-            Hosts::Namespaces(_) | Hosts::Loopback { .. } => panic!("no sites"),
+            HostTopology::Sites(sites) => sites,
+            HostTopology::Namespaces(_) | HostTopology::Loopback { .. } => panic!("no sites"),
         }
     }
 
     /// The network between the nodes, to be broken. Panics on loopback, which has none.
     #[track_caller]
-    pub fn network(&mut self) -> &mut Network {
+    pub fn network(&mut self) -> &mut SwitchedNetwork {
         match &mut self.hosts {
-            Hosts::Namespaces(network) => network,
-            Hosts::Sites(_) => panic!("sites cannot be broken"),
-            Hosts::Loopback { .. } => panic!("loopback cannot be broken; run as root"),
+            HostTopology::Namespaces(network) => network,
+            HostTopology::Sites(_) => panic!("sites cannot be broken"),
+            HostTopology::Loopback { .. } => panic!("loopback cannot be broken; run as root"),
         }
     }
 }
 
-impl Index<usize> for Cluster {
+impl Index<usize> for ProcessCluster {
     type Output = TestNode;
 
     fn index(&self, node: usize) -> &TestNode {
@@ -321,7 +325,7 @@ impl Index<usize> for Cluster {
     }
 }
 
-impl IndexMut<usize> for Cluster {
+impl IndexMut<usize> for ProcessCluster {
     fn index_mut(&mut self, node: usize) -> &mut TestNode {
         &mut self.nodes[node]
     }

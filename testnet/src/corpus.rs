@@ -7,18 +7,18 @@ use crate::program::user_cache;
 
 /// Store paths that belong together.
 #[derive(Clone, Debug)]
-pub struct Closure {
+pub struct CorpusClosure {
     /// The path that references all others in the closure.
     pub root: String,
     /// All paths except the root.
     pub paths: Vec<String>,
 }
 
-impl Closure {
+impl CorpusClosure {
     /// The corpus `S`, `L1`, `L2`, `U1` or `U2` of this machine. Panics with a hint if it is missing: tests use
     /// no network.
     #[track_caller]
-    pub fn load(name: &str) -> Closure {
+    pub fn load(name: &str) -> CorpusClosure {
         let read = |extension: &str| {
             let file = directory().join(format!("{name}.{extension}"));
             let hint = "hint: testnet/scripts/prepare.sh, with `bench` for more than S";
@@ -26,7 +26,7 @@ impl Closure {
         };
         let root = read("env").trim().to_owned();
         let paths = read("paths").lines().map(str::to_owned).collect();
-        Closure { root, paths }
+        CorpusClosure { root, paths }
     }
 
     /// All its paths, the root last.

@@ -9,8 +9,8 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::http::Request;
-use crate::netns::Netns;
-use crate::program::{self, Daemon};
+use crate::netns::NetnsHandle;
+use crate::program::{self, ServerProcess};
 use crate::s3::S3Access;
 use crate::seed::TestRng;
 use crate::sys::{free_loopback, temp_dir};
@@ -18,25 +18,25 @@ use crate::tools;
 
 /// A Garage of one node with a bucket and a key, killed when dropped.
 #[derive(Debug)]
-pub struct Garage {
-    process: Option<Daemon>,
+pub struct GarageServer {
+    process: Option<ServerProcess>,
     program: PathBuf,
     dir: TempDir,
-    place: Netns,
+    netns: NetnsHandle,
     access: S3Access,
 }
 
-impl Garage {
+impl GarageServer {
     /// Starts Garage on a free loopback address and waits until it is ready.
     #[track_caller]
-    pub fn start() -> Garage {
+    pub fn start() -> GarageServer {
         let [a, b, c] = free_loopback(200, &[S3_PORT, RPC_PORT, ADMIN_PORT]);
-        Garage::start_on(Netns::machine(), [a, b, c, 200].into())
+        GarageServer::start_on(NetnsHandle::machine(), [a, b, c, 200].into())
     }
 
-    /// As [`start`](Garage::start), on a host and at an address of it that has no Garage yet.
+    /// As [`start`](GarageServer::start), on a host and at an address of it that has no Garage yet.
     #[track_caller]
-    pub fn start_on(place: Netns, address: IpAddr) -> Garage {
+    pub fn start_on(netns: NetnsHandle, address: IpAddr) -> GarageServer {
         let program = tools::garage();
         let dir = temp_dir();
         let mut random = TestRng::for_test("garage");
@@ -50,16 +50,16 @@ impl Garage {
         };
         let config = configuration(dir.path(), address, &hex(&random.bytes(32)));
         fs::write(dir.path().join("garage.toml"), config).expect("write garage.toml");
-        let mut garage = Garage {
+        let mut garage = GarageServer {
             process: None,
             program,
             dir,
-            place,
+            netns,
             access,
         };
         garage.spawn();
         garage.set_up();
-        garage.wait_until_it_answers();
+        garage.wait_until_ready();
         garage
     }
 
@@ -92,7 +92,7 @@ impl Garage {
         self.daemon().signal(Signal::STOP);
     }
 
-    /// Resumes the server after [`freeze`](Garage::freeze).
+    /// Resumes the server after [`freeze`](GarageServer::freeze).
     #[track_caller]
     pub fn thaw(&self) {
         self.daemon().signal(Signal::CONT);
@@ -103,18 +103,21 @@ impl Garage {
         self.process = None;
     }
 
-    /// Restarts after [`kill`](Garage::kill) with the same data and address, and waits until ready.
+    /// Restarts after [`kill`](GarageServer::kill) with the same data and address, and waits until ready.
     #[track_caller]
     pub fn start_again(&mut self) {
         assert!(self.process.is_none(), "garage is running");
         self.spawn();
-        self.wait_until_it_answers();
+        self.wait_until_ready();
     }
 
     fn spawn(&mut self) {
         let mut command = self.command("server");
         let log = self.dir.path().join("log");
-        self.process = Some(Daemon::start(command.env("RUST_LOG", "garage=warn"), &log));
+        self.process = Some(ServerProcess::start(
+            command.env("RUST_LOG", "garage=warn"),
+            &log,
+        ));
     }
 
     /// Creates the layout, the bucket and the key.
@@ -143,20 +146,20 @@ impl Garage {
     }
 
     #[track_caller]
-    fn wait_until_it_answers(&self) {
+    fn wait_until_ready(&self) {
         self.daemon().wait_for("garage to answer", || {
             let request = || Request::get("/").send(self.access.address());
-            (self.place.enter(request).ok()?.status < 500).then_some(())
+            (self.netns.enter(request).ok()?.status < 500).then_some(())
         });
     }
 
     #[track_caller]
-    fn daemon(&self) -> &Daemon {
+    fn daemon(&self) -> &ServerProcess {
         self.process.as_ref().expect("garage is running")
     }
 
     fn command(&self, words: &str) -> Command {
-        let mut command = self.place.command(&self.program);
+        let mut command = self.netns.command(&self.program);
         command.arg("-c").arg(self.dir.path().join("garage.toml"));
         command.args(words.split(' '));
         command

@@ -199,9 +199,9 @@ impl Connection {
     /// sent is read as well.
     pub fn send(&mut self, request: &Request) -> Result<Response> {
         let sent = self.begin(request);
-        let answer = self.read_response(request.method == "HEAD");
+        let response = self.read_response(request.method == "HEAD");
         // A server may refuse a body and close: its answer matters more than our broken pipe.
-        answer.or_else(|error| sent.and(Err(error)))
+        response.or_else(|error| sent.and(Err(error)))
     }
 
     /// Sends a chunked request and reads the response. Stops sending once the response begins.
@@ -210,7 +210,7 @@ impl Connection {
     pub fn send_streamed(&mut self, request: Request, body: &mut impl Read) -> Result<Response> {
         let mut sent = self.begin(&request.header("transfer-encoding", "chunked"));
         let mut buffer = vec![0; 64 << 10];
-        while sent.is_ok() && !self.is_answered()? {
+        while sent.is_ok() && !self.has_response()? {
             let len = read_some(body, &mut buffer)?;
             let head = format!("{len:x}\r\n").into_bytes();
             sent = self.send_raw(&[&head, &buffer[..len], b"\r\n"].concat());
@@ -218,12 +218,12 @@ impl Connection {
                 break;
             }
         }
-        let answer = self.read_response(false);
-        answer.or_else(|error| sent.and(Err(error)))
+        let response = self.read_response(false);
+        response.or_else(|error| sent.and(Err(error)))
     }
 
     /// Whether the server has sent data or closed. Never blocks.
-    fn is_answered(&self) -> Result<bool> {
+    fn has_response(&self) -> Result<bool> {
         self.stream.set_nonblocking(true)?;
         let peeked = self.stream.peek(&mut [0]);
         self.stream.set_nonblocking(false)?;
@@ -396,10 +396,10 @@ fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
     Some(value)
 }
 
-/// Serves a loopback port until the process exits. `answer` maps the head and body of a request to
+/// Serves a loopback port until the process exits. `handler` maps the head and body of a request to
 /// a status, which header lines may follow, and a body.
 pub fn serve_http(
-    answer: impl Fn(&str, &[u8]) -> (String, Vec<u8>) + Send + Sync + 'static,
+    handler: impl Fn(&str, &[u8]) -> (String, Vec<u8>) + Send + Sync + 'static,
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
     let address = listener.local_addr().expect("an address");
@@ -412,7 +412,7 @@ pub fn serve_http(
         let head = String::from_utf8_lossy(&client.read_until(b"\r\n\r\n")?).into_owned();
         let length = |line: &str| line.strip_prefix("content-length: ")?.parse().ok();
         let length = head.to_lowercase().lines().find_map(length);
-        let (status, body) = answer(&head, &client.read_body(length.unwrap_or(0))?);
+        let (status, body) = handler(&head, &client.read_body(length.unwrap_or(0))?);
         let framing = format!("Content-Length: {}\r\nConnection: close", body.len());
         client.send_raw(format!("HTTP/1.1 {status}\r\n{framing}\r\n\r\n").as_bytes())?;
         client.send_raw(&body)
@@ -437,12 +437,12 @@ mod tests {
     use super::*;
 
     /// Interrupts two of every three reads.
-    struct Interrupted<'a> {
+    struct InterruptingReader<'a> {
         bytes: &'a [u8],
         turn: usize,
     }
 
-    impl Read for Interrupted<'_> {
+    impl Read for InterruptingReader<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
             self.turn += 1;
             match self.turn % 3 {
@@ -456,7 +456,7 @@ mod tests {
     fn an_interrupted_read_is_retried() {
         let bytes = b"body".as_slice();
         let turn = 0;
-        let mut stream = Interrupted { bytes, turn };
+        let mut stream = InterruptingReader { bytes, turn };
         let mut buffer = [0; 3];
         let lens = [(); 3].map(|()| read_some(&mut stream, &mut buffer).expect("reads"));
         assert_eq!(lens, [3, 1, 0]);

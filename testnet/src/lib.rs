@@ -12,14 +12,14 @@
 //!   unless it is the machine's own, a store of its own;
 //! - a [`FaultProxy`](proxy::FaultProxy) sits in front of a node, counts traffic and injects
 //!   faults;
-//! - a [`Garage`](garage::Garage) is a real S3 server, and [`Moto`](moto::Moto) another. A machine
+//! - a [`Garage`](garage::GarageServer) is a real S3 server, and [`Moto`](moto::MotoServer) another. A machine
 //!   may lack them, and other [`tools`];
 //! - an [`Upload`](upload::Upload) is a store path made of bytes, for requests that no Nix would
 //!   send;
 //! - an [`Attic`](attic::Attic) is a user of attic's client, whose tokens a
-//!   [`TokenKey`](jwt::TokenKey) signs;
-//! - [`Secrets`](secrets::Secrets) are values that must not appear in a node's files or memory;
-//! - a [`Closure`](corpus::Closure) is a set of real store paths, made from Debian packages.
+//!   [`TokenSigningKey`](jwt::TokenSigningKey) signs;
+//! - [`Secrets`](secrets::SecretScanner) are values that must not appear in a node's files or memory;
+//! - a [`Closure`](corpus::CorpusClosure) is a set of real store paths, made from Debian packages.
 //!
 //! ```no_run
 //! use testnet::{nix::NixClient, node::TestNode};

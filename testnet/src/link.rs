@@ -8,48 +8,48 @@ use std::time::Duration;
 use attic_node_core::api::sharing::SharingStatus;
 use tempfile::TempDir;
 
-use crate::certificate::Certificate;
-use crate::cluster::{Network, ONE_COPY};
-use crate::netns::Netns;
-use crate::nginx::Nginx;
-use crate::nix::{KeyPair, NixClient};
+use crate::certificate::SelfSignedCertificate;
+use crate::cluster::{ONE_COPY, SwitchedNetwork};
+use crate::netns::NetnsHandle;
+use crate::nginx::NginxServer;
+use crate::nix::{NixClient, NixKeyPair};
 use crate::node::TestNode;
 use crate::program::until;
 use crate::sys::temp_dir;
 
 /// The two hosts, removed when dropped. Needs root.
-pub struct Link {
-    network: Network,
+pub struct TwoHostLink {
+    network: SwitchedNetwork,
     /// Of the far host.
-    pub certificate: Certificate,
+    pub certificate: SelfSignedCertificate,
     nix_conf_dir: TempDir,
 }
 
-impl Link {
+impl TwoHostLink {
     /// 1 Gbit/s, without delay.
-    pub fn lan() -> Link {
-        Link::new(GIGABIT)
+    pub fn lan() -> TwoHostLink {
+        TwoHostLink::new(GIGABIT)
     }
 
     /// With a rate in Mbit/s, and delay.
-    pub fn long(mbit: u64, round_trip: Duration) -> Link {
-        let mut link = Link::new(GIGABIT * mbit / 1000);
+    pub fn long(mbit: u64, round_trip: Duration) -> TwoHostLink {
+        let mut link = TwoHostLink::new(GIGABIT * mbit / 1000);
         link.network.delay(FAR, round_trip, 0);
         link
     }
 
     /// The near host is behind `line`. Downloads queue at its near end, as at a provider's router,
     /// where the sender's kernel cannot see the queue.
-    pub fn behind(line: Line) -> Link {
-        let mut link = Link::lan();
+    pub fn behind(line: LineConditions) -> TwoHostLink {
+        let mut link = TwoHostLink::lan();
         link.network.limit(NEAR, Some(line.bytes_per_second()));
         link.network.delay(FAR, line.round_trip, line.loss_percent);
         link
     }
 
-    /// Like [`behind`](Link::behind), with a [`colleague`](Link::colleague) behind an `uplink`.
-    pub fn at_home(line: Line, uplink: Line) -> Link {
-        let mut link = Link::behind(line);
+    /// Like [`behind`](TwoHostLink::behind), with a [`colleague`](TwoHostLink::colleague) behind an `uplink`.
+    pub fn at_home(line: LineConditions, uplink: LineConditions) -> TwoHostLink {
+        let mut link = TwoHostLink::behind(line);
         assert_eq!(link.network.add_host(), HUB);
         link.network.limit(HUB, Some(uplink.bytes_per_second()));
         link.network
@@ -57,9 +57,9 @@ impl Link {
         link
     }
 
-    /// Like [`long`](Link::long), with a third host halfway: the hub.
-    pub fn past_hub(mbit: u64, round_trip: Duration) -> Link {
-        let mut link = Link::lan();
+    /// Like [`long`](TwoHostLink::long), with a third host halfway: the hub.
+    pub fn past_hub(mbit: u64, round_trip: Duration) -> TwoHostLink {
+        let mut link = TwoHostLink::lan();
         assert_eq!(link.network.add_host(), HUB);
         for host in [NEAR, FAR] {
             link.network.limit(host, Some(GIGABIT * mbit / 1000));
@@ -68,27 +68,27 @@ impl Link {
         link
     }
 
-    /// Like [`past_hub`](Link::past_hub), but the two ends reach only the hub.
-    pub fn through_hub(mbit: u64, round_trip: Duration) -> Link {
-        let link = Link::past_hub(mbit, round_trip);
+    /// Like [`past_hub`](TwoHostLink::past_hub), but the two ends reach only the hub.
+    pub fn through_hub(mbit: u64, round_trip: Duration) -> TwoHostLink {
+        let link = TwoHostLink::past_hub(mbit, round_trip);
         link.network.separate(NEAR, FAR);
         link
     }
 
-    fn new(bytes_per_second: u64) -> Link {
-        let mut network = Network::new();
+    fn new(bytes_per_second: u64) -> TwoHostLink {
+        let mut network = SwitchedNetwork::new();
         assert_eq!([network.add_host(), network.add_host()], [NEAR, FAR]);
         network.limit(FAR, Some(bytes_per_second));
-        Link {
-            certificate: Certificate::generate(network.address(FAR)),
+        TwoHostLink {
+            certificate: SelfSignedCertificate::generate(network.address(FAR)),
             nix_conf_dir: temp_dir(),
             network,
         }
     }
 
     /// The network namespace in which the near host's programs run.
-    pub fn near(&self) -> Netns {
-        self.network.place(NEAR)
+    pub fn near(&self) -> NetnsHandle {
+        self.network.netns(NEAR)
     }
 
     /// The address of the far host.
@@ -109,23 +109,23 @@ impl Link {
     }
 
     /// nginx on the near host.
-    pub fn serve_locally(&self, root: &Path) -> Nginx {
-        self.near().enter(|| Nginx::serve(root))
+    pub fn serve_locally(&self, root: &Path) -> NginxServer {
+        self.near().enter(|| NginxServer::serve(root))
     }
 
     /// nginx on the far host.
-    pub fn serve_http(&self, root: &Path) -> Nginx {
-        self.serve_far(|| Nginx::serve_at(self.network.address(FAR), root))
+    pub fn serve_http(&self, root: &Path) -> NginxServer {
+        self.serve_far(|| NginxServer::serve_at(self.network.address(FAR), root))
     }
 
     /// nginx on the far host, with TLS and HTTP/2.
-    pub fn serve_https(&self, root: &Path) -> Nginx {
+    pub fn serve_https(&self, root: &Path) -> NginxServer {
         let ip = self.network.address(FAR);
-        self.serve_far(|| Nginx::serve_https_at(ip, root, &self.certificate))
+        self.serve_far(|| NginxServer::serve_https_at(ip, root, &self.certificate))
     }
 
-    fn serve_far(&self, start: impl FnOnce() -> Nginx + Send) -> Nginx {
-        let nginx = self.network.place(FAR).enter(start);
+    fn serve_far(&self, start: impl FnOnce() -> NginxServer + Send) -> NginxServer {
+        let nginx = self.network.netns(FAR).enter(start);
         // Otherwise the first fetch alone would wait for ARP.
         let connected = self.near().enter(|| TcpStream::connect(nginx.address()));
         connected.expect("reach the far host");
@@ -142,7 +142,7 @@ impl Link {
         self.node(NEAR, config)
     }
 
-    /// A new node on the third host of [`at_home`](Link::at_home).
+    /// A new node on the third host of [`at_home`](TwoHostLink::at_home).
     pub fn colleague(&self, config: &str) -> TestNode {
         self.node(HUB, config)
     }
@@ -191,7 +191,7 @@ impl Link {
 
     /// A receiver with `config`, and a member that shares what `key` has signed in `store`. The
     /// receiver has the filter of that store.
-    pub fn share_store(&self, store: &NixClient, key: &KeyPair, config: &str) -> [TestNode; 2] {
+    pub fn share_store(&self, store: &NixClient, key: &NixKeyPair, config: &str) -> [TestNode; 2] {
         self.receiver_of_store(self.member(&store.sharing_config(key)), config)
     }
 
@@ -221,13 +221,13 @@ impl Link {
             "NIX_CONF_DIR",
             nix_conf_dir.expect("a folder named in UTF-8"),
         ));
-        TestNode::on_host(self.network.place(host), &config, &env)
+        TestNode::on_host(self.network.netns(host), &config, &env)
     }
 }
 
 /// A line to the internet, the same in both directions.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Line {
+pub struct LineConditions {
     /// The rate in Mbit/s, headers included.
     pub mbit: f64,
     /// While the line is idle.
@@ -236,14 +236,14 @@ pub struct Line {
     pub loss_percent: u64,
 }
 
-impl Line {
+impl LineConditions {
     /// The rate.
     pub fn bytes_per_second(&self) -> u64 {
         (self.mbit * 1e6 / 8.0) as u64
     }
 }
 
-impl Display for Line {
+impl Display for LineConditions {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         write!(
             f,

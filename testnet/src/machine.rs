@@ -7,26 +7,26 @@ use std::{env, fs};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::cluster::Network;
-use crate::netns::Netns;
-use crate::program::{self, Outcome, soon, user_cache};
+use crate::cluster::SwitchedNetwork;
+use crate::netns::NetnsHandle;
+use crate::program::{self, ProgramOutcome, soon, user_cache};
 use crate::sys::temp_dir;
 
 /// A booted machine whose changes lie on top of a shared image.
-pub struct Machine {
+pub struct DebianContainer {
     dir: TempDir,
     name: String,
-    place: Netns,
+    netns: NetnsHandle,
     container: Option<Child>,
     /// Without a control group of its own, one machine's systemd stops the services of another.
     cgroups: Vec<PathBuf>,
 }
 
-impl Machine {
+impl DebianContainer {
     /// Boots a new machine with the Nix under test. It sees the host's directory `shared` as `/mnt`,
     /// and has no name server.
-    pub fn boot(network: &mut Network, shared: &Path) -> Machine {
-        let machine = Machine::boot_with_debians_nix(network, shared);
+    pub fn boot(network: &mut SwitchedNetwork, shared: &Path) -> DebianContainer {
+        let machine = DebianContainer::boot_with_debians_nix(network, shared);
         if let Ok(version) = env::var("ATTIC_NODE_TEST_NIX")
             && version != "system"
         {
@@ -35,8 +35,8 @@ impl Machine {
         machine
     }
 
-    /// Like [`Machine::boot`], with the Nix of the image.
-    pub fn boot_with_debians_nix(network: &mut Network, shared: &Path) -> Machine {
+    /// Like [`DebianContainer::boot`], with the Nix of the image.
+    pub fn boot_with_debians_nix(network: &mut SwitchedNetwork, shared: &Path) -> DebianContainer {
         let hint = "hint: `testnet/scripts/prepare.sh long` makes it";
         assert!(image().is_dir(), "{:?} is missing\n{hint}", image());
         let host = network.add_host();
@@ -48,9 +48,9 @@ impl Machine {
 
         fs::write(dir.path().join("changes/etc/resolv.conf"), "").expect("write");
         std::os::unix::fs::symlink(shared, dir.path().join("shared")).expect("link");
-        let mut machine = Machine {
+        let mut machine = DebianContainer {
             dir,
-            place: network.place(host),
+            netns: network.netns(host),
             container: None,
             cgroups: cgroups(&name),
             name,
@@ -95,19 +95,19 @@ impl Machine {
 
     /// Runs a script as root.
     #[track_caller]
-    pub fn root(&self, script: &str) -> Outcome {
+    pub fn root(&self, script: &str) -> ProgramOutcome {
         program::run(&mut self.command("root", script))
     }
 
     /// Runs a script as root, which must succeed.
     #[track_caller]
-    pub fn root_ok(&self, script: &str) -> Outcome {
+    pub fn root_ok(&self, script: &str) -> ProgramOutcome {
         self.root(script).succeeds()
     }
 
     /// Runs a script as an ordinary user, whom the Nix daemon does not trust.
     #[track_caller]
-    pub fn user(&self, script: &str) -> Outcome {
+    pub fn user(&self, script: &str) -> ProgramOutcome {
         program::run(&mut self.command("alice", script))
     }
 
@@ -120,7 +120,7 @@ impl Machine {
             .current_dir(self.dir.path())
             .env("IMAGE", image())
             .env("NAME", &self.name)
-            .env("NETWORK", self.place.namespace().expect("a host").name())
+            .env("NETWORK", self.netns.namespace().expect("a host").name())
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         self.container = Some(command.spawn().expect("run unshare"));
@@ -148,7 +148,7 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for DebianContainer {
     fn drop(&mut self) {
         let init = self.init();
         if init.is_some() && std::thread::panicking() {

@@ -6,7 +6,7 @@ use attic_store::{NarHash, Sha256};
 
 /// A file, symbolic link or directory in a NAR.
 #[derive(Clone, Debug)]
-pub enum Node {
+pub enum NarNode {
     /// A regular file.
     File(Vec<u8>),
     /// A regular file that its owner may execute.
@@ -14,19 +14,19 @@ pub enum Node {
     /// A symbolic link and its target.
     Symlink(Vec<u8>),
     /// Directory entries, in write order.
-    Directory(Vec<(Vec<u8>, Node)>),
+    Directory(Vec<(Vec<u8>, NarNode)>),
 }
 
-impl Node {
+impl NarNode {
     /// A regular file that is not executable.
-    pub fn file(contents: impl Into<Vec<u8>>) -> Node {
-        Node::File(contents.into())
+    pub fn file(contents: impl Into<Vec<u8>>) -> NarNode {
+        NarNode::File(contents.into())
     }
 
     /// A directory of the named members, written in the order given, right or wrong.
-    pub fn directory<'a>(members: impl IntoIterator<Item = (&'a str, Node)>) -> Node {
-        let own = |(name, node): (&str, Node)| (name.as_bytes().to_vec(), node);
-        Node::Directory(members.into_iter().map(own).collect())
+    pub fn directory<'a>(members: impl IntoIterator<Item = (&'a str, NarNode)>) -> NarNode {
+        let own = |(name, node): (&str, NarNode)| (name.as_bytes().to_vec(), node);
+        NarNode::Directory(members.into_iter().map(own).collect())
     }
 
     /// Encodes this tree as a NAR.
@@ -38,20 +38,20 @@ impl Node {
 
     fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Node::File(contents) | Node::Executable(contents) => {
+            NarNode::File(contents) | NarNode::Executable(contents) => {
                 out.extend(tokens("( type regular"));
-                if matches!(self, Node::Executable(_)) {
+                if matches!(self, NarNode::Executable(_)) {
                     string(out, b"executable");
                     string(out, b"");
                 }
                 string(out, b"contents");
                 string(out, contents);
             }
-            Node::Symlink(target) => {
+            NarNode::Symlink(target) => {
                 out.extend(tokens("( type symlink target"));
                 string(out, target);
             }
-            Node::Directory(members) => {
+            NarNode::Directory(members) => {
                 out.extend(tokens("( type directory"));
                 for (name, node) in members {
                     out.extend(tokens("entry ( name"));

@@ -15,33 +15,37 @@ use attic_store::store_path::StoreDir;
 use serde::de::DeserializeOwned;
 
 use crate::http::Request;
-use crate::upload::Upload;
+use crate::upload::SyntheticUpload;
 
 /// Pushes a path to `main`, sending every chunk. Returns whether the node reports it as stored.
-pub fn push(address: SocketAddr, token: &str, upload: &Upload) -> Result<bool> {
+pub fn push(address: SocketAddr, token: &str, upload: &SyntheticUpload) -> Result<bool> {
     push_planned(address, token, upload, true, &chunks(&upload.nar))
 }
 
 /// Like [`push`], without declaring the NAR size.
-pub fn push_unannounced(address: SocketAddr, token: &str, upload: &Upload) -> Result<bool> {
+pub fn push_unannounced(
+    address: SocketAddr,
+    token: &str,
+    upload: &SyntheticUpload,
+) -> Result<bool> {
     push_planned(address, token, upload, false, &chunks(&upload.nar))
 }
 
 /// As [`push`], with chunks of `len` bytes whatever the contents.
-pub fn push_in_pieces(
+pub fn push_in_fixed_chunks(
     address: SocketAddr,
     token: &str,
-    upload: &Upload,
+    upload: &SyntheticUpload,
     len: usize,
 ) -> Result<bool> {
-    let pieces: Vec<Vec<u8>> = upload.nar.chunks(len).map(<[u8]>::to_vec).collect();
-    push_planned(address, token, upload, true, &pieces)
+    let chunks: Vec<Vec<u8>> = upload.nar.chunks(len).map(<[u8]>::to_vec).collect();
+    push_planned(address, token, upload, true, &chunks)
 }
 
 fn push_planned(
     address: SocketAddr,
     token: &str,
-    upload: &Upload,
+    upload: &SyntheticUpload,
     declare_size: bool,
     chunks: &[Vec<u8>],
 ) -> Result<bool> {
@@ -54,12 +58,15 @@ fn push_planned(
     };
     let plan = PushPlan::new("main".parse().expect("a name"), vec![path]);
     let plan = serde_json::to_vec(&plan).expect("JSON");
-    let session: PushPlanReply = answer(address, token, Request::post("/_node/v1/push", plan))?;
-    if let Some(room) = session.room
+    let session: PushPlanReply =
+        parse_response(address, token, Request::post("/_node/v1/push", plan))?;
+    if let Some(free_bytes) = session.room
         && let Some(size) = nar_size
-        && room < size
+        && free_bytes < size
     {
-        return Err(Error::other(format!("there is space for {room} bytes")));
+        return Err(Error::other(format!(
+            "there is space for {free_bytes} bytes"
+        )));
     }
     let Some(grant) = session.session else {
         return Ok(true);
@@ -82,14 +89,18 @@ fn push_planned(
     };
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
     let body = encode_commit(&CommitRequest { paths: vec![path] }, &ids).expect("a body");
-    let reply: CommitReply = answer(address, token, Request::post(&route("commit"), body))?;
+    let reply: CommitReply = parse_response(address, token, Request::post(&route("commit"), body))?;
     // A session's chunks are not collected until it ends.
     let end = Request::new("DELETE", route("").trim_end_matches('/'));
     end.token(token).send(address)?;
     Ok(matches!(&reply.results[..], [only] if matches!(only.outcome, CommitOutcome::Ok { .. })))
 }
 
-fn answer<T: DeserializeOwned>(address: SocketAddr, token: &str, request: Request) -> Result<T> {
+fn parse_response<T: DeserializeOwned>(
+    address: SocketAddr,
+    token: &str,
+    request: Request,
+) -> Result<T> {
     let response = request.token(token).send(address)?;
     match response.status {
         200 => Ok(serde_json::from_slice(&response.body)?),
@@ -98,7 +109,7 @@ fn answer<T: DeserializeOwned>(address: SocketAddr, token: &str, request: Reques
 }
 
 /// The metadata of an upload, as a commit carries it.
-pub fn info(upload: &Upload) -> PathInfo {
+pub fn info(upload: &SyntheticUpload) -> PathInfo {
     let narinfo = NarInfo::parse(upload.narinfo().as_bytes(), &StoreDir::default());
     narinfo.expect("a narinfo").info
 }

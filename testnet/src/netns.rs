@@ -17,15 +17,15 @@ use crate::sys::{process_stat, require_root};
 
 /// A network namespace with its loopback interface up, removed when dropped. Making one needs root.
 #[derive(Debug)]
-pub struct Namespace {
+pub struct NetworkNamespace {
     name: String,
     is_wireless: AtomicBool,
 }
 
-impl Namespace {
+impl NetworkNamespace {
     /// Creates a namespace with a machine-wide unique name ending in `role`.
     #[track_caller]
-    pub fn new(role: &str) -> Namespace {
+    pub fn new(role: &str) -> NetworkNamespace {
         static MADE: AtomicU64 = AtomicU64::new(0);
         require_root();
         let number = MADE.fetch_add(1, Ordering::Relaxed);
@@ -33,7 +33,7 @@ impl Namespace {
         let start = start_time("self").expect("a process");
         let name = format!("{PREFIX}{pid}-{start}-{number}-{role}");
         program::run(Command::new("ip").args(["netns", "add", &name])).succeeds();
-        let namespace = Namespace {
+        let namespace = NetworkNamespace {
             name,
             is_wireless: AtomicBool::new(false),
         };
@@ -91,14 +91,20 @@ impl Namespace {
 
     /// Lays a cable from a new `interface` to a new `port` of a bridge in `switch`.
     #[track_caller]
-    pub(crate) fn plug_into(&self, interface: &str, switch: &Namespace, port: &str, bridge: &str) {
+    pub(crate) fn plug_into(
+        &self,
+        interface: &str,
+        switch: &NetworkNamespace,
+        port: &str,
+        bridge: &str,
+    ) {
         let peer = format!("peer name {port} netns {}", switch.name);
         self.ip(&format!("link add {interface} type veth {peer}"));
         switch.ip(&format!("link set {port} master {bridge} up"));
     }
 }
 
-impl Drop for Namespace {
+impl Drop for NetworkNamespace {
     fn drop(&mut self) {
         remove(&self.name);
     }
@@ -106,21 +112,21 @@ impl Drop for Namespace {
 
 /// The network a program runs in: the machine's or a namespace. Clones share the namespace.
 #[derive(Clone, Debug, Default)]
-pub struct Netns(Option<Arc<Namespace>>);
+pub struct NetnsHandle(Option<Arc<NetworkNamespace>>);
 
-impl Netns {
+impl NetnsHandle {
     /// The machine's own network.
-    pub fn machine() -> Netns {
-        Netns(None)
+    pub fn machine() -> NetnsHandle {
+        NetnsHandle(None)
     }
 
     /// In this namespace.
-    pub fn inside(namespace: &Arc<Namespace>) -> Netns {
-        Netns(Some(Arc::clone(namespace)))
+    pub fn inside(namespace: &Arc<NetworkNamespace>) -> NetnsHandle {
+        NetnsHandle(Some(Arc::clone(namespace)))
     }
 
     /// The namespace, if any.
-    pub fn namespace(&self) -> Option<&Namespace> {
+    pub fn namespace(&self) -> Option<&NetworkNamespace> {
         self.0.as_deref()
     }
 

@@ -8,38 +8,42 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::certificate::Certificate;
+use crate::certificate::SelfSignedCertificate;
 use crate::http::Request;
 use crate::program::soon;
 use crate::sys::temp_dir;
 
 /// An nginx that serves a directory, stopped when dropped.
 #[derive(Debug)]
-pub struct Nginx {
+pub struct NginxServer {
     process: Child,
     scheme: &'static str,
     address: SocketAddr,
     _dir: TempDir,
 }
 
-impl Nginx {
+impl NginxServer {
     /// Serves `root` with as many workers as nginx finds processors, tuned as its manual advises
     /// for static files.
     #[track_caller]
-    pub fn serve(root: &Path) -> Nginx {
-        Nginx::serve_at([127, 0, 0, 1].into(), root)
+    pub fn serve(root: &Path) -> NginxServer {
+        NginxServer::serve_at([127, 0, 0, 1].into(), root)
     }
 
-    /// Like [`Nginx::serve`], on an address of this thread's network.
+    /// Like [`NginxServer::serve`], on an address of this thread's network.
     #[track_caller]
-    pub fn serve_at(ip: IpAddr, root: &Path) -> Nginx {
-        Nginx::start(ip, root, None, "")
+    pub fn serve_at(ip: IpAddr, root: &Path) -> NginxServer {
+        NginxServer::start(ip, root, None, "")
     }
 
-    /// Like [`Nginx::serve_at`], with TLS 1.3 and HTTP/2.
+    /// Like [`NginxServer::serve_at`], with TLS 1.3 and HTTP/2.
     #[track_caller]
-    pub fn serve_https_at(ip: IpAddr, root: &Path, certificate: &Certificate) -> Nginx {
-        Nginx::start(ip, root, Some(certificate), "")
+    pub fn serve_https_at(
+        ip: IpAddr,
+        root: &Path,
+        certificate: &SelfSignedCertificate,
+    ) -> NginxServer {
+        NginxServer::start(ip, root, Some(certificate), "")
     }
 
     /// Serves `root`, with more `directives` in its server block.
@@ -47,9 +51,9 @@ impl Nginx {
     pub fn start(
         ip: IpAddr,
         root: &Path,
-        certificate: Option<&Certificate>,
+        certificate: Option<&SelfSignedCertificate>,
         directives: &str,
-    ) -> Nginx {
+    ) -> NginxServer {
         let dir = temp_dir();
         // nginx does not report which port 0 became, so take one that was free a moment ago.
         let free = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
@@ -71,7 +75,7 @@ impl Nginx {
             .expect("start nginx\nhint: testnet/scripts/prepare.sh bench");
         // A port for TLS answers too, with an error.
         soon("nginx to answer", || Request::get("/").send(address).ok());
-        Nginx {
+        NginxServer {
             process,
             scheme: certificate.map_or("http", |_| "https"),
             address,
@@ -90,7 +94,7 @@ impl Nginx {
     }
 }
 
-impl Drop for Nginx {
+impl Drop for NginxServer {
     fn drop(&mut self) {
         // The master ends its workers.
         let _ = kill_process(Pid::from_child(&self.process), Signal::TERM);
@@ -98,8 +102,8 @@ impl Drop for Nginx {
     }
 }
 
-fn listen(address: SocketAddr, certificate: Option<&Certificate>) -> String {
-    let Some(Certificate { file, key_file, .. }) = certificate else {
+fn listen(address: SocketAddr, certificate: Option<&SelfSignedCertificate>) -> String {
+    let Some(SelfSignedCertificate { file, key_file, .. }) = certificate else {
         return format!("listen {address};");
     };
     format!(

@@ -7,9 +7,9 @@ use std::{env, fs};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::netns::Netns;
+use crate::netns::NetnsHandle;
 use crate::node::TestNode;
-use crate::program::{self, Outcome};
+use crate::program::{self, ProgramOutcome};
 use crate::sys::{read_trimmed, require_root, temp_dir, write_private};
 
 /// A Nix with its own configuration, narinfo cache and, except for the host's Nix, store.
@@ -18,7 +18,7 @@ pub struct NixClient {
     dir: TempDir,
     root: Option<PathBuf>,
     settings: Vec<(String, String)>,
-    place: Netns,
+    netns: NetnsHandle,
 }
 
 impl NixClient {
@@ -40,12 +40,12 @@ impl NixClient {
 
     /// The same Nix on the host that `node` runs on.
     pub fn on_host_of(self, node: &TestNode) -> NixClient {
-        self.at(node.place().clone())
+        self.in_netns(node.netns().clone())
     }
 
     /// The same Nix on another host.
-    pub fn at(mut self, place: Netns) -> NixClient {
-        self.place = place;
+    pub fn in_netns(mut self, netns: NetnsHandle) -> NixClient {
+        self.netns = netns;
         self
     }
 
@@ -78,15 +78,15 @@ impl NixClient {
             dir,
             root,
             settings,
-            place: Netns::machine(),
+            netns: NetnsHandle::machine(),
         }
     }
 
     /// The section with which a node shares this store, as in the README's recipe. `key` stands for
     /// that of cache.nixos.org.
-    pub fn sharing_config(&self, key: &KeyPair) -> String {
+    pub fn sharing_config(&self, key: &NixKeyPair) -> String {
         self.run_ok("nix-store", &["--init"]);
-        let root = self.physical("/");
+        let root = self.physical_path("/");
         let key = &key.public;
         format!("[nix-store]\nshare = true\nroot = {root:?}\npublic-keys = [{key:?}]\n")
     }
@@ -140,7 +140,7 @@ impl NixClient {
         let line = |(name, value): &(String, String)| format!("{name} = {value}\n");
         let conf: String = self.settings.iter().map(line).collect();
         fs::write(dir.join("nix.conf"), conf).expect("write nix.conf");
-        let mut command = self.place.command(program);
+        let mut command = self.netns.command(program);
         command
             .args(args)
             .env("NIX_CONF_DIR", dir)
@@ -155,50 +155,50 @@ impl NixClient {
 
     /// Runs `program` to its end.
     #[track_caller]
-    pub fn run(&self, program: &str, args: &[&str]) -> Outcome {
+    pub fn run(&self, program: &str, args: &[&str]) -> ProgramOutcome {
         program::run(&mut self.command(program, args))
     }
 
     /// Runs `program`, which must succeed.
     #[track_caller]
-    pub fn run_ok(&self, program: &str, args: &[&str]) -> Outcome {
+    pub fn run_ok(&self, program: &str, args: &[&str]) -> ProgramOutcome {
         self.run(program, args).succeeds()
     }
 
     /// `nix-store --realise paths…`.
     #[track_caller]
-    pub fn realise(&self, paths: &[&str]) -> Outcome {
+    pub fn realise(&self, paths: &[&str]) -> ProgramOutcome {
         self.run("nix-store", &[&["--realise"], paths].concat())
     }
 
     /// `nix copy --to url paths…`.
     #[track_caller]
-    pub fn copy_to(&self, url: &str, paths: &[&str]) -> Outcome {
+    pub fn copy_to(&self, url: &str, paths: &[&str]) -> ProgramOutcome {
         self.run("nix", &[&["copy", "--to", url], paths].concat())
     }
 
     /// `nix copy --from url paths…`.
     #[track_caller]
-    pub fn copy_from(&self, url: &str, paths: &[&str]) -> Outcome {
+    pub fn copy_from(&self, url: &str, paths: &[&str]) -> ProgramOutcome {
         self.run("nix", &[&["copy", "--from", url], paths].concat())
     }
 
     /// Adds a signature to a path in its store.
     #[track_caller]
-    pub fn sign(&self, path: &str, key: &KeyPair) {
+    pub fn sign(&self, path: &str, key: &NixKeyPair) {
         let file = key.secret_file();
         self.run_ok("nix", &["store", "sign", "--key-file", &file, path]);
     }
 
     /// Adds a signature to each path in the closure of `root`.
     #[track_caller]
-    pub fn sign_closure(&self, root: &str, key: &KeyPair) {
+    pub fn sign_closure(&self, root: &str, key: &NixKeyPair) {
         let file = key.secret_file();
         self.run_ok("nix", &["store", "sign", "-r", "--key-file", &file, root]);
     }
 
     /// The file system location of store path `path`.
-    pub fn physical(&self, path: &str) -> PathBuf {
+    pub fn physical_path(&self, path: &str) -> PathBuf {
         match &self.root {
             None => PathBuf::from(path),
             Some(root) => root.join(path.trim_start_matches('/')),
@@ -208,7 +208,7 @@ impl NixClient {
     /// Bytes of a file in its store.
     #[track_caller]
     pub fn read(&self, path: &str) -> Vec<u8> {
-        let physical = self.physical(path);
+        let physical = self.physical_path(path);
         fs::read(&physical).unwrap_or_else(|error| panic!("{}: {error}", physical.display()))
     }
 
@@ -284,16 +284,16 @@ impl NixClient {
 
 /// A signing key pair made by Nix: the file of the secret half, and the public half as text.
 #[derive(Debug)]
-pub struct KeyPair {
+pub struct NixKeyPair {
     dir: TempDir,
     /// `name:base64`.
     pub public: String,
 }
 
-impl KeyPair {
+impl NixKeyPair {
     /// Makes a pair of this name.
     #[track_caller]
-    pub fn generate(name: &str) -> KeyPair {
+    pub fn generate(name: &str) -> NixKeyPair {
         let dir = temp_dir();
         let secret = dir.path().join("secret");
         let public = dir.path().join("public");
@@ -301,7 +301,7 @@ impl KeyPair {
         command.args(["--generate-binary-cache-key", name]);
         program::run(command.args([&secret, &public])).succeeds();
         let public = read_trimmed(&public);
-        KeyPair { dir, public }
+        NixKeyPair { dir, public }
     }
 
     /// File of the secret half.
@@ -343,7 +343,7 @@ pub fn quick_compression(method: &str) -> String {
 }
 
 /// `nix` or `nix-store` of Debian's Nix 2.8, whichever Nix is under test.
-pub fn debians(program: &str) -> String {
+pub fn debian_program(program: &str) -> String {
     match env::var("ATTIC_NODE_TEST_NIX_ROOT") {
         Ok(root) => format!("{root}/debian/{program}"),
         Err(_) => format!("/usr/bin/{program}"),
@@ -353,7 +353,7 @@ pub fn debians(program: &str) -> String {
 /// The entries that `nix path-info --json` has printed, each with its `path`. Since 2.19, Nix prints
 /// an object instead of a list.
 #[track_caller]
-pub fn path_infos(printed: &Outcome) -> Vec<Value> {
+pub fn path_infos(printed: &ProgramOutcome) -> Vec<Value> {
     let with_path = |(path, mut info): (String, Value)| {
         info["path"] = path.into();
         info

@@ -11,14 +11,14 @@ use attic_node_core::api::{CacheView, ClusterView, NodeStatus, UsageReply};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::cli::Cli;
+use crate::cli::CliUser;
 use crate::http::{Connection, Request, Response};
-use crate::netns::Netns;
-use crate::program::{self, Daemon, Outcome, soon};
+use crate::netns::NetnsHandle;
+use crate::program::{self, ProgramOutcome, ServerProcess, soon};
 use crate::proxy::FaultProxy;
-use crate::served::{self, Served};
+use crate::served::{self, NarReadResult};
 use crate::sys::{disk_bytes_below, files_below, read_trimmed, temp_dir, write_private};
-use crate::upload::Upload;
+use crate::upload::SyntheticUpload;
 
 /// A configuration that listens for peers on a free port and discovers no other test's nodes.
 pub const ISOLATED: &str = "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n";
@@ -30,10 +30,10 @@ pub const ISOLATED: &str = "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n";
 pub struct TestNode {
     dir: TempDir,
     data_dir: PathBuf,
-    process: Option<Daemon>,
+    process: Option<ServerProcess>,
     address: SocketAddr,
-    cli: Cli,
-    place: Netns,
+    cli: CliUser,
+    netns: NetnsHandle,
 }
 
 impl TestNode {
@@ -46,12 +46,12 @@ impl TestNode {
     /// A node with this configuration file, ready.
     #[track_caller]
     pub fn with_config(config: &str) -> TestNode {
-        TestNode::new(None, config, Netns::machine(), &[])
+        TestNode::new(None, config, NetnsHandle::machine(), &[])
     }
 
     /// A ready node that has made a cluster of its own.
     #[track_caller]
-    pub fn founding(config: &str) -> TestNode {
+    pub fn start_founder(config: &str) -> TestNode {
         let node = TestNode::with_config(config);
         node.run_ok(&["cluster", "init"]);
         node
@@ -60,20 +60,20 @@ impl TestNode {
     /// A node on a host of its own, with more in its environment, ready. In a namespace it listens
     /// on the port that the program chooses by itself.
     #[track_caller]
-    pub fn on_host(place: Netns, config: &str, env: &[(&str, &str)]) -> TestNode {
-        TestNode::new(None, config, place, env)
+    pub fn on_host(netns: NetnsHandle, config: &str, env: &[(&str, &str)]) -> TestNode {
+        TestNode::new(None, config, netns, env)
     }
 
     /// A ready node using `data_dir`.
     #[track_caller]
     pub fn at(data_dir: &Path, config: &str) -> TestNode {
-        TestNode::new(Some(data_dir), config, Netns::machine(), &[])
+        TestNode::new(Some(data_dir), config, NetnsHandle::machine(), &[])
     }
 
     /// A ready node whose process and commands are those of another build.
     #[track_caller]
     pub fn of_program(program: &Path) -> TestNode {
-        let mut node = TestNode::stopped(None, Netns::machine(), &[]);
+        let mut node = TestNode::stopped(None, NetnsHandle::machine(), &[]);
         node.cli.use_program(program);
         node.configure("");
         node.start_again();
@@ -81,23 +81,28 @@ impl TestNode {
     }
 
     #[track_caller]
-    fn new(data_dir: Option<&Path>, config: &str, place: Netns, env: &[(&str, &str)]) -> TestNode {
-        let mut node = TestNode::stopped(data_dir, place, env);
+    fn new(
+        data_dir: Option<&Path>,
+        config: &str,
+        netns: NetnsHandle,
+        env: &[(&str, &str)],
+    ) -> TestNode {
+        let mut node = TestNode::stopped(data_dir, netns, env);
         node.configure(config);
         node.start_again();
         node
     }
 
-    fn stopped(data_dir: Option<&Path>, place: Netns, env: &[(&str, &str)]) -> TestNode {
+    fn stopped(data_dir: Option<&Path>, netns: NetnsHandle, env: &[(&str, &str)]) -> TestNode {
         let dir = temp_dir();
         let data_dir = data_dir.map_or_else(|| dir.path().join("data"), Path::to_owned);
         TestNode {
-            cli: Cli::new(&data_dir, &dir.path().join("config.toml"), &place, env),
+            cli: CliUser::new(&data_dir, &dir.path().join("config.toml"), &netns, env),
             dir,
             data_dir,
             process: None,
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
-            place,
+            netns,
         }
     }
 
@@ -108,11 +113,11 @@ impl TestNode {
         assert!(self.process.is_none(), "the node is running");
         // Do not mistake a killed process's address file for the new address.
         let file = self.data_dir.join("address");
-        blank(&file);
-        let process = Daemon::start(&mut self.up_command(), &self.log_file());
+        overwrite_with_blanks(&file);
+        let process = ServerProcess::start(&mut self.up_command(), &self.log_file());
         self.address = process.wait_for("the node to be ready", || {
             let address = fs::read_to_string(&file).ok()?.trim().parse().ok()?;
-            let ready = self.place.enter(|| Request::get("/readyz").send(address));
+            let ready = self.netns.enter(|| Request::get("/readyz").send(address));
             (ready.ok()?.status == 200).then_some(address)
         });
         self.process = Some(process);
@@ -128,7 +133,7 @@ impl TestNode {
     /// `attic-node up` as this node is started.
     pub fn up_command(&self) -> Command {
         let mut command = self.cli.command(&["up"]);
-        if self.place.namespace().is_none() {
+        if self.netns.namespace().is_none() {
             command.args(["--listen", "127.0.0.1:0"]);
         }
         command.arg("--data-dir").arg(&self.data_dir);
@@ -175,8 +180,8 @@ impl TestNode {
     }
 
     /// The host it runs on.
-    pub fn place(&self) -> &Netns {
-        &self.place
+    pub fn netns(&self) -> &NetnsHandle {
+        &self.netns
     }
 
     /// URL of one of its caches.
@@ -214,24 +219,24 @@ impl TestNode {
     }
 
     /// Its user on this machine.
-    pub fn cli(&self) -> &Cli {
+    pub fn cli(&self) -> &CliUser {
         &self.cli
     }
 
-    /// [`Cli::run`] as its user.
+    /// [`CliUser::run`] as its user.
     #[track_caller]
-    pub fn run(&self, args: &[&str]) -> Outcome {
+    pub fn run(&self, args: &[&str]) -> ProgramOutcome {
         self.cli.run(args)
     }
 
-    /// [`Cli::run_ok`] as its user.
+    /// [`CliUser::run_ok`] as its user.
     #[track_caller]
-    pub fn run_ok(&self, args: &[&str]) -> Outcome {
+    pub fn run_ok(&self, args: &[&str]) -> ProgramOutcome {
         self.cli.run_ok(args)
     }
 
     /// A user who reaches the node only through `proxy`.
-    pub fn cli_through(&self, proxy: &FaultProxy) -> Cli {
+    pub fn cli_through(&self, proxy: &FaultProxy) -> CliUser {
         self.user_with(&[("ATTIC_NODE_ENDPOINT", &proxy.endpoint())])
     }
 
@@ -244,14 +249,14 @@ impl TestNode {
     }
 
     /// Another user on this machine, with an empty home and more in the environment.
-    pub fn user_with(&self, env: &[(&str, &str)]) -> Cli {
+    pub fn user_with(&self, env: &[(&str, &str)]) -> CliUser {
         let config = self.dir.path().join("config.toml");
-        Cli::new(&self.data_dir, &config, &self.place, env)
+        CliUser::new(&self.data_dir, &config, &self.netns, env)
     }
 
     /// Pushes paths to its cache `main`.
     #[track_caller]
-    pub fn push<P: AsRef<str>>(&self, paths: &[P]) -> Outcome {
+    pub fn push<P: AsRef<str>>(&self, paths: &[P]) -> ProgramOutcome {
         self.cli.push(paths)
     }
 
@@ -263,7 +268,7 @@ impl TestNode {
 
     /// Uploads a path as `nix copy` would, and checks that it is accepted.
     #[track_caller]
-    pub fn publish(&self, cache: &str, upload: &Upload) {
+    pub fn publish(&self, cache: &str, upload: &SyntheticUpload) {
         for request in upload.requests(cache) {
             self.send_as_admin(request).assert_accepted();
         }
@@ -315,7 +320,7 @@ impl TestNode {
     #[track_caller]
     pub fn connect(&self) -> Connection {
         let open = || Connection::open(self.address);
-        self.place.enter(open).expect("connect to the node")
+        self.netns.enter(open).expect("connect to the node")
     }
 
     /// Sends a request over a connection of its own.
@@ -364,15 +369,15 @@ impl TestNode {
 
     /// Reads a path (or its hash part) from its cache `main` as Nix would, and checks every byte.
     #[track_caller]
-    pub fn read(&self, path: &str) -> Served {
+    pub fn read(&self, path: &str) -> NarReadResult {
         served::read(path, |request| self.send(request))
     }
 
     /// Like [`read`](TestNode::read), for a path that must be served whole. Returns its NAR.
     #[track_caller]
-    pub fn read_whole(&self, path: &str) -> Vec<u8> {
+    pub fn read_complete(&self, path: &str) -> Vec<u8> {
         match self.read(path) {
-            Served::Whole(nar) => nar,
+            NarReadResult::Complete(nar) => nar,
             other => panic!("{other:?} for {path}"),
         }
     }
@@ -419,7 +424,7 @@ impl TestNode {
 }
 
 /// Overwrites a file, if it is there, with as many blanks: on a full disk it keeps its space.
-fn blank(path: &Path) {
+fn overwrite_with_blanks(path: &Path) {
     if let Ok(text) = fs::read(path) {
         let file = File::options().write(true).open(path).expect("open");
         file.write_all_at(&vec![b' '; text.len()], 0)

@@ -7,7 +7,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::nix::NixClient;
-use crate::program::large;
+use crate::program::is_large_run;
 use crate::sys::temp_dir;
 
 /// Adds odd paths to the store of `nix` and gives their names.
@@ -43,7 +43,7 @@ fn sources(dir: &Path) -> Vec<PathBuf> {
         odd_members(&dir.join("odd-members")),
         dangling(&dir.join("odd-symlink")),
     ];
-    if large() {
+    if is_large_run() {
         sources.push(sparse(&dir.join("odd-sparse")));
     }
     sources

@@ -20,20 +20,20 @@ use crate::sys::env_flag;
 /// Longest a program may run before the test that started it fails. With NARs of 4 GiB, some
 /// programs compress one for a quarter of an hour.
 pub fn time_max() -> Duration {
-    let is_patient = large() || IS_PATIENT.load(Ordering::Relaxed);
-    Duration::from_secs(if is_patient { 3600 } else { 300 })
+    let has_long_timeout = is_large_run() || HAS_LONG_TIMEOUT.load(Ordering::Relaxed);
+    Duration::from_secs(if has_long_timeout { 3600 } else { 300 })
 }
 
 /// Gives all later programs as much time as slow tests do.
-pub fn be_patient() {
-    IS_PATIENT.store(true, Ordering::Relaxed);
+pub fn use_long_timeout() {
+    HAS_LONG_TIMEOUT.store(true, Ordering::Relaxed);
 }
 
-static IS_PATIENT: AtomicBool = AtomicBool::new(false);
+static HAS_LONG_TIMEOUT: AtomicBool = AtomicBool::new(false);
 
 /// The result of running a program.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct ProgramOutcome {
     command: String,
     /// The exit status.
     pub status: ExitStatus,
@@ -43,37 +43,37 @@ pub struct Outcome {
     pub stderr: String,
 }
 
-impl Outcome {
+impl ProgramOutcome {
     /// Panics with the output unless the program succeeded.
     #[track_caller]
-    pub fn succeeds(self) -> Outcome {
+    pub fn succeeds(self) -> ProgramOutcome {
         assert!(self.status.success(), "{self}");
         self
     }
 
     /// Panics with the output unless the program exited with `code`.
     #[track_caller]
-    pub fn exits_with(self, code: i32) -> Outcome {
+    pub fn exits_with(self, code: i32) -> ProgramOutcome {
         assert_eq!(self.status.code(), Some(code), "{self}");
         self
     }
 
     /// Panics with the output unless the program exited with a nonzero code.
     #[track_caller]
-    pub fn fails(self) -> Outcome {
+    pub fn fails(self) -> ProgramOutcome {
         assert!(matches!(self.status.code(), Some(1..)), "{self}");
         self
     }
 
     /// Panics with the output unless stdout or stderr contains `text`.
     #[track_caller]
-    pub fn prints(self, text: &str) -> Outcome {
+    pub fn prints(self, text: &str) -> ProgramOutcome {
         self.prints_any(&[text])
     }
 
-    /// Like [`Outcome::prints`], for a message that versions of Nix word differently.
+    /// Like [`ProgramOutcome::prints`], for a message that versions of Nix word differently.
     #[track_caller]
-    pub fn prints_any(self, texts: &[&str]) -> Outcome {
+    pub fn prints_any(self, texts: &[&str]) -> ProgramOutcome {
         let found = texts
             .iter()
             .any(|text| self.stdout.contains(text) || self.stderr.contains(text));
@@ -98,7 +98,7 @@ impl Outcome {
     }
 }
 
-impl Display for Outcome {
+impl Display for ProgramOutcome {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         writeln!(f, "$ {}\n{}", self.command, self.status)?;
         write!(
@@ -111,7 +111,7 @@ impl Display for Outcome {
 
 /// A running program.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningProgram {
     command: String,
     pid: Pid,
     output: Receiver<Output>,
@@ -120,7 +120,7 @@ pub struct Running {
     started: Instant,
 }
 
-impl Running {
+impl RunningProgram {
     /// Its process id.
     pub fn pid(&self) -> Pid {
         self.pid
@@ -137,7 +137,7 @@ impl Running {
 
     /// Waits for the exit and also returns peak resident memory in bytes.
     #[track_caller]
-    pub fn wait_measuring_memory(self) -> (Outcome, u64) {
+    pub fn wait_measuring_memory(self) -> (ProgramOutcome, u64) {
         let mut peak = 0;
         while let Some(now) = rss_peak(self.pid) {
             peak = now;
@@ -147,7 +147,7 @@ impl Running {
     }
 
     /// Sends SIGKILL and returns the output so far.
-    pub fn kill(self) -> Outcome {
+    pub fn kill(self) -> ProgramOutcome {
         // The process may have exited already.
         let _ = kill_process(self.pid, Signal::KILL);
         self.wait()
@@ -155,14 +155,14 @@ impl Running {
 
     /// Asks the program to end, as `kill` does, and waits until it has.
     #[track_caller]
-    pub fn terminate(self) -> Outcome {
+    pub fn terminate(self) -> ProgramOutcome {
         let _ = kill_process(self.pid, Signal::TERM);
         self.wait()
     }
 
     /// Waits for its end. Panics when it runs for longer than [`time_max`].
     #[track_caller]
-    pub fn wait(self) -> Outcome {
+    pub fn wait(self) -> ProgramOutcome {
         let time_max = time_max();
         let left = time_max.saturating_sub(self.started.elapsed());
         let output = match self.output.recv_timeout(left) {
@@ -173,7 +173,7 @@ impl Running {
                 panic!("`{}` ran for more than {time_max:?}", self.command);
             }
         };
-        Outcome {
+        ProgramOutcome {
             command: self.command.clone(),
             status: output.status,
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -196,7 +196,7 @@ fn without_slow_steps(stderr: &str) -> String {
 }
 
 /// A failed test leaves no process behind.
-impl Drop for Running {
+impl Drop for RunningProgram {
     fn drop(&mut self) {
         if thread::panicking() && matches!(self.output.try_recv(), Err(TryRecvError::Empty)) {
             let _ = kill_process(self.pid, Signal::KILL);
@@ -206,15 +206,15 @@ impl Drop for Running {
 
 /// A server that appends its output to a log file, killed when dropped.
 #[derive(Debug)]
-pub struct Daemon {
+pub struct ServerProcess {
     child: Child,
     log: PathBuf,
 }
 
-impl Daemon {
+impl ServerProcess {
     /// Starts `command` without input.
     #[track_caller]
-    pub fn start(command: &mut Command, log: &Path) -> Daemon {
+    pub fn start(command: &mut Command, log: &Path) -> ServerProcess {
         let file = File::options()
             .create(true)
             .append(true)
@@ -226,7 +226,7 @@ impl Daemon {
             .stdin(Stdio::null())
             .spawn()
             .unwrap_or_else(|error| panic!("start {command:?}: {error}"));
-        Daemon { child, log }
+        ServerProcess { child, log }
     }
 
     pub(crate) fn pid(&self) -> Pid {
@@ -264,7 +264,7 @@ impl Daemon {
     }
 }
 
-impl Drop for Daemon {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.child.kill();
@@ -274,13 +274,13 @@ impl Drop for Daemon {
 
 /// Starts `command`, with nothing on its standard input.
 #[track_caller]
-pub fn start(command: &mut Command) -> Running {
+pub fn start(command: &mut Command) -> RunningProgram {
     start_reading(command, Stdio::null())
 }
 
 /// Starts `command`, which reads `stdin`.
 #[track_caller]
-pub fn start_reading(command: &mut Command, stdin: Stdio) -> Running {
+pub fn start_reading(command: &mut Command, stdin: Stdio) -> RunningProgram {
     let text = describe(command);
     let mut child = command
         .stdin(stdin)
@@ -303,7 +303,7 @@ pub fn start_reading(command: &mut Command, stdin: Stdio) -> Running {
         output.stderr = mem::take(&mut all.lock().expect("no panic under this lock"));
         sender.send(output)
     });
-    Running {
+    RunningProgram {
         command: text,
         pid,
         output,
@@ -322,13 +322,13 @@ fn copy(mut pipe: ChildStderr, all: &Mutex<Vec<u8>>) {
 
 /// Runs `command` to its end.
 #[track_caller]
-pub fn run(command: &mut Command) -> Outcome {
+pub fn run(command: &mut Command) -> ProgramOutcome {
     start(command).wait()
 }
 
 /// Runs `command` on a terminal of 80 by 24. All that it shows there is the outcome's `stdout`.
 #[track_caller]
-pub fn run_on_terminal(command: &Command) -> Outcome {
+pub fn run_on_terminal(command: &Command) -> ProgramOutcome {
     let mut line = "stty cols 80 rows 24; exec".to_owned();
     for word in std::iter::once(command.get_program()).chain(command.get_args()) {
         line.extend([" '", word.to_str().expect("UTF-8"), "'"]);
@@ -381,8 +381,8 @@ pub fn soon<T>(what: &str, ready: impl FnMut() -> Option<T>) -> T {
 
 /// Like [`soon`], for a condition.
 #[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    soon(what, || holds().then_some(()));
+pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    soon(what, || condition().then_some(()));
 }
 
 /// The directory in which the scripts put test data and programs.
@@ -409,6 +409,6 @@ pub fn describe(command: &Command) -> String {
 }
 
 /// Whether slow tests are enabled, with NARs of up to 4 GiB.
-pub fn large() -> bool {
+pub fn is_large_run() -> bool {
     env_flag("ATTIC_NODE_TEST_LARGE")
 }

@@ -31,7 +31,7 @@ use crate::seed::TestRng;
 
 /// The request data available for choosing a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct RequestHead {
     /// Position among all requests of this proxy, from 0.
     pub number: usize,
     /// `GET`, `PUT` …
@@ -44,7 +44,7 @@ pub struct Head {
 
 /// The fault to inject into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum ProxyFault {
     /// Nothing.
     None,
     /// Answer with this status without asking the node.
@@ -68,47 +68,47 @@ pub enum Fault {
     Slow(u64),
 }
 
-impl Fault {
+impl ProxyFault {
     /// This fault if `condition` holds, else none.
-    pub fn when(self, condition: bool) -> Fault {
-        if condition { self } else { Fault::None }
+    pub fn when(self, condition: bool) -> ProxyFault {
+        if condition { self } else { ProxyFault::None }
     }
 }
 
 /// A request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exchange {
+pub struct LoggedExchange {
     /// The request.
-    pub head: Head,
+    pub head: RequestHead,
     /// The injected fault.
-    pub fault: Fault,
+    pub fault: ProxyFault,
     /// Status the client saw, if it saw one.
     pub status: Option<u16>,
     /// Bytes of its body that passed.
     pub request_bytes: u64,
     /// Bytes of the answer's body that passed.
-    pub answer_bytes: u64,
+    pub response_bytes: u64,
 }
 
 /// A proxy on a port of its own, gone when dropped.
 pub struct FaultProxy {
     address: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     /// Holds every task of the proxy; ends them when dropped.
     _runtime: Runtime,
 }
 
-struct Shared {
+struct ProxyState {
     upstream: Mutex<SocketAddr>,
-    decide: Decide,
-    limit: Option<Limit>,
-    requests: Mutex<Vec<Record>>,
+    decide: FaultChooser,
+    limit: Option<RequestLimit>,
+    requests: Mutex<Vec<SharedExchange>>,
     /// True once held requests may go on.
     released: watch::Sender<bool>,
 }
 
 /// A limit on all requests.
-enum Limit {
+enum RequestLimit {
     BodyLen(u64),
     /// Each request waits this long before it is passed on.
     Delay(Duration),
@@ -119,15 +119,15 @@ enum Limit {
     },
 }
 
-type Decide = Box<dyn Fn(&Head) -> Fault + Send + Sync>;
+type FaultChooser = Box<dyn Fn(&RequestHead) -> ProxyFault + Send + Sync>;
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 /// An exchange under way.
-type Record = Arc<Mutex<Exchange>>;
+type SharedExchange = Arc<Mutex<LoggedExchange>>;
 
 impl FaultProxy {
     /// A proxy that breaks nothing.
     pub fn clean(upstream: SocketAddr) -> FaultProxy {
-        FaultProxy::new(upstream, |_| Fault::None)
+        FaultProxy::new(upstream, |_| ProxyFault::None)
     }
 
     /// A proxy that fails this share of all requests, in every way a network has: an error status,
@@ -137,14 +137,14 @@ impl FaultProxy {
         FaultProxy::new(upstream, move |_| {
             let mut seed = lock(&seed);
             if !seed.chance(share) {
-                return Fault::None;
+                return ProxyFault::None;
             }
             match seed.below(5) {
-                0 => Fault::Status(502),
-                1 => Fault::Status(503),
-                2 => Fault::Close,
-                3 => Fault::LoseAnswer,
-                _ => Fault::CutRequest(seed.below(1 << 20)),
+                0 => ProxyFault::Status(502),
+                1 => ProxyFault::Status(503),
+                2 => ProxyFault::Close,
+                3 => ProxyFault::LoseAnswer,
+                _ => ProxyFault::CutRequest(seed.below(1 << 20)),
             }
         })
     }
@@ -152,7 +152,7 @@ impl FaultProxy {
     /// A proxy that injects the faults chosen by `decide`.
     pub fn new(
         upstream: SocketAddr,
-        decide: impl Fn(&Head) -> Fault + Send + Sync + 'static,
+        decide: impl Fn(&RequestHead) -> ProxyFault + Send + Sync + 'static,
     ) -> FaultProxy {
         FaultProxy::build(upstream, Box::new(decide), None)
     }
@@ -160,12 +160,12 @@ impl FaultProxy {
     /// A proxy that answers 413 to every request body longer than `body_len_max`, as the proxies
     /// of hosting services do.
     pub fn limiting(upstream: SocketAddr, body_len_max: u64) -> FaultProxy {
-        FaultProxy::limited(upstream, Limit::BodyLen(body_len_max))
+        FaultProxy::limited(upstream, RequestLimit::BodyLen(body_len_max))
     }
 
     /// A proxy that delays every request.
     pub fn delaying(upstream: SocketAddr, delay: Duration) -> FaultProxy {
-        FaultProxy::limited(upstream, Limit::Delay(delay))
+        FaultProxy::limited(upstream, RequestLimit::Delay(delay))
     }
 
     /// A proxy that limits all request bodies together to `per_second` bytes per second.
@@ -173,19 +173,23 @@ impl FaultProxy {
         let free_at = Mutex::new(Instant::now());
         FaultProxy::limited(
             upstream,
-            Limit::Uplink {
+            RequestLimit::Uplink {
                 per_second,
                 free_at,
             },
         )
     }
 
-    fn limited(upstream: SocketAddr, limit: Limit) -> FaultProxy {
-        FaultProxy::build(upstream, Box::new(|_| Fault::None), Some(limit))
+    fn limited(upstream: SocketAddr, limit: RequestLimit) -> FaultProxy {
+        FaultProxy::build(upstream, Box::new(|_| ProxyFault::None), Some(limit))
     }
 
-    fn build(upstream: SocketAddr, decide: Decide, limit: Option<Limit>) -> FaultProxy {
-        let shared = Arc::new(Shared {
+    fn build(
+        upstream: SocketAddr,
+        decide: FaultChooser,
+        limit: Option<RequestLimit>,
+    ) -> FaultProxy {
+        let shared = Arc::new(ProxyState {
             upstream: Mutex::new(upstream),
             decide,
             limit,
@@ -233,13 +237,13 @@ impl FaultProxy {
     }
 
     /// All requests so far, in the order in which they came.
-    pub fn log(&self) -> Vec<Exchange> {
+    pub fn log(&self) -> Vec<LoggedExchange> {
         let requests = lock(&self.shared.requests);
         requests.iter().map(|record| lock(record).clone()).collect()
     }
 
     /// The requests so far whose target contains `text`.
-    pub fn requests(&self, text: &str) -> Vec<Exchange> {
+    pub fn requests(&self, text: &str) -> Vec<LoggedExchange> {
         let mut log = self.log();
         log.retain(|exchange| exchange.head.target.contains(text));
         log
@@ -256,20 +260,20 @@ impl FaultProxy {
     }
 
     /// The number of requests so far that met `fault`.
-    pub fn count(&self, fault: Fault) -> usize {
+    pub fn count(&self, fault: ProxyFault) -> usize {
         self.log().iter().filter(|sent| sent.fault == fault).count()
     }
 
     /// Waits until a request is held.
     #[track_caller]
     pub fn wait_for_held_request(&self) {
-        until("a request to be held", || self.count(Fault::Hold) > 0);
+        until("a request to be held", || self.count(ProxyFault::Hold) > 0);
     }
 
     /// How many requests there were of each method and route, for messages.
     pub fn summary(&self) -> BTreeMap<String, usize> {
         let mut summary = BTreeMap::new();
-        for Exchange { head, .. } in self.log() {
+        for LoggedExchange { head, .. } in self.log() {
             let kind = format!("{} {}", head.method, route(&head.target));
             *summary.entry(kind).or_default() += 1;
         }
@@ -277,7 +281,7 @@ impl FaultProxy {
     }
 }
 
-async fn accept(listener: TcpListener, shared: Arc<Shared>) {
+async fn accept(listener: TcpListener, shared: Arc<ProxyState>) {
     while let Ok((stream, _)) = listener.accept().await {
         let shared = Arc::clone(&shared);
         let _ = stream.set_nodelay(true);
@@ -293,33 +297,33 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 /// Answers one request. An error closes the client's connection.
 async fn handle(
     request: Request<Incoming>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
 ) -> Result<Response<BoxBody<Bytes, AnyError>>, AnyError> {
     let record = shared.record(&request);
     let fault = lock(&record).fault;
     let declared = request.body().size_hint().exact().unwrap_or(0);
     match shared.limit {
-        Some(Limit::BodyLen(max)) if declared > max => return Ok(plain(&record, 413)),
-        Some(Limit::Delay(delay)) => sleep(delay).await,
+        Some(RequestLimit::BodyLen(max)) if declared > max => return Ok(plain(&record, 413)),
+        Some(RequestLimit::Delay(delay)) => sleep(delay).await,
         _ => {}
     }
     let mut released = shared.released.subscribe();
     match fault {
-        Fault::Status(status) => return Ok(plain(&record, status)),
-        Fault::LateStatus(status) => {
+        ProxyFault::Status(status) => return Ok(plain(&record, status)),
+        ProxyFault::LateStatus(status) => {
             request.into_body().collect().await?;
             drop(released.wait_for(|released| *released).await?);
             return Ok(plain(&record, status));
         }
-        Fault::Swallow(text) => {
+        ProxyFault::Swallow(text) => {
             request.into_body().collect().await?;
-            return Ok(own_answer(&record, 200, text));
+            return Ok(injected_response(&record, 200, text));
         }
-        Fault::Close => return Err("closed on purpose".into()),
-        Fault::Hold => drop(released.wait_for(|released| *released).await?),
+        ProxyFault::Close => return Err("closed on purpose".into()),
+        ProxyFault::Hold => drop(released.wait_for(|released| *released).await?),
         _ => {}
     }
-    let metered = |direction, inner| Metered {
+    let metered = |direction, inner| MeteredBody {
         inner,
         direction,
         record: Arc::clone(&record),
@@ -330,21 +334,21 @@ async fn handle(
         unsent: watch::Sender::new(()),
     };
     let upstream = *lock(&shared.upstream);
-    let request = request.map(|body| metered(Direction::Request, body));
+    let request = request.map(|body| metered(BodyDirection::Request, body));
     let (head, body) = forward(request, upstream).await?.into_parts();
-    if fault == Fault::LoseAnswer {
+    if fault == ProxyFault::LoseAnswer {
         // The node has done its work once its whole answer is here.
         body.collect().await?;
         return Err("answer lost on purpose".into());
     }
     lock(&record).status = Some(head.status.as_u16());
-    let body = metered(Direction::Answer, body);
+    let body = metered(BodyDirection::Response, body);
     Ok(Response::from_parts(head, body.boxed()))
 }
 
 /// Sends the request to the node over a connection of its own.
 async fn forward(
-    mut request: Request<Metered>,
+    mut request: Request<MeteredBody>,
     upstream: SocketAddr,
 ) -> Result<Response<Incoming>, AnyError> {
     let stream = TcpStream::connect(upstream).await?;
@@ -359,23 +363,23 @@ async fn forward(
     Ok(sender.send_request(request).await?)
 }
 
-impl Shared {
-    fn record(&self, request: &Request<Incoming>) -> Record {
+impl ProxyState {
+    fn record(&self, request: &Request<Incoming>) -> SharedExchange {
         let target = request.uri().path_and_query();
         let range = request.headers().get(RANGE);
         let mut requests = lock(&self.requests);
-        let head = Head {
+        let head = RequestHead {
             number: requests.len(),
             method: request.method().to_string(),
             target: target.map(ToString::to_string).unwrap_or_default(),
             range: range.and_then(|range| Some(range.to_str().ok()?.to_owned())),
         };
-        let record = Arc::new(Mutex::new(Exchange {
+        let record = Arc::new(Mutex::new(LoggedExchange {
             fault: (self.decide)(&head),
             head,
             status: None,
             request_bytes: 0,
-            answer_bytes: 0,
+            response_bytes: 0,
         }));
         requests.push(Arc::clone(&record));
         record
@@ -383,51 +387,51 @@ impl Shared {
 }
 
 /// A body that counts its bytes and fails at the cut point.
-struct Metered {
+struct MeteredBody {
     inner: Incoming,
-    direction: Direction,
-    record: Record,
-    shared: Arc<Shared>,
+    direction: BodyDirection,
+    record: SharedExchange,
+    shared: Arc<ProxyState>,
     is_cut: bool,
     /// Throttles, or delays the error after a cut: hyper discards its buffer on an error.
     pause: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
     /// Received but not yet forwarded.
     rest: Bytes,
-    /// Closed while hyper holds no [`Piece`] of this body.
+    /// Closed while hyper holds no [`ForwardedBytes`] of this body.
     unsent: watch::Sender<()>,
 }
 
 /// Forwarded bytes. Hyper drops them once they are written to the socket.
-struct Piece {
+struct ForwardedBytes {
     bytes: Bytes,
     _unsent: watch::Receiver<()>,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for ForwardedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 #[derive(Clone, Copy)]
-enum Direction {
+enum BodyDirection {
     Request,
-    Answer,
+    Response,
 }
 
-impl Metered {
+impl MeteredBody {
     /// Takes the part of `rest` that may pass now.
     fn meter(&mut self) -> Result<Bytes, AnyError> {
         let exchange = &mut *lock(&self.record);
         let (passed, limit) = match self.direction {
-            Direction::Request => (&mut exchange.request_bytes, self.shared.limit.as_ref()),
-            Direction::Answer => (&mut exchange.answer_bytes, None),
+            BodyDirection::Request => (&mut exchange.request_bytes, self.shared.limit.as_ref()),
+            BodyDirection::Response => (&mut exchange.response_bytes, None),
         };
         let cost = |len: u64, rate: u64| Duration::from_secs_f64(len as f64 / rate as f64);
         let mut len = self.rest.len() as u64;
         match (self.direction, exchange.fault) {
-            (Direction::Request, Fault::CutRequest(at))
-            | (Direction::Answer, Fault::CutAnswer(at))
+            (BodyDirection::Request, ProxyFault::CutRequest(at))
+            | (BodyDirection::Response, ProxyFault::CutAnswer(at))
                 if *passed + len > at =>
             {
                 len = at - *passed;
@@ -439,7 +443,9 @@ impl Metered {
                     unsent.closed().await;
                 }));
             }
-            (Direction::Answer, Fault::Slow(per_second)) if !*self.shared.released.borrow() => {
+            (BodyDirection::Response, ProxyFault::Slow(per_second))
+                if !*self.shared.released.borrow() =>
+            {
                 // Ten pieces per second.
                 len = len.min(per_second / 10);
                 self.pause = Some(Box::pin(sleep(cost(len, per_second))));
@@ -448,8 +454,10 @@ impl Metered {
         }
         *passed += len;
         match limit {
-            Some(Limit::BodyLen(max)) if *passed > *max => return Err("body too long".into()),
-            Some(Limit::Uplink {
+            Some(RequestLimit::BodyLen(max)) if *passed > *max => {
+                return Err("body too long".into());
+            }
+            Some(RequestLimit::Uplink {
                 per_second,
                 free_at,
             }) => {
@@ -459,14 +467,14 @@ impl Metered {
             }
             _ => {}
         }
-        Ok(Bytes::from_owner(Piece {
+        Ok(Bytes::from_owner(ForwardedBytes {
             bytes: self.rest.split_to(len as usize),
             _unsent: self.unsent.subscribe(),
         }))
     }
 }
 
-impl Body for Metered {
+impl Body for MeteredBody {
     type Data = Bytes;
     type Error = AnyError;
 
@@ -502,12 +510,12 @@ impl Body for Metered {
     }
 }
 
-fn plain(record: &Record, status: u16) -> Response<BoxBody<Bytes, AnyError>> {
-    own_answer(record, status, "injected by the test\n")
+fn plain(record: &SharedExchange, status: u16) -> Response<BoxBody<Bytes, AnyError>> {
+    injected_response(record, status, "injected by the test\n")
 }
 
-fn own_answer(
-    record: &Record,
+fn injected_response(
+    record: &SharedExchange,
     status: u16,
     text: &'static str,
 ) -> Response<BoxBody<Bytes, AnyError>> {

@@ -1,5 +1,5 @@
-//! Real S3 servers, which a machine may have or not: [`Garage`](crate::garage::Garage) and
-//! [`Moto`](crate::moto::Moto), put into cache folders by `testnet/scripts/garage.sh`.
+//! Real S3 servers, which a machine may have or not: [`Garage`](crate::garage::GarageServer) and
+//! [`Moto`](crate::moto::MotoServer), put into cache folders by `testnet/scripts/garage.sh`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

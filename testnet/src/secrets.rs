@@ -18,20 +18,20 @@ use crate::sys::entries_below;
 
 /// Named secrets, each in every encoding that would reveal it.
 #[derive(Clone, Debug, Default)]
-pub struct Secrets {
+pub struct SecretScanner {
     forms: Vec<(String, Vec<u8>)>,
     searcher: OnceLock<AhoCorasick>,
 }
 
-impl Secrets {
+impl SecretScanner {
     /// An empty set.
-    pub fn new() -> Secrets {
-        Secrets::default()
+    pub fn new() -> SecretScanner {
+        SecretScanner::default()
     }
 
     /// With one more form of the secret `name`: at least 8 bytes.
     #[track_caller]
-    pub fn with(mut self, name: &str, form: &[u8]) -> Secrets {
+    pub fn with(mut self, name: &str, form: &[u8]) -> SecretScanner {
         assert!(form.len() >= 8, "{name}: found by chance");
         self.forms.push((name.to_owned(), form.to_owned()));
         self.searcher.take();
@@ -40,7 +40,7 @@ impl Secrets {
 
     /// With a store path: its hash part and its name.
     #[track_caller]
-    pub fn with_name(self, path: &str) -> Secrets {
+    pub fn with_name(self, path: &str) -> SecretScanner {
         let base = path.rsplit('/').next().expect("a path");
         let parsed: StorePath = base.parse().expect("a store path");
         let hash = format!("hash of {base}");
@@ -51,7 +51,7 @@ impl Secrets {
 
     /// With a store path: its hash part, its name, and the hash of its NAR.
     #[track_caller]
-    pub fn with_path(self, path: &str, nar_hash: &NarHash) -> Secrets {
+    pub fn with_path(self, path: &str, nar_hash: &NarHash) -> SecretScanner {
         let base = path.rsplit('/').next().expect("a path");
         let nar = format!("nar of {base}");
         let raw = nar_hash.as_bytes();

@@ -6,9 +6,9 @@ use crate::http::{Request, Response};
 
 /// The result of reading a path. Wrong bytes panic instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Served {
+pub enum NarReadResult {
     /// The complete NAR, matching its narinfo.
-    Whole(Vec<u8>),
+    Complete(Vec<u8>),
     /// 404, for the narinfo or for the NAR.
     Absent,
     /// The body ended early, and a client sees that it did.
@@ -18,14 +18,14 @@ pub enum Served {
 /// Reads a path from the cache `main` as Nix would, and checks every byte. Panics on anything other
 /// than a right NAR, 404, or a body that is visibly cut.
 #[track_caller]
-pub(crate) fn read(path: &str, send: impl Fn(Request) -> Response) -> Served {
+pub(crate) fn read(path: &str, send: impl Fn(Request) -> Response) -> NarReadResult {
     let fetch = |request| {
-        let answer = send(request);
-        match (answer.status, answer.complete) {
-            (200, true) => Ok(answer),
-            (200, false) => Err(Served::Cut),
-            (404, _) => Err(Served::Absent),
-            (status, _) => panic!("{path}: {status} {}", answer.text()),
+        let response = send(request);
+        match (response.status, response.complete) {
+            (200, true) => Ok(response),
+            (200, false) => Err(NarReadResult::Cut),
+            (404, _) => Err(NarReadResult::Absent),
+            (status, _) => panic!("{path}: {status} {}", response.text()),
         }
     };
     let nar = fetch(Request::narinfo("main", path)).and_then(|narinfo| {
@@ -43,5 +43,5 @@ pub(crate) fn read(path: &str, send: impl Fn(Request) -> Response) -> Served {
         assert_eq!(NarHash::of(&nar).to_string(), fields["NarHash"], "{path}");
         Ok(nar)
     });
-    nar.map_or_else(|failure| failure, Served::Whole)
+    nar.map_or_else(|failure| failure, NarReadResult::Complete)
 }

@@ -2,33 +2,33 @@
 
 use attic_node_core::api::sharing::SharingStatus;
 
-use crate::cluster::Cluster;
+use crate::cluster::ProcessCluster;
 use crate::http::Request;
-use crate::nix::{KeyPair, NixClient};
+use crate::nix::{NixClient, NixKeyPair};
 use crate::program::{soon, until};
 
 /// Nodes and their stores, by number.
 pub struct SharingCluster {
     /// The nodes.
-    pub nodes: Cluster,
+    pub nodes: ProcessCluster,
     /// Each substitutes from its node.
     pub stores: Vec<NixClient>,
     /// Stands for the key of cache.nixos.org.
-    pub key: KeyPair,
+    pub key: NixKeyPair,
 }
 
 impl SharingCluster {
     /// One member for each of `configs`, which continue the section `[nix-store]`.
     pub fn new(configs: &[&str]) -> SharingCluster {
-        let mut sharing = SharingCluster::apart(configs);
+        let mut sharing = SharingCluster::unjoined(configs);
         sharing.nodes = sharing.nodes.join_all();
         sharing
     }
 
     /// Like [`SharingCluster::new`], before the nodes have joined.
-    pub fn apart(configs: &[&str]) -> SharingCluster {
-        let mut nodes = Cluster::new(configs.len());
-        let key = KeyPair::generate("public-1");
+    pub fn unjoined(configs: &[&str]) -> SharingCluster {
+        let mut nodes = ProcessCluster::new(configs.len());
+        let key = NixKeyPair::generate("public-1");
         let mut stores = Vec::new();
         for (number, config) in configs.iter().enumerate() {
             let node = &mut nodes[number];
@@ -37,7 +37,7 @@ impl SharingCluster {
             node.stop();
             node.configure(&format!(
                 "[nix-store]\nroot = {:?}\npublic-keys = [{:?}]\n{config}",
-                store.physical("/"),
+                store.physical_path("/"),
                 key.public
             ));
             node.start_again();
@@ -48,20 +48,20 @@ impl SharingCluster {
         SharingCluster { nodes, stores, key }
     }
 
-    /// Puts a signed path into the stores of `owners`.
-    pub fn install(&self, owners: &[usize], name: &str, contents: &[u8]) -> String {
+    /// Puts a signed path into the stores of `sharers`.
+    pub fn install(&self, sharers: &[usize], name: &str, contents: &[u8]) -> String {
         let mut path = String::new();
-        for &owner in owners {
-            path = self.stores[owner].add_file(name, contents);
-            self.stores[owner].sign(&path, &self.key);
+        for &sharer in sharers {
+            path = self.stores[sharer].add_file(name, contents);
+            self.stores[sharer].sign(&path, &self.key);
         }
         path
     }
 
     /// The target of a path's NAR, if a node finds the path in `cache`.
     pub fn look_up(&self, node: usize, cache: &str, path: &str) -> Option<String> {
-        let answer = self.nodes[node].send_as_admin(Request::narinfo(cache, path));
-        Some(format!("/{cache}/{}", answer.fields().get("URL")?))
+        let response = self.nodes[node].send_as_admin(Request::narinfo(cache, path));
+        Some(format!("/{cache}/{}", response.fields().get("URL")?))
     }
 
     /// Waits until a node has the filters of `sources` members and finds `path` in `main`.
@@ -75,8 +75,8 @@ impl SharingCluster {
 
     /// Waits until the sharing status of a node is as wanted.
     #[track_caller]
-    pub fn await_status(&self, node: usize, wanted: impl Fn(&SharingStatus) -> bool) {
-        until("a status of sharing", || wanted(&self.status(node)));
+    pub fn await_status(&self, node: usize, is_expected: impl Fn(&SharingStatus) -> bool) {
+        until("a status of sharing", || is_expected(&self.status(node)));
     }
 
     /// The sharing status of a node.

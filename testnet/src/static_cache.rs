@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use crate::http::serve_http;
-use crate::nix::{KeyPair, NixClient, quick_compression};
+use crate::nix::{NixClient, NixKeyPair, quick_compression};
 use crate::sys::{hash_part, temp_dir};
 
 /// A cache in a directory of its own. Its server ends with the process.
@@ -18,7 +18,7 @@ use crate::sys::{hash_part, temp_dir};
 pub struct StaticCache {
     dir: TempDir,
     /// The signing key.
-    pub key: KeyPair,
+    pub key: NixKeyPair,
     address: SocketAddr,
 }
 
@@ -31,7 +31,7 @@ impl StaticCache {
         let address = serve_http(move |head, _| answer(head, &root));
         StaticCache {
             dir,
-            key: KeyPair::generate(key),
+            key: NixKeyPair::generate(key),
             address,
         }
     }

@@ -6,24 +6,24 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::program::Daemon;
+use crate::program::ServerProcess;
 use crate::sys::temp_dir;
 
 /// A running proxy, killed when dropped.
 #[derive(Debug)]
-pub struct Tinyproxy {
-    _process: Daemon,
+pub struct TinyproxyServer {
+    _process: ServerProcess,
     address: SocketAddr,
     dir: TempDir,
 }
 
-impl Tinyproxy {
+impl TinyproxyServer {
     /// The password in its URL.
     pub const PASSWORD: &str = "proxysecret";
 
     /// Starts one on an address of this thread's network.
     #[track_caller]
-    pub fn start(ip: IpAddr) -> Tinyproxy {
+    pub fn start(ip: IpAddr) -> TinyproxyServer {
         let dir = temp_dir();
         // It takes no port 0, so take one that was free a moment ago.
         let free = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
@@ -35,12 +35,12 @@ impl Tinyproxy {
             Self::PASSWORD
         );
         fs::write(&config, text).expect("write");
-        let process = Daemon::start(
+        let process = ServerProcess::start(
             Command::new("tinyproxy").args(["-d", "-c"]).arg(config),
             &dir.path().join("log"),
         );
         process.wait_for("tinyproxy to listen", || TcpStream::connect(address).ok());
-        Tinyproxy {
+        TinyproxyServer {
             _process: process,
             address,
             dir,

@@ -31,7 +31,7 @@ pub fn nixpkgs_lib() -> PathBuf {
     )
 }
 
-/// Whether [`Garage`](crate::garage::Garage) can be started.
+/// Whether [`Garage`](crate::garage::GarageServer) can be started.
 pub fn has_garage() -> bool {
     user_cache().join(GARAGE).is_file()
 }
@@ -55,7 +55,7 @@ pub(crate) fn chromedriver() -> PathBuf {
 
 /// A Nix that is newer than the machine's.
 #[derive(Debug)]
-pub struct NewerNix {
+pub struct NewerNixInstallation {
     /// Its version, which is also the name of its directory.
     pub version: String,
     /// The directory of its programs.
@@ -64,13 +64,13 @@ pub struct NewerNix {
 
 /// The versions that `testnet/scripts/newer-nix.sh` installed, at least one, sorted by name.
 #[track_caller]
-pub fn newer_nix() -> Vec<NewerNix> {
+pub fn newer_nix() -> Vec<NewerNixInstallation> {
     let dir = user_cache().join("attic-node-nix");
     let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
-    let mut found: Vec<NewerNix> = entries
+    let mut found: Vec<NewerNixInstallation> = entries
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|name| name.starts_with(|first: char| first.is_ascii_digit()))
-        .map(|version| NewerNix {
+        .map(|version| NewerNixInstallation {
             bin: dir.join(&version).join("bin"),
             version,
         })

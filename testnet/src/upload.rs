@@ -3,14 +3,14 @@
 use attic_store::hash::{FileHash, NarHash};
 
 use crate::http::Request;
-use crate::nar::Node;
+use crate::nar::NarNode;
 use crate::seed::TestRng;
 
 /// A store path with its NAR, as plain `nix copy --to http://…?compression=none` would upload it.
 ///
 /// Fields are public so that a test can make any of them lie.
 #[derive(Clone, Debug)]
-pub struct Upload {
+pub struct SyntheticUpload {
     /// Hash part of the store path: 32 characters.
     pub hash: String,
     /// Name part of the store path.
@@ -25,27 +25,27 @@ pub struct Upload {
     pub references: Vec<String>,
 }
 
-impl Upload {
+impl SyntheticUpload {
     /// A path holding one file, with a random hash part.
-    pub fn file(seed: &mut TestRng, name: &str, contents: impl Into<Vec<u8>>) -> Upload {
-        Upload::of_nar(seed, name, Node::file(contents).to_nar())
+    pub fn file(seed: &mut TestRng, name: &str, contents: impl Into<Vec<u8>>) -> SyntheticUpload {
+        SyntheticUpload::of_nar(seed, name, NarNode::file(contents).to_nar())
     }
 
     /// A path holding one file of random bytes, with a random hash part.
-    pub fn random(seed: &mut TestRng, name: &str, len: usize) -> Upload {
+    pub fn random(seed: &mut TestRng, name: &str, len: usize) -> SyntheticUpload {
         let contents = seed.bytes(len);
-        Upload::file(seed, name, contents)
+        SyntheticUpload::file(seed, name, contents)
     }
 
-    /// `count` [`random`](Upload::random) paths, called `<name>-<number>`.
-    pub fn many(seed: &mut TestRng, name: &str, count: usize, len: usize) -> Vec<Upload> {
-        let make = |number| Upload::random(seed, &format!("{name}-{number}"), len);
+    /// `count` [`random`](SyntheticUpload::random) paths, called `<name>-<number>`.
+    pub fn many(seed: &mut TestRng, name: &str, count: usize, len: usize) -> Vec<SyntheticUpload> {
+        let make = |number| SyntheticUpload::random(seed, &format!("{name}-{number}"), len);
         (0..count).map(make).collect()
     }
 
     /// A path with this NAR, right or wrong, and a random hash part.
-    pub fn of_nar(seed: &mut TestRng, name: &str, nar: Vec<u8>) -> Upload {
-        Upload {
+    pub fn of_nar(seed: &mut TestRng, name: &str, nar: Vec<u8>) -> SyntheticUpload {
+        SyntheticUpload {
             hash: attic_store::nixbase32::encode(&seed.bytes(20)),
             name: name.to_owned(),
             file: nar.clone(),
@@ -56,7 +56,7 @@ impl Upload {
     }
 
     /// The same path, sent as zstd.
-    pub fn zstd(mut self) -> Upload {
+    pub fn zstd(mut self) -> SyntheticUpload {
         self.file = zstd::encode_all(self.nar.as_slice(), 1).expect("compression in memory works");
         self.compression = "zstd";
         self
@@ -99,7 +99,7 @@ impl Upload {
 
     /// Its narinfo, truthful.
     pub fn narinfo(&self) -> String {
-        let Upload { compression, .. } = self;
+        let SyntheticUpload { compression, .. } = self;
         let path = self.path();
         let url = self.url();
         let references = self.references.join(" ");

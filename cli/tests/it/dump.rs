@@ -10,11 +10,11 @@ use std::process::Command;
 use attic_node_core::nix_store::dump::{DumpError, dump, dump_and_check};
 
 use crate::program::succeed;
-use crate::tree::{dumped, file, noise, odd_tree};
+use crate::tree::{dump_nar, file, noise, odd_tree};
 
 fn check(path: &Path) {
     let real = succeed(Command::new("nix-store").arg("--dump").arg(path));
-    let ours = dumped(path).unwrap();
+    let ours = dump_nar(path).unwrap();
     let differ = ours.iter().zip(&real).position(|(a, b)| a != b);
     assert_eq!(differ, None, "first difference in {}", path.display());
     assert_eq!(ours.len(), real.len(), "{}", path.display());
@@ -62,18 +62,22 @@ fn the_suffix_of_the_case_hack_is_left_out_if_nix_did() {
 /// Nix counts the root as the first of 64 levels.
 #[test]
 fn a_tree_too_deep_for_nix_is_detected() {
-    for (levels, wanted) in [(1, false), (63, false), (64, true), (80, true)] {
+    for (levels, expected) in [(1, false), (63, false), (64, true), (80, true)] {
         let dir = tempfile::tempdir().unwrap();
         let nested = |levels| dir.path().join(vec!["d"; levels].join("/"));
         fs::create_dir_all(nested(levels)).unwrap();
         let dumped = dump_and_check(dir.path(), None, |_| ControlFlow::Continue(())).unwrap();
-        assert_eq!(dumped.refused_file, wanted.then(|| nested(64)), "{levels}");
+        assert_eq!(
+            dumped.refused_file,
+            expected.then(|| nested(64)),
+            "{levels}"
+        );
     }
 }
 
 #[test]
 #[ignore = "needs Nix"]
-fn files_larger_than_the_read_buffer_are_archived_whole() {
+fn files_larger_than_the_read_buffer_are_archived_completely() {
     let dir = tempfile::tempdir().unwrap();
     file(dir.path(), "large", &noise(1, 9_000_001));
     check(&dir.path().join("large"));
@@ -98,18 +102,18 @@ fn unsupported_file_types_are_refused_by_name() {
         (dir.path(), &*socket, "socket"),
         (null, null, "character device"),
     ] {
-        let wanted = format!("{} is a {kind}, which no NAR can hold", file.display());
-        assert_eq!(dumped(root).unwrap_err().to_string(), wanted);
+        let expected = format!("{} is a {kind}, which no NAR can hold", file.display());
+        assert_eq!(dump_nar(root).unwrap_err().to_string(), expected);
     }
-    let error = dumped(&dir.path().join("absent")).unwrap_err();
+    let error = dump_nar(&dir.path().join("absent")).unwrap_err();
     assert!(matches!(error, DumpError::Read { .. }));
 }
 
 /// procfs reports size 0 for this non-empty file, which simulates growth during the read.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_file_that_is_longer_than_it_was_is_an_error() {
-    let error = dumped(Path::new("/proc/self/status")).unwrap_err();
+fn a_file_that_grows_during_the_dump_is_an_error() {
+    let error = dump_nar(Path::new("/proc/self/status")).unwrap_err();
     assert!(matches!(error, DumpError::Changed { .. }), "{error}");
 }
 
@@ -118,8 +122,8 @@ fn a_sink_that_breaks_is_not_called_again() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("tree");
     odd_tree(&root);
-    let whole = dumped(&root).unwrap().len();
-    for limit in [0, 24, 1000, whole / 2] {
+    let full_len = dump_nar(&root).unwrap().len();
+    for limit in [0, 24, 1000, full_len / 2] {
         let mut taken = 0;
         let mut broken = false;
         let ended = dump(&root, None, |bytes| {

@@ -4,15 +4,18 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::process::Stdio;
 
-use crate::program::{Home, check};
+use crate::program::{TempHome, check};
 
 /// The stderr of `status` for a web page with this head.
-fn stderr_of(answer: &str) -> String {
-    stderr_for(answer, "<html>\r\n<head><title>Hello</title></head></html>")
+fn stderr_of(response: &str) -> String {
+    stderr_for(
+        response,
+        "<html>\r\n<head><title>Hello</title></head></html>",
+    )
 }
 
-fn stderr_for(answer: &str, page: &str) -> String {
-    let home = Home::new();
+fn stderr_for(response: &str, page: &str) -> String {
+    let home = TempHome::new();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let mut command = home.command(&format!("status --endpoint {endpoint}"));
@@ -20,7 +23,7 @@ fn stderr_for(answer: &str, page: &str) -> String {
     let (mut stream, _) = listener.accept().unwrap();
     let mut request = [0; 4096];
     assert!(stream.read(&mut request).unwrap() > 0);
-    let head = answer.replace('\n', "\r\n");
+    let head = response.replace('\n', "\r\n");
     let len = page.len();
     let head = format!("HTTP/1.1 {head}\r\nContent-Length: {len}\r\nConnection: close");
     write!(stream, "{head}\r\n\r\n{page}").unwrap();
@@ -30,8 +33,8 @@ fn stderr_for(answer: &str, page: &str) -> String {
 }
 
 #[test]
-fn error_names_the_server_the_status_and_a_remedy() {
-    for (answer, wanted) in [
+fn error_names_the_server_the_status_and_a_hint() {
+    for (response, expected) in [
         (
             "413 Request Entity Too Large\nServer: nginx/1.22.1\nContent-Type: text/html",
             "error: GET status: 413 Payload Too Large, answered by nginx/1.22.1 and not by a node; let it take \
@@ -50,14 +53,14 @@ fn error_names_the_server_the_status_and_a_remedy() {
             "; it wants a login of its own",
         ),
     ] {
-        let stderr = stderr_of(answer);
-        assert!(stderr.contains(wanted), "{stderr}");
+        let stderr = stderr_of(response);
+        assert!(stderr.contains(expected), "{stderr}");
         assert!(!stderr.contains("<html>"), "{stderr}");
     }
 }
 
 #[test]
-fn a_refusal_that_the_node_words_for_nix_is_not_blamed_on_another_program() {
+fn a_nodes_plain_text_refusal_is_not_blamed_on_another_program() {
     let head = "507 Insufficient Storage\nContent-Type: text/plain; charset=utf-8";
     let stderr = stderr_for(head, "the disk is full\n");
     assert!(stderr.starts_with("error: the disk is full\n"), "{stderr}");
@@ -67,7 +70,7 @@ fn a_refusal_that_the_node_words_for_nix_is_not_blamed_on_another_program() {
 
 #[test]
 fn errors_do_not_repeat_the_password_of_a_url() {
-    let home = Home::new();
+    let home = TempHome::new();
     let mut status = home.command("status --endpoint http://ci:sesame@127.0.0.1:9");
     check(&mut status, 2, &["endpoint http://ci:***@127.0.0.1:9: "]);
     let mut import = home.command("import attic --database postgres://ci:sesame@db/attic");

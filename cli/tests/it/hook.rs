@@ -7,11 +7,11 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::program::{Home, check};
+use crate::program::{TempHome, check};
 
-struct User(Home);
+struct HookUser(TempHome);
 
-impl User {
+impl HookUser {
     fn queue(&self) -> PathBuf {
         self.0.path().join("queue")
     }
@@ -43,7 +43,7 @@ fn numbered(number: u64) -> String {
 
 #[test]
 fn a_tilde_in_the_queue_variable_is_the_home_directory() {
-    let home = Home::new();
+    let home = TempHome::new();
     let elsewhere = tempfile::tempdir().unwrap();
     let hook = |queue: &str, message: &str| {
         let mut command = home.command("hook");
@@ -61,15 +61,15 @@ fn a_tilde_in_the_queue_variable_is_the_home_directory() {
 /// Whatever is wrong, Nix goes on building.
 #[test]
 fn the_hook_reports_errors_but_always_exits_0() {
-    let user = User(Home::new());
-    let check = |mut command: Command, wanted: &str| check(&mut command, 0, &[wanted]);
+    let user = HookUser(TempHome::new());
+    let check = |mut command: Command, expected: &str| check(&mut command, 0, &[expected]);
     let paths = [numbered(1), numbered(2)];
     check(user.hook(&paths), "");
     assert_eq!(user.queued().len(), 2);
     check(user.command("hook"), "OUT_PATHS is not set");
     check(user.command("hook --nonsense"), "--nonsense");
     let absent = "/nonexistent/queue";
-    for (name, value, wanted) in [
+    for (name, value, expected) in [
         (
             "OUT_PATHS",
             "/nix/store/x",
@@ -81,7 +81,7 @@ fn the_hook_reports_errors_but_always_exits_0() {
     ] {
         let mut command = user.hook(&paths);
         command.env(name, value);
-        check(command, wanted);
+        check(command, expected);
     }
     let mut nowhere = user.hook(&paths);
     nowhere.env_remove("ATTIC_NODE_QUEUE").env_remove("HOME");

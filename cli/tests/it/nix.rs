@@ -11,16 +11,16 @@ use attic_store::StorePath;
 use tempfile::TempDir;
 
 use crate::program::succeed;
-use crate::tree::{dumped, odd_tree};
+use crate::tree::{dump_nar, odd_tree};
 
 /// A store with one path in it.
-struct Fixture {
+struct ChrootStoreFixture {
     dir: TempDir,
     path: StorePath,
 }
 
-impl Fixture {
-    fn new() -> Fixture {
+impl ChrootStoreFixture {
+    fn new() -> ChrootStoreFixture {
         let dir = tempfile::tempdir().unwrap();
         let tree = dir.path().join("tree");
         odd_tree(&tree);
@@ -29,7 +29,7 @@ impl Fixture {
         nix.arg(dir.path().join("root")).args(["store", "add-path"]);
         let text = String::from_utf8(succeed(nix.arg(tree).env("HOME", dir.path()))).unwrap();
         let path = StorePath::parse_full(&Default::default(), text.trim()).unwrap();
-        Fixture { dir, path }
+        ChrootStoreFixture { dir, path }
     }
 
     fn root(&self) -> PathBuf {
@@ -48,10 +48,10 @@ impl Fixture {
 #[test]
 #[ignore = "needs Nix"]
 fn a_chroot_store_returns_path_info_and_location() {
-    let fixture = Fixture::new();
+    let fixture = ChrootStoreFixture::new();
     for extent in [QueryExtent::Paths, QueryExtent::Closure] {
-        let asked = [fixture.path.clone()].into();
-        let closure = fixture.store().query(&asked, extent).unwrap();
+        let requested = [fixture.path.clone()].into();
+        let closure = fixture.store().query(&requested, extent).unwrap();
         assert_eq!(closure.store_dir.as_str(), "/nix/store");
         let [path] = &closure.paths[..] else {
             panic!("one path: {closure:?}")
@@ -59,7 +59,7 @@ fn a_chroot_store_returns_path_info_and_location() {
         assert_eq!(path.info.path, fixture.path);
         assert_eq!(path.location, fixture.physical());
         assert!(path.info.ca.is_some());
-        let nar = dumped(&path.location).unwrap();
+        let nar = dump_nar(&path.location).unwrap();
         assert_eq!(nar.len() as u64, path.info.nar_size);
     }
 }
@@ -67,7 +67,7 @@ fn a_chroot_store_returns_path_info_and_location() {
 #[test]
 #[ignore = "needs Nix"]
 fn arguments_are_resolved_to_the_path_they_mean() {
-    let fixture = Fixture::new();
+    let fixture = ChrootStoreFixture::new();
     let dir = fixture.dir.path();
     let logical = PathBuf::from(format!("/nix/store/{}", fixture.path));
     symlink(&logical, dir.join("result")).unwrap();
@@ -94,7 +94,7 @@ fn arguments_are_resolved_to_the_path_they_mean() {
 #[test]
 #[ignore = "needs Nix"]
 fn non_store_paths_are_refused() {
-    let fixture = Fixture::new();
+    let fixture = ChrootStoreFixture::new();
     let dir = fixture.dir.path();
     symlink("loop", dir.join("loop")).unwrap();
     let store = fixture.store();
@@ -114,18 +114,18 @@ fn non_store_paths_are_refused() {
 /// Invalid paths are reported, are not fetched, and do not affect the rest of the query.
 #[test]
 #[ignore = "needs Nix"]
-fn paths_that_are_not_valid_are_set_apart() {
-    let fixture = Fixture::new();
+fn invalid_paths_are_reported_separately() {
+    let fixture = ChrootStoreFixture::new();
     let absent = ["x", "x.drv"].map(|name| {
         let path = format!("00000000000000000000000000000000-{name}");
         path.parse::<StorePath>().unwrap()
     });
     for extent in [QueryExtent::Paths, QueryExtent::Closure] {
-        let mut asked = BTreeSet::from(absent.clone());
-        let none = fixture.store().query(&asked, extent).unwrap();
-        assert_eq!((none.paths.len(), &none.invalid), (0, &asked));
-        asked.insert(fixture.path.clone());
-        let closure = fixture.store().query(&asked, extent).unwrap();
+        let mut requested = BTreeSet::from(absent.clone());
+        let none = fixture.store().query(&requested, extent).unwrap();
+        assert_eq!((none.paths.len(), &none.invalid), (0, &requested));
+        requested.insert(fixture.path.clone());
+        let closure = fixture.store().query(&requested, extent).unwrap();
         assert_eq!(closure.invalid, BTreeSet::from(absent.clone()));
         let [path] = &closure.paths[..] else {
             panic!("one path: {closure:?}")
@@ -137,7 +137,7 @@ fn paths_that_are_not_valid_are_set_apart() {
 #[test]
 #[ignore = "needs Nix"]
 fn an_empty_query_returns_no_paths() {
-    let fixture = Fixture::new();
+    let fixture = ChrootStoreFixture::new();
     let closure = fixture
         .store()
         .query(&BTreeSet::new(), QueryExtent::Closure);

@@ -35,7 +35,7 @@ fn remove(text: Option<&str>, name: &str) -> Option<String> {
 }
 
 /// The cache of this name at another node.
-fn elsewhere(name: &str) -> Substituter {
+fn substituter_at_other_node(name: &str) -> Substituter {
     Substituter {
         url: format!("http://192.0.2.7:7745/{name}"),
         public_keys: vec![format!("{name}:CCCC")],
@@ -117,7 +117,7 @@ fn same_named_caches_on_two_nodes_are_independent() {
     for original in ORIGINALS {
         let used = add(*original, "main").unwrap();
         let mut conf = NixConf::parse(Some(&used));
-        let other = elsewhere("main");
+        let other = substituter_at_other_node("main");
         assert!(conf.add(&main, &other));
         assert!(!conf.add(&main, &other));
         assert!(!conf.add(&main, &substituter("main")));
@@ -164,10 +164,10 @@ fn unuse_of_an_unused_cache_changes_nothing() {
 #[test]
 fn the_nixos_module_names_the_url_and_keys() {
     let module = substituter("main").nixos_module();
-    let wanted = "{\n  nix.settings = {\n    \
+    let expected = "{\n  nix.settings = {\n    \
                   extra-substituters = [ \"http://127.0.0.1:7745/main\" ];\n    \
                   extra-trusted-public-keys = [ \"main:AAAA\" \"main:BBBB\" ];\n  };\n}\n";
-    assert_eq!(module, wanted);
+    assert_eq!(module, expected);
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn a_block_is_recognised_however_an_editor_saves_it() {
 }
 
 #[test]
-fn words_that_a_person_puts_into_a_block_are_kept_and_named() {
+fn manual_additions_to_a_block_are_kept_and_reported() {
     let edited = add(Some(""), "main")
         .unwrap()
         .replace(
@@ -258,7 +258,7 @@ fn a_block_without_a_list_of_its_keys_loses_those_of_its_cache() {
 }
 
 #[test]
-fn a_key_that_nix_conf_cannot_hold_is_not_written() {
+fn a_key_that_nix_conf_cannot_express_is_not_written() {
     for name in ["a#b", "a b", "a\nsandbox = false"] {
         let mut odd = substituter("main");
         odd.public_keys.insert(0, format!("{name}:CCCC"));

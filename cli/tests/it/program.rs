@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// A home of its own, so that nothing of the user's is read or written.
-pub(crate) struct Home(TempDir);
+pub(crate) struct TempHome(TempDir);
 
-impl Home {
-    pub(crate) fn new() -> Home {
-        Home(tempfile::tempdir().unwrap())
+impl TempHome {
+    pub(crate) fn new() -> TempHome {
+        TempHome(tempfile::tempdir().unwrap())
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -62,14 +62,14 @@ pub(crate) fn succeed(command: &mut Command) -> Vec<u8> {
 }
 
 #[track_caller]
-pub(crate) fn assert_contains(text: &str, wanted: &str) {
-    assert!(text.contains(wanted), "no {wanted:?} in: {text}");
+pub(crate) fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "no {expected:?} in: {text}");
 }
 
 #[test]
 fn success_is_0() {
-    let home = Home::new();
-    let prints = |line: &str, wanted| assert_contains(&home.check(line, 0, ""), wanted);
+    let home = TempHome::new();
+    let prints = |line: &str, expected| assert_contains(&home.check(line, 0, ""), expected);
     prints("--help", "Exit codes: 0 all done");
     assert!(home.check("--version", 0, "").starts_with("attic-node "));
     prints("config show --defaults", "listen = \"127.0.0.1:7745\"");
@@ -81,7 +81,7 @@ fn success_is_0() {
 
 #[test]
 fn the_help_is_wrapped_for_a_person_and_not_for_a_script() {
-    let home = Home::new();
+    let home = TempHome::new();
     let width = |help: String| help.lines().map(str::len).max().unwrap();
     let mut help = home.command("push --help");
     assert!(width(check(&mut help, 0, &[])) > 100);
@@ -91,12 +91,12 @@ fn the_help_is_wrapped_for_a_person_and_not_for_a_script() {
 #[test]
 #[ignore = "needs Nix"]
 fn unuse_of_an_unused_cache_is_a_success() {
-    Home::new().check("unuse main", 0, "\"main\" was not in use");
+    TempHome::new().check("unuse main", 0, "\"main\" was not in use");
 }
 
 #[test]
 fn wrong_usage_is_2() {
-    let home = Home::new();
+    let home = TempHome::new();
     home.check("", 2, "Usage: attic-node");
     home.check("pushh main x", 2, "'push'");
     home.check("push main", 2, "--stdin");
@@ -109,12 +109,12 @@ fn wrong_usage_is_2() {
 
 #[test]
 fn config_check_refuses_unknown_keys_with_a_suggestion() {
-    let home = Home::new();
+    let home = TempHome::new();
     home.check("config check", 0, "the defaults are valid");
     let file = home.path().join("config.toml");
     fs::write(&file, "[http]\nlisten = '127.0.0.1:1'\n").unwrap();
-    let [check, status, up] =
-        ["config check", "status", "up"].map(|verb| format!("{verb} --config {}", file.display()));
+    let [check, status, up] = ["config check", "status", "up"]
+        .map(|subcommand| format!("{subcommand} --config {}", file.display()));
     home.check(&check, 0, "is valid");
     fs::write(&file, "[http]\nlisen = '127.0.0.1:1'\n").unwrap();
     home.check(&check, 2, "did you mean `http.listen`?");
@@ -131,9 +131,9 @@ fn config_check_refuses_unknown_keys_with_a_suggestion() {
 
 #[test]
 fn failure_is_1_with_a_hint() {
-    let home = Home::new();
+    let home = TempHome::new();
     let hint = "hint: start a node with: attic-node up";
-    for verb in [
+    for subcommand in [
         "status",
         "cache list",
         "ls main",
@@ -144,7 +144,7 @@ fn failure_is_1_with_a_hint() {
         "invite",
         "leave",
     ] {
-        assert_eq!(home.check(verb, 1, hint), "", "stdout is data");
+        assert_eq!(home.check(subcommand, 1, hint), "", "stdout is data");
     }
     home.check("push main /nonexistent/path", 1, "read /nonexistent/path");
     home.check("push main /etc/passwd", 1, "not in /nix/store");
@@ -156,7 +156,7 @@ fn failure_is_1_with_a_hint() {
 /// `join` starts a node if none is running, but an invalid ticket must not leave a node behind.
 #[test]
 fn join_starts_no_node_for_a_malformed_ticket() {
-    let home = Home::new();
+    let home = TempHome::new();
     let mut command = home.command("join attic1nonsense");
     command.env("ATTIC_NODE_HTTP_LISTEN", "127.0.0.1:0");
     let output = command.output().unwrap();
@@ -178,8 +178,8 @@ fn a_token_that_others_can_read_is_refused() {
     home.check(&line, 1, "hint: start a node");
 }
 
-fn data_dir_with_token() -> Home {
-    let home = Home::new();
+fn data_dir_with_token() -> TempHome {
+    let home = TempHome::new();
     let token = home.path().join("admin-token");
     fs::write(&token, "secret\n").unwrap();
     fs::set_permissions(&token, Permissions::from_mode(0o600)).unwrap();
@@ -194,9 +194,9 @@ fn the_token_is_not_sent_while_no_node_runs() {
     let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
     stranger.set_nonblocking(true).unwrap();
     let address = stranger.local_addr().unwrap().to_string();
-    let check = |verbs: &[&str], message: &str| {
-        for verb in verbs {
-            let line = format!("{verb} --data-dir {}", home.path().display());
+    let check = |subcommands: &[&str], message: &str| {
+        for subcommand in subcommands {
+            let line = format!("{subcommand} --data-dir {}", home.path().display());
             let mut command = home.command(&line);
             command.env("ATTIC_NODE_HTTP_LISTEN", &address);
             check(&mut command, 1, &[message]);
@@ -205,17 +205,17 @@ fn the_token_is_not_sent_while_no_node_runs() {
         }
     };
     let not_running = format!("no node runs in {}", home.path().display());
-    let verbs = ["status", "cache list", "gc", "key show main"];
-    check(&verbs, &not_running);
-    check(&verbs, "hint: start a node with: attic-node up");
+    let subcommands = ["status", "cache list", "gc", "key show main"];
+    check(&subcommands, &not_running);
+    check(&subcommands, "hint: start a node with: attic-node up");
     let lock = File::create(home.path().join("lock")).unwrap();
-    check(&verbs, &not_running);
+    check(&subcommands, &not_running);
     lock.lock().unwrap();
     // Each command waits several seconds.
     check(&["status"], "is starting or stopping");
     lock.unlock().unwrap();
     fs::write(home.path().join("address"), &address).unwrap();
-    check(&verbs, &not_running);
+    check(&subcommands, &not_running);
 }
 
 /// The token does go to the lock holder and to an explicit endpoint.
@@ -276,14 +276,14 @@ fn error_names_the_new_port_of_a_restarted_node() {
 
 #[test]
 fn pushing_nothing_is_success() {
-    let home = Home::new();
+    let home = TempHome::new();
     home.check("push main --stdin", 0, "🤷 Nothing selected.");
 }
 
 /// Scripts rely on events even from an empty push.
 #[test]
 fn an_empty_push_emits_json_events() {
-    let home = Home::new();
+    let home = TempHome::new();
     let plan = json!({
         "event": "plan", "cache": "main", "send": 0, "cached": 0, "upstream": 0, "too_large": 0,
     });
@@ -299,7 +299,7 @@ fn an_empty_push_emits_json_events() {
 /// `attic-node … | head` must not complain.
 #[test]
 fn a_closed_pipe_is_success() {
-    let home = Home::new();
+    let home = TempHome::new();
     let mut child = home
         .command("config show --defaults")
         .stdout(Stdio::piped())

@@ -8,26 +8,26 @@ const LOST: &str = "HTTP/1.1 504 Gateway Time-out\r\nContent-Length: 0\r\n";
 const ABSENT: &str = "HTTP/1.1 404 Not Found\r\nContent-Length: 57\r\n";
 const WHY: &str = r#"{"code":404,"error":"NotFound","message":"no such pin  "}"#;
 
-/// Deletes a pin on a mock node that sends `answers` in order.
-async fn delete_pin(answers: &[&str]) -> bool {
+/// Deletes a pin on a mock node that sends `responses` in order.
+async fn delete_pin(responses: &[&str]) -> bool {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let endpoint = format!("http://{address}").parse().unwrap();
     let client = Client::new(endpoint, None).unwrap();
     let cache = "main".parse().unwrap();
-    let answering = async {
-        for head in answers {
+    let responder = async {
+        for head in responses {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(stream.read_u8().await.unwrap());
             }
             let body = if *head == ABSENT { WHY } else { "" };
-            let answer = format!("{head}Connection: close\r\n\r\n{body}");
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            let response = format!("{head}Connection: close\r\n\r\n{body}");
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     };
-    let (deleted, ()) = tokio::join!(client.delete_pin(&cache, "pin"), answering);
+    let (deleted, ()) = tokio::join!(client.delete_pin(&cache, "pin"), responder);
     deleted.is_ok()
 }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use attic_node_core::nix_store::dump::{DumpError, dump};
 
 /// The NAR of a tree.
-pub(crate) fn dumped(path: &Path) -> Result<Vec<u8>, DumpError> {
+pub(crate) fn dump_nar(path: &Path) -> Result<Vec<u8>, DumpError> {
     let mut nar = Vec::new();
     let len = dump(path, None, |bytes| {
         nar.extend_from_slice(bytes);

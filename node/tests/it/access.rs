@@ -3,10 +3,10 @@
 use attic_node_core::api::CacheView;
 use hyper::Method;
 
-use crate::harness::{Sample, TestNode, store_path};
+use crate::harness::{SamplePath, TestNode, store_path};
 
 /// A node with a private cache that holds a path.
-async fn node_with_private(sample: &Sample) -> TestNode {
+async fn node_with_private(sample: &SamplePath) -> TestNode {
     let node = TestNode::start().await;
     node.create_cache("private", false).await;
     node.publish("private", sample).await;
@@ -16,7 +16,7 @@ async fn node_with_private(sample: &Sample) -> TestNode {
 /// A private cache looks like one that does not exist, whatever is asked of it.
 #[tokio::test]
 async fn denials_are_identical() {
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let node = node_with_private(&sample).await;
     let absent = store_path("absent");
     let objects = [
@@ -36,11 +36,11 @@ async fn denials_are_identical() {
         (Method::DELETE, 405),
     ] {
         for object in &objects {
-            let ask = |cache: &str| node.request(method.clone(), &format!("/{cache}/{object}"));
-            let wanted = ask("absent").send().await.expect(status).without_date();
-            let stranger = |cache| ask(cache).token("wrong");
-            for call in [ask("private"), stranger("private"), stranger("absent")] {
-                assert_eq!(call.send().await.without_date(), wanted, "{object}");
+            let request = |cache: &str| node.request(method.clone(), &format!("/{cache}/{object}"));
+            let expected = request("absent").send().await.expect(status).without_date();
+            let stranger = |cache| request(cache).token("wrong");
+            for call in [request("private"), stranger("private"), stranger("absent")] {
+                assert_eq!(call.send().await.without_date(), expected, "{object}");
             }
         }
     }
@@ -58,15 +58,18 @@ async fn denials_are_identical() {
 /// Responses from a public cache carry attic's visibility header.
 #[tokio::test]
 async fn responses_show_that_a_cache_is_public() {
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let node = node_with_private(&sample).await;
     node.publish("main", &sample).await;
     let nar = format!("nar/{}.nar.zst", sample.nar_hash().nix32());
     let narinfo = sample.narinfo_name();
     // The second narinfo response is cached.
     for object in ["nix-cache-info", &narinfo, &narinfo, &nar] {
-        let ask = |cache: &str| node.request(Method::GET, &format!("/{cache}/{object}"));
-        for (call, visibility) in [(ask("main"), "public"), (ask("private").admin(), "")] {
+        let request = |cache: &str| node.request(Method::GET, &format!("/{cache}/{object}"));
+        for (call, visibility) in [
+            (request("main"), "public"),
+            (request("private").admin(), ""),
+        ] {
             let reply = call.send().await.expect(200);
             let shown = reply.header("x-attic-cache-visibility");
             assert_eq!(shown, visibility, "{object}");
@@ -76,9 +79,9 @@ async fn responses_show_that_a_cache_is_public() {
 
 /// The hash of a private cache's NAR does not open it through a public cache.
 #[tokio::test]
-async fn a_hash_is_no_key_to_another_caches_nar() {
-    let secret = Sample::noise("secret", 300_000);
-    let shared = Sample::noise("shared", 300_000);
+async fn a_hash_grants_no_access_to_another_caches_nar() {
+    let secret = SamplePath::noise("secret", 300_000);
+    let shared = SamplePath::noise("shared", 300_000);
     let node = node_with_private(&secret).await;
     node.publish("private", &shared).await;
     node.publish("main", &shared).await;
@@ -99,11 +102,11 @@ async fn a_hash_is_no_key_to_another_caches_nar() {
 /// bytes stay until they are collected.
 #[tokio::test]
 async fn a_nar_is_shown_only_while_a_path_of_the_cache_has_it() {
-    let secret = Sample::noise("secret", 300_000);
+    let secret = SamplePath::noise("secret", 300_000);
     let mut node = node_with_private(&secret).await;
-    let gone = Sample::noise("gone", 300_000);
+    let gone = SamplePath::noise("gone", 300_000);
     node.publish("main", &gone).await;
-    let twin = gone.twin();
+    let twin = gone.with_same_nar();
     node.publish("main", &twin).await;
     node.remove(&gone).await;
     assert_eq!(statuses(&node, &gone).await, [200; 5], "its twin has it");
@@ -121,7 +124,7 @@ async fn a_nar_is_shown_only_while_a_path_of_the_cache_has_it() {
 }
 
 /// The statuses for each URL of a NAR in `main`.
-async fn statuses(node: &TestNode, sample: &Sample) -> [u16; 5] {
+async fn statuses(node: &TestNode, sample: &SamplePath) -> [u16; 5] {
     let zstd = sample.nar_target(".zst");
     let plain = sample.nar_target("");
     let replies = [
@@ -137,8 +140,8 @@ async fn statuses(node: &TestNode, sample: &Sample) -> [u16; 5] {
 /// A wrong, stale or malformed token reads a public cache like an anonymous client.
 #[tokio::test]
 async fn a_bad_token_does_not_spoil_reading_a_public_cache() {
-    let sample = Sample::file("sample", b"contents");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"contents");
+    let node = TestNode::with_path(&sample).await;
     let absent = format!("/main/{}.narinfo", store_path("absent").hash());
     let rows = [
         ("/main/nix-cache-info".to_owned(), 200),
@@ -158,7 +161,7 @@ async fn a_bad_token_does_not_spoil_reading_a_public_cache() {
 /// Writing is refused before anything is looked up.
 #[tokio::test]
 async fn writes_are_refused_alike_for_present_and_absent() {
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let node = node_with_private(&sample).await;
     let targets = [
         format!("/private/{}", sample.narinfo_name()),
@@ -247,7 +250,7 @@ async fn the_admin_api_is_closed_to_strangers() {
 
 #[tokio::test]
 async fn the_root_page_describes_the_node_and_names_no_cache() {
-    let node = node_with_private(&Sample::file("sample", b"contents")).await;
+    let node = node_with_private(&SamplePath::file("sample", b"contents")).await;
     let reply = node.get("/").await.expect(200);
     assert_eq!(reply.header("content-type"), "text/plain; charset=utf-8");
     let text = reply.text();
@@ -264,7 +267,7 @@ async fn the_root_page_describes_the_node_and_names_no_cache() {
 #[tokio::test]
 async fn foreign_hosts_are_refused() {
     let node = TestNode::with(&[("http.allowed-hosts", "cache.lan")]).await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     node.publish("main", &sample).await;
     let narinfo = sample.narinfo_target();
     node.get(&narinfo).await;
@@ -299,16 +302,16 @@ async fn foreign_hosts_are_refused() {
     }
     let absolute =
         "GET http://evil.example/main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    assert!(node.raw(absolute).await.starts_with("HTTP/1.1 421 "));
+    assert!(node.send_raw(absolute).await.starts_with("HTTP/1.1 421 "));
     let absolute = "GET http://localhost/main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\n\
                     Connection: close\r\n\r\n";
-    assert!(node.raw(absolute).await.starts_with("HTTP/1.1 200 "));
+    assert!(node.send_raw(absolute).await.starts_with("HTTP/1.1 200 "));
 }
 
 #[tokio::test]
 async fn other_methods_are_refused_and_change_nothing() {
-    let sample = Sample::file("sample", b"contents");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"contents");
+    let node = TestNode::with_path(&sample).await;
     let target = sample.narinfo_target();
     let before = node.get(&target).await.expect(200);
     for method in [
@@ -329,7 +332,7 @@ async fn other_methods_are_refused_and_change_nothing() {
 
 /// Nothing of a target reaches the disk.
 #[tokio::test]
-async fn traversal_is_answered_404() {
+async fn path_traversal_returns_404() {
     let node = TestNode::start().await;
     let targets = [
         "/../admin-token",
@@ -371,10 +374,10 @@ async fn traversal_is_answered_404() {
     ];
     for target in targets {
         let raw = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        let answer = node.raw(&raw).await;
-        let status = answer.split(' ').nth(1).unwrap_or_default();
-        assert!(matches!(status, "404" | "400"), "{target}: {answer}");
-        assert!(!answer.contains("passwd"), "{target} is reflected");
+        let response = node.send_raw(&raw).await;
+        let status = response.split(' ').nth(1).unwrap_or_default();
+        assert!(matches!(status, "404" | "400"), "{target}: {response}");
+        assert!(!response.contains("passwd"), "{target} is reflected");
     }
 
     let key = std::fs::read_to_string(node.data_dir().join("keys/main.key")).unwrap();
@@ -392,11 +395,11 @@ async fn traversal_is_answered_404() {
         for (method, rest) in [("GET", "\r\n"), ("HEAD", "\r\n"), ("PUT", &upload)] {
             let head = format!("{method} {target} HTTP/1.1\r\nHost: localhost\r\n");
             let request = format!("{head}Connection: close\r\n{rest}");
-            let answer = node.raw(&request).await;
-            let is_refused = answer.is_empty() || answer.starts_with("HTTP/1.1 4");
-            assert!(is_refused, "{method} {target}: {answer}");
+            let response = node.send_raw(&request).await;
+            let is_refused = response.is_empty() || response.starts_with("HTTP/1.1 4");
+            assert!(is_refused, "{method} {target}: {response}");
             for secret in [node.token(), key.trim(), &data_dir, "root:"] {
-                assert!(!answer.contains(secret), "{method} {target}: {answer}");
+                assert!(!response.contains(secret), "{method} {target}: {response}");
             }
         }
     }

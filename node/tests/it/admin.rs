@@ -8,7 +8,7 @@ use attic_store::{PublicKey, SecretKey, StoreDir, TrustedKeys};
 use hyper::Method;
 use serde_json::json;
 
-use crate::harness::{Sample, TestNode, store_path};
+use crate::harness::{SamplePath, TestNode, store_path};
 
 /// Probes need no token, and every series is there from the start.
 #[tokio::test]
@@ -31,12 +31,12 @@ async fn probes_and_metrics() {
     ] {
         assert_eq!(node.metric(series).await, 0.0, "{series}");
     }
-    let sample = Sample::noise("sample", 100_000);
+    let sample = SamplePath::noise("sample", 100_000);
     node.publish("main", &sample).await;
     let file_size = node.download(&sample).await.len() as f64;
     let hits = node.metric("narinfo_hits_total{source=\"local\"}").await;
     assert_eq!(hits, 1.0);
-    assert!(!node.has(&sample.twin()).await);
+    assert!(!node.has(&sample.with_same_nar()).await);
     assert_eq!(node.metric("narinfo_misses_total").await, 1.0);
     assert_eq!(node.metric("nar_sent_bytes_total").await, file_size);
     assert_eq!(node.metric("push_paths_total").await, 1.0);
@@ -58,9 +58,9 @@ async fn status_reports_addresses_and_state() {
 }
 
 #[tokio::test]
-async fn caches_come_and_go() {
+async fn caches_are_created_and_destroyed() {
     let node = TestNode::start().await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let create = json!({ "name": "team", "settings": { "priority": 20 } });
     let made: CacheView = node.post("caches", &create).await;
     assert_eq!((made.priority, made.public), (20, true));
@@ -112,23 +112,23 @@ async fn route_names_are_refused_as_cache_names() {
 #[tokio::test]
 async fn patch_changes_only_what_is_sent() {
     let node = TestNode::start().await;
-    let mut wanted: CacheView = node.api(Method::GET, "caches/main").ok().await;
-    wanted.priority = 10;
-    assert_eq!(node.configure(&json!({ "priority": 10 })).await, wanted);
+    let mut expected: CacheView = node.api(Method::GET, "caches/main").ok().await;
+    expected.priority = 10;
+    assert_eq!(node.configure(&json!({ "priority": 10 })).await, expected);
     let patch = async |body| node.call(Method::PATCH, "caches/main", &body).await;
     let unknown = patch(json!({ "prioritty": 1 })).await;
     unknown.expect_text(400, "expected one of");
-    let sample = Sample::file("sample", b"x");
+    let sample = SamplePath::file("sample", b"x");
     node.publish("main", &sample).await;
     patch(json!({"store_dir": "/gnu/store"})).await.expect(409);
     let after: CacheView = node.api(Method::GET, "caches/main").ok().await;
-    assert_eq!(after, wanted);
+    assert_eq!(after, expected);
 }
 
 #[tokio::test]
 async fn a_rotated_key_signs_everything_beside_the_old_one() {
-    let sample = Sample::file("sample", b"contents");
-    let mut node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"contents");
+    let mut node = TestNode::with_path(&sample).await;
     let old: CacheView = node.api(Method::GET, "caches/main").ok().await;
     let new: CacheView = node.api(Method::POST, "caches/main/key/rotate").ok().await;
     assert_eq!(new.old_public_keys, std::slice::from_ref(&old.public_key));
@@ -157,9 +157,9 @@ async fn a_rotated_key_signs_everything_beside_the_old_one() {
 #[tokio::test]
 async fn paths_are_listed_and_removed_unless_pinned() {
     let node = TestNode::start().await;
-    let library = Sample::file("library", b"library");
-    let program = Sample::file("program", b"program").referring_to(&[&library]);
-    let other = Sample::file("other", b"other");
+    let library = SamplePath::file("library", b"library");
+    let program = SamplePath::file("program", b"program").referring_to(&[&library]);
+    let other = SamplePath::file("other", b"other");
     for sample in [&library, &program, &other] {
         node.publish("main", sample).await;
     }
@@ -173,10 +173,10 @@ async fn paths_are_listed_and_removed_unless_pinned() {
         let Some(next) = page.next else { break };
         query = format!("limit=2&after={next}");
     }
-    let mut wanted = [&library, &program, &other].map(|sample| sample.path.clone());
+    let mut expected = [&library, &program, &other].map(|sample| sample.path.clone());
     listed.sort();
-    wanted.sort();
-    assert_eq!(listed, wanted, "each once");
+    expected.sort();
+    assert_eq!(listed, expected, "each once");
 
     let pin = |method, name: &str| node.api(method, &format!("caches/main/pins/{name}"));
     let body = json!({ "path": program.path });
@@ -216,8 +216,8 @@ async fn paths_are_listed_and_removed_unless_pinned() {
 #[tokio::test]
 async fn gc_frees_the_space_of_removed_paths() {
     let mut node = TestNode::start().await;
-    let kept = Sample::noise("kept", 2_000_000);
-    let doomed = Sample::noise("doomed", 3_000_000);
+    let kept = SamplePath::noise("kept", 2_000_000);
+    let doomed = SamplePath::noise("doomed", 3_000_000);
     node.publish("main", &kept).await;
     node.publish("main", &doomed).await;
     let doomed_url = node.narinfo("main", &doomed).await.url;

@@ -5,7 +5,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Sample, TestNode, store_path};
+use crate::harness::{SamplePath, TestNode, store_path};
 
 /// More than the buffers between a node and its client hold.
 const BODY_LEN: usize = 24 << 20;
@@ -13,13 +13,13 @@ const BODY_LEN: usize = 24 << 20;
 /// Sends a whole request before it reads the answer.
 async fn send_first(node: &TestNode, head: &str) -> String {
     let mut stream = node.begin(head, BODY_LEN).await;
-    let piece = vec![0; 1 << 20];
-    for _ in 0..BODY_LEN / piece.len() {
-        stream.write_all(&piece).await.expect("the node reads on");
+    let block = vec![0; 1 << 20];
+    for _ in 0..BODY_LEN / block.len() {
+        stream.write_all(&block).await.expect("the node reads on");
     }
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[tokio::test]
@@ -31,7 +31,7 @@ async fn a_refusal_reaches_a_client_that_is_still_sending() {
         "references": [], "sigs": [], "nar_size": BODY_LEN,
         "nar_hash": format!("sha256:{}", "0".repeat(64)),
     });
-    let nar = Sample::file("x", b"x").url();
+    let nar = SamplePath::file("x", b"x").url();
     let attic = format!("PUT /_api/v1/upload-path HTTP/1.1\r\nx-attic-nar-info: {info}");
     let rows = [
         (attic, 413, "TooLarge"),
@@ -39,11 +39,11 @@ async fn a_refusal_reaches_a_client_that_is_still_sending() {
         (format!("PUT /absent/{nar} HTTP/1.1"), 404, "no such cache"),
         ("POST /_node/v1/caches HTTP/1.1".into(), 413, "longer than"),
     ];
-    let answers = join_all(rows.iter().map(|(head, _, _)| send_first(&node, head))).await;
-    for ((head, status, reason), answer) in rows.iter().zip(answers) {
-        let wanted = format!("HTTP/1.1 {status} ");
-        assert!(answer.starts_with(&wanted), "{head}: {answer}");
-        assert!(answer.contains(reason), "{head}: {answer}");
+    let responses = join_all(rows.iter().map(|(head, _, _)| send_first(&node, head))).await;
+    for ((head, status, reason), response) in rows.iter().zip(responses) {
+        let expected = format!("HTTP/1.1 {status} ");
+        assert!(response.starts_with(&expected), "{head}: {response}");
+        assert!(response.contains(reason), "{head}: {response}");
     }
 }
 
@@ -65,7 +65,7 @@ async fn missing_cache_and_missing_permission_differ() {
     let node = TestNode::start().await;
     let created = node.issue(json!({"*": {"r": 1}})).await;
     let bearer = format!("Bearer {}", created.token);
-    let ask = async |method: Method, cache: &str| {
+    let request = async |method: Method, cache: &str| {
         let target = format!("/_api/v1/cache-config/{cache}");
         let call = node.request(method, &target);
         let reply = call.header("authorization", &bearer).send().await;
@@ -73,14 +73,14 @@ async fn missing_cache_and_missing_permission_differ() {
         body["error"].as_str().unwrap().to_owned()
     };
     for method in [Method::PATCH, Method::DELETE] {
-        assert_eq!(ask(method.clone(), "main").await, "AccessError");
-        assert_eq!(ask(method, "absent").await, "NoSuchCache");
+        assert_eq!(request(method.clone(), "main").await, "AccessError");
+        assert_eq!(request(method, "absent").await, "NoSuchCache");
     }
-    assert_eq!(ask(Method::POST, "absent").await, "AccessError");
+    assert_eq!(request(Method::POST, "absent").await, "AccessError");
     for (cache, error) in [("main", "AccessError"), ("absent", "NoSuchCache")] {
-        let asked = json!({"cache": cache, "store_path_hashes": []});
+        let body = json!({"cache": cache, "store_path_hashes": []});
         let call = node.request(Method::POST, "/_api/v1/get-missing-paths");
-        let call = call.header("authorization", &bearer).json(&asked);
+        let call = call.header("authorization", &bearer).json(&body);
         let body: Value = call.send().await.json();
         assert_eq!(body["error"], error);
     }

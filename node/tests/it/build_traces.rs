@@ -3,14 +3,14 @@
 use attic_store::{PublicKey, SecretKey, Signature};
 use serde_json::{Value, json};
 
-use crate::harness::{Sample, TestNode, store_path};
+use crate::harness::{SamplePath, TestNode, store_path};
 
 pub(crate) fn trace_name() -> String {
     format!("build-trace-v2/{}/out.doi", store_path("app.drv"))
 }
 
 /// The text that Nix signs.
-fn fingerprint(output: &Sample) -> Vec<u8> {
+fn fingerprint(output: &SamplePath) -> Vec<u8> {
     let key = json!({ "drvPath": store_path("app.drv"), "outputName": "out" });
     let trace = json!({ "key": key, "value": { "outPath": output.path } });
     trace.to_string().into_bytes()
@@ -26,7 +26,7 @@ async fn served(node: &TestNode) -> Value {
     serde_json::from_slice(&reply.expect(200).body).unwrap()
 }
 
-pub(crate) async fn is_signed_by_cache(node: &TestNode, output: &Sample) -> bool {
+pub(crate) async fn is_signed_by_cache(node: &TestNode, output: &SamplePath) -> bool {
     let key: PublicKey = node.configure(&json!({})).await.public_key.parse().unwrap();
     let trace = served(node).await;
     let signatures = trace["signatures"].as_array().into_iter().flatten();
@@ -38,7 +38,7 @@ pub(crate) async fn is_signed_by_cache(node: &TestNode, output: &Sample) -> bool
 #[tokio::test]
 async fn a_trace_is_signed_only_while_the_cache_has_its_output() {
     let node = TestNode::start().await;
-    let output = Sample::file("app", b"contents");
+    let output = SamplePath::file("app", b"contents");
     let trace = json!({ "outPath": output.path });
     put_trace(&node, trace.clone()).await;
     assert_eq!(served(&node).await, trace);
@@ -52,8 +52,8 @@ async fn a_trace_is_signed_only_while_the_cache_has_its_output() {
 
 #[tokio::test]
 async fn a_trace_that_is_uploaded_with_the_caches_signature_gets_no_second() {
-    let output = Sample::file("app", b"contents");
-    let node = TestNode::holding(&output).await;
+    let output = SamplePath::file("app", b"contents");
+    let node = TestNode::with_path(&output).await;
     put_trace(&node, json!({ "outPath": output.path })).await;
     let signed = served(&node).await;
     put_trace(&node, signed.clone()).await;
@@ -62,8 +62,8 @@ async fn a_trace_that_is_uploaded_with_the_caches_signature_gets_no_second() {
 
 #[tokio::test]
 async fn a_trace_is_signed_only_with_a_signature_that_the_cache_requires() {
-    let output = Sample::file("app", b"contents");
-    let node = TestNode::holding(&output).await;
+    let output = SamplePath::file("app", b"contents");
+    let node = TestNode::with_path(&output).await;
     let builder = SecretKey::generate("builder-1", [1; 32]).unwrap();
     let patch = json!({ "require_signed_by": [builder.public().to_string()] });
     node.configure(&patch).await;

@@ -3,7 +3,7 @@
 use attic_store::narinfo::Compression;
 use serde_json::{Value, json};
 
-use crate::harness::{Sample, TestNode, upload_url};
+use crate::harness::{SamplePath, TestNode, upload_url};
 use crate::upstream::server::compress;
 
 #[tokio::test]
@@ -11,7 +11,7 @@ async fn the_nar_with_debug_information_is_offered_plain() {
     let node = TestNode::start().await;
     let id = "0f".repeat(20);
     for (compression, ending) in [(Compression::Zstd, ".zst"), (Compression::Xz, ".xz")] {
-        let sample = Sample::noise(compression.as_str(), 700_000);
+        let sample = SamplePath::noise(compression.as_str(), 700_000);
         let file = compress(&sample.nar, compression);
         let own = format!("nar/{}.nar.zst", sample.nar_hash().nix32());
         // As `nix copy` names the NAR, and as this program's own `push` does.

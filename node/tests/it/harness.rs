@@ -42,7 +42,7 @@ impl TestNode {
     }
 
     /// A fresh node with one path in `main`.
-    pub(crate) async fn holding(sample: &Sample) -> TestNode {
+    pub(crate) async fn with_path(sample: &SamplePath) -> TestNode {
         let node = Self::start().await;
         node.publish("main", sample).await;
         node
@@ -92,24 +92,24 @@ impl TestNode {
         self.post("caches", &create).await
     }
 
-    pub(crate) async fn remove(&self, sample: &Sample) -> RemoveReply {
+    pub(crate) async fn remove(&self, sample: &SamplePath) -> RemoveReply {
         let removal = json!({ "paths": [sample.hash()] });
         self.post("caches/main/remove", &removal).await
     }
 
     /// Uploads a NAR as it is and its narinfo; the path is visible afterwards.
-    pub(crate) async fn publish(&self, cache: &str, sample: &Sample) {
+    pub(crate) async fn publish(&self, cache: &str, sample: &SamplePath) {
         let target = format!("/{cache}/{}", sample.url());
         self.put(&target, sample.nar.clone()).await.expect(201);
         let target = format!("/{cache}/{}", sample.narinfo_name());
         self.put(&target, sample.narinfo()).await.expect(201);
     }
 
-    pub(crate) async fn put_nar(&self, sample: &Sample) -> TestResponse {
+    pub(crate) async fn put_nar(&self, sample: &SamplePath) -> TestResponse {
         self.put(&sample.nar_target(""), sample.nar.clone()).await
     }
 
-    pub(crate) async fn put_narinfo(&self, sample: &Sample) -> TestResponse {
+    pub(crate) async fn put_narinfo(&self, sample: &SamplePath) -> TestResponse {
         self.put(&sample.narinfo_target(), sample.narinfo()).await
     }
 
@@ -120,27 +120,27 @@ impl TestNode {
     }
 
     /// The parsed narinfo of a path that must be there.
-    pub(crate) async fn narinfo(&self, cache: &str, sample: &Sample) -> NarInfo {
+    pub(crate) async fn narinfo(&self, cache: &str, sample: &SamplePath) -> NarInfo {
         let target = format!("/{cache}/{}", sample.narinfo_name());
         let reply = self.get(&target).await.expect(200);
         NarInfo::parse(&reply.body, &StoreDir::default()).unwrap()
     }
 
     /// Whether `main` serves the narinfo. Any status but 200 and 404 fails the test.
-    pub(crate) async fn has(&self, sample: &Sample) -> bool {
+    pub(crate) async fn has(&self, sample: &SamplePath) -> bool {
         let status = self.get(&sample.narinfo_target()).await.status;
         assert!(status == 200 || status == 404, "{status}");
         status == 200
     }
 
     /// Downloads a path of `main` as Nix does.
-    pub(crate) async fn download(&self, sample: &Sample) -> Bytes {
+    pub(crate) async fn download(&self, sample: &SamplePath) -> Bytes {
         let url = self.narinfo("main", sample).await.url;
         self.get(&format!("/main/{url}")).await.expect(200).body
     }
 
     /// Downloads a stored path, checks its NAR, and returns the compressed file.
-    pub(crate) async fn assert_serves(&self, sample: &Sample) -> Bytes {
+    pub(crate) async fn assert_serves(&self, sample: &SamplePath) -> Bytes {
         let file = self.download(sample).await;
         let nar = zstd::bulk::decompress(&file, sample.nar.len()).unwrap();
         assert!(nar == sample.nar, "wrong NAR for {}", sample.path);
@@ -174,7 +174,7 @@ impl TestNode {
     }
 
     /// Uploads only the first `len` bytes of a NAR.
-    pub(crate) async fn begin_upload(&self, sample: &Sample, len: usize) -> TcpStream {
+    pub(crate) async fn begin_upload(&self, sample: &SamplePath, len: usize) -> TcpStream {
         let head = format!("PUT {} HTTP/1.1", sample.nar_target(""));
         let mut stream = self.begin(&head, sample.nar.len()).await;
         stream.write_all(&sample.nar[..len]).await.unwrap();
@@ -200,11 +200,11 @@ impl TestNode {
     }
 
     /// Sends text as it is and reads until the node closes.
-    pub(crate) async fn raw(&self, text: &str) -> String {
+    pub(crate) async fn send_raw(&self, text: &str) -> String {
         let mut stream = self.connect("").await;
         // The node may answer and close before it has read everything.
         let _ = stream.write_all(text.as_bytes()).await;
-        closed(&mut stream).await
+        read_until_closed(&mut stream).await
     }
 
     /// Value of a series of `/metrics`, named without `attic_node_`.
@@ -218,12 +218,12 @@ impl TestNode {
 }
 
 /// Reads until the node closes the connection; panics when it does not.
-pub(crate) async fn closed(stream: &mut TcpStream) -> String {
-    let mut answer = Vec::new();
-    let read = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
+pub(crate) async fn read_until_closed(stream: &mut TcpStream) -> String {
+    let mut response = Vec::new();
+    let read = timeout(TIMEOUT, stream.read_to_end(&mut response)).await;
     // A reset is as good as an end.
     let _ = read.expect("the node closes the connection");
-    String::from_utf8_lossy(&answer).into_owned()
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 /// Shorter than the node's body idle timeout, so a node that waits for a body fails the test.
@@ -239,17 +239,17 @@ pub(crate) async fn until(event: &str, has_happened: impl AsyncFn() -> bool) {
 
 /// A store path with its NAR.
 #[derive(Clone, Debug)]
-pub(crate) struct Sample {
+pub(crate) struct SamplePath {
     pub(crate) path: StorePath,
     pub(crate) nar: Vec<u8>,
     pub(crate) references: BTreeSet<StorePath>,
     pub(crate) deriver: Option<StorePath>,
 }
 
-impl Sample {
+impl SamplePath {
     /// A path called `name` that is one file of `contents`.
-    pub(crate) fn file(name: &str, contents: &[u8]) -> Sample {
-        Sample {
+    pub(crate) fn file(name: &str, contents: &[u8]) -> SamplePath {
+        SamplePath {
             path: store_path(name),
             nar: nar(contents),
             references: BTreeSet::new(),
@@ -258,11 +258,11 @@ impl Sample {
     }
 
     /// A path that is one file of `len` bytes which do not compress.
-    pub(crate) fn noise(name: &str, len: usize) -> Sample {
-        Sample::file(name, &noise(name, len))
+    pub(crate) fn noise(name: &str, len: usize) -> SamplePath {
+        SamplePath::file(name, &noise(name, len))
     }
 
-    pub(crate) fn referring_to(mut self, others: &[&Sample]) -> Sample {
+    pub(crate) fn referring_to(mut self, others: &[&SamplePath]) -> SamplePath {
         self.references
             .extend(others.iter().map(|other| other.path.clone()));
         self
@@ -289,7 +289,7 @@ impl Sample {
     }
 
     /// Another path with the same NAR.
-    pub(crate) fn twin(&self) -> Sample {
+    pub(crate) fn with_same_nar(&self) -> SamplePath {
         let mut twin = self.clone();
         twin.path = store_path("twin");
         twin

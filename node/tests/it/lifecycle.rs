@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-use crate::harness::{Sample, TIMEOUT, TestNode, closed};
+use crate::harness::{SamplePath, TIMEOUT, TestNode, read_until_closed};
 
 /// A first start makes everything a user needs.
 #[tokio::test]
@@ -97,8 +97,8 @@ async fn a_start_that_never_served_is_not_the_first() {
 /// Nothing that was accepted is cut off by a stop.
 #[tokio::test]
 async fn a_shutdown_finishes_downloads_and_closes_idle_connections() {
-    let sample = Sample::noise("sample", 30_000_000);
-    let mut node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 30_000_000);
+    let mut node = TestNode::with_path(&sample).await;
     let mut idle = node.begin_get("/healthz", 12).await;
     let mut download = node.begin_get(&sample.nar_target(""), 12).await;
     let address = node.address();
@@ -118,10 +118,10 @@ async fn a_shutdown_finishes_downloads_and_closes_idle_connections() {
 #[tokio::test]
 async fn a_shutdown_finishes_an_upload() {
     let mut node = TestNode::start().await;
-    let sample = Sample::noise("sample", 3_000_000);
+    let sample = SamplePath::noise("sample", 3_000_000);
     let target = sample.nar_target("");
-    let answer = across_a_shutdown(&mut node, &format!("PUT {target}"), &sample.nar).await;
-    assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
+    let response = across_a_shutdown(&mut node, &format!("PUT {target}"), &sample.nar).await;
+    assert!(response.starts_with("HTTP/1.1 201 "), "{response}");
     node.head(&target).await.expect(200);
     node.put_narinfo(&sample).await.expect(201);
 }
@@ -130,11 +130,11 @@ async fn a_shutdown_finishes_an_upload() {
 #[tokio::test]
 async fn a_shutdown_finishes_a_commit() {
     let mut node = TestNode::start().await;
-    let sample = Sample::noise("sample", 3_000_000);
+    let sample = SamplePath::noise("sample", 3_000_000);
     let (target, body) = crate::push::ready_to_commit(&node, &sample).await;
-    let answer = across_a_shutdown(&mut node, &format!("POST {target}"), &body).await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    assert!(answer.contains("\"status\":\"ok\""), "{answer}");
+    let response = across_a_shutdown(&mut node, &format!("POST {target}"), &body).await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+    assert!(response.contains("\"status\":\"ok\""), "{response}");
     node.assert_serves(&sample).await;
 }
 
@@ -153,18 +153,18 @@ async fn across_a_shutdown(node: &mut TestNode, request: &str, body: &[u8]) -> S
             tokio::task::yield_now().await;
         }
         stream.write_all(&body[body.len() / 2..]).await.unwrap();
-        closed(&mut stream).await
+        read_until_closed(&mut stream).await
     };
-    let ((), answer) = tokio::join!(node.stop(), finish);
+    let ((), response) = tokio::join!(node.stop(), finish);
     node.boot().await;
-    answer
+    response
 }
 
 /// A client that never finishes cannot keep the node from stopping.
 #[tokio::test]
 async fn a_shutdown_is_bounded() {
     let mut node = TestNode::with(&[("http.shutdown-timeout", "200ms")]).await;
-    let sample = Sample::noise("sample", 30_000_000);
+    let sample = SamplePath::noise("sample", 30_000_000);
     node.publish("main", &sample).await;
     let _stalled = node.begin_get(&sample.nar_target(""), 12).await;
     timeout(TIMEOUT, node.stop()).await.unwrap();
@@ -172,8 +172,8 @@ async fn a_shutdown_is_bounded() {
 
 #[tokio::test]
 async fn the_unix_socket_serves_without_a_host() {
-    let sample = Sample::file("sample", b"contents");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"contents");
+    let node = TestNode::with_path(&sample).await;
     let stream = UnixStream::connect(node.data_dir().join("node.sock"))
         .await
         .unwrap();
@@ -196,8 +196,8 @@ async fn a_stale_socket_is_replaced() {
 
 #[tokio::test]
 async fn the_store_can_be_worked_on_while_no_node_runs() {
-    let sample = Sample::noise("sample", 300_000);
-    let mut node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 300_000);
+    let mut node = TestNode::with_path(&sample).await;
     node.stop().await;
     let config = node.config();
     let report = tokio::task::spawn_blocking(move || {

@@ -8,10 +8,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::harness::{Sample, TIMEOUT, TestNode, closed, store_path, until};
+use crate::harness::{SamplePath, TIMEOUT, TestNode, read_until_closed, store_path, until};
 
 #[tokio::test]
-async fn a_slow_head_is_cut_off_however_it_drips() {
+async fn a_slowly_sent_request_head_times_out() {
     let node = TestNode::with(&[("http.header-timeout", "200ms")]).await;
     let mut silent = TcpStream::connect(node.address()).await.unwrap();
     let mut dripping = TcpStream::connect(node.address()).await.unwrap();
@@ -25,7 +25,7 @@ async fn a_slow_head_is_cut_off_however_it_drips() {
         }
     };
     timeout(TIMEOUT, drip).await.expect("the node closes");
-    assert_eq!(closed(&mut silent).await, "");
+    assert_eq!(read_until_closed(&mut silent).await, "");
     node.get("/main/nix-cache-info").await.expect(200);
 }
 
@@ -36,26 +36,30 @@ async fn an_idle_connection_is_closed_and_a_kept_one_is_not() {
     let request = b"GET /main/nix-cache-info HTTP/1.1\r\nHost: localhost\r\n\r\n";
     for _ in 0..3 {
         stream.write_all(request).await.unwrap();
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"Priority: 30\n") {
-            let read = stream.read_buf(&mut answer).await.unwrap();
+        let mut response = Vec::new();
+        while !response.ends_with(b"Priority: 30\n") {
+            let read = stream.read_buf(&mut response).await.unwrap();
             assert_ne!(read, 0, "the node closed a connection that is in use");
         }
     }
-    closed(&mut stream).await;
+    read_until_closed(&mut stream).await;
 }
 
 #[tokio::test]
-async fn a_stalled_body_is_answered_408() {
+async fn a_stalled_body_returns_408() {
     let node = TestNode::with(&[("http.body-idle-timeout", "200ms")]).await;
-    let sample = Sample::noise("sample", 1_000_000);
+    let sample = SamplePath::noise("sample", 1_000_000);
     let mut stalled = Vec::new();
     for _ in 0..50 {
         stalled.push(node.begin_upload(&sample, 1000).await);
     }
     node.get("/main/nix-cache-info").await.expect(200);
     for mut stream in stalled {
-        assert!(closed(&mut stream).await.starts_with("HTTP/1.1 408 "));
+        assert!(
+            read_until_closed(&mut stream)
+                .await
+                .starts_with("HTTP/1.1 408 ")
+        );
     }
     node.head(&sample.nar_target("")).await.expect(404);
 }
@@ -64,7 +68,7 @@ async fn a_stalled_body_is_answered_408() {
 #[tokio::test]
 async fn a_client_that_takes_no_bytes_is_dropped() {
     let node = TestNode::with(&[("http.send-idle-timeout", "300ms")]).await;
-    let sample = Sample::noise("sample", 40_000_000);
+    let sample = SamplePath::noise("sample", 40_000_000);
     node.publish("main", &sample).await;
     let mut stream = node.begin_get(&sample.nar_target(".zst"), 12).await;
     // The metrics request itself uses one connection.
@@ -76,7 +80,7 @@ async fn a_client_that_takes_no_bytes_is_dropped() {
 }
 
 #[tokio::test]
-async fn at_the_limit_the_longest_idle_connection_makes_way() {
+async fn at_the_limit_the_longest_idle_connection_is_closed() {
     let node = TestNode::with(&[("http.connections-max", "4")]).await;
     let park = || node.begin_get("/main/nix-cache-info", 12);
     let mut parked = [park().await, park().await, park().await, park().await];
@@ -84,7 +88,12 @@ async fn at_the_limit_the_longest_idle_connection_makes_way() {
         node.get("/main/nix-cache-info").await.expect(200);
     }
     assert_eq!(node.metric("connections_refused_total").await, 0.0);
-    select_all(parked.iter_mut().map(|stream| Box::pin(closed(stream)))).await;
+    select_all(
+        parked
+            .iter_mut()
+            .map(|stream| Box::pin(read_until_closed(stream))),
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -106,8 +115,8 @@ async fn heads_and_paths_are_bounded() {
             let request = format!(
                 "GET /main/{name} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
             );
-            let answer = node.raw(&request).await;
-            let status = answer.split(' ').nth(1).unwrap_or("closed");
+            let response = node.send_raw(&request).await;
+            let status = response.split(' ').nth(1).unwrap_or("closed");
             assert!(
                 matches!(status, "404" | "414" | "431" | "closed"),
                 "{len}: {status}"
@@ -117,9 +126,9 @@ async fn heads_and_paths_are_bounded() {
     let long = format!("X: {}\r\n", "a".repeat(1 << 20));
     for headers in [long, "X: y\r\n".repeat(1000)] {
         let request = format!("GET / HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
-        let answer = node.raw(&request).await;
-        let is_refused = answer.is_empty() || answer.starts_with("HTTP/1.1 431");
-        assert!(is_refused, "{answer}");
+        let response = node.send_raw(&request).await;
+        let is_refused = response.is_empty() || response.starts_with("HTTP/1.1 431");
+        assert!(is_refused, "{response}");
     }
     node.get("/main/nix-cache-info").await.expect(200);
 }
@@ -140,8 +149,8 @@ async fn ambiguous_requests_are_refused() {
     for request in rows {
         let mut stream = node.connect(request).await;
         stream.shutdown().await.unwrap();
-        let answer = closed(&mut stream).await;
-        let first = answer.lines().next().unwrap_or("closed");
+        let response = read_until_closed(&mut stream).await;
+        let first = response.lines().next().unwrap_or("closed");
         assert!(
             first == "closed" || first.contains(" 400 "),
             "{request:?}: {first}"
@@ -151,26 +160,28 @@ async fn ambiguous_requests_are_refused() {
 
 /// With conflicting framing headers, trailing bytes are not parsed as another request.
 #[tokio::test]
-async fn a_smuggled_request_is_not_answered() {
+async fn a_smuggled_request_gets_no_response() {
     let node = TestNode::start().await;
     let request = format!(
         "PUT /main/x HTTP/1.1\r\nHost: localhost\r\nAuthorization: {}\r\nContent-Length: 5\r\n\
          Transfer-Encoding: chunked\r\n\r\n0\r\n\r\nGET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n",
         node.bearer()
     );
-    let answers = node.raw(&request).await;
+    let responses = node.send_raw(&request).await;
     // The close may overtake the only response.
-    assert!(answers.matches("HTTP/1.1").count() <= 1, "{answers}");
+    assert!(responses.matches("HTTP/1.1").count() <= 1, "{responses}");
     assert!(
-        answers.is_empty() || answers.contains("connection: close"),
-        "{answers}"
+        responses.is_empty() || responses.contains("connection: close"),
+        "{responses}"
     );
 }
 
 #[tokio::test]
 async fn old_and_pipelining_clients_are_served() {
     let node = TestNode::start().await;
-    let old = node.raw("GET /main/nix-cache-info HTTP/1.0\r\n\r\n").await;
+    let old = node
+        .send_raw("GET /main/nix-cache-info HTTP/1.0\r\n\r\n")
+        .await;
     assert!(
         old.starts_with("HTTP/1.0 200 ") && old.contains("Priority: 30"),
         "{old}"
@@ -183,13 +194,13 @@ async fn old_and_pipelining_clients_are_served() {
         + &one("HEAD", &absent, "")
         + &one("GET", &absent, "")
         + &one("GET", "/main/nix-cache-info", "Connection: close\r\n");
-    let answers = node.raw(&batch).await;
-    let statuses: Vec<_> = answers
+    let responses = node.send_raw(&batch).await;
+    let statuses: Vec<_> = responses
         .split("HTTP/1.1 ")
         .skip(1)
-        .map(|answer| &answer[..3])
+        .map(|response| &response[..3])
         .collect();
-    assert_eq!(statuses, ["200", "404", "404", "200"], "{answers}");
+    assert_eq!(statuses, ["200", "404", "404", "200"], "{responses}");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use attic_store::narinfo::Compression;
 use attic_store::{NarInfo, StoreDir};
 use hyper::Method;
 
-use crate::harness::{Sample, TestNode};
+use crate::harness::{SamplePath, TestNode};
 use crate::upload::suffix;
 use crate::upstream::server::compress;
 
@@ -25,7 +25,7 @@ fn plain(reply: &TestResponse, compression: Compression) -> Vec<u8> {
 #[tokio::test]
 async fn a_nar_stays_readable_at_its_upload_url() {
     let mut node = TestNode::start().await;
-    let samples = Compression::ALL.map(|form| (form, Sample::noise(form.as_str(), 700_000)));
+    let samples = Compression::ALL.map(|form| (form, SamplePath::noise(form.as_str(), 700_000)));
     let mut targets = Vec::new();
     for (compression, sample) in &samples {
         let file = compress(&sample.nar, *compression);
@@ -52,14 +52,14 @@ async fn a_nar_of_attic_is_read_as_attic_compressed_it() {
         Compression::Br,
         Compression::Zstd,
     ];
-    let samples = forms.map(|form| (form, Sample::noise(form.as_str(), 700_000)));
+    let samples = forms.map(|form| (form, SamplePath::noise(form.as_str(), 700_000)));
     let mut nars = AtticNarKinds::default();
     for (compression, sample) in &samples {
         node.publish("main", sample).await;
         nars.compressions.insert(sample.hash(), *compression);
     }
     nars.compressions
-        .insert(Sample::file("absent", b"").hash(), Compression::Xz);
+        .insert(SamplePath::file("absent", b"").hash(), Compression::Xz);
     let noted = node.api(Method::POST, "caches/main/attic-nars").json(&nars);
     noted.send().await.expect(204);
     for (compression, sample) in &samples {
@@ -73,8 +73,8 @@ async fn a_nar_of_attic_is_read_as_attic_compressed_it() {
 /// Nix 2.3 stops at a compression that it does not know.
 #[tokio::test]
 async fn a_client_that_reads_no_zstd_is_offered_the_plain_nar() {
-    let sample = Sample::noise("sample", 700_000);
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 700_000);
+    let node = TestNode::with_path(&sample).await;
     let target = sample.narinfo_target();
     for (agent, compression) in [
         ("curl/7.71.1 Nix/2.3.16", Compression::None),

@@ -11,12 +11,12 @@ use attic_store::narinfo::Compression;
 use hyper::Method;
 use tokio::task::spawn_blocking;
 
-use crate::harness::{Sample, TestNode, until};
-use crate::upstream::server::{Behaviour, Server, compress};
+use crate::harness::{SamplePath, TestNode, until};
+use crate::upstream::server::{FakeUpstream, ResponseBehaviour, compress};
 
 #[tokio::test]
 async fn narinfos_with_a_content_encoding_are_read() {
-    let upstream = Server::start("up-1").await;
+    let upstream = FakeUpstream::start("up-1").await;
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
     let codings = [
         ("none", Compression::None),
@@ -26,7 +26,7 @@ async fn narinfos_with_a_content_encoding_are_read() {
         ("xz", Compression::Xz),
     ];
     for (coding, compression) in codings {
-        let sample = Sample::file(coding, b"x");
+        let sample = SamplePath::file(coding, b"x");
         upstream.add(&sample, Compression::Xz);
         let narinfo = upstream.narinfo(&sample, b"", Compression::Xz);
         let text = narinfo.print(&StoreDir::default());
@@ -38,10 +38,10 @@ async fn narinfos_with_a_content_encoding_are_read() {
 
 #[tokio::test]
 async fn an_upstream_serving_html_is_unhealthy() {
-    let upstream = Server::start("up-1").await;
+    let upstream = FakeUpstream::start("up-1").await;
     let node = TestNode::with_file(&upstream.config("priority = 1"), &[]).await;
-    let sample = Sample::file("sample", b"x");
-    let good = Sample::file("good", b"x");
+    let sample = SamplePath::file("sample", b"x");
+    let good = SamplePath::file("good", b"x");
     let page = b"<!doctype html>\n<title>Log in</title>\n".to_vec();
     upstream.put(&sample.narinfo_name(), page);
     upstream.add(&good, Compression::Xz);
@@ -61,23 +61,29 @@ async fn an_upstream_serving_html_is_unhealthy() {
 /// A server that encodes on the fly would take a range for one of the plain file.
 #[tokio::test]
 async fn nars_with_a_content_encoding_are_read_from_the_start_after_a_break() {
-    let upstream = Server::start("up-1").await;
+    let upstream = FakeUpstream::start("up-1").await;
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
     for (coding, outer, inner) in [
         ("gzip", Compression::Gzip, Compression::None),
         ("br", Compression::Br, Compression::Xz),
         ("zstd", Compression::Zstd, Compression::Zstd),
     ] {
-        let sample = Sample::noise(coding, 1 << 20);
+        let sample = SamplePath::noise(coding, 1 << 20);
         upstream.add(&sample, inner);
         let file = compress(&compress(&sample.nar, inner), outer);
         upstream.put_encoded(&format!("nar/{}.file", sample.hash()), file, coding);
-        upstream.behaviour("nar/", &[Behaviour::CutAfter(300_000), Behaviour::Serve]);
+        upstream.behaviour(
+            "nar/",
+            &[
+                ResponseBehaviour::CutAfter(300_000),
+                ResponseBehaviour::Serve,
+            ],
+        );
         assert!(node.download(&sample).await == sample.nar, "{coding}");
         let requests = upstream.requests(&format!("nar/{}", sample.hash()));
         let ranges: Vec<_> = requests
             .iter()
-            .map(|asked| asked.range.as_deref())
+            .map(|request| request.range.as_deref())
             .collect();
         assert_eq!(ranges, [None, None], "{coding}");
     }
@@ -86,13 +92,13 @@ async fn nars_with_a_content_encoding_are_read_from_the_start_after_a_break() {
 /// The pause that the upstream asks for is longer than the deadline of a lookup.
 #[tokio::test]
 async fn requests_that_an_upstream_refuses_for_now_are_repeated() {
-    let upstream = Server::start("up-1").await;
-    let sample = Sample::file("a", b"x");
+    let upstream = FakeUpstream::start("up-1").await;
+    let sample = SamplePath::file("a", b"x");
     upstream.add(&sample, Compression::Xz);
-    let busy = Behaviour::Status(503);
-    let serve = Behaviour::Serve;
-    upstream.behaviour("narinfo", &[busy, Behaviour::Throttle(3), serve]);
-    upstream.behaviour("nar/", &[Behaviour::Throttle(1), busy, serve]);
+    let busy = ResponseBehaviour::Status(503);
+    let serve = ResponseBehaviour::Serve;
+    upstream.behaviour("narinfo", &[busy, ResponseBehaviour::Throttle(3), serve]);
+    upstream.behaviour("nar/", &[ResponseBehaviour::Throttle(1), busy, serve]);
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
     let begun = Instant::now();
     assert_eq!(node.download(&sample).await, sample.nar);
@@ -102,10 +108,10 @@ async fn requests_that_an_upstream_refuses_for_now_are_repeated() {
 
 #[tokio::test]
 async fn an_upstream_that_keeps_refusing_is_retried_for_one_path_only() {
-    let upstream = Server::start("up-1").await;
-    upstream.behaviour("narinfo", &[Behaviour::Status(503)]);
+    let upstream = FakeUpstream::start("up-1").await;
+    upstream.behaviour("narinfo", &[ResponseBehaviour::Status(503)]);
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
-    let [first, second] = ["a", "b"].map(|name| Sample::file(name, b"x"));
+    let [first, second] = ["a", "b"].map(|name| SamplePath::file(name, b"x"));
     assert!(!node.has(&first).await && !node.has(&second).await);
     assert!(upstream.requests(&first.hash().to_string()).len() > 1);
     assert_eq!(upstream.requests(&second.hash().to_string()).len(), 1);
@@ -114,15 +120,15 @@ async fn an_upstream_that_keeps_refusing_is_retried_for_one_path_only() {
 /// An object store answers 403 for a missing file, but not for `nix-cache-info`.
 #[tokio::test]
 async fn an_upstream_that_forbids_everything_is_unhealthy() {
-    let private = Server::start("up-1").await;
-    let store = Server::start("up-2").await;
-    private.behaviour("", &[Behaviour::Status(403)]);
-    store.behaviour("narinfo", &[Behaviour::Status(403)]);
+    let private = FakeUpstream::start("up-1").await;
+    let store = FakeUpstream::start("up-2").await;
+    private.behaviour("", &[ResponseBehaviour::Status(403)]);
+    store.behaviour("narinfo", &[ResponseBehaviour::Status(403)]);
     store.put("nix-cache-info", b"StoreDir: /nix/store\n".to_vec());
     let file = private.config("priority = 1") + &store.config("priority = 1");
     let node = TestNode::with_file(&file, &[]).await;
     for name in ["a", "b", "c"] {
-        assert!(!node.has(&Sample::file(name, b"x")).await);
+        assert!(!node.has(&SamplePath::file(name, b"x")).await);
     }
     let status: NodeStatus = node.api(Method::GET, "status").ok().await;
     assert!(!status.upstreams[0].healthy && status.upstreams[1].healthy);
@@ -142,13 +148,13 @@ async fn an_upstream_that_forbids_everything_is_unhealthy() {
 
 #[tokio::test]
 async fn an_import_undoes_content_encodings_and_outlasts_refusals() {
-    let server = Server::start("up-1").await;
-    let plain = Sample::noise("a", 1 << 20).nar;
+    let server = FakeUpstream::start("up-1").await;
+    let plain = SamplePath::noise("a", 1 << 20).nar;
     server.put_encoded("file", compress(&plain, Compression::Gzip), "gzip");
     let behaviour = [
-        Behaviour::Status(429),
-        Behaviour::CutAfter(9),
-        Behaviour::Serve,
+        ResponseBehaviour::Status(429),
+        ResponseBehaviour::CutAfter(9),
+        ResponseBehaviour::Serve,
     ];
     server.behaviour("file", &behaviour);
     let web = WebClient::new(client_config(Vec::new()), Default::default());

@@ -17,33 +17,33 @@ use tokio::time::Instant;
 use crate::harness::{TestNode, until};
 
 /// An identity provider in this process.
-struct Issuer {
+struct FakeOidcProvider {
     url: String,
     keys: Arc<Mutex<Vec<Jwk>>>,
     /// Requests received.
-    asked: Arc<AtomicU64>,
+    request_count: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
-impl Issuer {
-    async fn start() -> Issuer {
+impl FakeOidcProvider {
+    async fn start() -> FakeOidcProvider {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let keys = Arc::new(Mutex::new(Vec::new()));
         let published = Arc::clone(&keys);
         let own = url.clone();
-        let asked = Arc::new(AtomicU64::new(0));
-        let count = Arc::clone(&asked);
+        let request_count = Arc::new(AtomicU64::new(0));
+        let count = Arc::clone(&request_count);
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 count.fetch_add(1, Ordering::Relaxed);
-                answer(client, &own, &published).await;
+                respond(client, &own, &published).await;
             }
         });
-        Issuer {
+        FakeOidcProvider {
             url,
             keys,
-            asked,
+            request_count,
             task,
         }
     }
@@ -74,7 +74,7 @@ impl Issuer {
     }
 }
 
-impl Drop for Issuer {
+impl Drop for FakeOidcProvider {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -89,7 +89,7 @@ fn signing_key(seed: u8) -> EncodingKey {
     EncodingKey::from_ec_der(&[HEAD, &[seed; 32]].concat())
 }
 
-async fn answer(mut client: TcpStream, url: &str, keys: &Mutex<Vec<Jwk>>) {
+async fn respond(mut client: TcpStream, url: &str, keys: &Mutex<Vec<Jwk>>) {
     let (reader, mut writer) = client.split();
     let mut lines = BufReader::new(reader.take(8192)).lines();
     let target = lines.next_line().await.unwrap().unwrap_or_default();
@@ -103,9 +103,9 @@ async fn answer(mut client: TcpStream, url: &str, keys: &Mutex<Vec<Jwk>>) {
         serde_json::to_string(&JwkSet { keys }).unwrap()
     };
     let len = body.len();
-    let answer =
+    let response =
         format!("HTTP/1.1 200 OK\r\ncontent-length: {len}\r\nconnection: close\r\n\r\n{body}");
-    writer.write_all(answer.as_bytes()).await.unwrap();
+    writer.write_all(response.as_bytes()).await.unwrap();
 }
 
 async fn exchange(node: &TestNode, token: &str) -> TestResponse {
@@ -115,7 +115,7 @@ async fn exchange(node: &TestNode, token: &str) -> TestResponse {
 
 #[tokio::test]
 async fn oidc_claims_are_exchanged_for_rights() {
-    let issuer = Issuer::start().await;
+    let issuer = FakeOidcProvider::start().await;
     issuer.publish(&[1]);
     let file = format!(
         "[[oidc]]\nissuer = \"{}\"\naudience = \"our-cache\"\n\
@@ -155,7 +155,7 @@ async fn oidc_claims_are_exchanged_for_rights() {
 /// A new key is fetched on the first token it signed.
 #[tokio::test]
 async fn keys_of_a_provider_may_change() {
-    let issuer = Issuer::start().await;
+    let issuer = FakeOidcProvider::start().await;
     issuer.publish(&[2, 3]);
     let file = format!(
         "[[oidc]]\nissuer = \"{}\"\naudience = \"our-cache\"\nclaims = \"sub=*\"\npull = \"*\"\n",
@@ -173,14 +173,14 @@ async fn keys_of_a_provider_may_change() {
     until("the new key is fetched", is_accepted).await;
     // Key refreshes are rate-limited. Each takes two requests.
     let times = 2 + begun.elapsed().as_secs() / 10;
-    let asked = issuer.asked.load(Ordering::Relaxed);
-    assert!(asked <= 2 * times, "{asked} requests");
+    let request_count = issuer.request_count.load(Ordering::Relaxed);
+    assert!(request_count <= 2 * times, "{request_count} requests");
 }
 
 /// Regression: repeated exchanges filled the token list and left no room for the admin's tokens.
 #[tokio::test]
 async fn exchanged_tokens_are_not_stored() {
-    let issuer = Issuer::start().await;
+    let issuer = FakeOidcProvider::start().await;
     issuer.publish(&[1]);
     let node = TestNode::with_file(&push_to_main(&issuer), &[]).await;
     let id_token = issuer.token(1, json!({}));
@@ -195,7 +195,7 @@ async fn exchanged_tokens_are_not_stored() {
 /// needs write access to the cache.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
-    let issuer = Issuer::start().await;
+    let issuer = FakeOidcProvider::start().await;
     issuer.publish(&[1]);
     let cluster = [("mesh.listen", "127.0.0.1:0"), ("mesh.mdns", "false")];
     let owner = TestNode::with_file(&push_to_main(&issuer), &cluster).await;
@@ -222,9 +222,9 @@ async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
         "subject": "repo:acme/app", "validity_seconds": 600, "caches": {"main": {"r": 1}},
     });
     let of_reader: TokenCreateReply = reader.post("tokens", &create).await;
-    until_answered(&owner, &of_reader.token, 403).await;
+    until_status(&owner, &of_reader.token, 403).await;
     revoke(&reader).await;
-    until_answered(&owner, &of_reader.token, 401).await;
+    until_status(&owner, &of_reader.token, 401).await;
 
     let token = exchanged().await;
     assert_eq!(missing_paths_status(&owner, &token).await, 200);
@@ -235,7 +235,7 @@ async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
 }
 
 /// A configuration that lets every subject of `issuer` push to `main`.
-fn push_to_main(issuer: &Issuer) -> String {
+fn push_to_main(issuer: &FakeOidcProvider) -> String {
     let url = &issuer.url;
     format!(
         "[[oidc]]\nissuer = \"{url}\"\naudience = \"our-cache\"\nclaims = \"sub=*\"\npush = \"main\"\n"
@@ -246,11 +246,11 @@ fn push_to_main(issuer: &Issuer) -> String {
 /// other rights.
 async fn missing_paths_status(node: &TestNode, token: &str) -> u16 {
     let call = node.request(Method::POST, "/_api/v1/get-missing-paths");
-    let asked = json!({"cache": "main", "store_path_hashes": []});
-    call.token(token).json(&asked).send().await.status.as_u16()
+    let body = json!({"cache": "main", "store_path_hashes": []});
+    call.token(token).json(&body).send().await.status.as_u16()
 }
 
-async fn until_answered(node: &TestNode, token: &str, status: u16) {
-    let is_answered = async || missing_paths_status(node, token).await == status;
-    until(&format!("the status is {status}"), is_answered).await;
+async fn until_status(node: &TestNode, token: &str, status: u16) {
+    let has_status = async || missing_paths_status(node, token).await == status;
+    until(&format!("the status is {status}"), has_status).await;
 }

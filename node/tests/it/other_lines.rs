@@ -3,22 +3,22 @@
 use attic_store::StoreDir;
 use attic_store::narinfo::Compression;
 
-use crate::harness::{Sample, TestNode};
-use crate::upstream::server::Server;
+use crate::harness::{SamplePath, TestNode};
+use crate::upstream::server::FakeUpstream;
 
 /// As Determinate Nix writes them.
 const PROVENANCE: &str = "Provenance: {\"type\":\"flake\"}";
 const ECDSA: &str = "Sig: ecdsa-1:MGUCMQDl";
 
-async fn served(node: &TestNode, sample: &Sample) -> Vec<String> {
+async fn served(node: &TestNode, sample: &SamplePath) -> Vec<String> {
     let narinfo = node.narinfo("main", sample).await;
     narinfo.info.other_lines.iter().map(str::to_owned).collect()
 }
 
 #[tokio::test]
 async fn uploaded_unknown_lines_survive_a_restart() {
-    let sample = Sample::file("sample", b"x");
-    let mut node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"x");
+    let mut node = TestNode::with_path(&sample).await;
     // Clients that trust the cache key would treat another signature type under its name as
     // corrupt.
     let signatures = node.narinfo("main", &sample).await.info.signatures;
@@ -36,8 +36,8 @@ async fn uploaded_unknown_lines_survive_a_restart() {
 
 #[tokio::test]
 async fn unknown_upstream_lines_are_passed_on() {
-    let upstream = Server::start("up-1").await;
-    let sample = Sample::file("sample", b"x");
+    let upstream = FakeUpstream::start("up-1").await;
+    let sample = SamplePath::file("sample", b"x");
     upstream.add(&sample, Compression::Xz);
     let narinfo = upstream.narinfo(&sample, b"", Compression::Xz);
     let text = narinfo.print(&StoreDir::default());

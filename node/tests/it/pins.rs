@@ -4,22 +4,22 @@ use attic_node_core::api::{PinView, RemoveReply};
 use hyper::Method;
 use serde_json::json;
 
-use crate::harness::{Sample, TestNode};
+use crate::harness::{SamplePath, TestNode};
 
-async fn pin(node: &TestNode, cache: &str, name: &str, sample: &Sample, publish: bool) {
+async fn pin(node: &TestNode, cache: &str, name: &str, sample: &SamplePath, publish: bool) {
     let body = json!({"path": sample.path, "keep": 3, "publish": publish});
     let route = format!("caches/{cache}/pins/{name}");
     node.call(Method::PUT, &route, &body).await.expect(200);
 }
 
-fn line(sample: &Sample) -> String {
+fn line(sample: &SamplePath) -> String {
     format!("/nix/store/{}\n", sample.path)
 }
 
 #[tokio::test]
 async fn a_pin_resolves_to_its_newest_revision_only_if_that_is_published() {
-    let [old, new] = ["old", "new"].map(|name| Sample::file(name, name.as_bytes()));
-    let mut node = TestNode::holding(&old).await;
+    let [old, new] = ["old", "new"].map(|name| SamplePath::file(name, name.as_bytes()));
+    let mut node = TestNode::with_path(&old).await;
     node.publish("main", &new).await;
     let target = "/main/pins/app";
     let absent = node.get(target).await.expect(404);
@@ -44,7 +44,7 @@ async fn a_pin_resolves_to_its_newest_revision_only_if_that_is_published() {
 
 #[tokio::test]
 async fn a_private_cache_shows_only_published_pins_and_only_to_its_readers() {
-    let sample = Sample::file("app", b"contents");
+    let sample = SamplePath::file("app", b"contents");
     let node = TestNode::start().await;
     node.create_cache("team", false).await;
     node.publish("team", &sample).await;
@@ -69,8 +69,8 @@ async fn a_private_cache_shows_only_published_pins_and_only_to_its_readers() {
 
 #[tokio::test]
 async fn a_removal_names_the_pin_in_its_way_only_to_those_who_may_see_it() {
-    let sample = Sample::file("app", b"contents");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("app", b"contents");
+    let node = TestNode::with_path(&sample).await;
     let remover = node.issue(json!({"main": {"d": 1}})).await.token;
     let removal = json!({"paths": [sample.path.hash()]});
     let pin_for = async |token: &str| {
@@ -88,7 +88,7 @@ async fn a_removal_names_the_pin_in_its_way_only_to_those_who_may_see_it() {
 #[tokio::test]
 async fn a_pin_does_not_resolve_while_its_path_is_removed() {
     for is_shared in [false, true] {
-        let sample = Sample::file("app", b"contents");
+        let sample = SamplePath::file("app", b"contents");
         let node = TestNode::with(&[("mesh.listen", "127.0.0.1:0"), ("mesh.mdns", "false")]).await;
         node.publish("main", &sample).await;
         if is_shared {
@@ -108,8 +108,8 @@ async fn a_pin_does_not_resolve_while_its_path_is_removed() {
 
 #[tokio::test]
 async fn no_other_right_allows_pinning() {
-    let sample = Sample::file("app", b"contents");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("app", b"contents");
+    let node = TestNode::with_path(&sample).await;
     let others = json!({"r": 1, "w": 1, "d": 1, "cc": 1, "cr": 1, "cq": 1, "cd": 1});
     let body = json!({"path": sample.path});
     for (rights, set, removed) in [

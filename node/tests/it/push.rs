@@ -18,7 +18,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Sample, TestNode, until};
+use crate::harness::{SamplePath, TestNode, until};
 
 /// The chunks of a NAR, in order.
 fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
@@ -61,22 +61,22 @@ fn proof(grant: &SessionGrant, chunks: &[Vec<u8>]) -> String {
 }
 
 /// A path with its chunks and the proof for those that were not sent.
-type Committed<'a> = (&'a Sample, &'a [Vec<u8>], Option<String>);
+type PathCommit<'a> = (&'a SamplePath, &'a [Vec<u8>], Option<String>);
 
 /// One client's push into `main`.
-struct Push<'a> {
+struct PushClient<'a> {
     node: &'a TestNode,
     grant: SessionGrant,
 }
 
-impl<'a> Push<'a> {
-    async fn begin(node: &'a TestNode, samples: &[&Sample]) -> Push<'a> {
-        Push::of(node, plan(node, "main", samples).await)
+impl<'a> PushClient<'a> {
+    async fn begin(node: &'a TestNode, samples: &[&SamplePath]) -> PushClient<'a> {
+        PushClient::of(node, plan(node, "main", samples).await)
     }
 
-    fn of(node: &'a TestNode, planned: PushPlanReply) -> Push<'a> {
+    fn of(node: &'a TestNode, planned: PushPlanReply) -> PushClient<'a> {
         let grant = planned.session.unwrap();
-        Push { node, grant }
+        PushClient { node, grant }
     }
 
     async fn call(&self, method: Method, route: &str, body: impl Into<Bytes>) -> TestResponse {
@@ -94,24 +94,24 @@ impl<'a> Push<'a> {
     }
 
     /// Sends all chunks of a path, and returns them.
-    async fn send_all(&self, sample: &Sample) -> Vec<Vec<u8>> {
+    async fn send_all(&self, sample: &SamplePath) -> Vec<Vec<u8>> {
         let cut = chunks(&sample.nar);
         self.send(&cut).await.expect(200);
         cut
     }
 
-    async fn commit(&self, paths: &[Committed<'_>]) -> Vec<CommitOutcome> {
+    async fn commit(&self, paths: &[PathCommit<'_>]) -> Vec<CommitOutcome> {
         self.commit_raw(body_of(paths, 0)).await
     }
 
-    async fn list(&self, sample: &Sample, from: usize, ids: &[ChunkId]) {
+    async fn list(&self, sample: &SamplePath, from: usize, ids: &[ChunkId]) {
         let part = format!("/list/{}?from={from}", sample.hash());
         let reply = self.call(Method::PUT, &part, encode_ids(ids));
         reply.await.expect(204);
     }
 
     /// Commits a path all of whose chunks were listed and sent.
-    async fn commit_listed(&self, sample: &Sample, listed: usize) -> CommitOutcome {
+    async fn commit_listed(&self, sample: &SamplePath, listed: usize) -> CommitOutcome {
         let body = body_of(&[(sample, &[], None)], listed);
         self.commit_raw(body).await.remove(0)
     }
@@ -123,12 +123,12 @@ impl<'a> Push<'a> {
     }
 }
 
-fn body_of(paths: &[Committed], listed: usize) -> Vec<u8> {
+fn body_of(paths: &[PathCommit], listed: usize) -> Vec<u8> {
     let ids: Vec<_> = paths
         .iter()
         .flat_map(|(_, chunks, _)| ids(chunks))
         .collect();
-    let path = |(sample, chunks, proof): &Committed| CommitPath {
+    let path = |(sample, chunks, proof): &PathCommit| CommitPath {
         listed: listed as u32,
         info: sample.info(),
         chunks: chunks.len() as u32,
@@ -139,7 +139,7 @@ fn body_of(paths: &[Committed], listed: usize) -> Vec<u8> {
     encode_commit(&CommitRequest { paths }, &ids).unwrap()
 }
 
-pub(crate) fn plan_of(cache: &str, samples: &[&Sample]) -> PushPlan {
+pub(crate) fn plan_of(cache: &str, samples: &[&SamplePath]) -> PushPlan {
     let paths = samples.iter().map(|sample| PlanPath {
         hash: sample.hash(),
         nar_hash: sample.nar_hash(),
@@ -148,7 +148,7 @@ pub(crate) fn plan_of(cache: &str, samples: &[&Sample]) -> PushPlan {
     PushPlan::new(cache.parse().unwrap(), paths.collect())
 }
 
-async fn plan(node: &TestNode, cache: &str, samples: &[&Sample]) -> PushPlanReply {
+async fn plan(node: &TestNode, cache: &str, samples: &[&SamplePath]) -> PushPlanReply {
     node.post("push", &plan_of(cache, samples)).await
 }
 
@@ -164,31 +164,31 @@ fn is_rejected(outcome: &CommitOutcome, because: &str) -> bool {
 /// Only missing chunks are sent, paths are readable once the commit returns, and a repeat
 /// push takes one request.
 #[tokio::test]
-async fn only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
+async fn only_missing_chunks_are_sent_and_paths_are_readable_at_once() {
     let node = TestNode::start().await;
-    let first = Sample::noise("first", 3_000_000);
+    let first = SamplePath::noise("first", 3_000_000);
     let cut = chunks(&first.nar);
-    let push = Push::begin(&node, &[&first]).await;
+    let push = PushClient::begin(&node, &[&first]).await;
     assert!(push.missing(&cut).await.iter().all(|missing| *missing));
     push.send(&cut).await.expect(200);
     assert!(!node.has(&first).await, "not before the commit");
     let outcome = &push.commit(&[(&first, &cut, None)]).await[0];
     let file_size = node.assert_serves(&first).await.len() as u64;
-    let wanted = CommitOutcome::Ok {
+    let expected = CommitOutcome::Ok {
         file_size,
         new_bytes: file_size,
         untold: false,
     };
-    assert_eq!(*outcome, wanted);
+    assert_eq!(*outcome, expected);
 
     let again = plan(&node, "main", &[&first]).await;
     assert!(again.session.is_none() && again.missing.is_empty());
 
     let mut contents = crate::harness::noise("first", 3_000_000);
     contents[1_500_000] ^= 1;
-    let changed = Sample::file("changed", &contents);
+    let changed = SamplePath::file("changed", &contents);
     let cut = chunks(&changed.nar);
-    let push = Push::begin(&node, &[&changed]).await;
+    let push = PushClient::begin(&node, &[&changed]).await;
     let mut missing = push.missing(&cut).await.into_iter();
     let (new, old): (Vec<_>, Vec<_>) = cut.iter().cloned().partition(|_| missing.next().unwrap());
     assert!(new.len() <= 2 && !old.is_empty(), "{} are new", new.len());
@@ -204,13 +204,13 @@ async fn only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
 /// Chunk ids and a NAR hash do not prove possession.
 #[tokio::test]
 async fn chunks_that_were_not_sent_need_a_proof() {
-    let sample = Sample::noise("secret", 1_000_000);
-    let node = TestNode::holding(&sample).await;
-    let twin = sample.twin();
+    let sample = SamplePath::noise("secret", 1_000_000);
+    let node = TestNode::with_path(&sample).await;
+    let twin = sample.with_same_nar();
     let cut = chunks(&sample.nar);
-    let push = Push::begin(&node, &[&twin]).await;
+    let push = PushClient::begin(&node, &[&twin]).await;
     assert!(push.missing(&cut).await.iter().all(|missing| !missing));
-    let other = Push::begin(&node, &[&twin]).await;
+    let other = PushClient::begin(&node, &[&twin]).await;
     let rows = [
         None,
         Some("0".repeat(64)),
@@ -235,21 +235,21 @@ async fn chunks_that_were_not_sent_need_a_proof() {
 #[tokio::test]
 async fn an_interrupted_push_resumes() {
     let node = TestNode::start().await;
-    let sample = Sample::noise("sample", 2_000_000);
+    let sample = SamplePath::noise("sample", 2_000_000);
     let cut = chunks(&sample.nar);
-    let first = Push::begin(&node, &[&sample]).await;
+    let first = PushClient::begin(&node, &[&sample]).await;
     let half = cut.len() / 2;
     for _ in 0..2 {
         let reply: ChunksReply = first.send(&cut[..half]).await.json();
         assert_eq!(reply.chunks as usize, half);
     }
-    let second = Push::begin(&node, &[&sample]).await;
+    let second = PushClient::begin(&node, &[&sample]).await;
     let missing = second.missing(&cut).await;
     let second_half: Vec<_> = (0..cut.len()).map(|at| at >= half).collect();
     assert_eq!(missing, second_half);
     let outcome = &second.commit(&[(&sample, &cut, None)]).await[0];
-    let wanted: Vec<u32> = (half as u32..cut.len() as u32).collect();
-    assert_eq!(outcome, &CommitOutcome::MissingChunks { missing: wanted });
+    let expected: Vec<u32> = (half as u32..cut.len() as u32).collect();
+    assert_eq!(outcome, &CommitOutcome::MissingChunks { missing: expected });
     second.send(&cut[half..]).await.expect(200);
     for _ in 0..2 {
         let proof = proof(&second.grant, &cut[..half]);
@@ -264,10 +264,10 @@ async fn an_interrupted_push_resumes() {
 #[tokio::test]
 async fn a_commit_can_be_repeated() {
     let node = TestNode::start().await;
-    let sample = Sample::noise("sample", 1_000_000);
+    let sample = SamplePath::noise("sample", 1_000_000);
     let cut = chunks(&sample.nar);
     let ids: Vec<_> = cut.iter().map(|chunk| ChunkId::of(chunk)).collect();
-    let push = Push::begin(&node, &[&sample]).await;
+    let push = PushClient::begin(&node, &[&sample]).await;
     push.send(&cut).await.expect(200);
     push.list(&sample, 0, &ids).await;
     let commits = join_all((0..2).map(|_| push.commit_listed(&sample, ids.len()))).await;
@@ -284,10 +284,10 @@ async fn a_commit_can_be_repeated() {
 #[tokio::test]
 async fn bodies_are_bounded() {
     let node = TestNode::with(&[("push.body-max", "1 MiB")]).await;
-    let sample = Sample::noise("sample", 2_000_000);
+    let sample = SamplePath::noise("sample", 2_000_000);
     let session = plan(&node, "main", &[&sample]).await;
     assert_eq!(session.body_max, 1 << 20);
-    let push = Push::of(&node, session);
+    let push = PushClient::of(&node, session);
     push.send(&chunks(&sample.nar)).await.expect(413);
     let too_many = vec![0; 32 * 4097];
     let reply = push.call(Method::POST, "/missing", too_many).await;
@@ -298,7 +298,7 @@ async fn bodies_are_bounded() {
 #[tokio::test]
 async fn large_closures_and_chunk_lists_travel_in_parts() {
     let node = TestNode::with(&[("push.body-max", "1 MiB")]).await;
-    let sample = Sample::noise("sample", 300_000);
+    let sample = SamplePath::noise("sample", 300_000);
     let hash = |n: u32| FileHash::of(&n.to_le_bytes());
     let paths: Vec<_> = (0..12_000)
         .map(|n| PlanPath {
@@ -318,7 +318,7 @@ async fn large_closures_and_chunk_lists_travel_in_parts() {
         opened = Some(grant);
     }
     assert_eq!(node.metric("push_sessions").await, 1.0);
-    let push = Push {
+    let push = PushClient {
         node: &node,
         grant: opened.unwrap(),
     };
@@ -353,8 +353,8 @@ async fn large_closures_and_chunk_lists_travel_in_parts() {
 /// A push with `recheck` detects and repairs silent corruption.
 #[tokio::test]
 async fn recheck_repairs_undetected_corruption() {
-    let sample = Sample::noise("sample", 600_000);
-    let mut node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 600_000);
+    let mut node = TestNode::with_path(&sample).await;
     node.damage_pack().await;
     let unchecked = plan(&node, "main", &[&sample]).await;
     assert!(unchecked.missing.is_empty(), "no chunk is read for this");
@@ -363,7 +363,7 @@ async fn recheck_repairs_undetected_corruption() {
     let session: PushPlanReply = node.post("push", &plan).await;
     assert_eq!(session.missing, [sample.hash()]);
     assert!(!node.has(&sample).await);
-    let push = Push::of(&node, session);
+    let push = PushClient::of(&node, session);
     let cut = chunks(&sample.nar);
     let proof = proof(&push.grant, &cut);
     let outcome = push.commit(&[(&sample, &cut, Some(proof))]).await.remove(0);
@@ -382,8 +382,8 @@ async fn recheck_repairs_undetected_corruption() {
 }
 
 /// Uploads every chunk of a path. Returns the target and body of the pending commit.
-pub(crate) async fn ready_to_commit(node: &TestNode, sample: &Sample) -> (String, Vec<u8>) {
-    let push = Push::begin(node, &[sample]).await;
+pub(crate) async fn ready_to_commit(node: &TestNode, sample: &SamplePath) -> (String, Vec<u8>) {
+    let push = PushClient::begin(node, &[sample]).await;
     let body = body_of(&[(sample, &push.send_all(sample).await, None)], 0);
     (format!("/_node/v1/push/{}/commit", push.grant.id), body)
 }
@@ -393,9 +393,9 @@ pub(crate) async fn ready_to_commit(node: &TestNode, sample: &Sample) -> (String
 async fn five_hundred_concurrent_pushes() {
     let node = TestNode::start().await;
     let samples: Vec<_> = (0..500)
-        .map(|n| Sample::noise(&format!("sample-{n}"), 2000))
+        .map(|n| SamplePath::noise(&format!("sample-{n}"), 2000))
         .collect();
-    let begin = async |sample| (Push::begin(&node, &[sample]).await, sample);
+    let begin = async |sample| (PushClient::begin(&node, &[sample]).await, sample);
     let pushes = join_all(samples.iter().map(begin)).await;
     let cuts = join_all(pushes.iter().map(|(push, sample)| push.send_all(sample))).await;
     let commits = pushes
@@ -414,9 +414,9 @@ async fn five_hundred_concurrent_pushes() {
 #[tokio::test]
 async fn the_session_limit_returns_503_with_retry_after() {
     let node = TestNode::with(&[("push.sessions-max", "2")]).await;
-    let samples = [1, 2, 3].map(|n| Sample::noise(&format!("s{n}"), 100_000));
-    let first = Push::begin(&node, &[&samples[0]]).await;
-    let second = Push::begin(&node, &[&samples[1]]).await;
+    let samples = [1, 2, 3].map(|n| SamplePath::noise(&format!("s{n}"), 100_000));
+    let first = PushClient::begin(&node, &[&samples[0]]).await;
+    let second = PushClient::begin(&node, &[&samples[1]]).await;
     let third = plan_of("main", &[&samples[2]]);
     let reply = node.call(Method::POST, "push", &third).await.expect(503);
     assert_ne!(reply.header("retry-after"), "");
@@ -425,7 +425,7 @@ async fn the_session_limit_returns_503_with_retry_after() {
         assert_ok(&push.commit(&[(sample, &cut, None)]).await[0]);
     }
     first.call(Method::DELETE, "", "").await.expect(204);
-    Push::begin(&node, &[&samples[2]]).await;
+    PushClient::begin(&node, &[&samples[2]]).await;
 }
 
 /// Unpublished data becomes garbage when its session ends.
@@ -433,26 +433,26 @@ async fn the_session_limit_returns_503_with_retry_after() {
 async fn nothing_leaks_after_the_lease() {
     let node =
         TestNode::with(&[("push.session-idle", "200ms"), ("store.upload-grace", "0s")]).await;
-    let kept = Sample::noise("kept", 300_000);
+    let kept = SamplePath::noise("kept", 300_000);
     node.publish("main", &kept).await;
     let before = collected_bytes(&node).await;
 
     // Never committed.
-    let abandoned = Sample::noise("abandoned", 2_000_000);
-    let push = Push::begin(&node, &[&abandoned]).await;
+    let abandoned = SamplePath::noise("abandoned", 2_000_000);
+    let push = PushClient::begin(&node, &[&abandoned]).await;
     push.send(&chunks(&abandoned.nar)).await.expect(200);
     // Committed, and refused.
-    let lying = Sample::noise("lying", 2_000_000);
-    let other = chunks(&Sample::noise("x", 2_000_000).nar);
-    let push = Push::begin(&node, &[&lying]).await;
+    let lying = SamplePath::noise("lying", 2_000_000);
+    let other = chunks(&SamplePath::noise("x", 2_000_000).nar);
+    let push = PushClient::begin(&node, &[&lying]).await;
     push.send(&other).await.expect(200);
     let outcome = push.commit(&[(&lying, &other, None)]).await.remove(0);
     assert!(is_rejected(&outcome, "NarHash"), "{outcome:?}");
     // A NAR whose narinfo never comes.
-    let orphan = Sample::noise("orphan", 2_000_000);
+    let orphan = SamplePath::noise("orphan", 2_000_000);
     node.put_nar(&orphan).await.expect(201);
     // An upload whose client goes away.
-    let cut = Sample::noise("cut", 2_000_000);
+    let cut = SamplePath::noise("cut", 2_000_000);
     let mut stream = node.begin_upload(&cut, 1_500_000).await;
     stream.shutdown().await.unwrap();
     let _ = stream.read_to_end(&mut Vec::new()).await;
@@ -475,9 +475,9 @@ async fn collected_bytes(node: &TestNode) -> u64 {
 #[tokio::test]
 async fn oversized_bodies_are_refused() {
     let node = TestNode::with(&[("push.body-max", "1 MiB"), ("store.nar-size-max", "1 MiB")]).await;
-    let sample = Sample::noise("sample", 300_000);
-    let push = Push::begin(&node, &[&sample]).await;
-    let large = Sample::noise("large", 3_000_000);
+    let sample = SamplePath::noise("sample", 300_000);
+    let push = PushClient::begin(&node, &[&sample]).await;
+    let large = SamplePath::noise("large", 3_000_000);
     let absent = crate::harness::store_path("a.drv");
     let mib2 = 2 << 20;
     let over_64_mib = (64 << 20) + 1;
@@ -513,14 +513,14 @@ async fn oversized_bodies_are_refused() {
 }
 
 #[tokio::test]
-async fn a_path_waits_for_a_reference_that_lacks_chunks() {
+async fn a_path_waits_for_a_reference_with_missing_chunks() {
     let node = TestNode::start().await;
-    let library = Sample::noise("library", 300_000);
-    let app = Sample::noise("app", 300_000).referring_to(&[&library]);
-    let push = Push::begin(&node, &[&library, &app]).await;
+    let library = SamplePath::noise("library", 300_000);
+    let app = SamplePath::noise("app", 300_000).referring_to(&[&library]);
+    let push = PushClient::begin(&node, &[&library, &app]).await;
     let library_cut = chunks(&library.nar);
     let app_cut = push.send_all(&app).await;
-    let both: [Committed; 2] = [(&library, &library_cut, None), (&app, &app_cut, None)];
+    let both: [PathCommit; 2] = [(&library, &library_cut, None), (&app, &app_cut, None)];
 
     let outcomes = push.commit(&both).await;
     let missing = Vec::new();
@@ -537,12 +537,12 @@ async fn a_path_waits_for_a_reference_that_lacks_chunks() {
 #[tokio::test]
 async fn one_bad_path_does_not_spoil_the_others() {
     let node = TestNode::start().await;
-    let good = Sample::noise("good", 300_000);
-    let lying = Sample::noise("lying", 300_000);
-    let absent = Sample::noise("absent", 300_000);
-    let push = Push::begin(&node, &[&good, &lying, &absent]).await;
+    let good = SamplePath::noise("good", 300_000);
+    let lying = SamplePath::noise("lying", 300_000);
+    let absent = SamplePath::noise("absent", 300_000);
+    let push = PushClient::begin(&node, &[&good, &lying, &absent]).await;
     let good_cut = push.send_all(&good).await;
-    let other_cut = push.send_all(&Sample::noise("x", 300_000)).await;
+    let other_cut = push.send_all(&SamplePath::noise("x", 300_000)).await;
     let absent_cut = chunks(&absent.nar);
     let outcomes = push
         .commit(&[
@@ -571,14 +571,14 @@ async fn one_bad_path_does_not_spoil_the_others() {
 #[tokio::test]
 async fn referrers_of_a_refused_path_are_refused() {
     let node = TestNode::start().await;
-    let lying = Sample::noise("lying", 300_000);
-    let referrer = Sample::file("referrer", b"1").referring_to(&[&lying]);
-    let root = Sample::file("root", b"2").referring_to(&[&referrer]);
-    let other = Sample::file("other", b"3");
+    let lying = SamplePath::noise("lying", 300_000);
+    let referrer = SamplePath::file("referrer", b"1").referring_to(&[&lying]);
+    let root = SamplePath::file("root", b"2").referring_to(&[&referrer]);
+    let other = SamplePath::file("other", b"3");
     let samples = [&lying, &referrer, &root, &other];
-    let push = Push::begin(&node, &samples).await;
+    let push = PushClient::begin(&node, &samples).await;
     let mut cuts = samples.map(|sample| chunks(&sample.nar));
-    cuts[0] = chunks(&Sample::noise("x", 300_000).nar);
+    cuts[0] = chunks(&SamplePath::noise("x", 300_000).nar);
     let mut paths = Vec::new();
     for (sample, cut) in samples.into_iter().zip(&cuts) {
         push.send(cut).await.expect(200);
@@ -600,8 +600,8 @@ async fn referrers_of_a_refused_path_are_refused() {
 #[tokio::test]
 async fn a_push_beyond_the_quota_is_predicted_and_refused() {
     let node = TestNode::start().await;
-    let old = Sample::noise("sample", 300_000);
-    let more = Sample::noise("more", 100_000);
+    let old = SamplePath::noise("sample", 300_000);
+    let more = SamplePath::noise("more", 100_000);
     let size = old.nar.len() as u64;
     node.configure(&json!({ "quota": size + 50_000 })).await;
     assert_eq!(
@@ -610,11 +610,11 @@ async fn a_push_beyond_the_quota_is_predicted_and_refused() {
     );
     node.publish("main", &old).await;
 
-    let new = Sample::file("sample", &crate::harness::noise("other", 300_000));
+    let new = SamplePath::file("sample", &crate::harness::noise("other", 300_000));
     assert_eq!(plan(&node, "main", &[&more]).await.quota_left, Some(50_000));
     let planned = plan(&node, "main", &[&new, &more]).await;
     assert_eq!(planned.quota_left, Some(size + 50_000));
-    let push = Push::begin(&node, &[&new, &more]).await;
+    let push = PushClient::begin(&node, &[&new, &more]).await;
     let cuts = [push.send_all(&new).await, push.send_all(&more).await];
     // Together they exceed the quota, so both are rejected.
     let both = push
@@ -632,9 +632,9 @@ async fn a_push_beyond_the_quota_is_predicted_and_refused() {
 #[tokio::test]
 async fn a_session_without_space_commits_what_it_has() {
     let node = TestNode::with(&[("store.size-cap", "16 MiB")]).await;
-    let small = Sample::noise("small", 300_000);
-    let large = Sample::noise("large", 30_000_000);
-    let push = Push::begin(&node, &[&small, &large]).await;
+    let small = SamplePath::noise("small", 300_000);
+    let large = SamplePath::noise("large", 30_000_000);
+    let push = PushClient::begin(&node, &[&small, &large]).await;
     let small_cut = push.send_all(&small).await;
     let mut refusal = None;
     for part in chunks(&large.nar).chunks(8) {
@@ -654,9 +654,9 @@ async fn a_session_without_space_commits_what_it_has() {
 #[tokio::test]
 async fn lying_records_are_refused() {
     let node = TestNode::start().await;
-    let sample = Sample::noise("sample", 300_000);
+    let sample = SamplePath::noise("sample", 300_000);
     let cut = chunks(&sample.nar);
-    let push = Push::begin(&node, &[&sample]).await;
+    let push = PushClient::begin(&node, &[&sample]).await;
     let good = records(&cut);
     let mut wrong_id = good.clone();
     wrong_id[0] ^= 1;
@@ -687,10 +687,10 @@ async fn lying_records_are_refused() {
 }
 
 #[tokio::test]
-async fn sessions_end_by_themselves() {
+async fn sessions_expire() {
     let node = TestNode::with(&[("push.session-idle", "200ms")]).await;
-    let sample = Sample::noise("sample", 300_000);
-    let push = Push::begin(&node, &[&sample]).await;
+    let sample = SamplePath::noise("sample", 300_000);
+    let push = PushClient::begin(&node, &[&sample]).await;
     let has_ended = async || node.metric("push_sessions_expired_total").await >= 1.0;
     until("the session ends", has_ended).await;
     push.send(&chunks(&sample.nar)).await.expect(404);
@@ -698,13 +698,13 @@ async fn sessions_end_by_themselves() {
 
 /// Pushing different contents replaces the path.
 #[tokio::test]
-async fn a_push_of_other_contents_leaves_the_old_url_honest() {
-    let old = Sample::noise("sample", 300_000);
-    let node = TestNode::holding(&old).await;
+async fn a_push_of_other_contents_never_changes_the_bytes_at_the_old_url() {
+    let old = SamplePath::noise("sample", 300_000);
+    let node = TestNode::with_path(&old).await;
     let old_url = node.narinfo("main", &old).await.url;
-    let new = Sample::file("sample", &crate::harness::noise("other", 300_000));
+    let new = SamplePath::file("sample", &crate::harness::noise("other", 300_000));
     let cut = chunks(&new.nar);
-    let push = Push::begin(&node, &[&new]).await;
+    let push = PushClient::begin(&node, &[&new]).await;
     push.send(&cut).await;
     assert!(matches!(
         push.commit(&[(&new, &cut, None)]).await[0],
@@ -724,7 +724,7 @@ async fn a_push_of_other_contents_leaves_the_old_url_honest() {
 #[tokio::test]
 async fn the_plan_carries_the_policy() {
     let node = TestNode::start().await;
-    let sample = Sample::file("sample", b"x");
+    let sample = SamplePath::file("sample", b"x");
     let session = plan(&node, "main", &[&sample]).await;
     assert!(session.skip_signed_by[0].starts_with("cache.nixos.org-1:"));
     assert!(!session.cache_everything);

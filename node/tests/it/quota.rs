@@ -6,7 +6,7 @@ use attic_store::narinfo::Compression;
 use hyper::Method;
 use serde_json::json;
 
-use crate::harness::{Sample, TestNode, upload_url};
+use crate::harness::{SamplePath, TestNode, upload_url};
 
 async fn set_quota(node: &TestNode, bytes: usize) -> Option<u64> {
     node.configure(&json!({ "quota": bytes })).await.quota
@@ -14,24 +14,24 @@ async fn set_quota(node: &TestNode, bytes: usize) -> Option<u64> {
 
 /// Uploads as `nix copy` makes them.
 #[tokio::test]
-async fn uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
+async fn uploads_beyond_the_quota_return_507_until_there_is_space() {
     let mut node = TestNode::start().await;
-    let held = Sample::noise("held", 100_000);
-    let [first, second] = ["first", "second"].map(|name| Sample::noise(name, 30_000));
+    let stored = SamplePath::noise("held", 100_000);
+    let [first, second] = ["first", "second"].map(|name| SamplePath::noise(name, 30_000));
     // Room for one of them, and 10,000 bytes.
-    let quota = held.nar.len() + first.nar.len() + 10_000;
+    let quota = stored.nar.len() + first.nar.len() + 10_000;
     assert_eq!(set_quota(&node, quota).await, Some(quota as u64));
-    node.publish("main", &held).await;
+    node.publish("main", &stored).await;
 
     let refusal = format!("no space below the quota of cache main on this node, {quota} bytes\n");
     let refused = |reply: TestResponse| {
-        let answer = (reply.status.as_u16(), reply.text());
-        assert_eq!(answer, (507, refusal.clone()));
+        let response = (reply.status.as_u16(), reply.text());
+        assert_eq!(response, (507, refusal.clone()));
     };
     // The quota applies to the uncompressed size.
-    let large = Sample::noise("large", 60_000);
+    let large = SamplePath::noise("large", 60_000);
     refused(node.put_nar(&large).await);
-    let zeros = Sample::file("zeros", &vec![0; 60_000]);
+    let zeros = SamplePath::file("zeros", &vec![0; 60_000]);
     let body = zstd::encode_all(&zeros.nar[..], 3).unwrap();
     let target = format!("/main/{}", upload_url(&body, ".zst"));
     refused(node.put(&target, body.clone()).await);
@@ -48,7 +48,7 @@ async fn uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
     let main = &usage.caches[0];
     assert_eq!((main.paths, main.quota), (2, Some(quota as u64)));
 
-    assert_eq!(node.remove(&held).await.removed, [held.path]);
+    assert_eq!(node.remove(&stored).await.removed, [stored.path]);
     node.put_narinfo(&second).await.expect(201);
 
     assert_eq!(set_quota(&node, 0).await, None);
@@ -65,7 +65,7 @@ async fn a_quota_bounds_one_cache() {
     let create = json!({ "name": "other" });
     let other: CacheView = node.post("caches", &create).await;
     assert_eq!(other.quota, None);
-    let samples = ["one", "two"].map(|name| Sample::noise(name, 30_000));
+    let samples = ["one", "two"].map(|name| SamplePath::noise(name, 30_000));
     set_quota(&node, samples[0].nar.len()).await;
     for sample in &samples {
         node.publish("other", sample).await;

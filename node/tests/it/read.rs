@@ -8,7 +8,7 @@ use futures::future::join_all;
 use hyper::Method;
 use tokio::time::timeout;
 
-use crate::harness::{Sample, TestNode, store_path};
+use crate::harness::{SamplePath, TestNode, store_path};
 
 #[tokio::test]
 async fn cache_info_has_the_required_fields() {
@@ -27,9 +27,9 @@ async fn cache_info_has_the_required_fields() {
 /// A narinfo has everything, and a signature of the cache.
 #[tokio::test]
 async fn narinfo_is_complete_and_signed() {
-    let other = Sample::file("other", b"x");
-    let sample = Sample::file("sample", b"contents").referring_to(&[&other]);
-    let node = TestNode::holding(&sample).await;
+    let other = SamplePath::file("other", b"x");
+    let sample = SamplePath::file("sample", b"contents").referring_to(&[&other]);
+    let node = TestNode::with_path(&sample).await;
     let narinfo = node.narinfo("main", &sample).await;
     assert_eq!(narinfo.info.path, sample.path);
     assert_eq!(narinfo.info.nar_hash, sample.nar_hash());
@@ -49,12 +49,12 @@ async fn narinfo_is_complete_and_signed() {
 /// Each pushed field is returned once, in a form the strictest parser accepts.
 #[tokio::test]
 async fn every_field_comes_back_as_it_was_pushed() {
-    let other = Sample::file("other", b"x");
-    let third = Sample::file("third", b"y");
-    let mut sample = Sample::file("sample", b"contents").referring_to(&[&other, &third]);
+    let other = SamplePath::file("other", b"x");
+    let third = SamplePath::file("third", b"y");
+    let mut sample = SamplePath::file("sample", b"contents").referring_to(&[&other, &third]);
     sample.references.insert(sample.path.clone());
     sample.deriver = Some(store_path("sample.drv"));
-    let node = TestNode::holding(&sample).await;
+    let node = TestNode::with_path(&sample).await;
     let narinfo = node.narinfo("main", &sample).await;
     let mut info = narinfo.info.clone();
     info.signatures.clear();
@@ -88,9 +88,9 @@ async fn every_field_comes_back_as_it_was_pushed() {
 /// The URL of a NAR is keyed by its hash.
 #[tokio::test]
 async fn nar_url_is_keyed_by_content() {
-    let sample = Sample::file("sample", b"contents");
-    let twin = sample.twin();
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"contents");
+    let twin = sample.with_same_nar();
+    let node = TestNode::with_path(&sample).await;
     node.publish("main", &twin).await;
     let url = format!("nar/{}.nar.zst", sample.nar_hash().nix32());
     assert_eq!(node.narinfo("main", &sample).await.url, url);
@@ -100,8 +100,8 @@ async fn nar_url_is_keyed_by_content() {
 /// Length, tag and ranges over the concatenated frames, and over the plain NAR.
 #[tokio::test]
 async fn ranges_have_exact_bodies_and_headers() {
-    let sample = Sample::noise("sample", 5_000_000);
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 5_000_000);
+    let node = TestNode::with_path(&sample).await;
     assert_eq!(node.get(&sample.nar_target("")).await.body, sample.nar);
     for suffix in [".zst", ""] {
         check_ranges(&node, &sample.nar_target(suffix)).await;
@@ -109,12 +109,12 @@ async fn ranges_have_exact_bodies_and_headers() {
 }
 
 async fn check_ranges(node: &TestNode, target: &str) {
-    let whole = node.get(target).await;
-    let size = whole.body.len();
-    assert_eq!(whole.header("content-length"), size.to_string());
-    assert_eq!(whole.header("accept-ranges"), "bytes");
-    assert_eq!(whole.header("content-encoding"), "");
-    let etag = whole.header("etag").to_owned();
+    let full = node.get(target).await;
+    let size = full.body.len();
+    assert_eq!(full.header("content-length"), size.to_string());
+    assert_eq!(full.header("accept-ranges"), "bytes");
+    assert_eq!(full.header("content-encoding"), "");
+    let etag = full.header("etag").to_owned();
     assert!(etag.starts_with('"') && etag.ends_with('"'), "{etag}");
     let rows = [
         ("bytes=0-".to_owned(), 0..size),
@@ -130,26 +130,26 @@ async fn check_ranges(node: &TestNode, target: &str) {
         let part = node.request(Method::GET, target).header("range", &header);
         let part = part.header("if-range", &etag).send().await;
         assert_eq!(part.status, 206, "{header}");
-        assert_eq!(part.body, whole.body[range.clone()], "{header}");
+        assert_eq!(part.body, full.body[range.clone()], "{header}");
         assert_eq!(
             part.header("accept-ranges"),
             "bytes",
             "Nix forgets it otherwise"
         );
         assert_eq!(part.header("etag"), etag);
-        let wanted = format!("bytes {}-{}/{size}", range.start, range.end - 1);
-        assert_eq!(part.header("content-range"), wanted);
+        let expected = format!("bytes {}-{}/{size}", range.start, range.end - 1);
+        assert_eq!(part.header("content-range"), expected);
     }
 }
 
 /// Invalid or multiple ranges return the whole body. A range past the end returns 416.
 #[tokio::test]
 async fn odd_ranges_are_harmless() {
-    let sample = Sample::noise("sample", 10_000);
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 10_000);
+    let node = TestNode::with_path(&sample).await;
     let target = sample.nar_target(".zst");
-    let whole = node.get(&target).await.body;
-    let size = whole.len();
+    let full = node.get(&target).await.body;
+    let size = full.len();
     let thousand = format!("bytes={}", vec!["0-9999"; 1000].join(","));
     for header in [
         "bytes=5-4",
@@ -160,7 +160,7 @@ async fn odd_ranges_are_harmless() {
     ] {
         let reply = node.get_with(&target, "range", header).await;
         assert_eq!(reply.status, 200, "{header}");
-        assert_eq!(reply.body, whole, "{header}");
+        assert_eq!(reply.body, full, "{header}");
     }
     let stale = node.request(Method::GET, &target);
     let stale = stale
@@ -176,8 +176,8 @@ async fn odd_ranges_are_harmless() {
 /// The same bytes after a restart, so that a download resumes.
 #[tokio::test]
 async fn bytes_and_tag_survive_a_restart() {
-    let sample = Sample::noise("sample", 3_000_000);
-    let mut node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 3_000_000);
+    let mut node = TestNode::with_path(&sample).await;
     let target = sample.nar_target(".zst");
     let before = node.get(&target).await;
     node.restart().await;
@@ -189,8 +189,8 @@ async fn bytes_and_tag_survive_a_restart() {
 /// NARs are immutable for a year, everything else is revalidated, and misses are not kept.
 #[tokio::test]
 async fn cache_headers_and_revalidation() {
-    let sample = Sample::file("sample", b"contents");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"contents");
+    let node = TestNode::with_path(&sample).await;
     let narinfo = sample.narinfo_target();
     let nar = sample.nar_target(".zst");
     let rows = [
@@ -228,8 +228,8 @@ async fn cache_headers_and_revalidation() {
 
 #[tokio::test]
 async fn head_is_get_without_the_body() {
-    let sample = Sample::noise("sample", 2_000_000);
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 2_000_000);
+    let node = TestNode::with_path(&sample).await;
     let hash = sample.hash();
     for target in [
         "/main/nix-cache-info".to_owned(),
@@ -269,8 +269,8 @@ async fn head_is_get_without_the_body() {
 /// A listing with the offsets of the plain NAR.
 #[tokio::test]
 async fn listings_are_derived_from_the_nar() {
-    let sample = Sample::file("sample", b"0123456789");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"0123456789");
+    let node = TestNode::with_path(&sample).await;
     let reply = node.get(&format!("/main/{}.ls", sample.hash())).await;
     assert_eq!(reply.header("content-type"), "application/json");
     let listing: serde_json::Value = reply.json();
@@ -328,8 +328,8 @@ async fn small_objects_round_trip() {
 /// Damage is answered 404, before the first byte, and a new upload heals it.
 #[tokio::test]
 async fn damaged_bytes_are_never_served_and_a_new_push_heals() {
-    let sample = Sample::noise("sample", 600_000);
-    let mut node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 600_000);
+    let mut node = TestNode::with_path(&sample).await;
     node.damage_pack().await;
     for suffix in [".zst", ""] {
         let nar = format!("/main/nar/{}.nar{suffix}", sample.nar_hash().nix32());
@@ -345,7 +345,7 @@ async fn damaged_bytes_are_never_served_and_a_new_push_heals() {
 /// upload restores its data.
 #[tokio::test]
 async fn a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
-    let sample = Sample::noise("sample", 6_000_000);
+    let sample = SamplePath::noise("sample", 6_000_000);
     let node = TestNode::with(&[("store.pack-size", "1 MiB")]).await;
     for step in 0..6 {
         node.publish("main", &sample).await;
@@ -372,8 +372,8 @@ async fn a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
 /// Every miss is a plain 404, whatever was asked.
 #[tokio::test]
 async fn misses_are_404() {
-    let sample = Sample::file("sample", b"contents");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"contents");
+    let node = TestNode::with_path(&sample).await;
     let hash = sample.hash().to_string();
     let with_query = format!("/main/{hash}.narinfo?x=y");
     node.get(&with_query).await.expect(200);
@@ -416,16 +416,16 @@ async fn misses_are_404() {
 /// Concurrent clients get the same bytes, even if some disconnect.
 #[tokio::test]
 async fn many_clients_at_once() {
-    let sample = Sample::noise("sample", 4_000_000);
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 4_000_000);
+    let node = TestNode::with_path(&sample).await;
     let target = sample.nar_target(".zst");
-    let whole = node.get(&target).await.body;
+    let full = node.get(&target).await.body;
     for _ in 0..8 {
         drop(node.begin_get(&target, 0).await);
     }
     let calls = (0..16).map(|_| node.get(&target));
     for reply in join_all(calls).await {
         assert!(reply.complete);
-        assert_eq!(reply.body, whole);
+        assert_eq!(reply.body, full);
     }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
-use crate::harness::{Sample, TIMEOUT, TestNode, nar, store_path};
+use crate::harness::{SamplePath, TIMEOUT, TestNode, nar, store_path};
 use crate::push::plan_of;
 
 impl TestNode {
@@ -25,7 +25,7 @@ impl TestNode {
     }
 
     /// Sends a push plan for one path.
-    async fn plan(&self, bearer: &str, cache: &str, sample: &Sample) -> TestResponse {
+    async fn plan(&self, bearer: &str, cache: &str, sample: &SamplePath) -> TestResponse {
         let plan = plan_of(cache, &[sample]);
         let call = self.request(Method::POST, "/_node/v1/push");
         let call = call.header("authorization", bearer).json(&plan);
@@ -34,8 +34,8 @@ impl TestNode {
 }
 
 #[tokio::test]
-async fn a_token_opens_what_it_names_until_it_is_revoked() {
-    let sample = Sample::file("sample", b"contents");
+async fn a_token_grants_its_rights_until_it_is_revoked() {
+    let sample = SamplePath::file("sample", b"contents");
     let mut node = TestNode::start().await;
     for cache in ["one", "two"] {
         node.create_cache(cache, false).await;
@@ -72,12 +72,12 @@ async fn a_token_opens_what_it_names_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn a_token_lets_push_to_its_cache_alone() {
+async fn a_token_allows_pushes_only_to_its_cache() {
     let node = TestNode::start().await;
     node.create_cache("one", false).await;
     let created = node.issue(json!({"one": {"w": 1}})).await;
     let bearer = format!("Bearer {}", created.token);
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let planned = node.plan(&bearer, "one", &sample).await;
     let session: PushPlanReply = planned.json();
     for cache in ["main", "absent"] {
@@ -97,9 +97,9 @@ async fn a_token_lets_push_to_its_cache_alone() {
 
 /// Regression: one token could take all push sessions and lock out even the admin.
 #[tokio::test]
-async fn a_token_holder_cannot_take_all_push_sessions() {
+async fn one_token_cannot_take_all_push_sessions() {
     let node = TestNode::with(&[("push.sessions-max", "8")]).await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let mut opened = 0;
     for _ in 0..10 {
         let created = node.issue(json!({"main": {"w": 1}})).await;
@@ -116,11 +116,11 @@ async fn a_token_holder_cannot_take_all_push_sessions() {
 /// revealed whether a chunk existed.
 #[tokio::test]
 async fn a_request_checks_each_chunk_once() {
-    let sample = Sample::file("sample", b"contents");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"contents");
+    let node = TestNode::with_path(&sample).await;
     let created = node.issue(json!({"main": {"w": 1}})).await;
     let bearer = format!("Bearer {}", created.token);
-    let twin = sample.twin();
+    let twin = sample.with_same_nar();
     let planned = node.plan(&bearer, "main", &twin).await;
     let session: PushPlanReply = planned.json();
     let grant = session.session.unwrap();
@@ -163,12 +163,9 @@ async fn a_path_is_uploaded_as_attic_does() {
         call.header("x-attic-nar-info", info).body(nar.to_vec())
     };
     let missing = async || -> Value {
-        let asked = json!({"cache": "main", "store_path_hashes": [path.hash()]});
+        let body = json!({"cache": "main", "store_path_hashes": [path.hash()]});
         let call = node.request(Method::POST, "/_api/v1/get-missing-paths");
-        call.header("authorization", &bearer)
-            .json(&asked)
-            .ok()
-            .await
+        call.header("authorization", &bearer).json(&body).ok().await
     };
     assert_eq!(missing().await, json!({"missing_paths": [path.hash()]}));
 
@@ -212,9 +209,9 @@ async fn tokens_from_non_members_are_refused() {
              Authorization: Bearer {token}\r\nContent-Length: 1000\r\n\
              x-attic-nar-info-preamble-size: 500\r\n\r\n"
         );
-        let answer = node.raw(&head).await;
-        let wanted = format!("HTTP/1.1 {status} ");
-        assert!(answer.starts_with(&wanted), "{request}: {answer}");
+        let response = node.send_raw(&head).await;
+        let expected = format!("HTTP/1.1 {status} ");
+        assert!(response.starts_with(&expected), "{request}: {response}");
     }
 }
 
@@ -229,10 +226,10 @@ async fn a_slow_preamble_does_not_block_other_uploads() {
          x-attic-nar-info-preamble-size: 500\r\n\r\n"
     );
     let mut slow = node.connect(&head).await;
-    let mut answer = [0; 12];
-    slow.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 100", "its body is being read");
-    let sample = Sample::file("sample", b"contents");
+    let mut response = [0; 12];
+    slow.read_exact(&mut response).await.unwrap();
+    assert_eq!(&response, b"HTTP/1.1 100", "its body is being read");
+    let sample = SamplePath::file("sample", b"contents");
     let published = timeout(TIMEOUT, node.publish("main", &sample)).await;
     published.expect("the other one is not waited for");
 }
@@ -245,7 +242,7 @@ async fn attics_api_hides_private_caches() {
     let created = node.issue(json!({"other": {"r": 1}})).await;
     for method in [Method::GET, Method::POST, Method::PATCH, Method::DELETE] {
         for token in ["", "wrong", &created.token] {
-            let ask = async |cache: &str| {
+            let request = async |cache: &str| {
                 let target = format!("/_api/v1/cache-config/{cache}");
                 let reply = match token {
                     "" => node.request(method.clone(), &target).send().await,
@@ -253,8 +250,8 @@ async fn attics_api_hides_private_caches() {
                 };
                 reply.without_date()
             };
-            let wanted = ask("absent").await.expect(401);
-            assert_eq!(ask("private").await, wanted);
+            let expected = request("absent").await.expect(401);
+            assert_eq!(request("private").await, expected);
         }
     }
     let open = node.get("/_api/v1/cache-config/main").await;

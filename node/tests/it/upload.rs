@@ -10,7 +10,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Sample, TestNode, closed, signed, store_path, upload_url};
+use crate::harness::{SamplePath, TestNode, read_until_closed, signed, store_path, upload_url};
 use crate::upstream::server::compress;
 
 async fn put_encoded(
@@ -24,7 +24,7 @@ async fn put_encoded(
 }
 
 /// Uploads the narinfo of a plain NAR, with a signature.
-async fn put_signed(node: &TestNode, sample: &Sample, key: &SecretKey) -> TestResponse {
+async fn put_signed(node: &TestNode, sample: &SamplePath, key: &SecretKey) -> TestResponse {
     let narinfo = sample.narinfo_for(&sample.nar, "", Compression::None);
     node.put_printed(&signed(narinfo, key)).await
 }
@@ -44,7 +44,7 @@ pub(crate) fn suffix(compression: Compression) -> &'static str {
 async fn every_compression_is_taken_and_served_as_zstd() {
     let node = TestNode::start().await;
     for compression in Compression::ALL {
-        let sample = Sample::file(compression.as_str(), &b"some text, again. ".repeat(20_000));
+        let sample = SamplePath::file(compression.as_str(), &b"some text, again. ".repeat(20_000));
         let file = compress(&sample.nar, compression);
         let target = format!("/main/{}", upload_url(&file, suffix(compression)));
         assert_eq!(node.head(&target).await.status, 404, "{compression}");
@@ -65,8 +65,8 @@ async fn every_compression_is_taken_and_served_as_zstd() {
 /// Uploading again changes nothing and is no error.
 #[tokio::test]
 async fn a_second_upload_is_idempotent() {
-    let sample = Sample::noise("sample", 500_000);
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::noise("sample", 500_000);
+    let node = TestNode::with_path(&sample).await;
     let before = node.get(&sample.narinfo_target()).await;
     node.publish("main", &sample).await;
     let after = node.get(&sample.narinfo_target()).await;
@@ -79,8 +79,8 @@ async fn a_second_upload_is_idempotent() {
 /// An existing path keeps its contents; only signatures are added.
 #[tokio::test]
 async fn a_narinfo_adds_signatures_and_changes_nothing_else() {
-    let sample = Sample::file("sample", b"one");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"one");
+    let node = TestNode::with_path(&sample).await;
     for (name, seed) in [("one-1", 1), ("two-1", 2), ("one-1", 1)] {
         let key = SecretKey::generate(name, [seed; 32]).unwrap();
         put_signed(&node, &sample, &key).await.expect(201);
@@ -90,7 +90,7 @@ async fn a_narinfo_adds_signatures_and_changes_nothing_else() {
         assert_eq!(before.matches(start).count(), count, "{before}");
     }
 
-    let other = Sample::file("sample", b"two");
+    let other = SamplePath::file("sample", b"two");
     node.put_nar(&other).await.expect(201);
     node.put_narinfo(&other).await.expect(409);
     assert_eq!(node.get(&sample.narinfo_target()).await.text(), before);
@@ -101,14 +101,14 @@ async fn a_narinfo_adds_signatures_and_changes_nothing_else() {
 #[tokio::test]
 async fn a_narinfo_that_lies_is_refused() {
     let node = TestNode::start().await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let target = sample.narinfo_target();
     let right = sample.narinfo();
     let reply = node.put(&target, right.clone()).await;
     assert_eq!(reply.status, 400, "NAR absent");
     assert!(!node.has(&sample).await);
     node.put_nar(&sample).await.expect(201);
-    let other = Sample::file("other", b"other");
+    let other = SamplePath::file("other", b"other");
     node.put_nar(&other).await.expect(201);
     let nar_hash = sample.nar_hash();
     let wrong_hash = other.nar_hash();
@@ -184,7 +184,7 @@ async fn a_narinfo_that_lies_is_refused() {
 #[tokio::test]
 async fn forged_signatures_are_not_laundered() {
     let node = TestNode::start().await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     node.put_nar(&sample).await.expect(201);
     let view: CacheView = node.api(Method::GET, "caches/main").ok().await;
     let own_name = view.public_key.split_once(':').unwrap().0;
@@ -205,7 +205,7 @@ async fn required_signatures() {
     let key = SecretKey::generate("trusted-1", [1; 32]).unwrap();
     let patch = json!({ "require_signed_by": [key.public().to_string()] });
     node.configure(&patch).await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     node.put_nar(&sample).await.expect(201);
     node.put_narinfo(&sample).await.expect(400);
     put_signed(&node, &sample, &key).await.expect(201);
@@ -214,7 +214,7 @@ async fn required_signatures() {
 #[tokio::test]
 async fn bad_nars_are_refused_and_leave_no_name() {
     let node = TestNode::start().await;
-    let sample = Sample::noise("sample", 300_000);
+    let sample = SamplePath::noise("sample", 300_000);
     let good = compress(&sample.nar, Compression::Xz);
     let mut flipped = good.clone();
     flipped[150_000] ^= 1;
@@ -246,9 +246,9 @@ async fn bad_nars_are_refused_and_leave_no_name() {
 
 /// A small body that grows without end is cut at the limit.
 #[tokio::test]
-async fn a_bomb_is_answered_413() {
+async fn a_decompression_bomb_returns_413() {
     let node = TestNode::with(&[("store.nar-size-max", "1 MiB")]).await;
-    let sample = Sample::file("bomb", &vec![0; 50 << 20]);
+    let sample = SamplePath::file("bomb", &vec![0; 50 << 20]);
     let file = compress(&sample.nar, Compression::Zstd);
     assert!(file.len() < 20_000);
     let target = format!("/main/{}", upload_url(&file, ".zst"));
@@ -285,7 +285,7 @@ async fn content_encodings_of_small_objects_are_undone() {
 #[tokio::test]
 async fn a_nar_may_declare_that_it_has_no_content_encoding() {
     let node = TestNode::start().await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let target = sample.nar_target("");
     for (coding, status) in [("gzip", 415), ("none", 201), ("identity", 201)] {
         let put = put_encoded(&node, &target, coding, sample.nar.clone()).await;
@@ -297,15 +297,15 @@ async fn a_nar_may_declare_that_it_has_no_content_encoding() {
 #[tokio::test]
 async fn a_small_object_may_not_grow_beyond_its_limit() {
     let node = TestNode::start().await;
-    let target = format!("/main/{}", Sample::file("x", b"").narinfo_name());
+    let target = format!("/main/{}", SamplePath::file("x", b"").narinfo_name());
     let bomb = compress(&vec![b'x'; 100 << 20], Compression::Gzip);
     put_encoded(&node, &target, "gzip", bomb).await.expect(413);
 }
 
 #[tokio::test]
 async fn uploaded_listings_are_validated_but_not_used() {
-    let sample = Sample::file("sample", b"0123456789");
-    let node = TestNode::holding(&sample).await;
+    let sample = SamplePath::file("sample", b"0123456789");
+    let node = TestNode::with_path(&sample).await;
     let target = format!("/main/{}.ls", sample.hash());
     let before = node.get(&target).await.body;
     let reply = node.put(&target, "{\"version\":1,\"root\":{}}").await;
@@ -361,7 +361,7 @@ async fn malformed_object_names_are_explained() {
 #[tokio::test]
 async fn an_interrupted_upload_is_invisible() {
     let node = TestNode::with(&[("http.body-idle-timeout", "1s")]).await;
-    let sample = Sample::noise("sample", 3_000_000);
+    let sample = SamplePath::noise("sample", 3_000_000);
     let target = sample.nar_target("");
     let bearer = node.bearer();
     let head = format!("PUT {target} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {bearer}");
@@ -376,9 +376,9 @@ async fn an_interrupted_upload_is_invisible() {
             if goes_away {
                 stream.shutdown().await.unwrap();
             }
-            let answer = closed(&mut stream).await;
-            let is_refused = answer.is_empty() || answer.starts_with("HTTP/1.1 4");
-            assert!(is_refused, "{answer}");
+            let response = read_until_closed(&mut stream).await;
+            let is_refused = response.is_empty() || response.starts_with("HTTP/1.1 4");
+            assert!(is_refused, "{response}");
             node.head(&target).await.expect(404);
         }
     }
@@ -387,9 +387,9 @@ async fn an_interrupted_upload_is_invisible() {
 
 /// libcurl asks before it sends a large body.
 #[tokio::test]
-async fn expect_continue_is_answered_at_once() {
+async fn expect_continue_gets_an_immediate_response() {
     let node = TestNode::start().await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let head = |authorization: &str| {
         let target = sample.url();
         let len = sample.nar.len();
@@ -404,18 +404,18 @@ async fn expect_continue_is_answered_at_once() {
     stream.read_exact(&mut interim).await.unwrap();
     assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(&sample.nar).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 201 "), "{response}");
     // An unauthorized client is refused before it sends the body.
-    assert!(node.raw(&head("")).await.starts_with("HTTP/1.1 401 "));
+    assert!(node.send_raw(&head("")).await.starts_with("HTTP/1.1 401 "));
 }
 
 /// An oversized `Content-Length` is refused immediately, without `100 Continue`.
 #[tokio::test]
-async fn an_announced_length_beyond_the_limit_is_answered_413_at_once() {
+async fn an_announced_length_beyond_the_limit_returns_413_at_once() {
     let node = TestNode::with(&[("store.nar-size-max", "1 MiB")]).await;
-    let sample = Sample::file("sample", b"contents");
+    let sample = SamplePath::file("sample", b"contents");
     let rows = [
         ("PUT", sample.narinfo_target(), (1 << 20) + 1),
         ("PUT", sample.nar_target(""), (3 << 19) + 1),
@@ -429,8 +429,11 @@ async fn an_announced_length_beyond_the_limit_is_answered_413_at_once() {
             node.bearer()
         );
         for (expect, sent) in [("Expect: 100-continue\r\n", ""), ("", "some of it")] {
-            let answer = node.raw(&format!("{head}{expect}\r\n{sent}")).await;
-            assert!(answer.starts_with("HTTP/1.1 413 "), "{target}: {answer}");
+            let response = node.send_raw(&format!("{head}{expect}\r\n{sent}")).await;
+            assert!(
+                response.starts_with("HTTP/1.1 413 "),
+                "{target}: {response}"
+            );
         }
     }
     node.publish("main", &sample).await;
@@ -445,21 +448,21 @@ async fn bodies_may_be_chunked_but_not_endless() {
         "PUT {target} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n{authorization}\
          Connection: close\r\n\r\n5\r\nhello\r\n0\r\n\r\n"
     );
-    assert!(node.raw(&chunked).await.starts_with("HTTP/1.1 201 "));
+    assert!(node.send_raw(&chunked).await.starts_with("HTTP/1.1 201 "));
     assert_eq!(node.get(&target).await.body, "hello");
     let endless = format!("PUT {target} HTTP/1.1\r\nHost: localhost\r\n{authorization}\r\n");
-    assert!(node.raw(&endless).await.starts_with("HTTP/1.1 411 "));
+    assert!(node.send_raw(&endless).await.starts_with("HTTP/1.1 411 "));
 }
 
 #[tokio::test]
-async fn a_full_store_is_answered_507_and_reads_go_on() {
+async fn a_full_store_returns_507_and_still_serves_reads() {
     let node = TestNode::with(&[("store.size-cap", "4 MiB")]).await;
-    let small = Sample::noise("small", 100_000);
+    let small = SamplePath::noise("small", 100_000);
     node.publish("main", &small).await;
     let pin = json!({ "path": small.path });
     let pin = node.api(Method::PUT, "caches/main/pins/kept").json(&pin);
     let _: PinView = pin.ok().await;
-    let large = Sample::noise("large", 8_000_000);
+    let large = SamplePath::noise("large", 8_000_000);
     // Nix retries with only the unsent remainder, which is not a valid NAR, and shows the last
     // response.
     for sent in [0, 5_000_000] {
@@ -475,29 +478,29 @@ async fn a_full_store_is_answered_507_and_reads_go_on() {
 /// A path is refused if a reference was evicted. References that were never stored are ignored.
 /// `nix copy --to` of a closure larger than the cap used to succeed.
 #[tokio::test]
-async fn a_path_is_not_taken_whose_references_were_evicted() {
+async fn a_path_with_evicted_references_is_refused() {
     let node = TestNode::with(&[("store.size-cap", "16 MiB")]).await;
-    let leaf = Sample::noise("leaf", 1000);
-    let mut base = Sample::noise("base", 100_000).referring_to(&[&leaf]);
+    let leaf = SamplePath::noise("leaf", 1000);
+    let mut base = SamplePath::noise("base", 100_000).referring_to(&[&leaf]);
     base.references.insert(base.path.clone());
     node.publish("main", &leaf).await;
     node.publish("main", &base).await;
-    let never = Sample::noise("never", 1000);
+    let never = SamplePath::noise("never", 1000);
     // Overfill the cache; every upload succeeds. Poll the listing, since reading a path counts as a
     // use.
-    let is_listed = async |sample: &Sample| {
+    let is_listed = async |sample: &SamplePath| {
         let page: PathPage = node.api(Method::GET, "caches/main/paths").ok().await;
         page.paths.iter().any(|row| row.info.path == sample.path)
     };
     let mut number = 0;
     while number < 40 || is_listed(&base).await {
         assert!(number < 1000, "it is never evicted");
-        let filler = Sample::noise(&format!("filler-{number}"), 1 << 20);
+        let filler = SamplePath::noise(&format!("filler-{number}"), 1 << 20);
         node.publish("main", &filler.referring_to(&[&never])).await;
         number += 1;
     }
 
-    let later = Sample::noise("later", 2000).referring_to(&[&never, &base]);
+    let later = SamplePath::noise("later", 2000).referring_to(&[&never, &base]);
     node.put_nar(&later).await.expect(201);
     let refused = node.put_narinfo(&later).await;
     let expected = format!(
@@ -522,7 +525,7 @@ async fn a_path_is_not_taken_whose_references_were_evicted() {
 async fn five_hundred_concurrent_uploads() {
     let node = TestNode::start().await;
     let samples: Vec<_> = (0..500)
-        .map(|n| Sample::noise(&format!("sample-{n}"), 2000))
+        .map(|n| SamplePath::noise(&format!("sample-{n}"), 2000))
         .collect();
     join_all(samples.iter().map(|sample| node.publish("main", sample))).await;
     let views = samples.iter().map(|sample| node.narinfo("main", sample));

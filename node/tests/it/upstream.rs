@@ -14,14 +14,14 @@ use hyper::Method;
 use serde_json::json;
 use tokio::time::timeout;
 
-use self::server::{Behaviour, Server, compress};
+use self::server::{FakeUpstream, ResponseBehaviour, compress};
 use crate::build_traces::{is_signed_by_cache, trace_name};
-use crate::harness::{Sample, TestNode, store_path, until};
+use crate::harness::{SamplePath, TestNode, store_path, until};
 
 /// Long enough for an answer of a process on a busy machine, short enough to wait for.
 const DEADLINE: &str = "[pull-through]\ndeadline = \"4s\"\n";
 
-async fn node_behind(upstreams: &[&Server]) -> TestNode {
+async fn node_behind(upstreams: &[&FakeUpstream]) -> TestNode {
     let tables = upstreams.iter().zip(1..);
     let tables = tables.map(|(upstream, rank)| upstream.config(&format!("priority = {rank}")));
     let file: String = tables.collect();
@@ -29,26 +29,26 @@ async fn node_behind(upstreams: &[&Server]) -> TestNode {
 }
 
 /// An upstream with one path of `len` bytes.
-async fn upstream_with(len: usize, compression: Compression) -> (Server, Sample) {
-    let server = Server::start("up-1").await;
-    let sample = Sample::noise("a", len);
+async fn upstream_with(len: usize, compression: Compression) -> (FakeUpstream, SamplePath) {
+    let server = FakeUpstream::start("up-1").await;
+    let sample = SamplePath::noise("a", len);
     server.add(&sample, compression);
     (server, sample)
 }
 
 /// Whether the download of an offered NAR is refused or breaks off.
-async fn download_fails(node: &TestNode, sample: &Sample) -> bool {
+async fn download_fails(node: &TestNode, sample: &SamplePath) -> bool {
     node.narinfo("main", sample).await;
     let nar = node.get(&sample.nar_target("")).await;
     nar.status == 404 || nar.status == 200 && !nar.complete
 }
 
 /// The narinfo of a path that was served. Listing the paths has the node store it first.
-async fn kept(node: &TestNode, sample: &Sample) -> NarInfo {
-    kept_in(node, "main", sample).await
+async fn stored_narinfo(node: &TestNode, sample: &SamplePath) -> NarInfo {
+    stored_narinfo_in(node, "main", sample).await
 }
 
-async fn kept_in(node: &TestNode, cache: &str, sample: &Sample) -> NarInfo {
+async fn stored_narinfo_in(node: &TestNode, cache: &str, sample: &SamplePath) -> NarInfo {
     let paths = format!("caches/{cache}/paths");
     let is_listed = |page: PathPage| {
         page.paths
@@ -64,11 +64,11 @@ async fn kept_in(node: &TestNode, cache: &str, sample: &Sample) -> NarInfo {
 /// Verified, passed through, streamed, kept; in every compression that Nix knows.
 #[tokio::test]
 async fn a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
-    let upstream = Server::start("up-1").await;
+    let upstream = FakeUpstream::start("up-1").await;
     let node = node_behind(&[&upstream]).await;
     for compression in Compression::ALL {
-        let other = Sample::file("other", b"x");
-        let mut sample = Sample::noise(&format!("a-{compression}"), 3 << 20);
+        let other = SamplePath::file("other", b"x");
+        let mut sample = SamplePath::noise(&format!("a-{compression}"), 3 << 20);
         sample = sample.referring_to(&[&other]);
         sample.deriver = Some(store_path("a.drv"));
         upstream.add(&sample, compression);
@@ -89,7 +89,7 @@ async fn a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
         assert_eq!(nar.header("accept-ranges"), "bytes");
 
         // From now on it is a path like any other.
-        let narinfo = kept(&node, &sample).await;
+        let narinfo = stored_narinfo(&node, &sample).await;
         assert_eq!(
             narinfo.info.signatures.len(),
             2,
@@ -114,12 +114,12 @@ async fn a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
 /// A path not signed by a configured key counts as missing.
 #[tokio::test]
 async fn an_untrusted_signature_falls_back_to_the_next_upstream() {
-    let first = Server::start("up-1").await;
-    let second = Server::start("up-2").await;
-    let stranger = Server::start("up-1x").await;
-    let sample = Sample::noise("a", 1 << 20);
-    let forged = Sample::file("b", b"b");
-    let only = Sample::file("c", b"c");
+    let first = FakeUpstream::start("up-1").await;
+    let second = FakeUpstream::start("up-2").await;
+    let stranger = FakeUpstream::start("up-1x").await;
+    let sample = SamplePath::noise("a", 1 << 20);
+    let forged = SamplePath::file("b", b"b");
+    let only = SamplePath::file("c", b"c");
     // Sign both paths with an untrusted key.
     for path in [&sample, &forged] {
         let narinfo = stranger.narinfo(path, &path.nar, Compression::None);
@@ -145,7 +145,7 @@ async fn an_untrusted_signature_falls_back_to_the_next_upstream() {
 #[tokio::test]
 async fn a_shared_download_survives_a_client_disconnect() {
     let (upstream, sample) = upstream_with(6 << 20, Compression::None).await;
-    upstream.behaviour("nar/", &[Behaviour::DripAfter(3 << 20)]);
+    upstream.behaviour("nar/", &[ResponseBehaviour::DripAfter(3 << 20)]);
     let node = node_behind(&[&upstream]).await;
     let narinfos = join_all((0..8).map(|_| node.narinfo("main", &sample))).await;
     assert!(narinfos.iter().all(|narinfo| narinfo == &narinfos[0]));
@@ -160,24 +160,24 @@ async fn a_shared_download_survives_a_client_disconnect() {
         upstream.open();
         joined
     };
-    let whole = join_all((0..4).map(|_| node.get(&nar)));
-    let (joined, whole) = tokio::join!(opening, whole);
+    let complete = join_all((0..4).map(|_| node.get(&nar)));
+    let (joined, complete) = tokio::join!(opening, complete);
     assert!(
-        whole
+        complete
             .iter()
             .all(|reply| reply.complete && reply.body == sample.nar)
     );
     drop(joined);
     assert_eq!(upstream.requests("nar/").len(), 1);
-    kept(&node, &sample).await;
+    stored_narinfo(&node, &sample).await;
 }
 
 /// Even a single chunk from a slow upstream is forwarded.
 #[tokio::test]
-async fn the_first_chunk_of_a_slow_download_is_not_held_back() {
+async fn the_first_chunk_of_a_slow_download_is_not_delayed() {
     let (upstream, sample) = upstream_with(4 << 20, Compression::None).await;
     // A chunk is half a MiB at most.
-    upstream.behaviour("nar/", &[Behaviour::DripAfter(600 << 10)]);
+    upstream.behaviour("nar/", &[ResponseBehaviour::DripAfter(600 << 10)]);
     let node = node_behind(&[&upstream]).await;
     node.narinfo("main", &sample).await;
     let nar = sample.nar_target("");
@@ -190,7 +190,7 @@ async fn the_first_chunk_of_a_slow_download_is_not_held_back() {
 #[tokio::test]
 async fn a_range_is_read_from_a_download_under_way() {
     let (upstream, sample) = upstream_with(4 << 20, Compression::Zstd).await;
-    upstream.behaviour("nar/", &[Behaviour::DripAfter(2 << 20)]);
+    upstream.behaviour("nar/", &[ResponseBehaviour::DripAfter(2 << 20)]);
     let node = node_behind(&[&upstream]).await;
     node.narinfo("main", &sample).await;
     let nar = sample.nar_target("");
@@ -209,10 +209,10 @@ async fn a_download_that_is_cut_is_resumed_where_it_was() {
     for compression in [Compression::None, Compression::Xz] {
         let (upstream, sample) = upstream_with(4 << 20, compression).await;
         let cuts = [
-            Behaviour::CutAfter(1 << 20),
-            Behaviour::CutAfter(1),
-            Behaviour::Status(503),
-            Behaviour::Serve,
+            ResponseBehaviour::CutAfter(1 << 20),
+            ResponseBehaviour::CutAfter(1),
+            ResponseBehaviour::Status(503),
+            ResponseBehaviour::Serve,
         ];
         upstream.behaviour("nar/", &cuts);
         let node = node_behind(&[&upstream]).await;
@@ -220,7 +220,7 @@ async fn a_download_that_is_cut_is_resumed_where_it_was() {
         let ranges: Vec<_> = upstream
             .requests("nar/")
             .into_iter()
-            .map(|asked| asked.range)
+            .map(|request| request.range)
             .collect();
         let from = |offset: u32| Some(format!("bytes={}-", (1 << 20) + offset));
         assert_eq!(ranges, [None, from(0), from(1), from(1)]);
@@ -230,39 +230,45 @@ async fn a_download_that_is_cut_is_resumed_where_it_was() {
 /// The client also sees no interruption when the download cannot be resumed by range.
 #[tokio::test]
 async fn a_server_without_ranges_and_another_upstream_can_finish_a_download() {
-    let first = Server::start("up-1").await;
-    let second = Server::start("up-2").await;
-    let sample = Sample::noise("a", 4 << 20);
+    let first = FakeUpstream::start("up-1").await;
+    let second = FakeUpstream::start("up-2").await;
+    let sample = SamplePath::noise("a", 4 << 20);
     first.add(&sample, Compression::Xz);
     second.add(&sample, Compression::Gzip);
     first.behaviour(
         "nar/",
-        &[Behaviour::CutAfter(2 << 20), Behaviour::IgnoreRange],
+        &[
+            ResponseBehaviour::CutAfter(2 << 20),
+            ResponseBehaviour::IgnoreRange,
+        ],
     );
     let node = node_behind(&[&first, &second]).await;
     assert_eq!(node.download(&sample).await, sample.nar);
     assert_eq!(first.requests("nar/").len(), 2);
     assert_eq!(second.requests("nar/").len(), 0);
 
-    let sample = Sample::noise("b", 4 << 20);
+    let sample = SamplePath::noise("b", 4 << 20);
     first.add(&sample, Compression::Xz);
     second.add(&sample, Compression::Gzip);
     first.behaviour(
         "nar/",
-        &[Behaviour::CutAfter(2 << 20), Behaviour::Status(404)],
+        &[
+            ResponseBehaviour::CutAfter(2 << 20),
+            ResponseBehaviour::Status(404),
+        ],
     );
     let node = node_behind(&[&first, &second]).await;
     assert_eq!(node.download(&sample).await, sample.nar);
     assert_eq!(second.requests("nar/").len(), 1);
-    kept(&node, &sample).await;
+    stored_narinfo(&node, &sample).await;
 }
 
 /// Wrong bytes never form a complete response, and the NAR is not refetched from that upstream.
 #[tokio::test]
 async fn a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
-    let first = Server::start("up-1").await;
-    let second = Server::start("up-2").await;
-    let sample = Sample::noise("a", 4 << 20);
+    let first = FakeUpstream::start("up-1").await;
+    let second = FakeUpstream::start("up-2").await;
+    let sample = SamplePath::noise("a", 4 << 20);
     let mut wrong = sample.nar.clone();
     let middle = wrong.len() / 2;
     wrong[middle] ^= 1;
@@ -282,15 +288,18 @@ async fn a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
 /// If two upstreams each supplied part of a corrupt NAR, the correct upstream stays usable.
 #[tokio::test]
 async fn an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() {
-    let first = Server::start("up-1").await;
-    let second = Server::start("up-2").await;
-    let sample = Sample::noise("a", 4 << 20);
+    let first = FakeUpstream::start("up-1").await;
+    let second = FakeUpstream::start("up-2").await;
+    let sample = SamplePath::noise("a", 4 << 20);
     let mut wrong = sample.nar.clone();
     wrong[1 << 20] ^= 1;
     first.add_as(&sample, &wrong, Compression::None);
     first.behaviour(
         "nar/",
-        &[Behaviour::CutAfter(2 << 20), Behaviour::Status(404)],
+        &[
+            ResponseBehaviour::CutAfter(2 << 20),
+            ResponseBehaviour::Status(404),
+        ],
     );
     second.add(&sample, Compression::Xz);
     let node = node_behind(&[&first, &second]).await;
@@ -304,8 +313,8 @@ async fn an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() {
 
 /// Undecodable, short, long, wrong or empty files count as missing.
 #[tokio::test]
-async fn broken_files_are_not_there() {
-    let good = Sample::noise("good", 2 << 20);
+async fn broken_files_count_as_missing() {
+    let good = SamplePath::noise("good", 2 << 20);
     let packed = compress(&good.nar, Compression::Zstd);
     let long = [&good.nar[..], b"more"].concat();
     let rows: [(&str, &[u8], Compression); 6] = [
@@ -317,7 +326,7 @@ async fn broken_files_are_not_there() {
         ("nothing", &[], Compression::Gzip),
     ];
     for (name, file, compression) in rows {
-        let upstream = Server::start("up-1").await;
+        let upstream = FakeUpstream::start("up-1").await;
         let sample = good.clone();
         upstream.add(&sample, compression);
         upstream.put(&format!("nar/{}.file", sample.hash()), file.to_vec());
@@ -331,12 +340,12 @@ async fn broken_files_are_not_there() {
 #[tokio::test]
 async fn an_upstream_that_fails_is_a_404() {
     let rows = [
-        Behaviour::Status(500),
-        Behaviour::Status(401),
-        Behaviour::Status(429),
-        Behaviour::Status(302),
-        Behaviour::Hang,
-        Behaviour::CutAfter(10),
+        ResponseBehaviour::Status(500),
+        ResponseBehaviour::Status(401),
+        ResponseBehaviour::Status(429),
+        ResponseBehaviour::Status(302),
+        ResponseBehaviour::Hang,
+        ResponseBehaviour::CutAfter(10),
     ];
     let check = async |behaviour| {
         let (upstream, sample) = upstream_with(1 << 20, Compression::None).await;
@@ -344,9 +353,9 @@ async fn an_upstream_that_fails_is_a_404() {
         let node = node_behind(&[&upstream]).await;
         assert!(!node.has(&sample).await, "{behaviour:?}");
         // The same fault on the NAR, with a node that has not seen the upstream fail.
-        upstream.behaviour("narinfo", &[Behaviour::Serve]);
+        upstream.behaviour("narinfo", &[ResponseBehaviour::Serve]);
         upstream.behaviour("nar/", &[behaviour]);
-        let other = Sample::noise("b", 1 << 20);
+        let other = SamplePath::noise("b", 1 << 20);
         upstream.add(&other, Compression::None);
         let node = node_behind(&[&upstream]).await;
         assert!(download_fails(&node, &other).await, "{behaviour:?}");
@@ -357,17 +366,20 @@ async fn an_upstream_that_fails_is_a_404() {
 /// An upstream changes its mind between narinfo and NAR.
 #[tokio::test]
 async fn a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
-    let upstream = Server::start("up-1").await;
-    let gone = Sample::file("a", b"a");
-    let changed = Sample::file("b", b"b");
+    let upstream = FakeUpstream::start("up-1").await;
+    let gone = SamplePath::file("a", b"a");
+    let changed = SamplePath::file("b", b"b");
     upstream.add(&gone, Compression::None);
     upstream.add(&changed, Compression::None);
     let node = node_behind(&[&upstream]).await;
     node.narinfo("main", &gone).await;
     node.narinfo("main", &changed).await;
-    upstream.behaviour("nar/", &[Behaviour::Status(404), Behaviour::Serve]);
+    upstream.behaviour(
+        "nar/",
+        &[ResponseBehaviour::Status(404), ResponseBehaviour::Serve],
+    );
     node.get(&gone.nar_target("")).await.expect(404);
-    let other = Sample::file("b", b"other contents, signed as well");
+    let other = SamplePath::file("b", b"other contents, signed as well");
     upstream.add(&other, Compression::None);
     node.get(&changed.nar_target("")).await.expect(404);
     assert_eq!(node.download(&other).await, other.nar);
@@ -375,13 +387,13 @@ async fn a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
 
 /// A dead upstream costs one timeout, and not the paths of the others.
 #[tokio::test]
-async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
-    let dead = Server::start("up-1").await;
-    let second = Server::start("up-2").await;
-    dead.behaviour("", &[Behaviour::Hang]);
+async fn a_dead_upstream_is_queried_once_and_the_next_one_responds() {
+    let dead = FakeUpstream::start("up-1").await;
+    let second = FakeUpstream::start("up-2").await;
+    dead.behaviour("", &[ResponseBehaviour::Hang]);
     let node = node_behind(&[&dead, &second]).await;
     for index in 0..5 {
-        let sample = Sample::file(&format!("a-{index}"), b"x");
+        let sample = SamplePath::file(&format!("a-{index}"), b"x");
         second.add(&sample, Compression::None);
         let reply = node.get(&sample.narinfo_target()).await;
         assert_eq!(reply.status, 200, "{index}");
@@ -394,7 +406,7 @@ async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
     let status: NodeStatus = node.api(Method::GET, "status").ok().await;
     assert!(!status.upstreams[0].healthy && status.upstreams[1].healthy);
     assert!(status.upstreams[0].failing_since.is_some());
-    let missing = Sample::file("missing", b"x");
+    let missing = SamplePath::file("missing", b"x");
     assert!(!node.has(&missing).await);
     assert_eq!(dead.requests("").len(), 1);
 }
@@ -403,7 +415,7 @@ async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
 #[tokio::test]
 async fn a_late_response_serves_the_next_request() {
     let (upstream, sample) = upstream_with(1 << 20, Compression::Xz).await;
-    upstream.behaviour("narinfo", &[Behaviour::DripAfter(0)]);
+    upstream.behaviour("narinfo", &[ResponseBehaviour::DripAfter(0)]);
     let file = "[pull-through]\ndeadline = \"300ms\"\n".to_owned() + &upstream.config("");
     let node = TestNode::with_file(&file, &[]).await;
     assert!(!node.has(&sample).await);
@@ -416,7 +428,7 @@ async fn a_late_response_serves_the_next_request() {
     assert_eq!(upstream.requests("narinfo").len(), 1);
 }
 
-fn series(upstream: &Server, name: &str) -> String {
+fn series(upstream: &FakeUpstream, name: &str) -> String {
     let url = upstream.url();
     format!("upstream_{name}{{url=\"{url}\"}}")
 }
@@ -424,10 +436,10 @@ fn series(upstream: &Server, name: &str) -> String {
 /// A miss on all upstreams is cached until the path is pushed. Errors are not cached.
 #[tokio::test]
 async fn a_miss_is_cached_until_the_path_is_pushed() {
-    let first = Server::start("up-1").await;
-    let second = Server::start("up-2").await;
+    let first = FakeUpstream::start("up-1").await;
+    let second = FakeUpstream::start("up-2").await;
     let node = node_behind(&[&first, &second]).await;
-    let sample = Sample::noise("a", 1 << 20);
+    let sample = SamplePath::noise("a", 1 << 20);
     for _ in 0..3 {
         assert!(!node.has(&sample).await);
     }
@@ -436,8 +448,8 @@ async fn a_miss_is_cached_until_the_path_is_pushed() {
     node.publish("main", &sample).await;
     assert!(node.has(&sample).await);
 
-    let unsure = Sample::noise("b", 1 << 20);
-    first.behaviour("narinfo", &[Behaviour::Status(400)]);
+    let unsure = SamplePath::noise("b", 1 << 20);
+    first.behaviour("narinfo", &[ResponseBehaviour::Status(400)]);
     for _ in 0..2 {
         assert!(!node.has(&unsure).await);
     }
@@ -446,13 +458,13 @@ async fn a_miss_is_cached_until_the_path_is_pushed() {
 
 /// Upstreams of equal priority are asked at once, others only when these do not have it.
 #[tokio::test]
-async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
-    let servers = join_all(["up-1", "up-2", "up-3"].map(Server::start)).await;
-    let sample = Sample::file("a", b"x");
+async fn a_lower_priority_is_queried_first_and_equal_ones_race() {
+    let servers = join_all(["up-1", "up-2", "up-3"].map(FakeUpstream::start)).await;
+    let sample = SamplePath::file("a", b"x");
     for server in &servers {
         server.add(&sample, Compression::None);
     }
-    servers[1].behaviour("narinfo", &[Behaviour::Hang]);
+    servers[1].behaviour("narinfo", &[ResponseBehaviour::Hang]);
     servers[2].put(
         "nix-cache-info",
         b"StoreDir: /nix/store\nPriority: 7\n".to_vec(),
@@ -470,15 +482,15 @@ async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     }
     assert!(node.has(&sample).await);
     // The slower upstreams were queried too.
-    let are_asked = async || {
+    let are_queried = async || {
         servers
             .iter()
             .all(|server| server.requests("narinfo").len() == 1)
     };
-    until("all upstreams are queried", are_asked).await;
+    until("all upstreams are queried", are_queried).await;
 
-    let preferred = Server::start("up-1").await;
-    let other = Server::start("up-2").await;
+    let preferred = FakeUpstream::start("up-1").await;
+    let other = FakeUpstream::start("up-2").await;
     preferred.add(&sample, Compression::None);
     other.add(&sample, Compression::None);
     let node = node_behind(&[&preferred, &other]).await;
@@ -497,7 +509,7 @@ async fn a_wrong_file_hash_is_noted_and_the_right_nar_taken() {
     upstream.put(&sample.narinfo_name(), text.into_bytes());
     let node = node_behind(&[&upstream]).await;
     assert_eq!(node.download(&sample).await, sample.nar);
-    kept(&node, &sample).await;
+    stored_narinfo(&node, &sample).await;
     assert_eq!(node.metric(&series(&upstream, "errors_total")).await, 1.0);
 }
 
@@ -508,38 +520,45 @@ async fn a_nar_that_another_cache_has_is_not_fetched_again() {
     let node = node_behind(&[&upstream]).await;
     node.create_cache("second", true).await;
     assert_eq!(node.download(&sample).await, sample.nar);
-    kept(&node, &sample).await;
+    stored_narinfo(&node, &sample).await;
     let narinfo = node.narinfo("second", &sample).await;
     let nar = node.get(&format!("/second/{}", narinfo.url)).await;
     assert_eq!(nar.body, sample.nar);
     assert_eq!(upstream.requests("nar/").len(), 1);
-    kept_in(&node, "second", &sample).await;
+    stored_narinfo_in(&node, "second", &sample).await;
 }
 
 /// Redirects are followed, and not for ever.
 #[tokio::test]
 async fn redirects_are_followed_and_bounded() {
     let (upstream, sample) = upstream_with(1 << 20, Compression::Xz).await;
-    upstream.behaviour("narinfo", &[Behaviour::Redirect, Behaviour::Serve]);
+    upstream.behaviour(
+        "narinfo",
+        &[ResponseBehaviour::Redirect, ResponseBehaviour::Serve],
+    );
     upstream.behaviour(
         "nar/",
-        &[Behaviour::Redirect, Behaviour::Redirect, Behaviour::Serve],
+        &[
+            ResponseBehaviour::Redirect,
+            ResponseBehaviour::Redirect,
+            ResponseBehaviour::Serve,
+        ],
     );
     let node = node_behind(&[&upstream]).await;
     assert_eq!(node.download(&sample).await, sample.nar);
-    let other = Sample::noise("b", 1 << 20);
+    let other = SamplePath::noise("b", 1 << 20);
     upstream.add(&other, Compression::Xz);
-    upstream.behaviour("narinfo", &[Behaviour::Redirect]);
+    upstream.behaviour("narinfo", &[ResponseBehaviour::Redirect]);
     assert!(!node.has(&other).await);
     assert_eq!(upstream.requests(&other.hash().to_string()).len(), 6);
 }
 
 /// Lookups in a private cache go upstream only if configured explicitly.
 #[tokio::test]
-async fn a_private_cache_is_not_asked_about_unless_it_is_named() {
-    let public = Server::start("up-1").await;
-    let named = Server::start("up-2").await;
-    let sample = Sample::file("a", b"x");
+async fn an_upstream_is_queried_for_a_private_cache_only_if_it_names_that_cache() {
+    let public = FakeUpstream::start("up-1").await;
+    let named = FakeUpstream::start("up-2").await;
+    let sample = SamplePath::file("a", b"x");
     public.add(&sample, Compression::None);
     let file = public.config("");
     let node = TestNode::with_file(&file, &[]).await;
@@ -584,7 +603,7 @@ async fn a_nar_that_does_not_fit_is_passed_through() {
 #[tokio::test]
 async fn a_stop_ends_downloads() {
     let (upstream, sample) = upstream_with(4 << 20, Compression::None).await;
-    upstream.behaviour("nar/", &[Behaviour::DripAfter(2 << 20)]);
+    upstream.behaviour("nar/", &[ResponseBehaviour::DripAfter(2 << 20)]);
     let flags = [("http.shutdown-timeout", "0s")];
     let mut node = TestNode::with_file(&upstream.config(""), &flags).await;
     node.narinfo("main", &sample).await;
@@ -596,12 +615,12 @@ async fn a_stop_ends_downloads() {
 
 #[tokio::test]
 async fn an_upstream_that_only_names_a_private_nar_does_not_get_it_served() {
-    let upstream = Server::start("up-1").await;
+    let upstream = FakeUpstream::start("up-1").await;
     let node = node_behind(&[&upstream]).await;
-    let secret = Sample::noise("secret", 100_000);
+    let secret = SamplePath::noise("secret", 100_000);
     node.create_cache("vault", false).await;
     node.publish("vault", &secret).await;
-    let twin = secret.twin();
+    let twin = secret.with_same_nar();
     let narinfo = upstream.narinfo(&twin, &twin.nar, Compression::None);
     let text = narinfo.print(&StoreDir::default());
     upstream.put(&twin.narinfo_name(), text.into_bytes());
@@ -611,8 +630,8 @@ async fn an_upstream_that_only_names_a_private_nar_does_not_get_it_served() {
 
 #[tokio::test]
 async fn build_logs_and_realisations_pass_through() {
-    let first = Server::start("up-1").await;
-    let second = Server::start("up-2").await;
+    let first = FakeUpstream::start("up-1").await;
+    let second = FakeUpstream::start("up-2").await;
     let node = node_behind(&[&first, &second]).await;
     let log = format!("log/{}", store_path("a.drv"));
     second.put(&log, b"built".to_vec());
@@ -639,9 +658,9 @@ async fn build_logs_and_realisations_pass_through() {
 
 #[tokio::test]
 async fn the_build_trace_of_an_upstream_is_not_signed() {
-    let upstream = Server::start("up-1").await;
+    let upstream = FakeUpstream::start("up-1").await;
     let node = node_behind(&[&upstream]).await;
-    let output = Sample::file("app", b"contents");
+    let output = SamplePath::file("app", b"contents");
     node.publish("main", &output).await;
     let trace = json!({ "outPath": output.path }).to_string();
     upstream.put(&trace_name(), trace.into_bytes());
@@ -650,7 +669,7 @@ async fn the_build_trace_of_an_upstream_is_not_signed() {
 
 #[tokio::test]
 async fn the_metrics_name_an_upstream_only_while_it_serves_a_public_cache() {
-    let upstream = Server::start("up-1").await;
+    let upstream = FakeUpstream::start("up-1").await;
     let node = TestNode::with_file(&upstream.config("caches = [\"main\"]"), &[]).await;
     for is_public in [true, false, true] {
         node.configure(&json!({ "public": is_public })).await;

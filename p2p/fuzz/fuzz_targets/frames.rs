@@ -9,9 +9,9 @@ use attic_p2p::wire::{Frame, FrameDecodeError, WireDecoder};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    let whole = decode(bytes.len(), bytes);
-    assert_eq!(decode(bytes.len() % 61, bytes), whole);
-    let (frames, _) = whole;
+    let unsplit = decode(bytes.len(), bytes);
+    assert_eq!(decode(bytes.len() % 61, bytes), unsplit);
+    let (frames, _) = unsplit;
     for frame in frames {
         let written = frame.encode();
         assert_eq!(written.len(), written.to_vec().len());
@@ -21,11 +21,11 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// The frames up to the first error, and the error.
-fn decode(piece_len: usize, bytes: &[u8]) -> (Vec<Frame>, Option<FrameDecodeError>) {
+fn decode(part_len: usize, bytes: &[u8]) -> (Vec<Frame>, Option<FrameDecodeError>) {
     let mut decoder = WireDecoder::new();
     let mut frames = Vec::new();
-    for piece in bytes.chunks(piece_len.max(1)) {
-        decoder.feed(piece);
+    for part in bytes.chunks(part_len.max(1)) {
+        decoder.feed(part);
         loop {
             match decoder.next() {
                 Ok(Some(frame)) => frames.push(frame),

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let mut harness = Harness::new();
-    for (number, piece) in input.chunks(PIECE_LEN).enumerate() {
-        let Some((first, bytes)) = piece.split_first() else {
+    let mut harness = ProviderHarness::new();
+    for (number, part) in input.chunks(PART_LEN).enumerate() {
+        let Some((first, bytes)) = part.split_first() else {
             continue;
         };
         let peer = NodeId::from_bytes([first % 2; 32]);
@@ -38,16 +38,16 @@ fuzz_target!(|input: &[u8]| {
 });
 
 /// A provider and its pending actions.
-struct Harness {
+struct ProviderHarness {
     provider: ProviderScheduler,
     layout: Arc<NarLayout>,
     waiting: Vec<ProviderAction>,
 }
 
-impl Harness {
-    fn new() -> Harness {
+impl ProviderHarness {
+    fn new() -> ProviderHarness {
         let layout = NarLayout::new([CHUNK_LEN; CHUNKS]).expect("the layout is valid");
-        Harness {
+        ProviderHarness {
             provider: ProviderScheduler::new(),
             layout: Arc::new(layout),
             waiting: Vec::new(),
@@ -125,6 +125,6 @@ impl Harness {
 const CHUNKS: usize = 40;
 const CHUNK_LEN: u32 = 1000;
 /// Fits the longest frame of a requester.
-const PIECE_LEN: usize = 700;
+const PART_LEN: usize = 700;
 /// Bounds the chain of lookups and reads. A provider does no more work than was requested.
 const WORK_MAX: usize = 100_000;

@@ -12,14 +12,14 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Ok(ask) = SyncRequest::decode(bytes) {
-        if let SyncRequest::Pull { ranges } = &ask {
+    if let Ok(request) = SyncRequest::decode(bytes) {
+        if let SyncRequest::Pull { ranges } = &request {
             assert!(ranges.len() <= RANGES_MAX);
         }
-        assert_eq!(SyncRequest::decode(&ask.encode()), Ok(ask));
+        assert_eq!(SyncRequest::decode(&request.encode()), Ok(request));
     }
-    if let Ok(answer) = SyncResponse::decode(&Bytes::copy_from_slice(bytes)) {
-        match &answer {
+    if let Ok(response) = SyncResponse::decode(&Bytes::copy_from_slice(bytes)) {
+        match &response {
             SyncResponse::Hello { groups, .. } => {
                 let groups = groups.as_deref().unwrap_or(&[0; GROUPS]);
                 assert_eq!(groups.len(), GROUPS);
@@ -30,10 +30,10 @@ fuzz_target!(|bytes: &[u8]| {
                 assert!(segments.iter().all(|one| one.len() <= SEGMENT_LEN_MAX));
             }
             SyncResponse::Shards(digests) => {
-                let whole = usize::from(SHARDS_PER_REQUEST);
-                assert!(digests.iter().all(|digests| digests.len() == whole));
+                let shard_count = usize::from(SHARDS_PER_REQUEST);
+                assert!(digests.iter().all(|digests| digests.len() == shard_count));
             }
         }
-        assert_eq!(SyncResponse::decode(&answer.encode()), Ok(answer));
+        assert_eq!(SyncResponse::decode(&response.encode()), Ok(response));
     }
 });

@@ -31,7 +31,7 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let mut world = World::new();
+    let mut world = ReplicaHarness::new();
     let mut rest = input;
     while let Some((kind, len, after)) = head(rest) {
         let (message, after) = after.split_at(len.min(after.len()));
@@ -51,18 +51,18 @@ fn head(bytes: &[u8]) -> Option<(u8, usize, &[u8])> {
 }
 
 /// A replica and its only peer, played by the fuzzer.
-struct World {
+struct ReplicaHarness {
     replica: Replica<MemoryLog>,
     now: UnixMillis,
     adversary: Identity,
     /// The tip of the adversary's log.
     tip: (u64, SegmentId),
     /// Pending requests by id.
-    asked: BTreeMap<u64, NodeId>,
+    pending_requests: BTreeMap<u64, NodeId>,
 }
 
-impl World {
-    fn new() -> World {
+impl ReplicaHarness {
+    fn new() -> ReplicaHarness {
         let key = ClusterKey::from_seed([2; 32]);
         let genesis = key.create_genesis("office".parse().expect("the name is valid"), [3; 16]);
         let cluster = genesis.cluster_id();
@@ -88,11 +88,11 @@ impl World {
             log_len_max: LOG_LEN_MAX,
             seed: 1,
         });
-        let mut world = World {
+        let mut world = ReplicaHarness {
             replica: replica.expect("a log in memory is readable"),
             now: UnixMillis(1_800_000_000_000),
             tip: (0, SegmentId::before_first(&cluster)),
-            asked: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             adversary,
         };
         world.handle(ReplicaEvent::PeerUp(world.adversary.node_id()));
@@ -109,7 +109,12 @@ impl World {
             0 => self.handle(ReplicaEvent::Gossip { from, bytes }),
             1 => self.handle(ReplicaEvent::Request { from, id: 1, bytes }),
             2 => {
-                let id = self.asked.keys().next_back().copied().unwrap_or(0);
+                let id = self
+                    .pending_requests
+                    .keys()
+                    .next_back()
+                    .copied()
+                    .unwrap_or(0);
                 let bytes = Some(bytes);
                 self.handle(ReplicaEvent::Response { from, id, bytes });
             }
@@ -127,14 +132,14 @@ impl World {
 
     /// Appends a validly signed segment with `body` to the adversary's log.
     fn publish(&mut self, body: &[u8]) {
-        let place = SegmentPosition {
+        let position = SegmentPosition {
             cluster: self.replica.directory().cluster(),
             seq: self.tip.0 + 1,
             prev: self.tip.1,
             hlc: self.now.0,
         };
-        if let Ok(segment) = Segment::append(&self.adversary, place, body) {
-            self.tip = (place.seq, segment.id());
+        if let Ok(segment) = Segment::append(&self.adversary, position, body) {
+            self.tip = (position.seq, segment.id());
             let from = self.adversary.node_id();
             let bytes = segment.bytes().clone();
             self.handle(ReplicaEvent::Gossip { from, bytes });
@@ -145,7 +150,7 @@ impl World {
         self.now = self.now.plus(Duration::from_millis(10));
         for action in self.replica.handle(self.now, event) {
             if let ReplicaAction::Request { to, id, .. } = action {
-                self.asked.insert(id, to);
+                self.pending_requests.insert(id, to);
             }
         }
     }

@@ -16,38 +16,38 @@ fuzz_target!(|bytes: &[u8]| {
     if let Ok(segment) = Segment::decode(Bytes::copy_from_slice(bytes)) {
         assert_eq!(segment.bytes(), bytes);
         let _ = segment.verify();
-        look_at(&segment);
+        check_segment(&segment);
     }
     if let Ok(record) = Record::decode(bytes) {
-        same_again(&record);
+        assert_round_trip(&record);
     }
-    let signer = Identity::from_seed([1; 32]);
+    let author = Identity::from_seed([1; 32]);
     let cluster = ClusterId::from_bytes([1; 16]);
-    let place = SegmentPosition {
+    let position = SegmentPosition {
         cluster,
         seq: 1000,
         prev: SegmentId::before_first(&cluster),
         hlc: 1,
     };
-    let append = Segment::append(&signer, place, bytes);
-    let checkpoint = Segment::checkpoint(&signer, place, (0, 1), bytes);
+    let append = Segment::append(&author, position, bytes);
+    let checkpoint = Segment::checkpoint(&author, position, (0, 1), bytes);
     for segment in [append, checkpoint].into_iter().flatten() {
         assert_eq!(segment.verify(), Ok(()));
-        look_at(&segment);
+        check_segment(&segment);
     }
 });
 
-fn look_at(segment: &Segment) {
+fn check_segment(segment: &Segment) {
     for entry in segment.entries() {
         let raw: RawRecord<'_> = entry.record;
         let read = raw.decode();
         assert_eq!(read.kind(), raw.kind);
-        same_again(&read);
+        assert_round_trip(&read);
     }
 }
 
 /// Asserts that a record round-trips.
-fn same_again(record: &Record) {
+fn assert_round_trip(record: &Record) {
     if let Ok(encoded) = record.encode() {
         assert_eq!(Record::decode(&encoded).as_ref(), Ok(record));
     }

@@ -9,18 +9,18 @@ use bytes::Bytes;
 
 /// Has room for a number of segments.
 #[derive(Default)]
-struct SmallDisk {
+struct LimitedLog {
     log: MemoryLog,
-    room: usize,
+    capacity: usize,
 }
 
-impl LogStore for SmallDisk {
+impl LogStore for LimitedLog {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        if self.room == 0 {
+        if self.capacity == 0 {
             let source = ErrorKind::StorageFull.into();
             return Err(LogError { node, seq, source });
         }
-        self.room -= 1;
+        self.capacity -= 1;
         self.log.append(node, seq, bytes)
     }
 
@@ -61,38 +61,38 @@ const OWN: NodeId = NodeId::from_bytes([1; 32]);
 const ALICE: NodeId = NodeId::from_bytes([2; 32]);
 const BOB: NodeId = NodeId::from_bytes([3; 32]);
 
-fn with_room(room: usize) -> BufferedLog<SmallDisk> {
+fn with_capacity(capacity: usize) -> BufferedLog<LimitedLog> {
     let log = MemoryLog::default();
-    BufferedLog::new(SmallDisk { log, room }, OWN)
+    BufferedLog::new(LimitedLog { log, capacity }, OWN)
 }
 
 #[test]
 fn refused_segments_are_readable_and_written_in_the_order_of_their_arrival() {
-    let mut log = with_room(1);
+    let mut log = with_capacity(1);
     for (node, seq) in [(ALICE, 1), (BOB, 1), (ALICE, 2)] {
         log.append(node, seq, vec![seq as u8].into()).unwrap();
     }
     assert_eq!(log.range(ALICE), Some((1, 2)));
     assert_eq!(log.read(ALICE, 2).unwrap().unwrap(), [2][..]);
 
-    log.disk.room = 1;
+    log.disk.capacity = 1;
     assert!(log.sync().is_err());
     assert_eq!((log.disk.last_seq(BOB), log.disk.last_seq(ALICE)), (1, 1));
-    log.disk.room = 1;
+    log.disk.capacity = 1;
     log.sync().unwrap();
     assert_eq!(log.disk.last_seq(ALICE), 2);
 }
 
 #[test]
 fn an_own_segment_is_never_only_in_memory() {
-    let mut log = with_room(0);
+    let mut log = with_capacity(0);
     assert!(log.append(OWN, 1, Bytes::new()).is_err());
     assert_eq!(log.range(OWN), None);
 }
 
 #[test]
 fn an_unwritten_checkpoint_does_not_replace_written_segments() {
-    let mut log = with_room(1);
+    let mut log = with_capacity(1);
     log.append(ALICE, 1, Bytes::new()).unwrap();
     log.append(ALICE, 2, Bytes::new()).unwrap();
     log.forget_before(ALICE, 2).unwrap();
@@ -101,7 +101,7 @@ fn an_unwritten_checkpoint_does_not_replace_written_segments() {
 
 #[test]
 fn memory_takes_at_most_256_mib() {
-    let mut log = with_room(0);
+    let mut log = with_capacity(0);
     let segment = Bytes::from(vec![0; 1 << 20]);
     for seq in 1..=256 {
         log.append(ALICE, seq, segment.clone()).unwrap();

@@ -11,13 +11,13 @@ use attic_p2p::record::{
 };
 use attic_p2p::segment::Segment;
 
-use crate::cluster::{Cluster, Writer, del, node, path_hash, tag};
+use crate::cluster::{ClusterFixture, TestLogWriter, del, node, path_hash, tag};
 
 mod attachments;
 
 #[test]
-fn a_checkpoint_keeps_the_promises_that_stand() {
-    for mut author in Author::public_and_private() {
+fn a_checkpoint_keeps_the_current_promises() {
+    for mut author in CacheWriter::public_and_private() {
         let cache = author.cluster.cache();
         let build = |number| VersionTag::new(&path_hash(number), tag(number));
         let promises = |versions| PromiseRecord { cache, versions };
@@ -36,7 +36,7 @@ fn a_checkpoint_keeps_the_promises_that_stand() {
 
 #[test]
 fn a_checkpoint_keeps_a_signature_that_only_a_note_has() {
-    for mut author in Author::public_and_private() {
+    for mut author in CacheWriter::public_and_private() {
         let cache = author.cluster.cache();
         let hash = path_hash(7);
         let signed = author.cluster.path(7);
@@ -66,7 +66,7 @@ fn a_tombstone_outlasts_checkpoints_until_its_time_is_over() {
         (lasts, Some(RemovalReason::Removed)),
         (lasts + 1, None),
     ] {
-        for mut author in Author::public_and_private() {
+        for mut author in CacheWriter::public_and_private() {
             let cache = author.cluster.cache();
             let hash = path_hash(7);
             let dot = author.writer.next_dot();
@@ -103,22 +103,22 @@ fn a_tombstone_outlasts_checkpoints_until_its_time_is_over() {
 }
 
 /// The only writer of a cache.
-struct Author {
-    cluster: Cluster,
-    writer: Writer,
+struct CacheWriter {
+    cluster: ClusterFixture,
+    writer: TestLogWriter,
     is_private: bool,
 }
 
-impl Author {
-    fn public_and_private() -> [Author; 2] {
+impl CacheWriter {
+    fn public_and_private() -> [CacheWriter; 2] {
         [false, true].map(|is_private| {
-            let cluster = Cluster::new();
+            let cluster = ClusterFixture::new();
             let config = if is_private {
                 cluster.private_config(1)
             } else {
                 cluster.config(1)
             };
-            let mut author = Author {
+            let mut author = CacheWriter {
                 writer: cluster.writer(1),
                 cluster,
                 is_private,

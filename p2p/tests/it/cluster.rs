@@ -22,18 +22,18 @@ use attic_p2p::signed::{Signed, StatementSigner};
 use attic_store::{FileHash, NarHash, PathInfo, SecretKey, StoreDir, StorePath, StorePathHash};
 
 /// The keys of a cluster and of its one cache.
-pub(crate) struct Cluster {
+pub(crate) struct ClusterFixture {
     pub(crate) key: ClusterKey,
     pub(crate) genesis: ClusterGenesis,
     owner: Identity,
     cache_key: SecretKey,
 }
 
-impl Cluster {
-    pub(crate) fn new() -> Cluster {
+impl ClusterFixture {
+    pub(crate) fn new() -> ClusterFixture {
         let key = ClusterKey::from_seed([200; 32]);
         let genesis = key.create_genesis("test".parse().unwrap(), [1; 16]);
-        Cluster {
+        ClusterFixture {
             key,
             genesis,
             owner: Identity::from_seed([201; 32]),
@@ -55,7 +55,7 @@ impl Cluster {
         number: u8,
         scopes: Scopes,
     ) -> Signed<Certificate> {
-        let identity = Cluster::identity(number);
+        let identity = ClusterFixture::identity(number);
         let holder = CertificateSubject {
             node: identity.node_id(),
             sealing_key: OpeningKey::from_identity(&identity).sealing_key(),
@@ -105,7 +105,7 @@ impl Cluster {
     }
 
     /// The cache's first configuration, with a retention period in seconds.
-    pub(crate) fn keeping_for(&self, retention: Option<u64>) -> Record {
+    pub(crate) fn config_with_retention(&self, retention: Option<u64>) -> Record {
         self.config_of(self.cache_genesis(), 1, retention)
     }
 
@@ -208,12 +208,12 @@ impl Cluster {
     }
 
     /// A grant to read the cache, to node `number`, signed by this key.
-    pub(crate) fn read_grant(&self, number: u8, epoch: u32, signer: &Identity) -> Record {
+    pub(crate) fn read_grant(&self, number: u8, epoch: u32, issuer: &Identity) -> Record {
         let certificate = self.certificate(number, Scopes::all());
         let key = EpochKey::derive(&[204; 32], epoch).unwrap();
         let genesis = self.cache_genesis();
         let random = [number; 32];
-        let grant = grant_read(signer, &genesis, &key, certificate.value(), random);
+        let grant = grant_read(issuer, &genesis, &key, certificate.value(), random);
         Record::Grant(grant.unwrap())
     }
 
@@ -233,18 +233,18 @@ impl Cluster {
     }
 
     /// A log that begins with the certificate of node `number`, who may write everything.
-    pub(crate) fn writer(&self, number: u8) -> Writer {
+    pub(crate) fn writer(&self, number: u8) -> TestLogWriter {
         let mut writer = self.newcomer(number);
         writer.append(&[self.member(number)]);
         writer
     }
 
     /// An empty log.
-    pub(crate) fn newcomer(&self, number: u8) -> Writer {
+    pub(crate) fn newcomer(&self, number: u8) -> TestLogWriter {
         let cluster = self.genesis.cluster_id();
-        Writer {
-            identity: Cluster::identity(number),
-            place: SegmentPosition {
+        TestLogWriter {
+            identity: ClusterFixture::identity(number),
+            position: SegmentPosition {
                 cluster,
                 seq: 1,
                 prev: SegmentId::before_first(&cluster),
@@ -256,7 +256,7 @@ impl Cluster {
 }
 
 pub(crate) fn node(number: u8) -> NodeId {
-    Cluster::identity(number).node_id()
+    ClusterFixture::identity(number).node_id()
 }
 
 pub(crate) fn path_hash(number: u32) -> StorePathHash {
@@ -279,13 +279,13 @@ pub(crate) fn del_for(dots: &[RecordId], reason: RemovalReason) -> Record {
 
 /// A log author, honest or not.
 #[derive(Clone)]
-pub(crate) struct Writer {
+pub(crate) struct TestLogWriter {
     pub(crate) identity: Identity,
-    pub(crate) place: SegmentPosition,
+    pub(crate) position: SegmentPosition,
     pub(crate) segments: Vec<Segment>,
 }
 
-impl Writer {
+impl TestLogWriter {
     pub(crate) fn node(&self) -> NodeId {
         self.identity.node_id()
     }
@@ -294,7 +294,7 @@ impl Writer {
     pub(crate) fn next_dot(&self) -> RecordId {
         RecordId {
             node: self.node(),
-            seq: self.place.seq,
+            seq: self.position.seq,
             index: 0,
         }
     }
@@ -303,7 +303,7 @@ impl Writer {
         let encoded = records.iter().map(|record| record.encode().unwrap());
         let body: Vec<u8> = encoded.collect::<Vec<_>>().concat();
         assert!(body.len() <= BODY_LEN_MAX);
-        let segment = Segment::append(&self.identity, self.place, &body).unwrap();
+        let segment = Segment::append(&self.identity, self.position, &body).unwrap();
         self.push(segment)
     }
 
@@ -315,7 +315,7 @@ impl Writer {
         records: &[Record],
     ) -> Segment {
         let node = self.node();
-        let seq = self.place.seq;
+        let seq = self.position.seq;
         let seal = |(index, record): (u8, &Record)| {
             let mut nonce = [index; 24];
             nonce[..8].copy_from_slice(&seq.to_le_bytes());
@@ -331,15 +331,15 @@ impl Writer {
         for (part, (seq, index, record)) in (0..).zip(entries) {
             let body = Segment::checkpoint_entry(*seq, *index, &record.encode().unwrap());
             let segment =
-                Segment::checkpoint(&self.identity, self.place, (part, parts), &body).unwrap();
+                Segment::checkpoint(&self.identity, self.position, (part, parts), &body).unwrap();
             self.push(segment);
         }
     }
 
     fn push(&mut self, segment: Segment) -> Segment {
-        self.place.seq += 1;
-        self.place.prev = segment.id();
-        self.place.hlc += 1;
+        self.position.seq += 1;
+        self.position.prev = segment.id();
+        self.position.hlc += 1;
         self.segments.push(segment.clone());
         segment
     }

@@ -14,11 +14,11 @@ use attic_p2p::replica::{Replica, ReplicaAction, ReplicaEvent, ReplicaSetup};
 use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 
-use crate::cluster::{Cluster, path_hash};
+use crate::cluster::{ClusterFixture, path_hash};
 
 #[test]
 fn what_was_confirmed_survives_a_crash() {
-    let mut node = Node::new();
+    let mut node = LoneReplica::new();
     node.commit(0, vec![node.cluster.config(1)]);
     // The first commits wait for the start, and each takes several segments.
     for id in 1..=5 {
@@ -40,7 +40,7 @@ fn what_was_confirmed_survives_a_crash() {
 
 #[test]
 fn a_commit_has_no_receipt_while_the_log_fails() {
-    let mut node = Node::new();
+    let mut node = LoneReplica::new();
     node.run(5_000);
     node.is_failing.set(true);
     node.commit(1, vec![node.cluster.config(1)]);
@@ -54,7 +54,7 @@ fn a_commit_has_no_receipt_while_the_log_fails() {
 
 #[test]
 fn a_commit_with_a_rejected_record_is_refused_once() {
-    let mut node = Node::new();
+    let mut node = LoneReplica::new();
     let body = vec![0; RECORD_LEN_MAX + 1].into();
     node.commit(
         1,
@@ -66,8 +66,8 @@ fn a_commit_with_a_rejected_record_is_refused_once() {
 }
 
 /// A replica without peers.
-struct Node {
-    cluster: Cluster,
+struct LoneReplica {
+    cluster: ClusterFixture,
     replica: Replica<FailingLog>,
     now: UnixMillis,
     is_failing: Rc<Cell<bool>>,
@@ -75,12 +75,12 @@ struct Node {
     receipts: Vec<(u64, bool, MemoryLog)>,
 }
 
-impl Node {
-    fn new() -> Node {
-        let cluster = Cluster::new();
+impl LoneReplica {
+    fn new() -> LoneReplica {
+        let cluster = ClusterFixture::new();
         let is_failing = Rc::new(Cell::new(false));
         let replica = Replica::new(ReplicaSetup {
-            identity: Cluster::identity(1),
+            identity: ClusterFixture::identity(1),
             genesis: cluster.genesis.clone(),
             certificate: cluster.certificate(1, Scopes::all()),
             unseal: Arc::new(KeylessUnsealer),
@@ -91,7 +91,7 @@ impl Node {
             log_len_max: u64::MAX,
             seed: 1,
         });
-        Node {
+        LoneReplica {
             cluster,
             replica: replica.unwrap(),
             now: UnixMillis(1_800_000_000_000),

@@ -22,7 +22,7 @@ use attic_p2p::segment::Segment;
 use attic_store::CacheName;
 use proptest::prelude::*;
 
-use crate::cluster::{Cluster, Writer, del, del_for, node, path_hash, tag};
+use crate::cluster::{ClusterFixture, TestLogWriter, del, del_for, node, path_hash, tag};
 
 mod ended_jobs;
 mod fewer_rights;
@@ -32,16 +32,16 @@ mod pushers;
 mod quarantine;
 mod required_keys;
 
-static CLUSTER: LazyLock<Cluster> = LazyLock::new(Cluster::new);
+static CLUSTER: LazyLock<ClusterFixture> = LazyLock::new(ClusterFixture::new);
 
 /// A directory with its log, to which segments are offered in any order, again and again.
-struct Fold {
+struct DirectoryFixture {
     directory: Directory,
     log: MemoryLog,
 }
 
-impl Fold {
-    fn take(&mut self, segment: &Segment) -> Result<Vec<ViewChange>, Rejection> {
+impl DirectoryFixture {
+    fn apply(&mut self, segment: &Segment) -> Result<Vec<ViewChange>, Rejection> {
         let folded = self.directory.add_segment(segment, &mut self.log)?;
         for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
@@ -50,7 +50,7 @@ impl Fold {
     }
 
     /// Offers all segments until none is new; proofs of forks are folded.
-    fn take_all<'a>(&mut self, segments: impl Iterator<Item = &'a Segment> + Clone) {
+    fn apply_all<'a>(&mut self, segments: impl Iterator<Item = &'a Segment> + Clone) {
         let mut progress = true;
         let mut rounds = 0;
         while progress {
@@ -58,7 +58,7 @@ impl Fold {
             rounds += 1;
             assert!(rounds < 500, "it goes on for ever");
             for segment in segments.clone() {
-                match self.take(segment) {
+                match self.apply(segment) {
                     Ok(_) => progress = true,
                     Err(Rejection::Fork(proof)) => {
                         self.directory
@@ -72,8 +72,8 @@ impl Fold {
         }
     }
 
-    fn append(&mut self, writer: &mut Writer, record: Record) -> Vec<ViewChange> {
-        self.take(&writer.append(&[record])).unwrap()
+    fn append(&mut self, writer: &mut TestLogWriter, record: Record) -> Vec<ViewChange> {
+        self.apply(&writer.append(&[record])).unwrap()
     }
 
     fn has(&self, number: u32) -> bool {
@@ -95,11 +95,11 @@ impl Fold {
     }
 }
 
-fn fold(writers: &[&Writer]) -> Fold {
+fn fold(writers: &[&TestLogWriter]) -> DirectoryFixture {
     let directory = CLUSTER.directory();
     let log = MemoryLog::default();
-    let mut fold = Fold { directory, log };
-    fold.take_all(writers.iter().flat_map(|writer| &writer.segments));
+    let mut fold = DirectoryFixture { directory, log };
+    fold.apply_all(writers.iter().flat_map(|writer| &writer.segments));
     fold
 }
 
@@ -110,7 +110,7 @@ fn touch(hour: u32, numbers: &[u32]) -> Record {
     Record::Touch(PathReads { cache, hour, paths })
 }
 
-fn live_touches(writer: &Writer) -> Vec<Record> {
+fn live_touches(writer: &TestLogWriter) -> Vec<Record> {
     let live = fold(&[writer]).live(writer.node());
     let records = live.into_iter().map(|(_, _, record)| record);
     records
@@ -118,7 +118,7 @@ fn live_touches(writer: &Writer) -> Vec<Record> {
         .collect()
 }
 
-fn removal_reason(writers: &[&Writer], number: u32) -> Option<RemovalReason> {
+fn removal_reason(writers: &[&TestLogWriter], number: u32) -> Option<RemovalReason> {
     let directory = fold(writers).directory;
     directory.removal_reason(CLUSTER.cache(), path_hash(number))
 }
@@ -195,7 +195,7 @@ fn path_counts_as_removed_until_republished() {
     writer.append(&[CLUSTER.config(1)]);
     let dot = writer.next_dot();
     writer.append(&[Record::Path(CLUSTER.path(7))]);
-    let is_removed = |writers: &[&Writer], number| removal_reason(writers, number).is_some();
+    let is_removed = |writers: &[&TestLogWriter], number| removal_reason(writers, number).is_some();
     assert!(!is_removed(&[&writer, &other], 7), "published");
     assert!(!is_removed(&[&writer, &other], 8), "never published");
     other.append(&[del(vec![dot])]);
@@ -219,8 +219,8 @@ fn renewals_of_removed_records_are_found() {
         renews,
         ..CLUSTER.path(7)
     })]);
-    let stale_renewals = |writers: &[&Writer]| {
-        let Fold { directory, log } = fold(writers);
+    let stale_renewals = |writers: &[&TestLogWriter]| {
+        let DirectoryFixture { directory, log } = fold(writers);
         let found = directory.stale_renewals(&log, CLUSTER.cache(), path_hash(7));
         found.unwrap()
     };
@@ -259,7 +259,7 @@ fn last_use_is_the_latest_report() {
     };
     writer.append(&[CLUSTER.config(1), Record::Path(pushed.clone())]);
     let touch = |hour| touch(hour, &[7]);
-    let used_at = |writers: &[&Writer]| {
+    let used_at = |writers: &[&TestLogWriter]| {
         let fold = fold(writers);
         let uses = fold
             .directory
@@ -302,7 +302,7 @@ fn most_severe_removal_reason_wins() {
     let dot = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
     let del = |reason| del_for(&[dot], reason);
-    let why = |writers: &[&Writer]| removal_reason(writers, 7);
+    let why = |writers: &[&TestLogWriter]| removal_reason(writers, 7);
     assert_eq!(why(&[&one, &two]), None);
     one.append(&[del(RemovalReason::Expired)]);
     assert_eq!(why(&[&one, &two]), Some(RemovalReason::Expired));
@@ -324,8 +324,8 @@ fn a_checkpoint_drops_touches_whose_time_is_over() {
     const PERIOD: u64 = 30 * 24 * HOUR;
     let touches = |period: Option<u64>, now: u64| {
         let mut writer = CLUSTER.writer(1);
-        writer.append(&[CLUSTER.keeping_for(period)]);
-        writer.place.hlc = now * 1000;
+        writer.append(&[CLUSTER.config_with_retention(period)]);
+        writer.position.hlc = now * 1000;
         writer.append(&[touch(1000, &[1])]);
         live_touches(&writer).len()
     };
@@ -352,7 +352,7 @@ fn a_pin_counts_until_it_is_withdrawn_and_that_is_remembered() {
     };
     let dot = one.next_dot();
     one.append(&[Record::Pin(pin.clone())]);
-    let fold = |writers: &[&Writer]| fold(writers).directory;
+    let fold = |writers: &[&TestLogWriter]| fold(writers).directory;
     let was_unpinned =
         |directory: &Directory| directory.was_unpinned(CLUSTER.cache(), "release", &path_hash(7));
     let pinned = fold(&[&one, &two]);
@@ -393,7 +393,7 @@ fn removal_is_permanent_but_spares_a_new_push() {
     two.append(&[del(vec![dot])]);
     let mut gone = fold(&[&one, &two]);
     assert!(!gone.has(7));
-    gone.take_all(one.segments.iter());
+    gone.apply_all(one.segments.iter());
     assert!(!gone.has(7), "replayed");
     one.append(&[Record::Path(CLUSTER.path(7))]);
     assert!(fold(&[&one, &two]).has(7));
@@ -415,10 +415,10 @@ fn removal_spares_a_concurrent_push() {
         let [early, late] = orders.map(|order| {
             let mut fold = fold(&[]);
             for writer in [&one, &two, &three] {
-                fold.take(&writer.segments[0]).unwrap();
+                fold.apply(&writer.segments[0]).unwrap();
             }
             for segment in order {
-                fold.take(segment).unwrap();
+                fold.apply(segment).unwrap();
             }
             fold
         });
@@ -427,8 +427,9 @@ fn removal_spares_a_concurrent_push() {
             let cache = CLUSTER.cache();
             assert!(fold.has(7));
             assert_eq!(fold.directory.live_dots(cache, path_hash(7)), [new]);
-            let announced_at =
-                |fold: &Fold| fold.directory.announced_at(new.node, cache, path_hash(7));
+            let announced_at = |fold: &DirectoryFixture| {
+                fold.directory.announced_at(new.node, cache, path_hash(7))
+            };
             assert_eq!(announced_at(&fold), Some(new.seq));
             // A node that has the new record can remove it.
             let mut knowing = three.clone();
@@ -454,15 +455,17 @@ fn only_a_keeper_declares_a_record_durable() {
     let second = RecordId { index: 1, ..first };
     two.append(&[Record::Durable(vec![first, second])]);
     let mut fold = fold(&[&one, &two, &keeper]);
-    let lacking = |fold: &Fold| fold.directory.non_durable_paths(CLUSTER.cache(), None, 10);
-    assert_eq!(lacking(&fold).len(), 2, "a member is no keeper");
+    let not_durable =
+        |fold: &DirectoryFixture| fold.directory.non_durable_paths(CLUSTER.cache(), None, 10);
+    assert_eq!(not_durable(&fold).len(), 2, "a member is no keeper");
 
     let claim = Record::Durable(vec![first]);
     let changes = fold.append(&mut keeper, claim.clone());
     assert_eq!(changes, [ViewChange::Durable(keeper.node())]);
-    let durable = |fold: &Fold| [first, second].map(|dot| fold.directory.is_durable(dot));
+    let durable =
+        |fold: &DirectoryFixture| [first, second].map(|dot| fold.directory.is_durable(dot));
     assert_eq!(durable(&fold), [true, false]);
-    assert_eq!(lacking(&fold), [(path_hash(8), vec![second])]);
+    assert_eq!(not_durable(&fold), [(path_hash(8), vec![second])]);
     let after = Some(path_hash(8));
     assert_eq!(
         fold.directory.non_durable_paths(CLUSTER.cache(), after, 10),
@@ -473,16 +476,16 @@ fn only_a_keeper_declares_a_record_durable() {
     let again = one.next_dot();
     fold.append(&mut one, Record::Path(CLUSTER.path(7)));
     assert_eq!(durable(&fold), [true, false]);
-    assert!(lacking(&fold).contains(&(path_hash(7), vec![again])));
+    assert!(not_durable(&fold).contains(&(path_hash(7), vec![again])));
     fold.append(&mut two, del(vec![second]));
-    assert_eq!(lacking(&fold), [(path_hash(7), vec![again])], "removed");
+    assert_eq!(not_durable(&fold), [(path_hash(7), vec![again])], "removed");
 
     let [position] = fold.live(keeper.node()).try_into().expect("one record");
     assert_eq!(position.2, claim);
     let before = keeper.segments.len();
     keeper.checkpoint(&[(0, 0, Record::Member(certificate)), position]);
     for segment in &keeper.segments[before..] {
-        fold.take(segment).unwrap();
+        fold.apply(segment).unwrap();
     }
     assert_eq!(durable(&fold), [true, false]);
     let late = crate::directory::fold(&[&keeper, &two, &one]);
@@ -503,7 +506,7 @@ fn a_record_is_dead_only_when_that_is_certain() {
     let second = RecordId { index: 1, ..first };
     let unreceived = one.next_dot();
     let mut fold = fold(&[&one, &two]);
-    let life = |fold: &Fold, dot| fold.directory.liveness(&fold.log, dot).unwrap();
+    let life = |fold: &DirectoryFixture, dot| fold.directory.liveness(&fold.log, dot).unwrap();
     assert_eq!(life(&fold, first), Liveness::Live);
     assert_eq!(life(&fold, second), Liveness::Live);
     assert_eq!(life(&fold, unreceived), Liveness::Unknown);
@@ -538,7 +541,7 @@ fn records_dropped_by_a_checkpoint_are_dead() {
     let late = fold(&[&writer]);
     let mut early = fold(&[]);
     for segment in &writer.segments {
-        early.take(segment).unwrap();
+        early.apply(segment).unwrap();
     }
     for fold in [&early, &late] {
         let life = |seq| {
@@ -568,11 +571,11 @@ fn a_removal_waits_for_its_target() {
     one.append(&[Record::Path(CLUSTER.path(7))]);
     let removal = two.append(&[del(vec![dot])]);
     let mut early = fold(&[]);
-    early.take(&two.segments[0]).unwrap();
-    let outcome = early.take(&removal);
+    early.apply(&two.segments[0]).unwrap();
+    let outcome = early.apply(&removal);
     assert!(matches!(outcome, Err(Rejection::Waiting(f)) if f.node == one.node() && f.seq == 2));
-    early.take_all(one.segments.iter());
-    assert!(early.take(&removal).is_ok());
+    early.apply_all(one.segments.iter());
+    assert!(early.apply(&removal).is_ok());
 }
 
 /// Even a checkpoint cannot remove a record before it is written.
@@ -587,12 +590,12 @@ fn a_checkpoint_waits_for_its_removal_targets() {
     let certificate = CLUSTER.member(2);
     two.checkpoint(&[(0, 0, certificate), (2, 0, del(vec![dot]))]);
     let mut early = fold(&[]);
-    early.take_all(two.segments.iter());
-    early.take_all(one.segments.iter().take(2));
+    early.apply_all(two.segments.iter());
+    early.apply_all(one.segments.iter().take(2));
     let holders = early.directory.holders(tag(7));
     assert_eq!(holders, [two.node()], "not in force");
     assert_eq!(early.directory.seq(two.node()), 3);
-    early.take_all(one.segments.iter());
+    early.apply_all(one.segments.iter());
     assert!(early.directory.holders(tag(7)).is_empty());
     assert_eq!(early.directory.seq(two.node()), 4);
     assert!(!early.has(7));
@@ -603,15 +606,15 @@ fn strangers_and_other_clusters_are_refused() {
     let mut stranger = CLUSTER.newcomer(9);
     let segment = stranger.append(&[Record::Have(vec![tag(1)])]);
     let mut fold = fold(&[]);
-    assert!(matches!(fold.take(&segment), Err(Rejection::NotMember)));
+    assert!(matches!(fold.apply(&segment), Err(Rejection::NotMember)));
     // A certificate counts in its node's own log only.
     let mut thief = CLUSTER.newcomer(9);
     let segment = thief.append(&[CLUSTER.member(1)]);
-    assert!(matches!(fold.take(&segment), Err(Rejection::NotMember)));
+    assert!(matches!(fold.apply(&segment), Err(Rejection::NotMember)));
     let mut foreign = CLUSTER.newcomer(1);
-    foreign.place.cluster = attic_p2p::ids::ClusterId::from_bytes([9; 16]);
+    foreign.position.cluster = attic_p2p::ids::ClusterId::from_bytes([9; 16]);
     let segment = foreign.append(&[CLUSTER.member(1)]);
-    assert!(matches!(fold.take(&segment), Err(Rejection::WrongCluster)));
+    assert!(matches!(fold.apply(&segment), Err(Rejection::WrongCluster)));
 }
 
 #[test]
@@ -620,9 +623,12 @@ fn gaps_are_refused_and_named() {
     writer.append(&[]);
     let third = writer.append(&[]);
     let mut fold = fold(&[]);
-    fold.take(&writer.segments[0]).unwrap();
-    assert!(matches!(fold.take(&third), Err(Rejection::Gap { next: 2 })));
-    let again = fold.take(&writer.segments[0]);
+    fold.apply(&writer.segments[0]).unwrap();
+    assert!(matches!(
+        fold.apply(&third),
+        Err(Rejection::Gap { next: 2 })
+    ));
+    let again = fold.apply(&writer.segments[0]);
     assert!(matches!(again, Err(Rejection::Duplicate)));
 }
 
@@ -652,10 +658,10 @@ fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
     let mut remote = fold(&[]);
     let mut carrier = CLUSTER.writer(3);
     carrier.append(&[proof]);
-    remote.take_all(left.segments.iter().chain(&carrier.segments));
+    remote.apply_all(left.segments.iter().chain(&carrier.segments));
     assert!(remote.directory.has_forked(left.node()));
     assert!(remote.directory.uncarried_records().is_empty());
-    let outcome = remote.take(&right.segments[0]);
+    let outcome = remote.apply(&right.segments[0]);
     assert!(matches!(outcome, Err(Rejection::ForkedEarlier)));
 }
 
@@ -724,7 +730,8 @@ fn node_has_left_until_its_next_certificate() {
     assert_eq!(gone.directory.holders(tag(1)), [stays.node()]);
     gone.directory = CLUSTER.load(&mut gone.log);
     assert_eq!(gone.directory.left_at(node), Some(UnixTime(7)));
-    let is_restated = |fold: &Fold| fold.live(node).iter().any(|(.., record)| *record == left);
+    let is_restated =
+        |fold: &DirectoryFixture| fold.live(node).iter().any(|(.., record)| *record == left);
     assert!(is_restated(&gone));
 
     let changes = gone.append(&mut goes, CLUSTER.member(1));
@@ -756,12 +763,12 @@ fn token_revokers_are_tracked_across_checkpoints() {
     one.append(&[revoked(3)]);
     two.append(&[revoked(9)]);
     let mut fold = fold(&[&one, &two]);
-    let wanted = BTreeMap::from([(one.node(), UnixTime(5)), (two.node(), UnixTime(9))]);
+    let expected = BTreeMap::from([(one.node(), UnixTime(5)), (two.node(), UnixTime(9))]);
     let known = |directory: &Directory| BTreeMap::from_iter(directory.token_revokers(&[7; 16]));
-    assert_eq!(known(&fold.directory), wanted);
+    assert_eq!(known(&fold.directory), expected);
     assert!(fold.directory.token_revokers(&[8; 16]).is_empty());
     let restarted = CLUSTER.load(&mut fold.log);
-    assert_eq!(known(&restarted), wanted);
+    assert_eq!(known(&restarted), expected);
 
     let own = CLUSTER.member(1);
     let live = restarted.live_records(one.node(), &fold.log).unwrap();
@@ -771,12 +778,12 @@ fn token_revokers_are_tracked_across_checkpoints() {
         "both are restated"
     );
     one.checkpoint(&[(0, 0, own)]);
-    fold.take_all(one.segments.iter());
+    fold.apply_all(one.segments.iter());
     let left = BTreeMap::from([(two.node(), UnixTime(9))]);
     assert_eq!(known(&fold.directory), left, "only restated ones count");
 }
 
-fn checkpointed() -> Writer {
+fn checkpointed() -> TestLogWriter {
     let mut writer = CLUSTER.writer(1);
     writer.append(&[CLUSTER.config(1)]);
     let [first, kept, third, fourth] = [0, 1, 2, 3].map(|number| {
@@ -800,7 +807,7 @@ fn a_late_joiner_needs_the_checkpoint_only() {
     let all = fold(&[&writer]);
     let mut late = fold(&[]);
     let from = all.directory.first_needed_seq(writer.node()) as usize - 1;
-    late.take_all(writer.segments[from..].iter());
+    late.apply_all(writer.segments[from..].iter());
     assert_eq!(late.directory.digest(), all.directory.digest());
     assert!(late.has(1));
     assert!(!late.has(0));
@@ -817,7 +824,7 @@ fn a_checkpoint_counts_when_it_is_complete() {
     let writer = checkpointed();
     let last_part = writer.segments.len() - 2;
     let mut partial = fold(&[]);
-    partial.take_all(writer.segments[..last_part].iter());
+    partial.apply_all(writer.segments[..last_part].iter());
     let node = writer.node();
     assert_eq!(partial.directory.seq(node), last_part as u64);
     assert_eq!(partial.directory.first_needed_seq(node), 1);
@@ -825,13 +832,13 @@ fn a_checkpoint_counts_when_it_is_complete() {
 
     let mut late = fold(&[]);
     let parts = &writer.segments[last_part - 2..last_part];
-    late.take_all(parts.iter());
+    late.apply_all(parts.iter());
     assert_eq!(late.directory.seq(node), 0);
     assert_eq!(late.directory.next_missing_seq(node), last_part as u64 + 1);
     // An interrupted one survives a restart.
     let reloaded = CLUSTER.load(&mut late.log);
     assert_eq!(reloaded.next_missing_seq(node), last_part as u64 + 1);
-    late.take_all(writer.segments[last_part..].iter());
+    late.apply_all(writer.segments[last_part..].iter());
     assert!(late.has(1));
 }
 
@@ -841,12 +848,12 @@ fn an_abandoned_checkpoint_means_nothing() {
     let certificate = CLUSTER.member(1);
     let before = fold(&[&writer]).directory.stats();
     let segments = writer.segments.len();
-    let place = writer.place;
+    let position = writer.position;
     writer.checkpoint(&[(0, 0, certificate.clone()), (0, 1, certificate)]);
     writer.segments.truncate(segments + 1);
-    writer.place = place;
-    writer.place.seq += 1;
-    writer.place.prev = writer.segments[segments].id();
+    writer.position = position;
+    writer.position.seq += 1;
+    writer.position.prev = writer.segments[segments].id();
     writer.append(&[Record::Have(vec![tag(3)])]);
     let after = fold(&[&writer]);
     assert!(after.has(1));
@@ -875,8 +882,8 @@ fn fold_stops_at_damage_and_resumes_after_repair() {
         .add_segment(&writer.segments[3], &mut log)
         .unwrap();
     assert_eq!(directory.seq(writer.node()), 6);
-    let whole = CLUSTER.load(&mut log);
-    assert_eq!(directory.digest(), whole.digest());
+    let complete = CLUSTER.load(&mut log);
+    assert_eq!(directory.digest(), complete.digest());
 }
 
 /// An author chooses a checkpoint's number, so loading must not iterate over the gap.
@@ -884,7 +891,7 @@ fn fold_stops_at_damage_and_resumes_after_repair() {
 fn a_log_with_a_gap_of_billions_is_loaded_at_once() {
     let mut writer = CLUSTER.writer(1);
     writer.append(&[Record::Have(vec![tag(1)])]);
-    writer.place.seq = u64::from(u32::MAX);
+    writer.position.seq = u64::from(u32::MAX);
     let certificate = CLUSTER.member(1);
     writer.checkpoint(&[(0, 0, certificate)]);
     let mut log = MemoryLog::default();
@@ -902,7 +909,7 @@ fn a_log_with_a_gap_of_billions_is_loaded_at_once() {
 
 /// A generated node's next action.
 #[derive(Clone, Debug)]
-enum Operation {
+enum LogOperation {
     Path(u32),
     Hold(u32),
     Release(u32),
@@ -912,37 +919,37 @@ enum Operation {
     Checkpoint,
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn operation() -> impl Strategy<Value = LogOperation> {
     prop_oneof![
-        4 => (0u32..8).prop_map(Operation::Path),
-        3 => (0u32..8).prop_map(Operation::Hold),
-        2 => (0u32..8).prop_map(Operation::Release),
-        3 => (0usize..3, 0u32..8).prop_map(|(of, number)| Operation::Remove { of, number }),
-        2 => (0u32..8, 1u32..4).prop_map(|(number, hour)| Operation::Touch { number, hour }),
-        1 => (1u64..4).prop_map(Operation::Config),
-        1 => Just(Operation::Checkpoint),
+        4 => (0u32..8).prop_map(LogOperation::Path),
+        3 => (0u32..8).prop_map(LogOperation::Hold),
+        2 => (0u32..8).prop_map(LogOperation::Release),
+        3 => (0usize..3, 0u32..8).prop_map(|(of, number)| LogOperation::Remove { of, number }),
+        2 => (0u32..8, 1u32..4).prop_map(|(number, hour)| LogOperation::Touch { number, hour }),
+        1 => (1u64..4).prop_map(LogOperation::Config),
+        1 => Just(LogOperation::Checkpoint),
     ]
 }
 
 /// Applies the operations, each node seeing all earlier ones. All segments are in one causal order.
-fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
-    let mut writers: Vec<Writer> = (1..=3).map(|number| CLUSTER.writer(number)).collect();
+fn history(operations: &[(usize, LogOperation)]) -> (Vec<TestLogWriter>, DirectoryFixture) {
+    let mut writers: Vec<TestLogWriter> = (1..=3).map(|number| CLUSTER.writer(number)).collect();
     let mut fold = fold(&writers.iter().collect::<Vec<_>>());
     for (who, operation) in operations {
         let record = match operation {
-            Operation::Path(number) => Record::Path(CLUSTER.path(*number)),
-            Operation::Hold(number) => Record::Have(vec![tag(*number)]),
-            Operation::Release(number) => Record::Release(vec![tag(*number)]),
-            Operation::Remove { of, number } => {
+            LogOperation::Path(number) => Record::Path(CLUSTER.path(*number)),
+            LogOperation::Hold(number) => Record::Have(vec![tag(*number)]),
+            LogOperation::Release(number) => Record::Release(vec![tag(*number)]),
+            LogOperation::Remove { of, number } => {
                 let node = writers[*of].node();
                 let dots = fold
                     .directory
                     .live_dots(CLUSTER.cache(), path_hash(*number));
                 del(dots.into_iter().filter(|dot| dot.node == node).collect())
             }
-            Operation::Touch { number, hour } => touch(*hour, &[*number]),
-            Operation::Config(version) => CLUSTER.config(*version),
-            Operation::Checkpoint => {
+            LogOperation::Touch { number, hour } => touch(*hour, &[*number]),
+            LogOperation::Config(version) => CLUSTER.config(*version),
+            LogOperation::Checkpoint => {
                 let node = writers[*who].node();
                 let live = fold.directory.live_records(node, &fold.log).unwrap();
                 let certificate = CLUSTER.certificate(*who as u8 + 1, Scopes::all());
@@ -951,13 +958,13 @@ fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
                 let entries: Vec<_> = own.chain(fold.live(node)).collect();
                 let before = writers[*who].segments.len();
                 writers[*who].checkpoint(&entries);
-                let state = |Fold { directory, .. }: &Fold| {
+                let state = |DirectoryFixture { directory, .. }: &DirectoryFixture| {
                     let holders: Vec<_> = (0..8).map(|n| directory.holders(tag(n))).collect();
                     (directory.paths(CLUSTER.cache(), None, 100), holders)
                 };
                 let state_before = state(&fold);
                 for segment in &writers[*who].segments[before..] {
-                    fold.take(segment).unwrap();
+                    fold.apply(segment).unwrap();
                 }
                 assert_eq!(state(&fold), state_before, "a checkpoint changes nothing");
                 continue;
@@ -973,24 +980,24 @@ fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
 #[test]
 fn checkpoints_that_name_each_other_come_into_force_together() {
     let operations = [
-        (1, Operation::Path(6)),
-        (0, Operation::Path(0)),
-        (0, Operation::Config(1)),
-        (1, Operation::Remove { of: 0, number: 0 }),
-        (0, Operation::Path(0)),
-        (0, Operation::Path(0)),
-        (0, Operation::Remove { of: 1, number: 6 }),
-        (0, Operation::Checkpoint),
-        (0, Operation::Path(3)),
-        (1, Operation::Remove { of: 0, number: 3 }),
-        (1, Operation::Checkpoint),
-        (0, Operation::Path(4)),
+        (1, LogOperation::Path(6)),
+        (0, LogOperation::Path(0)),
+        (0, LogOperation::Config(1)),
+        (1, LogOperation::Remove { of: 0, number: 0 }),
+        (0, LogOperation::Path(0)),
+        (0, LogOperation::Path(0)),
+        (0, LogOperation::Remove { of: 1, number: 6 }),
+        (0, LogOperation::Checkpoint),
+        (0, LogOperation::Path(3)),
+        (1, LogOperation::Remove { of: 0, number: 3 }),
+        (1, LogOperation::Checkpoint),
+        (0, LogOperation::Path(4)),
     ];
-    let (writers, whole) = history(&operations);
+    let (writers, complete) = history(&operations);
     let is_needed = |segment: &&Segment| {
-        segment.head().seq >= whole.directory.first_needed_seq(segment.head().node)
+        segment.head().seq >= complete.directory.first_needed_seq(segment.head().node)
     };
-    let needed = |writer: &Writer| -> Vec<Segment> {
+    let needed = |writer: &TestLogWriter| -> Vec<Segment> {
         let segments = writer.segments.iter().filter(is_needed);
         segments.cloned().collect()
     };
@@ -1000,19 +1007,19 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
         for begun in [0, 1, 2] {
             let mut late = fold(&[]);
             for writer in &writers {
-                late.take_all(writer.segments.iter().take(begun));
+                late.apply_all(writer.segments.iter().take(begun));
             }
             let segments = order.iter().flat_map(|writer| &logs[*writer]);
-            late.take_all(segments);
-            assert_eq!(late.directory.digest(), whole.directory.digest());
+            late.apply_all(segments);
+            assert_eq!(late.directory.digest(), complete.directory.digest());
             assert!(late.has(0) && late.has(4));
             assert!(!late.has(3) && !late.has(6));
             assert_eq!(late.log.range(writers[0].node()), {
                 let last = writers[0].segments.len() as u64;
-                Some((whole.directory.first_needed_seq(writers[0].node()), last))
+                Some((complete.directory.first_needed_seq(writers[0].node()), last))
             });
             let reloaded = CLUSTER.load(&mut late.log);
-            assert_eq!(reloaded.digest(), whole.directory.digest());
+            assert_eq!(reloaded.digest(), complete.directory.digest());
         }
     }
 }
@@ -1022,32 +1029,32 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
 #[test]
 fn a_checkpoint_waits_for_its_dependencies() {
     let operations = [
-        (0, Operation::Config(1)),
-        (0, Operation::Path(0)),
-        (1, Operation::Remove { of: 0, number: 0 }),
-        (0, Operation::Checkpoint),
-        (1, Operation::Checkpoint),
-        (1, Operation::Path(1)),
+        (0, LogOperation::Config(1)),
+        (0, LogOperation::Path(0)),
+        (1, LogOperation::Remove { of: 0, number: 0 }),
+        (0, LogOperation::Checkpoint),
+        (1, LogOperation::Checkpoint),
+        (1, LogOperation::Path(1)),
     ];
-    let (writers, whole) = history(&operations);
+    let (writers, complete) = history(&operations);
     let mut behind = fold(&[]);
     // The first writer's segments before its checkpoint.
-    behind.take_all(writers[0].segments.iter().take(3));
+    behind.apply_all(writers[0].segments.iter().take(3));
     assert!(behind.has(0));
-    behind.take_all(writers[1].segments.iter().take(2));
+    behind.apply_all(writers[1].segments.iter().take(2));
     assert!(!behind.has(0));
-    behind.take_all(writers[1].segments.iter());
+    behind.apply_all(writers[1].segments.iter());
     assert!(!behind.has(0), "it waits");
     assert!(!behind.has(1), "and so does its successor");
-    let mut restarted = Fold {
+    let mut restarted = DirectoryFixture {
         directory: CLUSTER.load(&mut behind.log),
         log: behind.log,
     };
     assert!(!restarted.has(0), "and after a restart");
-    restarted.take_all(writers[0].segments.iter());
-    restarted.take_all(writers[2].segments.iter());
+    restarted.apply_all(writers[0].segments.iter());
+    restarted.apply_all(writers[2].segments.iter());
     assert!(!restarted.has(0) && restarted.has(1));
-    assert_eq!(restarted.directory.digest(), whole.directory.digest());
+    assert_eq!(restarted.directory.digest(), complete.directory.digest());
 }
 
 proptest! {
@@ -1062,16 +1069,16 @@ proptest! {
         let all: Vec<&Segment> = writers.iter().flat_map(|writer| &writer.segments).collect();
         let mut shuffled = fold(&[]);
         for index in &order {
-            let _ = shuffled.take(all[index.index(all.len())]);
+            let _ = shuffled.apply(all[index.index(all.len())]);
         }
-        shuffled.take_all(all.iter().rev().copied());
+        shuffled.apply_all(all.iter().rev().copied());
         prop_assert_eq!(shuffled.directory.digest(), causal.directory.digest());
         // A late joiner sees the newest checkpoints and their successors.
         let mut late = fold(&[]);
         let needed = all.iter().filter(|segment| {
             segment.head().seq >= causal.directory.first_needed_seq(segment.head().node)
         });
-        late.take_all(needed.copied());
+        late.apply_all(needed.copied());
         prop_assert_eq!(late.directory.digest(), causal.directory.digest());
         let reloaded = CLUSTER.load(&mut late.log);
         prop_assert_eq!(reloaded.digest(), causal.directory.digest());
@@ -1089,13 +1096,13 @@ fn memory_for_a_path_is_bounded() {
     let count: u32 = std::env::var("MESH_MEMORY_PATHS").map_or(2_000, |text| text.parse().unwrap());
     let mut directory = CLUSTER.directory();
     // Bodies are not measured, so each goes to a log that is dropped at once.
-    let mut take = |writer: &mut Writer| {
+    let mut take = |writer: &mut TestLogWriter| {
         let segment = writer.segments.pop().unwrap();
         directory
             .add_segment(&segment, &mut MemoryLog::default())
             .unwrap();
     };
-    let mut writers: Vec<Writer> = (1..=20).map(|number| CLUSTER.writer(number)).collect();
+    let mut writers: Vec<TestLogWriter> = (1..=20).map(|number| CLUSTER.writer(number)).collect();
     writers.iter_mut().for_each(&mut take);
     let before = resident_bytes();
     let template = CLUSTER.unsigned_path(0);
@@ -1119,14 +1126,14 @@ fn memory_for_a_path_is_bounded() {
     for start in (0..count).step_by(1000) {
         let run = start..(start + 1000).min(count);
         for number in 0..20u32 {
-            let holds = |path: &u32| {
+            let haves = |path: &u32| {
                 if scattered {
                     u64::from(*path).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (40 + number) & 1 == 1
                 } else {
                     (start / 1000 + number) % 20 < 10
                 }
             };
-            let tags: Vec<_> = run.clone().filter(holds).map(tag).collect();
+            let tags: Vec<_> = run.clone().filter(haves).map(tag).collect();
             let writer = &mut writers[number as usize];
             writer.append(&[Record::Have(tags)]);
             take(writer);

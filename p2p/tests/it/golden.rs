@@ -50,18 +50,18 @@ use attic_p2p::wire::{
 use attic_store::{NarHash, SecretKey, StoreDir};
 use bytes::Bytes;
 
-use crate::cluster::{Cluster, del_for, node, path_hash};
+use crate::cluster::{ClusterFixture, del_for, node, path_hash};
 
 const NOW: UnixTime = UnixTime(1_800_000_000);
 
 /// The stored bytes, by name.
-struct Golden {
+struct GoldenFile {
     stored: BTreeMap<String, Vec<u8>>,
     made: BTreeMap<String, Vec<u8>>,
 }
 
-impl Golden {
-    fn read() -> Golden {
+impl GoldenFile {
+    fn read() -> GoldenFile {
         let text = std::fs::read_to_string(file()).unwrap_or_default();
         let mut stored: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         let mut name = String::new();
@@ -75,7 +75,7 @@ impl Golden {
             }
         }
         let made = BTreeMap::new();
-        Golden { stored, made }
+        GoldenFile { stored, made }
     }
 
     /// Checks that a value encodes to the stored bytes and decodes from them.
@@ -110,7 +110,7 @@ impl Golden {
         }
         if !missing.is_empty() {
             let _one_at_a_time = WRITING.lock().expect("no panic under this lock");
-            let mut all = Golden::read().stored;
+            let mut all = GoldenFile::read().stored;
             all.extend(missing);
             std::fs::write(file(), text(&all)).expect("write the file");
         }
@@ -151,10 +151,10 @@ fn invite_key() -> InviteKey {
     InviteKey::from_seed([77; 32])
 }
 
-fn holder(number: u8) -> CertificateSubject {
+fn certificate_subject(number: u8) -> CertificateSubject {
     CertificateSubject {
         node: node(number),
-        sealing_key: OpeningKey::from_identity(&Cluster::identity(number)).sealing_key(),
+        sealing_key: OpeningKey::from_identity(&ClusterFixture::identity(number)).sealing_key(),
         role: Role::Keeper,
         scopes: Scopes::new(vec!["*".parse().unwrap()], vec!["team-*".parse().unwrap()]).unwrap(),
     }
@@ -163,7 +163,7 @@ fn holder(number: u8) -> CertificateSubject {
 fn certificate(number: u8) -> Signed<Certificate> {
     let certificate = Certificate::new(
         cluster_id(),
-        holder(number),
+        certificate_subject(number),
         CertIssuer::Cluster,
         NOW,
         [4; 16],
@@ -178,7 +178,7 @@ fn delegation(usage: DelegationUse) -> Signed<Delegation> {
         key: invite_key().id(),
         usage,
         role: Role::Keeper,
-        scopes: holder(1).scopes,
+        scopes: certificate_subject(1).scopes,
         serial: [6; 16],
         not_after: UnixTime(NOW.0 + 864_000),
     };
@@ -187,7 +187,13 @@ fn delegation(usage: DelegationUse) -> Signed<Delegation> {
 
 fn delegated(number: u8) -> Signed<Certificate> {
     let issuer = CertIssuer::Delegate(Box::new(delegation(DelegationUse::Invite)));
-    let certificate = Certificate::new(cluster_id(), holder(number), issuer, NOW, [8; 16]);
+    let certificate = Certificate::new(
+        cluster_id(),
+        certificate_subject(number),
+        issuer,
+        NOW,
+        [8; 16],
+    );
     Signed::new(certificate, &invite_key())
 }
 
@@ -209,7 +215,7 @@ fn address() -> NodeAddress {
 
 #[test]
 fn golden_membership() {
-    let mut golden = Golden::read();
+    let mut golden = GoldenFile::read();
     golden.check(
         "genesis",
         genesis(),
@@ -275,8 +281,8 @@ fn golden_membership() {
 
 #[test]
 fn golden_handshake() {
-    let mut golden = Golden::read();
-    let sealing_key = holder(3).sealing_key;
+    let mut golden = GoldenFile::read();
+    let sealing_key = certificate_subject(3).sealing_key;
     let join = JoinCredential::new(&invite_key(), cluster_id(), node(3), node(1), sealing_key);
     for (name, credential) in [
         ("hello-member", Credential::Member(certificate(3))),
@@ -341,8 +347,8 @@ fn golden_handshake() {
 
 #[test]
 fn golden_records() {
-    let mut golden = Golden::read();
-    let test = Cluster::new();
+    let mut golden = GoldenFile::read();
+    let test = ClusterFixture::new();
     let tags = vec![NarTag::from_bytes([1; 8]), NarTag::from_bytes([2; 8])];
     let dot = |number, seq, index| RecordId {
         node: node(number),
@@ -350,7 +356,7 @@ fn golden_records() {
         index,
     };
     let dots = vec![dot(1, 2, 3), dot(1, 900, 0), dot(2, 1, 1)];
-    let owner = Cluster::identity(50);
+    let owner = ClusterFixture::identity(50);
     let config = CacheConfig {
         version: 7,
         public_keys: vec![SecretKey::generate("main-1", [5; 32]).unwrap().public()],
@@ -456,8 +462,8 @@ fn golden_records() {
 
 #[test]
 fn golden_records_of_copies_and_removals() {
-    let mut golden = Golden::read();
-    let test = Cluster::new();
+    let mut golden = GoldenFile::read();
+    let test = ClusterFixture::new();
     let cache = test.cache();
     let hash = path_hash(1);
     let with_origin = |origin| {
@@ -521,8 +527,8 @@ fn golden_records_of_copies_and_removals() {
 
 #[test]
 fn golden_records_of_policies_quarantines_and_attachments() {
-    let mut golden = Golden::read();
-    let test = Cluster::new();
+    let mut golden = GoldenFile::read();
+    let test = ClusterFixture::new();
     let path = |origin, seen| {
         Record::Path(PathRecord {
             origin,
@@ -565,7 +571,7 @@ fn golden_records_of_policies_quarantines_and_attachments() {
 
 #[test]
 fn golden_record_of_ended_jobs() {
-    let mut golden = Golden::read();
+    let mut golden = GoldenFile::read();
     let jobs = EndedJobs {
         cluster: cluster_id(),
         nodes: vec![node(1), node(2)],
@@ -578,7 +584,7 @@ fn golden_record_of_ended_jobs() {
 
 #[test]
 fn golden_record_of_a_contact() {
-    let mut golden = Golden::read();
+    let mut golden = GoldenFile::read();
     let address = "/ip4/10.0.0.1/tcp/7746".parse().unwrap();
     let record = Record::Contact(MemberContact::new("desk", [address], Some(HubKind::Public)));
     golden.check(
@@ -592,7 +598,7 @@ fn golden_record_of_a_contact() {
 
 #[test]
 fn a_presence_with_unknown_abilities_and_policy_is_read() {
-    let mut bytes = Golden::read().stored["record-presence-all"].clone();
+    let mut bytes = GoldenFile::read().stored["record-presence-all"].clone();
     *bytes.last_chunk_mut().unwrap() = [0x7f, 9];
     let Ok(Record::Presence(presence)) = Record::decode(&bytes) else {
         panic!("no presence");
@@ -601,7 +607,7 @@ fn a_presence_with_unknown_abilities_and_policy_is_read() {
     assert_eq!(presence.policy, CopyPolicy::Some);
 }
 
-fn place(seq: u64) -> SegmentPosition {
+fn position(seq: u64) -> SegmentPosition {
     let cluster = cluster_id();
     SegmentPosition {
         cluster,
@@ -611,25 +617,31 @@ fn place(seq: u64) -> SegmentPosition {
     }
 }
 
-fn hold(byte: u8) -> Vec<u8> {
+fn have_body(byte: u8) -> Vec<u8> {
     Record::Have(vec![NarTag::from_bytes([byte; 8])])
         .encode()
         .unwrap()
 }
 
 fn segment(seq: u64, byte: u8) -> Segment {
-    Segment::append(&Cluster::identity(3), place(seq), &hold(byte)).unwrap()
+    Segment::append(
+        &ClusterFixture::identity(3),
+        position(seq),
+        &have_body(byte),
+    )
+    .unwrap()
 }
 
 #[test]
 fn golden_logs() {
-    let mut golden = Golden::read();
+    let mut golden = GoldenFile::read();
     let body = [
-        Segment::checkpoint_entry(3, 7, &hold(1)),
-        Segment::checkpoint_entry(900, 0, &hold(2)),
+        Segment::checkpoint_entry(3, 7, &have_body(1)),
+        Segment::checkpoint_entry(900, 0, &have_body(2)),
     ]
     .concat();
-    let checkpoint = Segment::checkpoint(&Cluster::identity(3), place(1000), (0, 2), &body);
+    let checkpoint =
+        Segment::checkpoint(&ClusterFixture::identity(3), position(1000), (0, 2), &body);
     for (name, segment) in [
         ("append", segment(300, 1)),
         ("checkpoint", checkpoint.unwrap()),
@@ -651,14 +663,14 @@ fn golden_logs() {
         fold_version: 1,
         first: 248,
     };
-    for (name, ask) in [
+    for (name, request) in [
         ("hello", SyncRequest::Hello { summary, sync_back }),
         ("tips", SyncRequest::Tips { groups: 5 }),
         ("pull", SyncRequest::Pull { ranges }),
         ("shards", shards),
     ] {
-        let encode = |ask: &SyncRequest| ask.encode().to_vec();
-        golden.check(&format!("ask-{name}"), ask, encode, SyncRequest::decode);
+        let encode = |request: &SyncRequest| request.encode().to_vec();
+        golden.check(&format!("ask-{name}"), request, encode, SyncRequest::decode);
     }
     let tips = vec![AbbreviatedTip {
         node: node(3),
@@ -674,7 +686,7 @@ fn golden_logs() {
     let digests = (0..u64::from(SHARDS_PER_REQUEST))
         .map(|shard| u64::MAX >> (8 * shard))
         .collect();
-    for (name, answer) in [
+    for (name, response) in [
         ("equal", hello(None)),
         ("differs", hello(Some((0..GROUPS as u64).collect()))),
         ("tips", SyncResponse::Tips { tips, left: 9 }),
@@ -682,16 +694,16 @@ fn golden_logs() {
         ("shards", SyncResponse::Shards(Some(digests))),
         ("shards-incomparable", SyncResponse::Shards(None)),
     ] {
-        let encode = |answer: &SyncResponse| answer.encode().to_vec();
+        let encode = |response: &SyncResponse| response.encode().to_vec();
         let decode = |bytes: &[u8]| SyncResponse::decode(&Bytes::copy_from_slice(bytes));
-        golden.check(&format!("answer-{name}"), answer, encode, decode);
+        golden.check(&format!("answer-{name}"), response, encode, decode);
     }
     golden.finish("logs");
 }
 
 #[test]
 fn golden_frames() {
-    let mut golden = Golden::read();
+    let mut golden = GoldenFile::read();
     let object = NarObject {
         nar: NarHash::from_bytes([1; 32]),
         manifest: ManifestId::from_bytes([2; 32]),
@@ -805,14 +817,14 @@ fn golden_frames() {
 
 #[test]
 fn golden_secrets() {
-    let mut golden = Golden::read();
+    let mut golden = GoldenFile::read();
     let cache = CacheId::from_bytes([4; 16]);
     let context = SecretContext {
         cluster: cluster_id(),
         cache,
         recipient: node(3),
     };
-    let opening = OpeningKey::from_identity(&Cluster::identity(3));
+    let opening = OpeningKey::from_identity(&ClusterFixture::identity(3));
     let sealing = opening.sealing_key();
     golden.check(
         "sealed-secret",
@@ -866,11 +878,11 @@ fn cache_genesis() -> CacheGenesis {
 /// Id derivations must not change either.
 #[test]
 fn golden_names() {
-    let mut golden = Golden::read();
+    let mut golden = GoldenFile::read();
     let same = |bytes: &Vec<u8>| bytes.clone();
     let read = |bytes: &[u8]| Ok::<_, ()>(bytes.to_vec());
     let cache = cache_genesis();
-    let sealing_key = OpeningKey::from_identity(&Cluster::identity(3)).sealing_key();
+    let sealing_key = OpeningKey::from_identity(&ClusterFixture::identity(3)).sealing_key();
     let hash = NarHash::of(b"nar");
     for (name, bytes) in [
         ("cluster", cluster_id().as_bytes().to_vec()),
@@ -890,8 +902,8 @@ fn golden_names() {
 /// consider each other corrupt.
 #[test]
 fn golden_digests() {
-    let mut golden = Golden::read();
-    let test = Cluster::new();
+    let mut golden = GoldenFile::read();
+    let test = ClusterFixture::new();
     let mut writer = test.writer(1);
     writer.append(&[test.config(1), Record::Path(test.path(7))]);
     writer.append(&[Record::Have(vec![NarTag::from_bytes([1; 8])])]);

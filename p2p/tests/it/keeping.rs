@@ -9,23 +9,30 @@ use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{Attachment, NarTag};
 use attic_store::NarHash;
 
-use crate::cluster::Cluster;
+use crate::cluster::ClusterFixture;
 
 #[test]
 fn a_path_with_a_live_record_stays() {
-    let record = Cluster::new().path(1);
+    let record = ClusterFixture::new().path(1);
     let take = PathAction::TakeSignatures(Box::new(record.info.clone()));
-    for (standing, actions) in [
+    for (status, actions) in [
         (None, &[][..]),
         (Some(&PathStatus::Unverified), &[]),
         (Some(&PathStatus::Alive(Box::new(record))), &[&take]),
     ] {
         check(
-            standing,
+            status,
             &[
                 (&[], actions),
-                (&[Fact::Fetched, Fact::Unused, Fact::Full], actions),
-                (&[Fact::CatchingUp], actions),
+                (
+                    &[
+                        PathCondition::Fetched,
+                        PathCondition::Unused,
+                        PathCondition::Full,
+                    ],
+                    actions,
+                ),
+                (&[PathCondition::CatchingUp], actions),
             ],
         );
     }
@@ -38,12 +45,15 @@ fn a_removed_path_goes_once_the_member_has_caught_up() {
         Some(&PathStatus::Removed),
         &[
             (&[], &[&delete]),
-            (&[Fact::Pinned], &[&delete]),
-            (&[Fact::AwaitsRecord], &[]),
-            (&[Fact::HasLog], &[&delete]),
-            (&[Fact::Unconfirmed], &[&delete]),
-            (&[Fact::CatchingUp], &[&PathAction::Wait]),
-            (&[Fact::CatchingUp, Fact::Fetched], &[&delete]),
+            (&[PathCondition::Pinned], &[&delete]),
+            (&[PathCondition::AwaitsRecord], &[]),
+            (&[PathCondition::HasLog], &[&delete]),
+            (&[PathCondition::Unconfirmed], &[&delete]),
+            (&[PathCondition::CatchingUp], &[&PathAction::Wait]),
+            (
+                &[PathCondition::CatchingUp, PathCondition::Fetched],
+                &[&delete],
+            ),
         ],
     );
 }
@@ -55,10 +65,16 @@ fn an_expired_path_goes_unless_a_writer_knows_of_a_use() {
         Some(&PathStatus::Expired),
         &[
             (&[], &[&PathAction::Announce]),
-            (&[Fact::Reader], &[&delete]),
-            (&[Fact::Unused, Fact::Pinned], &[&PathAction::Announce]),
-            (&[Fact::Unused], &[&delete]),
-            (&[Fact::Unused, Fact::CatchingUp], &[&PathAction::Wait]),
+            (&[PathCondition::Reader], &[&delete]),
+            (
+                &[PathCondition::Unused, PathCondition::Pinned],
+                &[&PathAction::Announce],
+            ),
+            (&[PathCondition::Unused], &[&delete]),
+            (
+                &[PathCondition::Unused, PathCondition::CatchingUp],
+                &[&PathAction::Wait],
+            ),
         ],
     );
 }
@@ -71,26 +87,38 @@ fn a_missing_record_alone_deletes_no_promised_path() {
         &[
             (&[], &[&PathAction::Announce]),
             (
-                &[Fact::Reader],
+                &[PathCondition::Reader],
                 &[&PathAction::ReportUnrecorded, &PathAction::Wait],
             ),
-            (&[Fact::CatchingUp], &[&PathAction::Wait]),
-            (&[Fact::Unconfirmed], &[&PathAction::Wait]),
-            (&[Fact::Unconfirmed, Fact::Unused], &[&PathAction::Wait]),
-            (&[Fact::Unused], &[&delete]),
-            (&[Fact::Unused, Fact::Pinned], &[&PathAction::Announce]),
-            (&[Fact::Doubtful], &[&delete]),
-            (&[Fact::Fetched, Fact::AwaitsRecord], &[]),
-            (&[Fact::Fetched, Fact::UnknownCache], &[&PathAction::Wait]),
-            (&[Fact::Fetched], &[&delete]),
-            (&[Fact::Fetched, Fact::Pinned], &[&PathAction::Announce]),
+            (&[PathCondition::CatchingUp], &[&PathAction::Wait]),
+            (&[PathCondition::Unconfirmed], &[&PathAction::Wait]),
+            (
+                &[PathCondition::Unconfirmed, PathCondition::Unused],
+                &[&PathAction::Wait],
+            ),
+            (&[PathCondition::Unused], &[&delete]),
+            (
+                &[PathCondition::Unused, PathCondition::Pinned],
+                &[&PathAction::Announce],
+            ),
+            (&[PathCondition::Doubtful], &[&delete]),
+            (&[PathCondition::Fetched, PathCondition::AwaitsRecord], &[]),
+            (
+                &[PathCondition::Fetched, PathCondition::UnknownCache],
+                &[&PathAction::Wait],
+            ),
+            (&[PathCondition::Fetched], &[&delete]),
+            (
+                &[PathCondition::Fetched, PathCondition::Pinned],
+                &[&PathAction::Announce],
+            ),
         ],
     );
 }
 
 #[test]
-fn a_losing_build_goes_only_if_the_winner_has_its_copies() {
-    let cluster = Cluster::new();
+fn a_losing_version_is_deleted_only_if_the_winner_has_its_copies() {
+    let cluster = ClusterFixture::new();
     let dot = cluster.writer(1).next_dot();
     let replaced = PathStatus::Replaced(dot, Box::new(cluster.path(1)));
     let delete = PathAction::Delete(replaced.clone());
@@ -99,67 +127,130 @@ fn a_losing_build_goes_only_if_the_winner_has_its_copies() {
         Some(&replaced),
         &[
             (&[], &[&fetch]),
-            (&[Fact::Full], &[&fetch]),
-            (&[Fact::Fetched], &[&fetch]),
-            (&[Fact::CatchingUp], &[&PathAction::Wait]),
-            (&[Fact::RivalCopied], &[&fetch]),
-            (&[Fact::RivalCopied, Fact::Full], &[&delete]),
-            (&[Fact::RivalCopied, Fact::Fetched], &[&delete]),
-            (&[Fact::RivalOff], &[&PathAction::Wait]),
+            (&[PathCondition::Full], &[&fetch]),
+            (&[PathCondition::Fetched], &[&fetch]),
+            (&[PathCondition::CatchingUp], &[&PathAction::Wait]),
+            (&[PathCondition::RivalCopied], &[&fetch]),
             (
-                &[Fact::RivalOff, Fact::RivalCopied, Fact::Full],
+                &[PathCondition::RivalCopied, PathCondition::Full],
+                &[&delete],
+            ),
+            (
+                &[PathCondition::RivalCopied, PathCondition::Fetched],
+                &[&delete],
+            ),
+            (&[PathCondition::RivalOff], &[&PathAction::Wait]),
+            (
+                &[
+                    PathCondition::RivalOff,
+                    PathCondition::RivalCopied,
+                    PathCondition::Full,
+                ],
                 &[&PathAction::Wait],
             ),
-            (&[Fact::RivalLost], &[&PathAction::RemoveRival(dot)]),
             (
-                &[Fact::RivalLost, Fact::Unannounced],
+                &[PathCondition::RivalLost],
+                &[&PathAction::RemoveRival(dot)],
+            ),
+            (
+                &[PathCondition::RivalLost, PathCondition::Unannounced],
                 &[&PathAction::Announce],
             ),
             (
-                &[Fact::RivalLost, Fact::Unannounced, Fact::Unsigned],
+                &[
+                    PathCondition::RivalLost,
+                    PathCondition::Unannounced,
+                    PathCondition::Unsigned,
+                ],
                 &[&PathAction::Wait],
             ),
-            (&[Fact::RivalLost, Fact::Reader], &[&PathAction::Wait]),
-            (&[Fact::RivalLost, Fact::Fetched], &[&PathAction::Wait]),
-            (&[Fact::RivalLost, Fact::Unconfirmed], &[&PathAction::Wait]),
+            (
+                &[PathCondition::RivalLost, PathCondition::Reader],
+                &[&PathAction::Wait],
+            ),
+            (
+                &[PathCondition::RivalLost, PathCondition::Fetched],
+                &[&PathAction::Wait],
+            ),
+            (
+                &[PathCondition::RivalLost, PathCondition::Unconfirmed],
+                &[&PathAction::Wait],
+            ),
         ],
     );
 }
 
 #[test]
 fn a_member_that_rejoins_loses_no_push() {
-    let old = Fact::Rejoined(RejoinOrigin::StoredBefore);
-    let new = Fact::Rejoined(RejoinOrigin::PushedWhileAway);
+    let old = PathCondition::Rejoined(RejoinOrigin::StoredBefore);
+    let new = PathCondition::Rejoined(RejoinOrigin::PushedWhileAway);
     let keep = [&PathAction::Promise, &PathAction::Wait];
     check(
         Some(&PathStatus::Unrecorded),
         &[
             (
-                &[old, Fact::Fetched, Fact::Unused],
+                &[old, PathCondition::Fetched, PathCondition::Unused],
                 &[&PathAction::Announce],
             ),
-            (&[old, Fact::Reader], &keep),
-            (&[new, Fact::Reader, Fact::Fetched], &keep),
-            (&[new, Fact::Unsigned, Fact::Fetched], &keep),
-            (&[old, Fact::Reader, Fact::Fetched], &[]),
+            (&[old, PathCondition::Reader], &keep),
+            (&[new, PathCondition::Reader, PathCondition::Fetched], &keep),
+            (
+                &[new, PathCondition::Unsigned, PathCondition::Fetched],
+                &keep,
+            ),
+            (&[old, PathCondition::Reader, PathCondition::Fetched], &[]),
         ],
     );
 }
 
 #[test]
-fn the_pusher_asks_for_copies_at_once_and_other_holders_after_a_sweep() {
-    let ask = PathAction::RequestCopies(own_nar());
+fn the_pusher_requests_copies_at_once_and_other_holders_after_a_sweep() {
+    let request = PathAction::RequestCopies(own_nar());
     check(
         None,
         &[
-            (&[Fact::Pusher], &[]),
-            (&[Fact::LacksCopies, Fact::Pusher], &[&ask]),
-            (&[Fact::LacksCopies], &[]),
-            (&[Fact::LacksCopies, Fact::Swept, Fact::Fetched], &[&ask]),
-            (&[Fact::LacksCopies, Fact::Swept, Fact::Damaged], &[]),
-            (&[Fact::LacksCopies, Fact::Swept, Fact::NotStored], &[]),
-            (&[Fact::KeepsAll, Fact::NotStored], &[&ask]),
-            (&[Fact::KeepsAll, Fact::NotStored, Fact::OthersOff], &[]),
+            (&[PathCondition::Pusher], &[]),
+            (
+                &[PathCondition::LacksCopies, PathCondition::Pusher],
+                &[&request],
+            ),
+            (&[PathCondition::LacksCopies], &[]),
+            (
+                &[
+                    PathCondition::LacksCopies,
+                    PathCondition::Swept,
+                    PathCondition::Fetched,
+                ],
+                &[&request],
+            ),
+            (
+                &[
+                    PathCondition::LacksCopies,
+                    PathCondition::Swept,
+                    PathCondition::Damaged,
+                ],
+                &[],
+            ),
+            (
+                &[
+                    PathCondition::LacksCopies,
+                    PathCondition::Swept,
+                    PathCondition::NotStored,
+                ],
+                &[],
+            ),
+            (
+                &[PathCondition::KeepsAll, PathCondition::NotStored],
+                &[&request],
+            ),
+            (
+                &[
+                    PathCondition::KeepsAll,
+                    PathCondition::NotStored,
+                    PathCondition::OthersOff,
+                ],
+                &[],
+            ),
         ],
     );
 }
@@ -169,9 +260,15 @@ fn a_promise_against_the_policy_is_handed_over() {
     check(
         None,
         &[
-            (&[Fact::Unwanted], &[&PathAction::HandOver(own_nar())]),
-            (&[Fact::Unwanted, Fact::OthersOff], &[&PathAction::Wait]),
-            (&[Fact::Unwanted, Fact::Fetched], &[]),
+            (
+                &[PathCondition::Unwanted],
+                &[&PathAction::HandOver(own_nar())],
+            ),
+            (
+                &[PathCondition::Unwanted, PathCondition::OthersOff],
+                &[&PathAction::Wait],
+            ),
+            (&[PathCondition::Unwanted, PathCondition::Fetched], &[]),
         ],
     );
 }
@@ -179,24 +276,28 @@ fn a_promise_against_the_policy_is_handed_over() {
 #[test]
 fn attachments_go_where_their_path_is_promised() {
     let announce = PathAction::AnnounceAttachments;
-    let orphan = [Fact::HasLog, Fact::NotStored, Fact::Unannounced];
+    let orphan = [
+        PathCondition::HasLog,
+        PathCondition::NotStored,
+        PathCondition::Unannounced,
+    ];
     check(
         None,
         &[
-            (&[Fact::HasLog], &[&announce]),
-            (&[Fact::HasLog, Fact::Reader], &[]),
+            (&[PathCondition::HasLog], &[&announce]),
+            (&[PathCondition::HasLog, PathCondition::Reader], &[]),
             (
-                &[Fact::LacksLog],
+                &[PathCondition::LacksLog],
                 &[&PathAction::FetchAttachments(vec![build_log()])],
             ),
-            (&[Fact::LacksLog, Fact::Fetched], &[]),
+            (&[PathCondition::LacksLog, PathCondition::Fetched], &[]),
             (
-                &[Fact::HasLog, Fact::NotStored],
+                &[PathCondition::HasLog, PathCondition::NotStored],
                 &[&announce, &PathAction::HandOverAttachments],
             ),
             (&orphan, &[&PathAction::DeleteAttachments]),
             (
-                &[&orphan[..], &[Fact::Unconfirmed]].concat(),
+                &[&orphan[..], &[PathCondition::Unconfirmed]].concat(),
                 &[&PathAction::Wait],
             ),
         ],
@@ -204,7 +305,7 @@ fn attachments_go_where_their_path_is_promised() {
 }
 
 #[test]
-fn a_member_promises_only_what_it_has_checked_and_has_room_for() {
+fn a_member_promises_only_what_it_has_checked_and_has_capacity_for() {
     let new = EvaluatedKeepRequest {
         should_keep: true,
         is_promised: false,
@@ -229,7 +330,7 @@ fn a_member_promises_only_what_it_has_checked_and_has_room_for() {
     };
     let declined = KeepStep::Reply(KeepReply::Declined);
     let working = KeepStep::Reply(KeepReply::Working);
-    for (request, holding, step, takes_room) in [
+    for (request, copy_state, step, takes_capacity) in [
         (undue, LocalCopyState::Checked, declined, false),
         (undue, LocalCopyState::Fetchable, declined, false),
         (new, LocalCopyState::Unavailable, declined, false),
@@ -246,19 +347,20 @@ fn a_member_promises_only_what_it_has_checked_and_has_room_for() {
         (behind, LocalCopyState::Stored, working, false),
         (behind, LocalCopyState::Checked, working, false),
     ] {
-        let when_full = if takes_room {
+        let when_full = if takes_capacity {
             KeepStep::Reply(KeepReply::NoCapacity)
         } else {
             step
         };
-        let steps = [true, false].map(|has_room| request.next_step(holding, || has_room));
-        assert_eq!(steps, [step, when_full], "{request:?}, {holding:?}");
+        let steps =
+            [true, false].map(|has_capacity| request.next_step(copy_state, || has_capacity));
+        assert_eq!(steps, [step, when_full], "{request:?}, {copy_state:?}");
     }
 }
 
 /// How a case differs from a promised path on a writer that has caught up.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Fact {
+enum PathCondition {
     Fetched,
     Reader,
     CatchingUp,
@@ -289,81 +391,87 @@ enum Fact {
 
 /// Without a `status`, the stored path agrees with the directory.
 #[track_caller]
-fn check(standing: Option<&PathStatus>, rows: &[(&[Fact], &[&PathAction])]) {
-    for (facts, expected) in rows {
-        let actions = plan(&state(standing, facts));
-        assert_eq!(actions.iter().collect::<Vec<_>>(), *expected, "{facts:?}");
+fn check(status: Option<&PathStatus>, rows: &[(&[PathCondition], &[&PathAction])]) {
+    for (conditions, expected) in rows {
+        let actions = plan(&state(status, conditions));
+        assert_eq!(
+            actions.iter().collect::<Vec<_>>(),
+            *expected,
+            "{conditions:?}"
+        );
     }
 }
 
-fn state(standing: Option<&PathStatus>, facts: &[Fact]) -> PathState {
-    let is = |fact| facts.contains(&fact);
+fn state(status: Option<&PathStatus>, conditions: &[PathCondition]) -> PathState {
+    let is = |condition| conditions.contains(&condition);
     let mut path = PathState {
-        is_cache_known: !is(Fact::UnknownCache),
-        may_write: !is(Fact::Reader),
+        is_cache_known: !is(PathCondition::UnknownCache),
+        may_write: !is(PathCondition::Reader),
         sync_state: LogSyncState::CaughtUp,
         trigger: PlanTrigger::Change,
-        is_announced: !is(Fact::Unannounced),
-        has_own_record: is(Fact::Pusher),
+        is_announced: !is(PathCondition::Unannounced),
+        has_own_record: is(PathCondition::Pusher),
         stored: Some(StoredPath {
             nar: own_nar(),
-            is_intact: !is(Fact::Damaged),
-            is_promised: !is(Fact::Fetched),
-            is_unwanted: is(Fact::Unwanted),
-            has_successors: !is(Fact::OthersOff),
-            mismatch: standing.map(|standing| difference(standing, facts)),
+            is_intact: !is(PathCondition::Damaged),
+            is_promised: !is(PathCondition::Fetched),
+            is_unwanted: is(PathCondition::Unwanted),
+            has_successors: !is(PathCondition::OthersOff),
+            mismatch: status.map(|status| difference(status, conditions)),
         }),
         shortfalls: Vec::new(),
-        has_attachments: is(Fact::HasLog),
+        has_attachments: is(PathCondition::HasLog),
         missing_attachments: Vec::new(),
     };
-    for fact in facts {
-        match fact {
-            Fact::CatchingUp => path.sync_state = LogSyncState::CatchingUp,
-            Fact::Unconfirmed => path.sync_state = LogSyncState::Unconfirmed,
-            Fact::Full => path.trigger = PlanTrigger::NoCapacity,
-            Fact::Swept => path.trigger = PlanTrigger::Sweep,
-            Fact::NotStored => path.stored = None,
-            Fact::LacksLog => path.missing_attachments.push(build_log()),
-            Fact::LacksCopies | Fact::KeepsAll => path.shortfalls.push(CopyShortfall {
-                nar: own_nar(),
-                is_under_replicated: is(Fact::LacksCopies),
-                is_missed_here: is(Fact::KeepsAll),
-                is_only_on_legacy: false,
-                is_in_reach: !is(Fact::OthersOff),
-            }),
+    for condition in conditions {
+        match condition {
+            PathCondition::CatchingUp => path.sync_state = LogSyncState::CatchingUp,
+            PathCondition::Unconfirmed => path.sync_state = LogSyncState::Unconfirmed,
+            PathCondition::Full => path.trigger = PlanTrigger::NoCapacity,
+            PathCondition::Swept => path.trigger = PlanTrigger::Sweep,
+            PathCondition::NotStored => path.stored = None,
+            PathCondition::LacksLog => path.missing_attachments.push(build_log()),
+            PathCondition::LacksCopies | PathCondition::KeepsAll => {
+                path.shortfalls.push(CopyShortfall {
+                    nar: own_nar(),
+                    is_under_replicated: is(PathCondition::LacksCopies),
+                    is_missed_here: is(PathCondition::KeepsAll),
+                    is_only_on_legacy: false,
+                    is_in_reach: !is(PathCondition::OthersOff),
+                })
+            }
             _ => {}
         }
     }
     path
 }
 
-fn difference(standing: &PathStatus, facts: &[Fact]) -> IndexMismatch {
-    let is = |fact| facts.contains(&fact);
-    let is_signed = !is(Fact::Unsigned);
-    match (standing.clone(), facts.first()) {
+fn difference(status: &PathStatus, conditions: &[PathCondition]) -> IndexMismatch {
+    let is = |condition| conditions.contains(&condition);
+    let is_signed = !is(PathCondition::Unsigned);
+    match (status.clone(), conditions.first()) {
         (PathStatus::Alive(record), _) => IndexMismatch::Signatures(Box::new(record.info)),
         (PathStatus::Unverified, _) => IndexMismatch::Unverified,
-        (PathStatus::Unrecorded, Some(&Fact::Rejoined(origin))) => {
+        (PathStatus::Unrecorded, Some(&PathCondition::Rejoined(origin))) => {
             IndexMismatch::Rejoined { origin, is_signed }
         }
-        _ if is(Fact::AwaitsRecord) => IndexMismatch::AwaitsRecord,
+        _ if is(PathCondition::AwaitsRecord) => IndexMismatch::AwaitsRecord,
         (PathStatus::Removed, _) => IndexMismatch::Removed,
         (PathStatus::Expired, _) => IndexMismatch::Expired {
-            is_needed: !is(Fact::Unused) || is(Fact::Pinned),
+            is_needed: !is(PathCondition::Unused) || is(PathCondition::Pinned),
         },
         (PathStatus::Unrecorded, _) => IndexMismatch::Unrecorded {
-            is_used: !is(Fact::Unused),
-            is_pinned: is(Fact::Pinned),
-            is_doubtful: is(Fact::Doubtful),
+            is_used: !is(PathCondition::Unused),
+            is_pinned: is(PathCondition::Pinned),
+            is_doubtful: is(PathCondition::Doubtful),
         },
         (PathStatus::Replaced(dot, record), _) => IndexMismatch::Replaced(ReplacedVersion {
             rival: RivalAvailability {
-                is_kept: !is(Fact::RivalLost),
-                is_in_reach: !is(Fact::RivalLost) && !is(Fact::RivalOff),
-                has_enough_copies: is(Fact::RivalCopied),
+                is_kept: !is(PathCondition::RivalLost),
+                is_in_reach: !is(PathCondition::RivalLost) && !is(PathCondition::RivalOff),
+                has_enough_copies: is(PathCondition::RivalCopied),
             },
-            is_announced: !is(Fact::Unannounced),
+            is_announced: !is(PathCondition::Unannounced),
             dot,
             record,
             is_signed,
@@ -376,7 +484,7 @@ fn own_nar() -> NarTag {
 }
 
 fn build_log() -> Attachment {
-    let record = Cluster::new().path(1);
+    let record = ClusterFixture::new().path(1);
     Attachment {
         cache: record.cache,
         path: *record.info.path.hash(),

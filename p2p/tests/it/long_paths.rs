@@ -8,25 +8,25 @@ use attic_p2p::log::MemoryLog;
 use attic_p2p::record::{PathRecord, RECORD_LEN_MAX, Record, RecordError};
 use attic_store::NarInfo;
 
-use crate::cluster::{Cluster, Writer, del, path_hash};
+use crate::cluster::{ClusterFixture, TestLogWriter, del, path_hash};
 
-static CLUSTER: LazyLock<Cluster> = LazyLock::new(Cluster::new);
+static CLUSTER: LazyLock<ClusterFixture> = LazyLock::new(ClusterFixture::new);
 
 /// A log with the cache's configuration and these records, one in each segment.
-fn log_of(records: &[Record]) -> Writer {
+fn log_of(records: &[Record]) -> TestLogWriter {
     let mut writer = CLUSTER.writer(1);
     writer.append(&[CLUSTER.config(1)]);
     append(&mut writer, records);
     writer
 }
 
-fn append(writer: &mut Writer, records: &[Record]) {
+fn append(writer: &mut TestLogWriter, records: &[Record]) {
     for record in records.chunks(1) {
         writer.append(record);
     }
 }
 
-fn fold(writer: &Writer) -> (Directory, MemoryLog) {
+fn fold(writer: &TestLogWriter) -> (Directory, MemoryLog) {
     let mut directory = CLUSTER.directory();
     let mut log = MemoryLog::default();
     for segment in &writer.segments {
@@ -41,7 +41,7 @@ fn path_7((directory, log): &(Directory, MemoryLog)) -> Option<PathRecord> {
 }
 
 /// Writes a checkpoint, and returns the number of parts in it.
-fn compact(writer: &mut Writer) -> usize {
+fn compact(writer: &mut TestLogWriter) -> usize {
     let (directory, log) = fold(writer);
     let mut entries = vec![(0, 0, CLUSTER.member(1))];
     let live = directory.live_records(writer.node(), &log).unwrap();
@@ -58,7 +58,7 @@ fn records_of(path: &PathRecord) -> Vec<Record> {
 }
 
 #[test]
-fn a_path_is_found_with_as_many_references_as_a_narinfo_holds() {
+fn a_path_is_found_with_as_many_references_as_fit_in_a_narinfo() {
     let most = NarInfo::LEN_MAX / "00000000000000000000000000000000-texlive-package-2024.1 ".len();
     for count in [5, 1_500, most as u32] {
         let path = CLUSTER.long_path(7, count);

@@ -39,7 +39,7 @@ const MEMBER: u8 = 2;
 const NEWCOMER: u8 = 3;
 
 /// An in-memory node whose operations complete immediately.
-struct Node {
+struct NodeState {
     now: UnixTime,
     view: GateSnapshot,
     invites: InviteTable,
@@ -50,9 +50,9 @@ struct Node {
 }
 
 #[derive(Clone)]
-struct Handle(Arc<Mutex<Node>>);
+struct SharedNode(Arc<Mutex<NodeState>>);
 
-impl GateState for Handle {
+impl GateState for SharedNode {
     fn now(&self) -> UnixTime {
         self.lock().now
     }
@@ -110,8 +110,8 @@ impl GateState for Handle {
     }
 }
 
-impl Handle {
-    fn new(number: u8, membership: LocalMembership) -> Handle {
+impl SharedNode {
+    fn new(number: u8, membership: LocalMembership) -> SharedNode {
         let view = GateSnapshot {
             node: node(number),
             sealing_key: sealing_key(number),
@@ -125,7 +125,7 @@ impl Handle {
             tickets: Default::default(),
             legacy_nodes: Default::default(),
         };
-        Handle(Arc::new(Mutex::new(Node {
+        SharedNode(Arc::new(Mutex::new(NodeState {
             now: NOW,
             view,
             invites: InviteTable::default(),
@@ -136,22 +136,22 @@ impl Handle {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Node> {
+    fn lock(&self) -> MutexGuard<'_, NodeState> {
         self.0.lock().unwrap()
     }
 
-    fn member(number: u8) -> Handle {
-        let certificate = by_cluster(holder(number), NOW);
-        Handle::new(number, LocalMembership::Member(certificate))
+    fn member(number: u8) -> SharedNode {
+        let certificate = by_cluster(certificate_subject(number), NOW);
+        SharedNode::new(number, LocalMembership::Member(certificate))
     }
 
-    fn newcomer(number: u8) -> Handle {
-        Handle::new(number, LocalMembership::Joining(invite_key()))
+    fn newcomer(number: u8) -> SharedNode {
+        SharedNode::new(number, LocalMembership::Joining(invite_key()))
     }
 
     /// An issuer that handed out a ticket with [`invite_key`].
-    fn issuer(uses: u32) -> Handle {
-        let issuer = Handle::member(ISSUER);
+    fn issuer(uses: u32) -> SharedNode {
+        let issuer = SharedNode::member(ISSUER);
         let terms = InviteTerms {
             role: Role::Member,
             scopes: Scopes::read_all(),
@@ -173,7 +173,7 @@ impl Handle {
         self.view().revocations.get(subject).is_some()
     }
 
-    fn at(self, now: UnixTime) -> Handle {
+    fn at(self, now: UnixTime) -> SharedNode {
         self.lock().now = now;
         self
     }
@@ -199,7 +199,7 @@ fn sealing_key(number: u8) -> SealingKey {
     OpeningKey::from_identity(&Identity::from_seed([number; 32])).sealing_key()
 }
 
-fn holder(number: u8) -> CertificateSubject {
+fn certificate_subject(number: u8) -> CertificateSubject {
     CertificateSubject {
         node: node(number),
         sealing_key: sealing_key(number),
@@ -237,11 +237,11 @@ fn by_ticket(number: u8) -> Signed<Certificate> {
     certificate.unwrap()
 }
 
-fn with_open_ticket(number: u8) -> Handle {
-    Handle::new(number, LocalMembership::Member(by_ticket(number)))
+fn with_open_ticket(number: u8) -> SharedNode {
+    SharedNode::new(number, LocalMembership::Member(by_ticket(number)))
 }
 
-fn answer(listener: &Handle, remote: NodeId, hello: &[u8]) -> GateResponse {
+fn gate_response(listener: &SharedNode, remote: NodeId, hello: &[u8]) -> GateResponse {
     let gate = MemberGate::new(listener.clone());
     gate.respond(remote, hello)
         .now_or_never()
@@ -249,13 +249,13 @@ fn answer(listener: &Handle, remote: NodeId, hello: &[u8]) -> GateResponse {
 }
 
 /// Runs the upgrade on both sides. Returns the dialer's error.
-fn meet(dialer: &Handle, listener: &Handle) -> Result<(), Refusal> {
+fn handshake(dialer: &SharedNode, listener: &SharedNode) -> Result<(), Refusal> {
     let from = dialer.view().node;
     let to = listener.view().node;
     let gate = MemberGate::new(dialer.clone());
-    let answer = answer(listener, from, &gate.hello(to));
-    let Err(refusal) = gate.accept(to, &answer.reply) else {
-        assert!(answer.admit, "both sides agree");
+    let response = gate_response(listener, from, &gate.hello(to));
+    let Err(refusal) = gate.accept(to, &response.reply) else {
+        assert!(response.admit, "both sides agree");
         return Ok(());
     };
     let reported = dialer.lock().refusals.pop().unwrap();
@@ -264,24 +264,24 @@ fn meet(dialer: &Handle, listener: &Handle) -> Result<(), Refusal> {
 }
 
 /// The response of `listener` to this hello from `remote`.
-fn reply_of(listener: &Handle, remote: u8, hello: &Hello) -> Result<(), Refusal> {
-    let answer = answer(listener, node(remote), &hello.encode());
-    let reply = HelloReply::decode(&answer.reply).unwrap();
-    assert_eq!(answer.admit, matches!(reply, HelloReply::Admitted(_)));
+fn reply_of(listener: &SharedNode, remote: u8, hello: &Hello) -> Result<(), Refusal> {
+    let response = gate_response(listener, node(remote), &hello.encode());
+    let reply = HelloReply::decode(&response.reply).unwrap();
+    assert_eq!(response.admit, matches!(reply, HelloReply::Admitted(_)));
     match reply {
         HelloReply::Admitted(_) => Ok(()),
         HelloReply::Refused(refusal) => Err(refusal),
     }
 }
 
-fn showing(certificate: Signed<Certificate>) -> Hello {
+fn hello_with_certificate(certificate: Signed<Certificate>) -> Hello {
     Hello {
         credential: Credential::Member(certificate),
         revocations_digest: [0; 32],
     }
 }
 
-fn proving(key: &InviteKey, joiner: u8, listener: u8) -> Hello {
+fn hello_with_proof(key: &InviteKey, joiner: u8, listener: u8) -> Hello {
     let cluster = genesis().cluster_id();
     let from = node(joiner);
     let to = node(listener);
@@ -294,92 +294,98 @@ fn proving(key: &InviteKey, joiner: u8, listener: u8) -> Hello {
 
 #[test]
 fn members_let_each_other_in() {
-    let outcome = meet(&Handle::member(MEMBER), &Handle::member(NEWCOMER));
+    let outcome = handshake(&SharedNode::member(MEMBER), &SharedNode::member(NEWCOMER));
     assert_eq!(outcome, Ok(()));
 }
 
 #[test]
 fn a_counted_ticket_makes_a_member_who_then_is_let_in_everywhere() {
-    let issuer = Handle::issuer(1);
-    let newcomer = Handle::newcomer(NEWCOMER);
-    assert_eq!(meet(&newcomer, &issuer), Ok(()));
+    let issuer = SharedNode::issuer(1);
+    let newcomer = SharedNode::newcomer(NEWCOMER);
+    assert_eq!(handshake(&newcomer, &issuer), Ok(()));
     let certificate = newcomer.certificate().unwrap();
     assert_eq!(certificate.node, node(NEWCOMER));
     assert_eq!(certificate.scopes, Scopes::read_all());
-    assert_eq!(meet(&newcomer, &Handle::member(MEMBER)), Ok(()));
+    assert_eq!(handshake(&newcomer, &SharedNode::member(MEMBER)), Ok(()));
 }
 
 #[test]
 fn a_newcomer_swaps_roles_only_with_a_member() {
-    let own = by_cluster(holder(MEMBER), NOW);
+    let own = by_cluster(certificate_subject(MEMBER), NOW);
     let by_other_key = Signed::new(own.value().clone(), &ClusterKey::from_seed([7; 32]));
     let hellos = [
-        (showing(own), true),
-        (showing(by_other_key), false),
-        (showing(by_cluster(holder(ISSUER), NOW)), false),
-        (proving(&invite_key(), MEMBER, NEWCOMER), false),
+        (hello_with_certificate(own), true),
+        (hello_with_certificate(by_other_key), false),
+        (
+            hello_with_certificate(by_cluster(certificate_subject(ISSUER), NOW)),
+            false,
+        ),
+        (hello_with_proof(&invite_key(), MEMBER, NEWCOMER), false),
     ];
-    let member = MemberGate::new(Handle::member(MEMBER));
-    for newcomer in [Handle::newcomer(NEWCOMER), with_open_ticket(NEWCOMER)] {
+    let member = MemberGate::new(SharedNode::member(MEMBER));
+    for newcomer in [SharedNode::newcomer(NEWCOMER), with_open_ticket(NEWCOMER)] {
         let gate = NewcomerGate::new(newcomer);
         for (hello, swaps) in &hellos {
-            let answer = gate
+            let response = gate
                 .respond(node(MEMBER), &hello.encode())
                 .now_or_never()
                 .unwrap();
-            assert_eq!(answer.admit, *swaps, "{hello:?}");
-            assert_eq!(member.is_from_newcomer(&answer.reply), *swaps);
-            assert!(!gate.is_from_newcomer(&answer.reply));
+            assert_eq!(response.admit, *swaps, "{hello:?}");
+            assert_eq!(member.is_from_newcomer(&response.reply), *swaps);
+            assert!(!gate.is_from_newcomer(&response.reply));
         }
     }
 }
 
 #[test]
 fn used_up_ticket_is_refused() {
-    let issuer = Handle::issuer(1);
-    assert_eq!(meet(&Handle::newcomer(NEWCOMER), &issuer), Ok(()));
-    let second = meet(&Handle::newcomer(NEWCOMER + 1), &issuer);
+    let issuer = SharedNode::issuer(1);
+    assert_eq!(handshake(&SharedNode::newcomer(NEWCOMER), &issuer), Ok(()));
+    let second = handshake(&SharedNode::newcomer(NEWCOMER + 1), &issuer);
     assert_eq!(second, Err(Refusal::TicketUsedUp));
 }
 
 #[test]
-fn a_lost_answer_is_given_again() {
-    let issuer = Handle::issuer(1);
-    let newcomer = Handle::newcomer(NEWCOMER);
+fn a_lost_reply_is_sent_again() {
+    let issuer = SharedNode::issuer(1);
+    let newcomer = SharedNode::newcomer(NEWCOMER);
     let hello = MemberGate::new(newcomer.clone()).hello(node(ISSUER));
-    assert!(answer(&issuer, node(NEWCOMER), &hello).admit);
-    assert_eq!(meet(&newcomer, &issuer), Ok(()));
+    assert!(gate_response(&issuer, node(NEWCOMER), &hello).admit);
+    assert_eq!(handshake(&newcomer, &issuer), Ok(()));
 }
 
 #[test]
 fn an_expired_ticket_is_named() {
     let late = UnixTime(NOW.0 + DAY + 1);
     let not_after = UnixTime(NOW.0 + DAY);
-    let outcome = meet(&Handle::newcomer(NEWCOMER), &Handle::issuer(1).at(late));
+    let outcome = handshake(
+        &SharedNode::newcomer(NEWCOMER),
+        &SharedNode::issuer(1).at(late),
+    );
     assert_eq!(outcome, Err(Refusal::TicketExpired { not_after }));
 }
 
 #[test]
 fn an_unknown_ticket_is_named() {
-    let outcome = meet(&Handle::newcomer(NEWCOMER), &Handle::member(ISSUER));
+    let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &SharedNode::member(ISSUER));
     assert_eq!(outcome, Err(Refusal::TicketUnknown));
 }
 
 #[test]
 fn an_issuer_that_cannot_write_promises_nothing() {
-    let issuer = Handle::issuer(1);
+    let issuer = SharedNode::issuer(1);
     issuer.lock().disk_full = true;
-    let newcomer = Handle::newcomer(NEWCOMER);
-    assert_eq!(meet(&newcomer, &issuer), Err(Refusal::Unavailable));
+    let newcomer = SharedNode::newcomer(NEWCOMER);
+    assert_eq!(handshake(&newcomer, &issuer), Err(Refusal::Unavailable));
     assert_eq!(newcomer.certificate(), None);
 }
 
 #[test]
 fn a_member_sends_a_counted_ticket_to_the_issuers() {
-    let member = Handle::member(MEMBER);
+    let member = SharedNode::member(MEMBER);
     let issuer = NodeAddress::new("/ip4/192.0.2.1/tcp/4001", node(ISSUER)).unwrap();
     member.lock().view.issuers = vec![issuer.clone(); 9];
-    let outcome = meet(&Handle::newcomer(NEWCOMER), &member);
+    let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &member);
     let issuers = vec![issuer; Refusal::ISSUERS_MAX];
     assert_eq!(outcome, Err(Refusal::NotAnIssuer { issuers }));
 }
@@ -387,23 +393,25 @@ fn a_member_sends_a_counted_ticket_to_the_issuers() {
 #[test]
 fn an_open_ticket_is_valid_at_every_member() {
     let newcomer = with_open_ticket(NEWCOMER);
-    assert_eq!(meet(&newcomer, &Handle::member(MEMBER)), Ok(()));
-    assert_eq!(meet(&Handle::member(MEMBER), &newcomer), Ok(()));
+    assert_eq!(handshake(&newcomer, &SharedNode::member(MEMBER)), Ok(()));
+    assert_eq!(handshake(&SharedNode::member(MEMBER), &newcomer), Ok(()));
 }
 
 #[test]
 fn joining_node_admits_no_peers() {
-    let outcome = meet(&Handle::member(MEMBER), &Handle::newcomer(NEWCOMER));
+    let outcome = handshake(&SharedNode::member(MEMBER), &SharedNode::newcomer(NEWCOMER));
     assert_eq!(outcome, Err(Refusal::NotJoined));
 }
 
 #[test]
 fn borrowed_and_self_signed_certificates_are_refused() {
-    let member = Handle::member(MEMBER);
-    let own_word = by_cluster(holder(NEWCOMER), NOW).value().clone();
+    let member = SharedNode::member(MEMBER);
+    let own_word = by_cluster(certificate_subject(NEWCOMER), NOW)
+        .value()
+        .clone();
     let own_word = Signed::new(own_word, &Identity::from_seed([NEWCOMER; 32]));
-    for wrong in [by_cluster(holder(ISSUER), NOW), own_word] {
-        let outcome = reply_of(&member, NEWCOMER, &showing(wrong));
+    for wrong in [by_cluster(certificate_subject(ISSUER), NOW), own_word] {
+        let outcome = reply_of(&member, NEWCOMER, &hello_with_certificate(wrong));
         assert_eq!(outcome, Err(Refusal::NotAMember));
     }
 }
@@ -413,40 +421,54 @@ fn members_of_another_cluster_are_named() {
     let key = ClusterKey::from_seed([99; 32]);
     let foreign = key.create_genesis("office".parse().unwrap(), [0; 16]);
     let id = foreign.cluster_id();
-    let certificate = Certificate::new(id, holder(NEWCOMER), CertIssuer::Cluster, NOW, [0; 16]);
+    let certificate = Certificate::new(
+        id,
+        certificate_subject(NEWCOMER),
+        CertIssuer::Cluster,
+        NOW,
+        [0; 16],
+    );
     let certificate = Signed::new(certificate, &key);
-    let member = Handle::member(MEMBER);
-    let outcome = reply_of(&member, NEWCOMER, &showing(certificate.clone()));
+    let member = SharedNode::member(MEMBER);
+    let outcome = reply_of(
+        &member,
+        NEWCOMER,
+        &hello_with_certificate(certificate.clone()),
+    );
     assert_eq!(outcome, Err(Refusal::OtherCluster));
     // The refusal applies in both directions.
-    let stranger = Handle::new(NEWCOMER, LocalMembership::Member(certificate));
+    let stranger = SharedNode::new(NEWCOMER, LocalMembership::Member(certificate));
     stranger.lock().view.genesis = foreign;
-    assert_eq!(meet(&stranger, &member), Err(Refusal::OtherCluster));
-    assert_eq!(meet(&member, &stranger), Err(Refusal::OtherCluster));
+    assert_eq!(handshake(&stranger, &member), Err(Refusal::OtherCluster));
+    assert_eq!(handshake(&member, &stranger), Err(Refusal::OtherCluster));
 }
 
 #[test]
 fn a_ticket_of_another_cluster_is_named() {
-    let newcomer = Handle::newcomer(NEWCOMER);
+    let newcomer = SharedNode::newcomer(NEWCOMER);
     let foreign =
         ClusterKey::from_seed([99; 32]).create_genesis("office".parse().unwrap(), [0; 16]);
     newcomer.lock().view.genesis = foreign;
-    let outcome = meet(&newcomer, &Handle::issuer(1));
+    let outcome = handshake(&newcomer, &SharedNode::issuer(1));
     assert_eq!(outcome, Err(Refusal::OtherCluster));
 }
 
 #[test]
 fn a_proof_is_valid_only_for_its_two_ends() {
-    let issuer = Handle::issuer(5);
-    let good = proving(&invite_key(), NEWCOMER, ISSUER);
+    let issuer = SharedNode::issuer(5);
+    let good = hello_with_proof(&invite_key(), NEWCOMER, ISSUER);
     assert_eq!(reply_of(&issuer, NEWCOMER, &good), Ok(()));
     // Replayed by an eavesdropper, or forwarded by its recipient.
     let replayed = reply_of(&issuer, MEMBER, &good);
     assert_eq!(replayed, Err(Refusal::BadProof));
-    let sent_on = reply_of(&issuer, NEWCOMER, &proving(&invite_key(), NEWCOMER, MEMBER));
+    let sent_on = reply_of(
+        &issuer,
+        NEWCOMER,
+        &hello_with_proof(&invite_key(), NEWCOMER, MEMBER),
+    );
     assert_eq!(sent_on, Err(Refusal::BadProof));
     // Under the name of a ticket whose key is not known.
-    let mut forged = proving(&InviteKey::from_seed([98; 32]), NEWCOMER, ISSUER);
+    let mut forged = hello_with_proof(&InviteKey::from_seed([98; 32]), NEWCOMER, ISSUER);
     if let Credential::Join(join) = &mut forged.credential {
         join.invite = invite_key().id();
     }
@@ -455,11 +477,11 @@ fn a_proof_is_valid_only_for_its_two_ends() {
 
 #[test]
 fn the_revoked_stay_out_on_both_sides() {
-    let member = Handle::member(MEMBER);
-    let revoked = Handle::member(NEWCOMER);
+    let member = SharedNode::member(MEMBER);
+    let revoked = SharedNode::member(NEWCOMER);
     member.add_revocations(vec![revocation(RevokeTarget::Node(node(NEWCOMER)))]);
-    assert_eq!(meet(&revoked, &member), Err(Refusal::Revoked));
-    assert_eq!(meet(&member, &revoked), Err(Refusal::Revoked));
+    assert_eq!(handshake(&revoked, &member), Err(Refusal::Revoked));
+    assert_eq!(handshake(&member, &revoked), Err(Refusal::Revoked));
     assert_eq!(revoked.lock().refused_by, [RefusingSide::Listener]);
     assert_eq!(member.lock().refused_by, [RefusingSide::Us]);
 }
@@ -468,16 +490,16 @@ fn the_revoked_stay_out_on_both_sides() {
 #[test]
 fn revoked_node_receives_the_proof() {
     let subject = RevokeTarget::Node(node(NEWCOMER));
-    let member = Handle::member(MEMBER);
+    let member = SharedNode::member(MEMBER);
     member.add_revocations(vec![revocation(subject)]);
-    let revoked = Handle::member(NEWCOMER);
-    assert_eq!(meet(&revoked, &member), Err(Refusal::Revoked));
+    let revoked = SharedNode::member(NEWCOMER);
+    assert_eq!(handshake(&revoked, &member), Err(Refusal::Revoked));
     assert!(revoked.knows(subject));
-    let joining = Handle::newcomer(NEWCOMER);
-    assert_eq!(meet(&joining, &member), Err(Refusal::Revoked));
+    let joining = SharedNode::newcomer(NEWCOMER);
+    assert_eq!(handshake(&joining, &member), Err(Refusal::Revoked));
     assert!(joining.knows(subject));
 
-    let lied_to = Handle::member(NEWCOMER);
+    let lied_to = SharedNode::member(NEWCOMER);
     let gate = MemberGate::new(lied_to.clone());
     let of_cluster = Revocation::new(genesis().cluster_id(), subject, NOW);
     let forged = Signed::new(of_cluster, &InviteKey::from_seed([98; 32]));
@@ -493,34 +515,34 @@ fn revoked_node_receives_the_proof() {
 
 #[test]
 fn a_revoked_node_does_not_come_back_with_a_ticket() {
-    let issuer = Handle::issuer(5);
+    let issuer = SharedNode::issuer(5);
     issuer.add_revocations(vec![revocation(RevokeTarget::Node(node(NEWCOMER)))]);
-    let outcome = meet(&Handle::newcomer(NEWCOMER), &issuer);
+    let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &issuer);
     assert_eq!(outcome, Err(Refusal::Revoked));
 }
 
 #[test]
 fn revoked_ticket_blocks_joiners_and_its_members() {
     let revoked = vec![revocation(RevokeTarget::Invite(invite_key().id()))];
-    let issuer = Handle::issuer(5);
+    let issuer = SharedNode::issuer(5);
     issuer.add_revocations(revoked.clone());
-    let outcome = meet(&Handle::newcomer(NEWCOMER), &issuer);
+    let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &issuer);
     assert_eq!(outcome, Err(Refusal::TicketRevoked));
-    let outcome = meet(&with_open_ticket(NEWCOMER), &issuer);
+    let outcome = handshake(&with_open_ticket(NEWCOMER), &issuer);
     assert_eq!(outcome, Err(Refusal::Revoked));
 }
 
 #[test]
-fn revocations_travel_with_the_answer() {
-    let member = Handle::member(MEMBER);
+fn revocations_travel_with_the_reply() {
+    let member = SharedNode::member(MEMBER);
     let subject = RevokeTarget::Node(node(9));
     member.add_revocations(vec![revocation(subject)]);
-    let dialer = Handle::member(NEWCOMER);
-    assert_eq!(meet(&dialer, &member), Ok(()));
+    let dialer = SharedNode::member(NEWCOMER);
+    assert_eq!(handshake(&dialer, &member), Ok(()));
     assert!(dialer.knows(subject));
     // A dialer that has all revocations is sent no more.
     let hello = MemberGate::new(dialer).hello(node(MEMBER));
-    let reply = answer(&member, node(NEWCOMER), &hello).reply;
+    let reply = gate_response(&member, node(NEWCOMER), &hello).reply;
     let HelloReply::Admitted(admission) = HelloReply::decode(&reply).unwrap() else {
         panic!("members are admitted");
     };
@@ -531,19 +553,25 @@ fn revocations_travel_with_the_answer() {
 fn members_go_on_without_an_issuer_unless_they_have_left() {
     let not_after = UnixTime(NOW.0 + 30 * DAY);
     let late = UnixTime(NOW.0 + 400 * DAY);
-    let [laptop, member] = [NEWCOMER, MEMBER].map(|number| Handle::member(number).at(late));
-    assert_eq!(meet(&laptop, &member), Ok(()));
+    let [laptop, member] = [NEWCOMER, MEMBER].map(|number| SharedNode::member(number).at(late));
+    assert_eq!(handshake(&laptop, &member), Ok(()));
     member.lock().view.departed.insert(node(NEWCOMER));
-    assert_eq!(meet(&laptop, &member), Err(Refusal::Expired { not_after }));
-    assert_eq!(meet(&member, &laptop), Err(Refusal::Expired { not_after }));
-    assert_eq!(meet(&laptop, &Handle::issuer(1).at(late)), Ok(()));
+    assert_eq!(
+        handshake(&laptop, &member),
+        Err(Refusal::Expired { not_after })
+    );
+    assert_eq!(
+        handshake(&member, &laptop),
+        Err(Refusal::Expired { not_after })
+    );
+    assert_eq!(handshake(&laptop, &SharedNode::issuer(1).at(late)), Ok(()));
     assert_eq!(laptop.certificate().unwrap().issued_at, late);
 }
 
 #[test]
 fn wider_rights_widen_the_certificate_and_narrower_ones_leave_it() {
-    let member = Handle::member(MEMBER);
-    let issuer = Handle::issuer(1).at(UnixTime(NOW.0 + 1));
+    let member = SharedNode::member(MEMBER);
+    let issuer = SharedNode::issuer(1).at(UnixTime(NOW.0 + 1));
     for (role, scopes) in [
         (Role::Keeper, Scopes::all()),
         (Role::Member, Scopes::default()),
@@ -555,7 +583,7 @@ fn wider_rights_widen_the_certificate_and_narrower_ones_leave_it() {
             .view
             .rights
             .insert(node(MEMBER), Signed::new(rights, &cluster_key()));
-        assert_eq!(meet(&member, &issuer), Ok(()));
+        assert_eq!(handshake(&member, &issuer), Ok(()));
         let certificate = member.certificate().unwrap();
         assert_eq!(
             (certificate.role, certificate.scopes),
@@ -570,46 +598,61 @@ fn an_expired_open_ticket_is_refused_by_members_and_renewed_by_issuers() {
     let late = UnixTime(not_after.0 + 60 * DAY);
     let laptop = with_open_ticket(NEWCOMER).at(late);
     let fresh = |number| {
-        let certificate = by_cluster(holder(number), late);
-        Handle::new(number, LocalMembership::Member(certificate)).at(late)
+        let certificate = by_cluster(certificate_subject(number), late);
+        SharedNode::new(number, LocalMembership::Member(certificate)).at(late)
     };
     let member = fresh(MEMBER);
     let issuer = fresh(ISSUER);
-    assert_eq!(meet(&laptop, &member), Err(Refusal::Expired { not_after }));
-    assert_eq!(meet(&member, &laptop), Err(Refusal::Expired { not_after }));
+    assert_eq!(
+        handshake(&laptop, &member),
+        Err(Refusal::Expired { not_after })
+    );
+    assert_eq!(
+        handshake(&member, &laptop),
+        Err(Refusal::Expired { not_after })
+    );
     // An issuer that cannot make one refuses too.
     issuer.lock().disk_full = true;
-    assert_eq!(meet(&laptop, &issuer), Err(Refusal::Expired { not_after }));
+    assert_eq!(
+        handshake(&laptop, &issuer),
+        Err(Refusal::Expired { not_after })
+    );
     issuer.lock().disk_full = false;
     // The issuer that dials connects, so that it can be asked.
-    assert_eq!(meet(&issuer, &laptop), Ok(()));
+    assert_eq!(handshake(&issuer, &laptop), Ok(()));
     assert_eq!(laptop.certificate().unwrap().issued_at, NOW);
-    assert_eq!(meet(&laptop, &issuer), Ok(()));
+    assert_eq!(handshake(&laptop, &issuer), Ok(()));
     assert_eq!(laptop.certificate().unwrap().issued_at, late);
     assert_eq!(
         laptop.certificate().unwrap().subject(),
         by_ticket(NEWCOMER).value().subject()
     );
-    assert_eq!(meet(&laptop, &member), Ok(()));
+    assert_eq!(handshake(&laptop, &member), Ok(()));
 }
 
 #[test]
 fn renewal_is_refused_after_the_grace_period() {
     let not_after = UnixTime(NOW.0 + DAY);
     let late = UnixTime(not_after.plus(RENEWAL_GRACE).0 + 1);
-    let issuer = Handle::issuer(1).at(late);
+    let issuer = SharedNode::issuer(1).at(late);
     let laptop = with_open_ticket(NEWCOMER).at(late);
-    assert_eq!(meet(&laptop, &issuer), Err(Refusal::Expired { not_after }));
-    issuer.adopt(by_cluster(holder(ISSUER), late));
-    assert_eq!(meet(&issuer, &laptop), Err(Refusal::Expired { not_after }));
+    assert_eq!(
+        handshake(&laptop, &issuer),
+        Err(Refusal::Expired { not_after })
+    );
+    issuer.adopt(by_cluster(certificate_subject(ISSUER), late));
+    assert_eq!(
+        handshake(&issuer, &laptop),
+        Err(Refusal::Expired { not_after })
+    );
 }
 
 #[test]
 fn a_certificate_is_renewed_after_two_thirds_and_not_before() {
     for (day, renewed) in [(19, false), (20, true), (30, true)] {
         let now = UnixTime(NOW.0 + day * DAY);
-        let member = Handle::member(MEMBER).at(now);
-        assert_eq!(meet(&member, &Handle::issuer(1).at(now)), Ok(()));
+        let member = SharedNode::member(MEMBER).at(now);
+        assert_eq!(handshake(&member, &SharedNode::issuer(1).at(now)), Ok(()));
         let issued_at = member.certificate().unwrap().issued_at;
         assert_eq!(issued_at == now, renewed, "day {day}");
     }
@@ -618,10 +661,10 @@ fn a_certificate_is_renewed_after_two_thirds_and_not_before() {
 #[test]
 fn an_issuer_that_cannot_renew_still_lets_a_valid_member_in() {
     let now = UnixTime(NOW.0 + 25 * DAY);
-    let issuer = Handle::issuer(1).at(now);
+    let issuer = SharedNode::issuer(1).at(now);
     issuer.lock().disk_full = true;
-    let member = Handle::member(MEMBER).at(now);
-    assert_eq!(meet(&member, &issuer), Ok(()));
+    let member = SharedNode::member(MEMBER).at(now);
+    assert_eq!(handshake(&member, &issuer), Ok(()));
     assert_eq!(member.certificate().unwrap().issued_at, NOW);
 }
 
@@ -629,33 +672,39 @@ fn an_issuer_that_cannot_renew_still_lets_a_valid_member_in() {
 #[test]
 fn a_connected_member_is_renewed_by_the_rules_of_the_gate() {
     let due = UnixTime(NOW.0 + 20 * DAY);
-    let view = |handle: &Handle| handle.lock().view.clone();
-    let issuer = view(&Handle::issuer(1));
-    let certificate = by_cluster(holder(MEMBER), NOW);
-    let ask = |view, now, remote| check_renewal(view, now, node(remote), &certificate);
-    let renewed = Ok(Some(holder(MEMBER)));
+    let view = |handle: &SharedNode| handle.lock().view.clone();
+    let issuer = view(&SharedNode::issuer(1));
+    let certificate = by_cluster(certificate_subject(MEMBER), NOW);
+    let renew_with = |view, now, remote| check_renewal(view, now, node(remote), &certificate);
+    let renewed = Ok(Some(certificate_subject(MEMBER)));
     let expired = UnixTime(NOW.0 + 31 * DAY);
-    assert_eq!(ask(&issuer, due, MEMBER), renewed);
-    assert_eq!(ask(&issuer, expired, MEMBER), renewed);
-    assert_eq!(ask(&issuer, NOW, MEMBER), Ok(None));
-    let member = view(&Handle::member(NEWCOMER));
-    assert_eq!(ask(&member, due, MEMBER), Ok(None));
-    assert_eq!(ask(&issuer, due, NEWCOMER), Err(Refusal::NotAMember));
+    assert_eq!(renew_with(&issuer, due, MEMBER), renewed);
+    assert_eq!(renew_with(&issuer, expired, MEMBER), renewed);
+    assert_eq!(renew_with(&issuer, NOW, MEMBER), Ok(None));
+    let member = view(&SharedNode::member(NEWCOMER));
+    assert_eq!(renew_with(&member, due, MEMBER), Ok(None));
+    assert_eq!(renew_with(&issuer, due, NEWCOMER), Err(Refusal::NotAMember));
     let mut revoking = issuer.clone();
     let revocation = revocation(RevokeTarget::Node(node(MEMBER)));
     revoking.revocations.insert(revocation, &genesis()).unwrap();
-    assert_eq!(ask(&revoking, due, MEMBER), Err(Refusal::Revoked));
+    assert_eq!(renew_with(&revoking, due, MEMBER), Err(Refusal::Revoked));
 }
 
 #[test]
 fn a_member_adopts_only_a_renewal_of_an_issuer_for_its_own_keys() {
-    let view = Handle::member(NEWCOMER).view();
-    let good = by_cluster(holder(NEWCOMER), NOW);
+    let view = SharedNode::member(NEWCOMER).view();
+    let good = by_cluster(certificate_subject(NEWCOMER), NOW);
     assert_eq!(check_renewed(&view, NOW, &good), Ok(good.value()));
     for (what, offered) in [
         ("made with an open ticket", by_ticket(NEWCOMER)),
-        ("of another node", by_cluster(holder(MEMBER), NOW)),
-        ("expired", by_cluster(holder(NEWCOMER), UnixTime(0))),
+        (
+            "of another node",
+            by_cluster(certificate_subject(MEMBER), NOW),
+        ),
+        (
+            "expired",
+            by_cluster(certificate_subject(NEWCOMER), UnixTime(0)),
+        ),
     ] {
         assert!(check_renewed(&view, NOW, &offered).is_err(), "{what}");
     }
@@ -665,22 +714,22 @@ fn a_member_adopts_only_a_renewal_of_an_issuer_for_its_own_keys() {
 #[test]
 fn both_ends_receive_the_latest_certificates() {
     let due = UnixTime(NOW.0 + 20 * DAY);
-    let member = Handle::member(MEMBER).at(due);
-    let issuer = Handle::issuer(1).at(due);
-    meet(&member, &issuer).unwrap();
-    let met = |handle: &Handle| handle.lock().met.clone();
+    let member = SharedNode::member(MEMBER).at(due);
+    let issuer = SharedNode::issuer(1).at(due);
+    handshake(&member, &issuer).unwrap();
+    let met = |handle: &SharedNode| handle.lock().met.clone();
     assert_eq!(met(&issuer), [member.certificate().unwrap()]);
     assert_eq!(met(&member), [issuer.certificate().unwrap()]);
 }
 
 /// Whether a dialer accepts an admission from [`MEMBER`].
 fn accepts(
-    dialer: &Handle,
+    dialer: &SharedNode,
     granted: Option<Signed<Certificate>>,
     revocations: Vec<Signed<Revocation>>,
 ) -> bool {
     let admission = Admission {
-        certificate: by_cluster(holder(MEMBER), NOW),
+        certificate: by_cluster(certificate_subject(MEMBER), NOW),
         granted,
         revocations,
     };
@@ -693,25 +742,38 @@ fn accepts(
 fn invalid_granted_certificates_are_refused() {
     let other_keys = CertificateSubject {
         sealing_key: sealing_key(MEMBER),
-        ..holder(NEWCOMER)
+        ..certificate_subject(NEWCOMER)
     };
     for (what, granted) in [
         ("made with a stranger's open ticket", by_ticket(NEWCOMER)),
         ("with another's sealing key", by_cluster(other_keys, NOW)),
-        ("of another node", by_cluster(holder(MEMBER), NOW)),
-        ("expired", by_cluster(holder(NEWCOMER), UnixTime(0))),
+        (
+            "of another node",
+            by_cluster(certificate_subject(MEMBER), NOW),
+        ),
+        (
+            "expired",
+            by_cluster(certificate_subject(NEWCOMER), UnixTime(0)),
+        ),
     ] {
-        let dialer = Handle::member(NEWCOMER);
+        let dialer = SharedNode::member(NEWCOMER);
         assert!(!accepts(&dialer, Some(granted), Vec::new()), "{what}");
-        assert_eq!(dialer.certificate().unwrap().subject(), holder(NEWCOMER));
+        assert_eq!(
+            dialer.certificate().unwrap().subject(),
+            certificate_subject(NEWCOMER)
+        );
     }
-    let good = by_cluster(holder(NEWCOMER), NOW);
-    assert!(accepts(&Handle::member(NEWCOMER), Some(good), Vec::new()));
+    let good = by_cluster(certificate_subject(NEWCOMER), NOW);
+    assert!(accepts(
+        &SharedNode::member(NEWCOMER),
+        Some(good),
+        Vec::new()
+    ));
 }
 
 #[test]
 fn a_newcomer_wants_a_certificate_for_its_ticket() {
-    assert!(!accepts(&Handle::newcomer(NEWCOMER), None, Vec::new()));
+    assert!(!accepts(&SharedNode::newcomer(NEWCOMER), None, Vec::new()));
 }
 
 #[test]
@@ -719,7 +781,7 @@ fn forged_revocations_end_the_connection_and_are_not_stored() {
     let subject = RevokeTarget::Node(node(9));
     let forged = revocation(subject).value().clone();
     let forged = Signed::new(forged, &Identity::from_seed([MEMBER; 32]));
-    let dialer = Handle::member(NEWCOMER);
+    let dialer = SharedNode::member(NEWCOMER);
     assert!(!accepts(&dialer, None, vec![forged]));
     assert!(!dialer.knows(subject));
 }
@@ -732,24 +794,24 @@ fn an_older_program_is_refused_only_if_it_cannot_follow_the_logs() {
         (LegacyNodePolicy::NotAsKeepers, Role::Keeper, false),
         (LegacyNodePolicy::Refused, Role::Member, false),
     ] {
-        let member = Handle::member(MEMBER);
+        let member = SharedNode::member(MEMBER);
         member.lock().view.legacy_nodes = rule;
         let certificate = by_cluster(
             CertificateSubject {
                 role,
-                ..holder(NEWCOMER)
+                ..certificate_subject(NEWCOMER)
             },
             NOW,
         );
-        let current = Handle::new(NEWCOMER, LocalMembership::Member(certificate.clone()));
-        assert_eq!(meet(&current, &member), Ok(()));
-        assert_eq!(meet(&member, &current), Ok(()));
+        let current = SharedNode::new(NEWCOMER, LocalMembership::Member(certificate.clone()));
+        assert_eq!(handshake(&current, &member), Ok(()));
+        assert_eq!(handshake(&member, &current), Ok(()));
 
         let hello = Hello {
             credential: Credential::Member(certificate.clone()),
             revocations_digest: [0; 32],
         };
-        let response = answer(&member, node(NEWCOMER), &hello.encode());
+        let response = gate_response(&member, node(NEWCOMER), &hello.encode());
         assert_eq!(response.admit, is_admitted, "{rule:?}, {role:?}");
         let reply = HelloReply::Admitted(Box::new(Admission {
             certificate,
@@ -762,8 +824,8 @@ fn an_older_program_is_refused_only_if_it_cannot_follow_the_logs() {
 }
 
 #[test]
-fn garbage_and_newer_versions_are_answered() {
-    let member = Handle::member(MEMBER);
+fn garbage_and_newer_versions_get_a_reply() {
+    let member = SharedNode::member(MEMBER);
     let too_new = Refusal::VersionTooNew { known: VERSION };
     let mut longest = vec![0; 64 * 1024];
     longest[0] = VERSION;
@@ -774,11 +836,11 @@ fn garbage_and_newer_versions_are_answered() {
         (b"\x02", too_new),
         (&longest, Refusal::Malformed),
     ] {
-        let answer = answer(&member, node(NEWCOMER), hello);
+        let response = gate_response(&member, node(NEWCOMER), hello);
         assert_eq!(
-            HelloReply::decode(&answer.reply),
+            HelloReply::decode(&response.reply),
             Ok(HelloReply::Refused(expected))
         );
-        assert!(!answer.admit);
+        assert!(!response.admit);
     }
 }

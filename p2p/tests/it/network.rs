@@ -74,7 +74,7 @@ impl AdmissionGate for PanickingGate {
     }
 }
 
-pub(crate) struct Node {
+pub(crate) struct NetworkNode {
     pub(crate) id: NodeId,
     pub(crate) address: Multiaddr,
     pub(crate) network: Network,
@@ -94,16 +94,16 @@ pub(crate) fn options() -> NetworkOptions {
     }
 }
 
-impl Node {
-    async fn start(seed: u8) -> Node {
-        Node::with(seed, options(), Arc::new(PasswordGate("word"))).await
+impl NetworkNode {
+    async fn start(seed: u8) -> NetworkNode {
+        NetworkNode::with(seed, options(), Arc::new(PasswordGate("word"))).await
     }
 
     pub(crate) async fn with(
         seed: u8,
         options: NetworkOptions,
         gate: Arc<dyn AdmissionGate>,
-    ) -> Node {
+    ) -> NetworkNode {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
         let (network, mut inbox) = Network::start(options, gate, identity).unwrap();
@@ -113,7 +113,7 @@ impl Node {
             }
         };
         let address = address.with(Protocol::P2p(id.peer_id().unwrap()));
-        Node {
+        NetworkNode {
             id,
             address,
             network,
@@ -123,7 +123,7 @@ impl Node {
     }
 
     /// Connects two nodes and waits for `PeerUp` on both.
-    async fn meet(&mut self, other: &mut Node) {
+    async fn meet(&mut self, other: &mut NetworkNode) {
         let met = self.network.dial(other.address.clone()).await;
         assert_eq!(met, Ok(other.id));
         self.up(other.id).await;
@@ -141,10 +141,13 @@ impl Node {
     }
 
     /// The next event of this kind; others are passed over.
-    pub(crate) async fn until(&mut self, wanted: impl Fn(&NetworkEvent) -> bool) -> NetworkEvent {
+    pub(crate) async fn until(
+        &mut self,
+        predicate: impl Fn(&NetworkEvent) -> bool,
+    ) -> NetworkEvent {
         loop {
             let event = next(&mut self.events).await;
-            if wanted(&event) {
+            if predicate(&event) {
                 return event;
             }
         }
@@ -169,23 +172,23 @@ impl Node {
         }
     }
 
-    /// Sends a request to `other`, which replies with `answer` or not at all.
-    pub(crate) async fn ask(
+    /// Sends a request to `other`, which replies with `response` or not at all.
+    pub(crate) async fn exchange_request(
         &self,
-        other: &mut Node,
-        answer: Option<Bytes>,
+        other: &mut NetworkNode,
+        response: Option<Bytes>,
     ) -> Result<Bytes, RequestError> {
-        let asked = self
+        let pending = self
             .network
             .request(other.id, SlotPolicy::Any, "hello".into());
-        let answering = async {
+        let responder = async {
             let (from, bytes, reply) = other.request().await;
             assert_eq!((from, bytes), (self.id, "hello".into()));
-            if let Some(answer) = answer {
-                reply.send(answer).unwrap();
+            if let Some(response) = response {
+                reply.send(response).unwrap();
             }
         };
-        join(asked, answering).await.0
+        join(pending, responder).await.0
     }
 
     /// Dials an address at which no node answers. Returns the reason.
@@ -234,15 +237,15 @@ impl Node {
 }
 
 /// Two connected nodes.
-async fn pair() -> (Node, Node) {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
+async fn pair() -> (NetworkNode, NetworkNode) {
+    let mut a = NetworkNode::start(1).await;
+    let mut b = NetworkNode::start(2).await;
     a.meet(&mut b).await;
     (a, b)
 }
 
 /// Both ends of a new stream, which the peer sees with its first frame.
-async fn bulk_ends(from: &Node, to: &mut Node) -> [(BulkSender, BulkReceiver); 2] {
+async fn bulk_ends(from: &NetworkNode, to: &mut NetworkNode) -> [(BulkSender, BulkReceiver); 2] {
     let mut near = from.network.open_bulk(to.id).await.unwrap().split();
     near.0.send(b"hello", b"").await.unwrap();
     let mut far = to.bulk().await.split();
@@ -254,22 +257,22 @@ async fn bulk_ends(from: &Node, to: &mut Node) -> [(BulkSender, BulkReceiver); 2
 const BURST: u64 = 12;
 
 /// A message of the greatest length, different for each number.
-fn long(number: u64) -> Bytes {
+fn longest_message(number: u64) -> Bytes {
     let mut bytes = vec![0; GOSSIP_LEN_MAX];
     bytes[..8].copy_from_slice(&number.to_be_bytes());
     bytes.into()
 }
 
 /// A passive member that supports only gossip.
-struct Gossiper {
+struct GossipOnlyPeer {
     id: NodeId,
     /// Incoming data piles up while the swarm is not polled.
     swarm: Swarm<gossipsub::Behaviour>,
 }
 
-impl Gossiper {
+impl GossipOnlyPeer {
     /// Connects to `other` and waits for its subscription.
-    async fn meet(seed: u8, other: &mut Node) -> Gossiper {
+    async fn meet(seed: u8, other: &mut NetworkNode) -> GossipOnlyPeer {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
         let transport = test_transport(&identity, Arc::new(PasswordGate("word")), 64).unwrap();
@@ -293,7 +296,7 @@ impl Gossiper {
         };
         timeout(TIMEOUT, subscribed).await.expect("a subscription");
         other.up(id).await;
-        Gossiper { id, swarm }
+        GossipOnlyPeer { id, swarm }
     }
 
     /// Queues a message; it is sent when this task waits.
@@ -318,12 +321,12 @@ async fn next(events: &mut mpsc::Receiver<NetworkEvent>) -> NetworkEvent {
 
 /// Polls until `is_so` holds.
 pub(crate) async fn eventually(mut is_so: impl AsyncFnMut() -> bool) {
-    let asked = async {
+    let pending = async {
         while !is_so().await {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TIMEOUT, asked).await.expect("so in time");
+    timeout(TIMEOUT, pending).await.expect("so in time");
 }
 
 #[tokio::test]
@@ -351,7 +354,7 @@ async fn admitted_nodes_are_peers_of_each_other() {
 
 /// A proxy to `target` that silently stops forwarding on demand. Both ends stay open, as after a
 /// power loss.
-async fn fragile_way_to(target: &Multiaddr) -> (Multiaddr, oneshot::Sender<()>) {
+async fn stallable_proxy_to(target: &Multiaddr) -> (Multiaddr, oneshot::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let Some(Protocol::Tcp(target_port)) = target.iter().nth(1) else {
@@ -375,9 +378,9 @@ async fn fragile_way_to(target: &Multiaddr) -> (Multiaddr, oneshot::Sender<()>) 
 /// connections timed out and were redialed.
 #[tokio::test]
 async fn gossip_resumes_after_an_unnoticed_restart() {
-    let mut a = Node::start(1).await;
-    let b = Node::start(2).await;
-    let (way, cut) = fragile_way_to(&a.address).await;
+    let mut a = NetworkNode::start(1).await;
+    let b = NetworkNode::start(2).await;
+    let (way, cut) = stallable_proxy_to(&a.address).await;
     assert_eq!(b.network.dial(way).await, Ok(a.id));
     a.up(b.id).await;
     // Wait for the peer to identify itself.
@@ -386,7 +389,7 @@ async fn gossip_resumes_after_an_unnoticed_restart() {
     b.network.shutdown().await;
     assert_eq!(a.network.peers().len(), 1, "the loss goes unnoticed");
 
-    let mut again = Node::start(2).await;
+    let mut again = NetworkNode::start(2).await;
     assert_eq!(again.network.dial(a.address.clone()).await, Ok(a.id));
     again.publish("from the restarted node").await;
     a.gossip().await;
@@ -396,8 +399,8 @@ async fn gossip_resumes_after_an_unnoticed_restart() {
 
 #[tokio::test]
 async fn a_refused_dialer_gets_the_reason_and_is_not_a_peer() {
-    let mut a = Node::with(1, options(), Arc::new(PasswordGate("wort"))).await;
-    let mut b = Node::start(2).await;
+    let mut a = NetworkNode::with(1, options(), Arc::new(PasswordGate("wort"))).await;
+    let mut b = NetworkNode::start(2).await;
     let refusal = RefusalReason::new("they do not like our word");
     let dialed = a.network.dial(b.address.clone()).await;
     assert_eq!(dialed, Err(DialError::Refused(refusal)));
@@ -408,8 +411,8 @@ async fn a_refused_dialer_gets_the_reason_and_is_not_a_peer() {
 
 #[tokio::test]
 async fn a_dialer_may_refuse_a_listener() {
-    let a = Node::with(1, options(), Arc::new(PanickingGate)).await;
-    let mut b = Node::start(2).await;
+    let a = NetworkNode::with(1, options(), Arc::new(PanickingGate)).await;
+    let mut b = NetworkNode::start(2).await;
     let dialed = a.network.dial(b.address.clone()).await;
     let refusal = RefusalReason::new("we like nobody");
     assert_eq!(dialed, Err(DialError::Refused(refusal)));
@@ -419,8 +422,8 @@ async fn a_dialer_may_refuse_a_listener() {
 
 #[tokio::test]
 async fn a_gate_that_panics_ends_one_connection_and_nothing_else() {
-    let a = Node::with(1, options(), Arc::new(PanickingGate)).await;
-    let b = Node::start(2).await;
+    let a = NetworkNode::with(1, options(), Arc::new(PanickingGate)).await;
+    let b = NetworkNode::start(2).await;
     b.fails_to_reach(a.address.clone()).await;
     assert_eq!(a.network.status().counters.restarts, 0);
 }
@@ -428,9 +431,9 @@ async fn a_gate_that_panics_ends_one_connection_and_nothing_else() {
 /// Regression: the wrong node answered first, and the right one was dialed again after minutes.
 #[tokio::test]
 async fn a_wrong_node_at_one_address_hides_no_other() {
-    let wanted = Node::start(1).await;
-    let wrong = Node::start(2).await;
-    let with_id = |address: Multiaddr| address.with(Protocol::P2p(wanted.id.peer_id().unwrap()));
+    let target = NetworkNode::start(1).await;
+    let wrong = NetworkNode::start(2).await;
+    let with_id = |address: Multiaddr| address.with(Protocol::P2p(target.id.peer_id().unwrap()));
     let mut misleading = wrong.address.clone();
     misleading.pop();
     let gateway = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -440,24 +443,24 @@ async fn a_wrong_node_at_one_address_hides_no_other() {
         peers: vec![with_id(misleading), with_id(right)],
         ..options()
     };
-    let mut dialer = Node::with(3, options, Arc::new(PasswordGate("word"))).await;
+    let mut dialer = NetworkNode::with(3, options, Arc::new(PasswordGate("word"))).await;
 
     // The right address is silent until the wrong node has ended the first attempt.
     let (_silent, _) = gateway.accept().await.unwrap();
     let (mut second, _) = timeout(TIMEOUT, gateway.accept()).await.unwrap().unwrap();
-    let Some(Protocol::Tcp(port)) = wanted.address.iter().nth(1) else {
-        panic!("{}", wanted.address);
+    let Some(Protocol::Tcp(port)) = target.address.iter().nth(1) else {
+        panic!("{}", target.address);
     };
     let mut onward = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     tokio::spawn(async move { copy_bidirectional(&mut second, &mut onward).await });
-    dialer.up(wanted.id).await;
+    dialer.up(target.id).await;
     assert_eq!(dialer.network.status().counters.dials_failed, 0);
 }
 
 #[tokio::test]
 async fn a_stranger_at_the_address_of_a_node_is_no_refusal_by_that_node() {
-    let dialer = Node::start(1).await;
-    let stranger = Node::with(2, options(), Arc::new(PasswordGate("other"))).await;
+    let dialer = NetworkNode::start(1).await;
+    let stranger = NetworkNode::with(2, options(), Arc::new(PasswordGate("other"))).await;
     let mut address = stranger.address.clone();
     address.pop();
     address.push(Protocol::P2p(Identity::from_seed([3; 32]).peer_id()));
@@ -469,8 +472,8 @@ async fn a_stranger_at_the_address_of_a_node_is_no_refusal_by_that_node() {
 
 #[tokio::test]
 async fn dial_errors_name_the_cause() {
-    let a = Node::start(1).await;
-    let b = Node::start(2).await;
+    let a = NetworkNode::start(1).await;
+    let b = NetworkNode::start(2).await;
     b.network.shutdown().await;
     let reason = a.fails_to_reach(b.address).await;
     assert!(reason.contains("refused"), "{reason}");
@@ -483,13 +486,13 @@ async fn dial_errors_name_the_cause() {
     nameless.pop();
     let dialed = a.network.dial(nameless.clone()).await;
     assert_eq!(dialed, Err(DialError::OwnAddress));
-    let c = Node::start(3).await;
+    let c = NetworkNode::start(3).await;
     let wrong = nameless.with(Protocol::P2p(c.id.peer_id().unwrap()));
     assert_eq!(
         c.network.dial(wrong.clone()).await,
         Err(DialError::OwnAddress)
     );
-    let d = Node::start(4).await;
+    let d = NetworkNode::start(4).await;
     assert_eq!(d.network.dial(wrong).await, Err(DialError::WrongNode(a.id)));
     let udp: Multiaddr = "/ip4/127.0.0.1/udp/1".parse().unwrap();
     let dialed = a.network.dial(udp.clone()).await;
@@ -498,8 +501,8 @@ async fn dial_errors_name_the_cause() {
 
 #[tokio::test]
 async fn host_names_are_resolved() {
-    let a = Node::start(1).await;
-    let b = Node::start(2).await;
+    let a = NetworkNode::start(1).await;
+    let b = NetworkNode::start(2).await;
     let port = b.address.iter().nth(1).unwrap();
     let named = Multiaddr::empty()
         .with(Protocol::Dns4("localhost".into()))
@@ -509,7 +512,7 @@ async fn host_names_are_resolved() {
 
 #[tokio::test]
 async fn an_address_in_use_fails_startup() {
-    let a = Node::start(1).await;
+    let a = NetworkNode::start(1).await;
     let mut listen = a.address.clone();
     listen.pop();
     let taken = NetworkOptions {
@@ -523,8 +526,8 @@ async fn an_address_in_use_fails_startup() {
 
 #[tokio::test]
 async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
-    let a = Node::start(1).await;
-    let mut b = Node::start(2).await;
+    let a = NetworkNode::start(1).await;
+    let mut b = NetworkNode::start(2).await;
     let dials = join(
         a.network.dial(b.address.clone()),
         b.network.dial(a.address.clone()),
@@ -552,9 +555,9 @@ async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
 #[tokio::test]
 async fn gossip_goes_on_only_when_it_is_accepted() {
     let (a, mut b) = pair().await;
-    let mut c = Node::start(3).await;
+    let mut c = NetworkNode::start(3).await;
     c.meet(&mut b).await;
-    for (text, verdict) in [
+    for (text, decision) in [
         ("bad", GossipDecision::Reject),
         ("odd", GossipDecision::Ignore),
         ("good", GossipDecision::Accept),
@@ -562,7 +565,7 @@ async fn gossip_goes_on_only_when_it_is_accepted() {
         a.publish(text).await;
         let (from, bytes, token) = b.gossip().await;
         assert_eq!((from, &bytes[..]), (a.id, text.as_bytes()));
-        b.network.report_validation(token, verdict).await;
+        b.network.report_validation(token, decision).await;
     }
     let (from, bytes, _) = c.gossip().await;
     assert_eq!((from, &bytes[..]), (b.id, &b"good"[..]));
@@ -570,11 +573,11 @@ async fn gossip_goes_on_only_when_it_is_accepted() {
 
 #[tokio::test]
 async fn gossip_has_bounds() {
-    let mut a = Node::start(1).await;
+    let mut a = NetworkNode::start(1).await;
     let topic = topic();
     let lonely = a.network.publish(&topic, Bytes::from_static(b"hello"));
     assert_eq!(lonely.await, Err(GossipPublishError::NoPeers));
-    let mut b = Node::start(2).await;
+    let mut b = NetworkNode::start(2).await;
     a.meet(&mut b).await;
     let long = Bytes::from(vec![0; GOSSIP_LEN_MAX + 1]);
     let published = a.network.publish(&topic, long).await;
@@ -593,13 +596,13 @@ async fn gossip_has_bounds() {
 /// from that peer. This hit restarted nodes after a push to a busy cluster.
 #[tokio::test]
 async fn long_gossip_may_come_in_a_burst() {
-    let mut a = Node::start(1).await;
-    let mut peer = Gossiper::meet(2, &mut a).await;
+    let mut a = NetworkNode::start(1).await;
+    let mut peer = GossipOnlyPeer::meet(2, &mut a).await;
     for number in 0..BURST {
-        peer.publish(long(number));
+        peer.publish(longest_message(number));
     }
     let peer = tokio::spawn(peer.run());
-    let mut missing: BTreeSet<Bytes> = (0..BURST).map(long).collect();
+    let mut missing: BTreeSet<Bytes> = (0..BURST).map(longest_message).collect();
     while !missing.is_empty() {
         let (_, bytes, _) = a.gossip().await;
         assert!(missing.remove(&bytes), "nothing else, and nothing twice");
@@ -609,15 +612,15 @@ async fn long_gossip_may_come_in_a_burst() {
 
 #[tokio::test]
 async fn unsent_gossip_is_counted_and_reported() {
-    let mut a = Node::start(1).await;
+    let mut a = NetworkNode::start(1).await;
     // This peer subscribes but never reads.
-    let deaf = Gossiper::meet(2, &mut a).await;
+    let deaf = GossipOnlyPeer::meet(2, &mut a).await;
     a.publish("first").await;
     let network = a.network.clone();
     let publisher = tokio::spawn(async move {
         for number in 0.. {
             // Eventually fails with congestion.
-            let _ = network.publish(&topic(), long(number)).await;
+            let _ = network.publish(&topic(), longest_message(number)).await;
         }
     });
     let unsent = a.until(|event| matches!(event, NetworkEvent::GossipUnsent { .. }));
@@ -655,9 +658,9 @@ async fn a_bulk_stream_passes_a_full_queue_of_events() {
 }
 
 #[tokio::test]
-async fn requests_are_answered_or_fail_in_time() {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
+async fn requests_get_a_reply_or_fail_in_time() {
+    let mut a = NetworkNode::start(1).await;
+    let mut b = NetworkNode::start(2).await;
     let nobody = a
         .network
         .request(b.id, SlotPolicy::Any, "hello".into())
@@ -666,26 +669,32 @@ async fn requests_are_answered_or_fail_in_time() {
     a.meet(&mut b).await;
 
     let long = vec![0; REQUEST_LEN_MAX + 1];
-    let asked = a.network.request(b.id, SlotPolicy::Any, long.into()).await;
-    assert_eq!(asked, Err(RequestError::Length(REQUEST_LEN_MAX + 1)));
+    let pending = a.network.request(b.id, SlotPolicy::Any, long.into()).await;
+    assert_eq!(pending, Err(RequestError::Length(REQUEST_LEN_MAX + 1)));
 
-    let answer = Bytes::from(vec![9; RESPONSE_LEN_MAX]);
-    assert_eq!(a.ask(&mut b, Some(answer.clone())).await, Ok(answer));
+    let reply = Bytes::from(vec![9; RESPONSE_LEN_MAX]);
+    assert_eq!(
+        a.exchange_request(&mut b, Some(reply.clone())).await,
+        Ok(reply)
+    );
 
     // An answer that is too long, and one that is not given.
-    for answer in [Some(vec![0; RESPONSE_LEN_MAX + 1].into()), None] {
-        assert_eq!(a.ask(&mut b, answer).await, Err(RequestError::Failed));
+    for reply in [Some(vec![0; RESPONSE_LEN_MAX + 1].into()), None] {
+        assert_eq!(
+            a.exchange_request(&mut b, reply).await,
+            Err(RequestError::Failed)
+        );
     }
 }
 
 #[tokio::test]
 async fn requests_to_one_peer_are_bounded_and_time_out() {
     let (a, b) = pair().await;
-    let asks = (0..20).map(|_| {
+    let requests = (0..20).map(|_| {
         a.network
             .request(b.id, SlotPolicy::IfFree, Bytes::from_static(b"well?"))
     });
-    let outcomes = futures::future::join_all(asks).await;
+    let outcomes = futures::future::join_all(requests).await;
     let count = |error| outcomes.iter().filter(|got| **got == Err(error)).count();
     assert_eq!(count(RequestError::TooMany), 4, "{outcomes:?}");
     // The peer's node never took the requests out of its queue.
@@ -696,17 +705,17 @@ async fn requests_to_one_peer_are_bounded_and_time_out() {
 #[tokio::test]
 async fn requests_beyond_the_limits_of_a_peer_wait_for_their_turn() {
     let (a, b) = pair().await;
-    let asks: Vec<_> = (0..5_000)
+    let requests: Vec<_> = (0..5_000)
         .map(|_| a.network.request(b.id, SlotPolicy::Any, "well?".into()))
         .collect();
     tokio::spawn(b.echo());
-    for outcome in futures::future::join_all(asks).await {
+    for outcome in futures::future::join_all(requests).await {
         assert_eq!(outcome, Ok("well?".into()));
     }
 }
 
 /// A way to `target` on which its bytes return at 100 kB/s.
-async fn slow_way_to(target: &Multiaddr) -> Multiaddr {
+async fn slow_proxy_to(target: &Multiaddr) -> Multiaddr {
     let Some(Protocol::Tcp(port)) = target.iter().nth(1) else {
         panic!("no port in {target}")
     };
@@ -732,26 +741,31 @@ async fn slow_way_to(target: &Multiaddr) -> Multiaddr {
 }
 
 #[tokio::test]
-async fn on_a_slow_line_a_long_answer_arrives_and_short_ones_overtake_it() {
-    let a = Node::start(1).await;
-    let mut b = Node::start(2).await;
-    a.network.dial(slow_way_to(&b.address).await).await.unwrap();
+async fn on_a_slow_line_a_long_reply_arrives_and_short_ones_overtake_it() {
+    let a = NetworkNode::start(1).await;
+    let mut b = NetworkNode::start(2).await;
+    a.network
+        .dial(slow_proxy_to(&b.address).await)
+        .await
+        .unwrap();
     let network = a.network.clone();
     let long =
         tokio::spawn(async move { network.request(b.id, SlotPolicy::Any, "long".into()).await });
-    let answer = Bytes::from(vec![9; 800_000]);
-    b.request().await.2.send(answer.clone()).unwrap();
+    let reply = Bytes::from(vec![9; 800_000]);
+    b.request().await.2.send(reply.clone()).unwrap();
     let mut overtaken = 0;
     while !long.is_finished() {
-        a.ask(&mut b, Some("short".into())).await.unwrap();
+        a.exchange_request(&mut b, Some("short".into()))
+            .await
+            .unwrap();
         overtaken += 1;
     }
-    assert_eq!(long.await.unwrap(), Ok(answer));
+    assert_eq!(long.await.unwrap(), Ok(reply));
     assert!(overtaken >= 8, "{overtaken} short answers");
 }
 
 #[tokio::test]
-async fn bulk_streams_carry_frames_whole_and_in_order() {
+async fn bulk_streams_carry_frames_intact_and_in_order() {
     let (a, mut b) = pair().await;
     let [(mut there, _from_b), (_to_a, mut here)] = bulk_ends(&a, &mut b).await;
     // 64 MiB in frames of all lengths, checked by their contents.
@@ -788,18 +802,18 @@ async fn bulk_streams_carry_frames_whole_and_in_order() {
 
 #[tokio::test]
 async fn bulk_streams_to_one_peer_are_bounded_and_given_back() {
-    let mut a = Node::start(1).await;
-    let mut b = Node::start(2).await;
+    let mut a = NetworkNode::start(1).await;
+    let mut b = NetworkNode::start(2).await;
     let nobody = a.network.open_bulk(b.id).await;
     assert_eq!(nobody.unwrap_err(), OpenStreamError::NotConnected);
     a.meet(&mut b).await;
-    let mut held = Vec::new();
+    let mut open_streams = Vec::new();
     for _ in 0..STREAMS_OUT_MAX {
-        held.push(bulk_ends(&a, &mut b).await);
+        open_streams.push(bulk_ends(&a, &mut b).await);
     }
     let more = a.network.open_bulk(b.id).await;
     assert_eq!(more.unwrap_err(), OpenStreamError::TooMany);
-    held.pop();
+    open_streams.pop();
     assert!(a.network.open_bulk(b.id).await.is_ok());
 }
 
@@ -816,12 +830,12 @@ async fn a_bulk_stream_ends_with_its_peer() {
 
 #[tokio::test]
 async fn a_peer_that_restarts_is_found_again() {
-    let mut b = Node::start(2).await;
+    let mut b = NetworkNode::start(2).await;
     let always = NetworkOptions {
         peers: vec![b.address.clone()],
         ..options()
     };
-    let mut a = Node::with(1, always, Arc::new(PasswordGate("word"))).await;
+    let mut a = NetworkNode::with(1, always, Arc::new(PasswordGate("word"))).await;
     a.up(b.id).await;
     b.up(a.id).await;
     b.network.shutdown().await;
@@ -832,7 +846,7 @@ async fn a_peer_that_restarts_is_found_again() {
         listen: vec![listen],
         ..options()
     };
-    let _again = Node::with(2, same, Arc::new(PasswordGate("word"))).await;
+    let _again = NetworkNode::with(2, same, Arc::new(PasswordGate("word"))).await;
     a.up(b.id).await;
 }
 

@@ -15,24 +15,24 @@ use attic_p2p::segment::Segment;
 use attic_store::StorePathHash;
 use proptest::prelude::*;
 
-use crate::cluster::{Cluster, Writer, del, path_hash, tag};
+use crate::cluster::{ClusterFixture, TestLogWriter, del, path_hash, tag};
 
 /// A directory with its log.
-struct Node {
+struct DirectoryFixture {
     directory: Directory,
     log: MemoryLog,
 }
 
-impl Node {
-    fn new(cluster: &Cluster) -> Node {
-        Node {
+impl DirectoryFixture {
+    fn new(cluster: &ClusterFixture) -> DirectoryFixture {
+        DirectoryFixture {
             directory: cluster.directory(),
             log: MemoryLog::default(),
         }
     }
 
-    fn with_keys(cluster: &Cluster, epoch: u32) -> Node {
-        let mut node = Node::new(cluster);
+    fn with_keys(cluster: &ClusterFixture, epoch: u32) -> DirectoryFixture {
+        let mut node = DirectoryFixture::new(cluster);
         node.get_keys(cluster.keyring(epoch));
         node
     }
@@ -44,38 +44,38 @@ impl Node {
         opened.unwrap()
     }
 
-    fn take(&mut self, segment: &Segment) {
+    fn apply(&mut self, segment: &Segment) {
         let folded = self.directory.add_segment(segment, &mut self.log).unwrap();
         for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
         }
     }
 
-    fn take_all(mut self, writers: &[&Writer]) -> Node {
+    fn apply_all(mut self, writers: &[&TestLogWriter]) -> DirectoryFixture {
         for segment in writers.iter().flat_map(|writer| &writer.segments) {
-            self.take(segment);
+            self.apply(segment);
         }
         self
     }
 
-    fn has(&self, cluster: &Cluster, number: u32) -> bool {
+    fn has(&self, cluster: &ClusterFixture, number: u32) -> bool {
         let cache = cluster.cache();
         let hash = path_hash(number);
         let found = self.directory.path(&self.log, cache, hash);
         found.unwrap().is_some()
     }
 
-    /// How many of the records in a checkpoint of `author`'s log are `wanted`.
-    fn restates(&self, author: NodeId, wanted: impl Fn(&Record) -> bool) -> usize {
+    /// How many of the records in a checkpoint of `author`'s log are `predicate`.
+    fn count_restated(&self, author: NodeId, predicate: impl Fn(&Record) -> bool) -> usize {
         let live = self.directory.live_records(author, &self.log).unwrap();
         let records = live.read(&self.log, ..).unwrap().into_iter();
         let records = records.map(|live| Record::decode(&live.encoded).unwrap());
-        records.filter(wanted).count()
+        records.filter(predicate).count()
     }
 }
 
 /// A log with a private cache's configuration, holds, a pin and two paths, one of them removed.
-fn private_log(cluster: &Cluster) -> Writer {
+fn private_log(cluster: &ClusterFixture) -> TestLogWriter {
     let mut writer = cluster.writer(1);
     let keyring = cluster.keyring(1);
     let cache = cluster.cache();
@@ -105,7 +105,7 @@ fn private_log(cluster: &Cluster) -> Writer {
     writer
 }
 
-fn check_reader(node: &Node, cluster: &Cluster, writer: &Writer) {
+fn check_reader(node: &DirectoryFixture, cluster: &ClusterFixture, writer: &TestLogWriter) {
     let cache = cluster.cache();
     assert!(node.has(cluster, 7));
     assert!(!node.has(cluster, 8));
@@ -115,21 +115,22 @@ fn check_reader(node: &Node, cluster: &Cluster, writer: &Writer) {
     let name = "main".parse().unwrap();
     let found = node.directory.cache_by_name(&name);
     assert!(found.is_some_and(|view| view.id == cache && !view.config.public));
-    let held = node.directory.stored_under(cache, writer.node());
-    assert_eq!(held, [tag(7)]);
+    let stored = node.directory.stored_under(cache, writer.node());
+    assert_eq!(stored, [tag(7)]);
     assert!(node.directory.stored_by(writer.node()).is_empty());
 }
 
 #[test]
 fn readers_see_a_private_cache_and_others_see_none() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let writer = private_log(&cluster);
-    let reader = Node::with_keys(&cluster, 1).take_all(&[&writer]);
+    let reader = DirectoryFixture::with_keys(&cluster, 1).apply_all(&[&writer]);
     check_reader(&reader, &cluster, &writer);
-    let outsider = Node::new(&cluster).take_all(&[&writer]);
+    let outsider = DirectoryFixture::new(&cluster).apply_all(&[&writer]);
     assert!(!outsider.has(&cluster, 7));
     assert!(outsider.directory.caches().is_empty());
-    let unopened = |node: &Node| node.directory.undecrypted_caches().into_iter().collect();
+    let unopened =
+        |node: &DirectoryFixture| node.directory.undecrypted_caches().into_iter().collect();
     let (shut, open): (Vec<_>, Vec<_>) = (unopened(&outsider), unopened(&reader));
     assert_eq!((shut, open), (vec![cluster.cache()], Vec::new()));
     assert!(outsider.directory.holders(tag(7)).is_empty());
@@ -142,7 +143,7 @@ fn readers_see_a_private_cache_and_others_see_none() {
 /// the same digest.
 #[test]
 fn removal_spares_a_republished_sealed_path() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let mut one = cluster.writer(1);
     let mut two = cluster.writer(2);
     let keyring = cluster.keyring(1);
@@ -151,14 +152,14 @@ fn removal_spares_a_republished_sealed_path() {
     let path = Record::Path(cluster.path(7));
     one.append_sealed(&keyring, cache, &[path.clone(), cluster.private_config(1)]);
     two.append(&[del(vec![old])]);
-    let removed = Node::with_keys(&cluster, 1).take_all(&[&one, &two]);
+    let removed = DirectoryFixture::with_keys(&cluster, 1).apply_all(&[&one, &two]);
     assert!(!removed.has(&cluster, 7));
     let new = one.next_dot();
     one.append_sealed(&keyring, cache, &[path]);
-    let reader = Node::with_keys(&cluster, 1).take_all(&[&one, &two]);
+    let reader = DirectoryFixture::with_keys(&cluster, 1).apply_all(&[&one, &two]);
     assert!(reader.has(&cluster, 7));
     assert_eq!(reader.directory.live_dots(cache, path_hash(7)), [new]);
-    let outsider = Node::new(&cluster).take_all(&[&one, &two]);
+    let outsider = DirectoryFixture::new(&cluster).apply_all(&[&one, &two]);
     assert_eq!(outsider.directory.digest(), reader.directory.digest());
     let directory = outsider.directory;
     assert_eq!(directory.announced_at(new.node, cache, path_hash(7)), None);
@@ -168,7 +169,7 @@ fn removal_spares_a_republished_sealed_path() {
 /// would disagree.
 #[test]
 fn many_private_caches_do_not_affect_public_state() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let mut keyring = Keyring::new(cluster.genesis.cluster_id());
     let mut writer = cluster.writer(1);
     for number in 0..Keyring::CACHES_MAX as u128 {
@@ -181,10 +182,10 @@ fn many_private_caches_do_not_affect_public_state() {
         writer.append_sealed(&keyring, cache, &[Record::Path(path)]);
     }
     writer.append(&[cluster.config(1), Record::Path(cluster.path(7))]);
-    let mut reader = Node::new(&cluster);
+    let mut reader = DirectoryFixture::new(&cluster);
     reader.get_keys(keyring);
-    let reader = reader.take_all(&[&writer]);
-    let outsider = Node::new(&cluster).take_all(&[&writer]);
+    let reader = reader.apply_all(&[&writer]);
+    let outsider = DirectoryFixture::new(&cluster).apply_all(&[&writer]);
     assert!(outsider.has(&cluster, 7));
     assert!(reader.has(&cluster, 7));
     assert_eq!(outsider.directory.digest(), reader.directory.digest());
@@ -192,7 +193,7 @@ fn many_private_caches_do_not_affect_public_state() {
 
 #[test]
 fn an_outsiders_log_has_no_name_and_no_hash() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let writer = private_log(&cluster);
     let path = cluster.path(7);
     let hash = path_hash(7);
@@ -224,9 +225,9 @@ fn an_outsiders_log_has_no_name_and_no_hash() {
 
 #[test]
 fn late_key_opens_earlier_records() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let writer = private_log(&cluster);
-    let mut late = Node::new(&cluster).take_all(&[&writer]);
+    let mut late = DirectoryFixture::new(&cluster).apply_all(&[&writer]);
     let digest = late.directory.digest();
     assert!(!late.get_keys(cluster.keyring(1)).is_empty());
     check_reader(&late, &cluster, &writer);
@@ -241,16 +242,16 @@ fn late_key_opens_earlier_records() {
 
 #[test]
 fn later_epoch_opens_earlier_epochs() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let mut writer = private_log(&cluster);
     let second = cluster.keyring(2);
     let cache = cluster.cache();
     let records = [Record::Path(cluster.path(9)), Record::Have(vec![tag(9)])];
     writer.append_sealed(&second, cache, &records);
-    let current = Node::with_keys(&cluster, 2).take_all(&[&writer]);
+    let current = DirectoryFixture::with_keys(&cluster, 2).apply_all(&[&writer]);
     assert!(current.has(&cluster, 7) && current.has(&cluster, 9));
     assert!(!current.has(&cluster, 8));
-    let mut former = Node::with_keys(&cluster, 1).take_all(&[&writer]);
+    let mut former = DirectoryFixture::with_keys(&cluster, 1).apply_all(&[&writer]);
     assert!(former.has(&cluster, 7), "sealed with the old key");
     assert!(!former.has(&cluster, 9), "sealed with the new key");
     assert!(former.directory.holders(tag(9)).is_empty());
@@ -260,7 +261,7 @@ fn later_epoch_opens_earlier_epochs() {
 
 #[test]
 fn sealed_record_is_invalid_in_another_log() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let writer = private_log(&cluster);
     let entries: Vec<Record> = writer.segments[1]
         .entries()
@@ -270,35 +271,35 @@ fn sealed_record_is_invalid_in_another_log() {
     let certificate = cluster.certificate(3, Scopes::all());
     thief.append(&[Record::Member(certificate)]);
     thief.append(&entries);
-    let reader = Node::with_keys(&cluster, 1).take_all(&[&thief]);
+    let reader = DirectoryFixture::with_keys(&cluster, 1).apply_all(&[&thief]);
     assert!(!reader.has(&cluster, 7));
     assert!(reader.directory.caches().is_empty());
 }
 
 #[test]
 fn sealed_record_must_concern_its_private_cache() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let mut writer = cluster.writer(1);
     let grant = cluster.read_grant(2, 1, cluster.owner());
     let records = [cluster.config(1), grant, del(Vec::new())];
     writer.append_sealed(&cluster.keyring(1), cluster.cache(), &records);
-    let reader = Node::with_keys(&cluster, 1).take_all(&[&writer]);
+    let reader = DirectoryFixture::with_keys(&cluster, 1).apply_all(&[&writer]);
     assert!(reader.directory.caches().is_empty(), "a public one");
-    let node = Cluster::identity(2).node_id();
+    let node = ClusterFixture::identity(2).node_id();
     assert_eq!(reader.directory.grants_to(node, Right::Read).count(), 0);
     assert_eq!(reader.directory.stats().ignored, 3);
 }
 
 #[test]
 fn reader_ignores_forged_grants() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let mut owner = private_log(&cluster);
     owner.append(&[cluster.read_grant(2, 1, cluster.owner())]);
     let mut liar = cluster.writer(3);
-    let other = Cluster::identity(99);
+    let other = ClusterFixture::identity(99);
     liar.append(&[cluster.read_grant(2, 4000, &other)]);
-    let mut node = Node::new(&cluster).take_all(&[&owner, &liar]);
-    let identity = Cluster::identity(2);
+    let mut node = DirectoryFixture::new(&cluster).apply_all(&[&owner, &liar]);
+    let identity = ClusterFixture::identity(2);
     let opening = OpeningKey::from_identity(&identity);
     let id = cluster.genesis.cluster_id();
     let grants = node.directory.grants_to(identity.node_id(), Right::Read);
@@ -320,7 +321,7 @@ fn reader_ignores_forged_grants() {
     assert_eq!(granted.len(), 1);
     assert_eq!(granted[0].value().epoch, 1);
     // And a checkpoint of the owner's log keeps the good one.
-    let kept = node.restates(owner.node(), |record| matches!(record, Record::Grant(_)));
+    let kept = node.count_restated(owner.node(), |record| matches!(record, Record::Grant(_)));
     assert_eq!(kept, 1);
 }
 
@@ -328,7 +329,7 @@ fn reader_ignores_forged_grants() {
 /// it durable.
 #[test]
 fn only_the_owner_can_escrow_a_cache() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let mut owner = private_log(&cluster);
     let dot = owner.next_dot();
     owner.append(&[cluster.escrow(201, 2)]);
@@ -337,21 +338,21 @@ fn only_the_owner_can_escrow_a_cache() {
     let mut keeper = cluster.newcomer(4);
     let certificate = cluster.certificate_as(Role::Keeper, 4, Scopes::all());
     keeper.append(&[Record::Member(certificate)]);
-    let mut reader = Node::with_keys(&cluster, 1).take_all(&[&owner, &liar, &keeper]);
+    let mut reader = DirectoryFixture::with_keys(&cluster, 1).apply_all(&[&owner, &liar, &keeper]);
     assert_eq!(reader.directory.escrows(cluster.cache()), [(dot, 2)]);
     assert!(!reader.directory.is_durable(dot));
     let word = Record::Durable(vec![dot]);
-    reader.take(&keeper.append(std::slice::from_ref(&word)));
+    reader.apply(&keeper.append(std::slice::from_ref(&word)));
     assert!(reader.directory.is_durable(dot));
     // Checkpoints keep both.
     let escrow = cluster.escrow(201, 2);
-    assert!(reader.restates(owner.node(), |record| *record == escrow) > 0);
-    assert!(reader.restates(keeper.node(), |record| *record == word) > 0);
+    assert!(reader.count_restated(owner.node(), |record| *record == escrow) > 0);
+    assert!(reader.count_restated(keeper.node(), |record| *record == word) > 0);
 }
 
 #[test]
 fn node_without_key_restates_removals_of_sealed_records() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let writer = private_log(&cluster);
     let mut remover = cluster.writer(2);
     let seventh = RecordId {
@@ -360,13 +361,13 @@ fn node_without_key_restates_removals_of_sealed_records() {
         index: 1,
     };
     remover.append(&[del(vec![seventh])]);
-    let blind = Node::new(&cluster).take_all(&[&writer, &remover]);
-    let dels = blind.restates(remover.node(), |record| matches!(record, Record::Remove(_)));
+    let blind = DirectoryFixture::new(&cluster).apply_all(&[&writer, &remover]);
+    let dels = blind.count_restated(remover.node(), |record| matches!(record, Record::Remove(_)));
     assert_eq!(dels, 1, "or the path would come back");
 }
 
 #[derive(Clone, Debug)]
-enum Operation {
+enum LogOperation {
     Config,
     Path(u32),
     Hold(Vec<u32>),
@@ -378,22 +379,22 @@ enum Operation {
     Checkpoint,
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn operation() -> impl Strategy<Value = LogOperation> {
     let numbers = || proptest::collection::vec(0u32..6, 1..3);
     prop_oneof![
-        4 => (0u32..6).prop_map(Operation::Path),
-        3 => numbers().prop_map(Operation::Hold),
-        3 => numbers().prop_map(Operation::Release),
-        2 => (0u32..6).prop_map(Operation::Remove),
-        1 => (0u32..6).prop_map(Operation::OpenHold),
-        1 => (0u32..6).prop_map(Operation::OpenRelease),
-        1 => Just(Operation::Epoch),
-        1 => Just(Operation::Checkpoint),
+        4 => (0u32..6).prop_map(LogOperation::Path),
+        3 => numbers().prop_map(LogOperation::Hold),
+        3 => numbers().prop_map(LogOperation::Release),
+        2 => (0u32..6).prop_map(LogOperation::Remove),
+        1 => (0u32..6).prop_map(LogOperation::OpenHold),
+        1 => (0u32..6).prop_map(LogOperation::OpenRelease),
+        1 => Just(LogOperation::Epoch),
+        1 => Just(LogOperation::Checkpoint),
     ]
 }
 
 /// Paths, holders of each NAR, and the writer's public and sealed holds.
-type Known = (
+type PrivateCacheView = (
     Vec<StorePathHash>,
     Vec<Vec<NodeId>>,
     Vec<NarTag>,
@@ -401,7 +402,11 @@ type Known = (
 );
 
 /// A node's view of the private cache.
-fn known(node: &Node, cluster: &Cluster, writer: &Writer) -> Known {
+fn private_view(
+    node: &DirectoryFixture,
+    cluster: &ClusterFixture,
+    writer: &TestLogWriter,
+) -> PrivateCacheView {
     let directory = &node.directory;
     let holders: Vec<_> = (0..6).map(|n| directory.holders(tag(n))).collect();
     (
@@ -420,36 +425,36 @@ proptest! {
     fn checkpoints_and_late_keys_change_nothing(
         operations in proptest::collection::vec(operation(), 1..40),
     ) {
-        let cluster = Cluster::new();
+        let cluster = ClusterFixture::new();
         let mut writer = cluster.writer(1);
         let cache = cluster.cache();
         let mut epoch = 1;
-        let mut author = Node::with_keys(&cluster, epoch);
-        author.take(&writer.segments[0]);
-        let mut outsider = Node::new(&cluster);
-        outsider.take(&writer.segments[0]);
-        for operation in [Operation::Config].into_iter().chain(operations) {
+        let mut author = DirectoryFixture::with_keys(&cluster, epoch);
+        author.apply(&writer.segments[0]);
+        let mut outsider = DirectoryFixture::new(&cluster);
+        outsider.apply(&writer.segments[0]);
+        for operation in [LogOperation::Config].into_iter().chain(operations) {
             let keyring = cluster.keyring(epoch);
             let tags = |numbers: Vec<u32>| numbers.into_iter().map(tag).collect();
             let first_new = writer.segments.len();
-            let before = known(&author, &cluster, &writer);
-            let is_checkpoint = matches!(operation, Operation::Checkpoint);
+            let before = private_view(&author, &cluster, &writer);
+            let is_checkpoint = matches!(operation, LogOperation::Checkpoint);
             let mut seal = |record| drop(writer.append_sealed(&keyring, cache, &[record]));
             match operation {
-                Operation::Config => seal(cluster.private_config(1)),
-                Operation::Path(number) => seal(Record::Path(cluster.path(number))),
-                Operation::Hold(numbers) => seal(Record::Have(tags(numbers))),
-                Operation::Release(numbers) => seal(Record::Release(tags(numbers))),
-                Operation::Remove(number) => {
+                LogOperation::Config => seal(cluster.private_config(1)),
+                LogOperation::Path(number) => seal(Record::Path(cluster.path(number))),
+                LogOperation::Hold(numbers) => seal(Record::Have(tags(numbers))),
+                LogOperation::Release(numbers) => seal(Record::Release(tags(numbers))),
+                LogOperation::Remove(number) => {
                     writer.append(&[del(author.directory.live_dots(cache, path_hash(number)))]);
                 }
-                Operation::OpenHold(nar) => drop(writer.append(&[Record::Have(vec![tag(nar)])])),
-                Operation::OpenRelease(nar) => drop(writer.append(&[Record::Release(vec![tag(nar)])])),
-                Operation::Epoch => {
+                LogOperation::OpenHold(nar) => drop(writer.append(&[Record::Have(vec![tag(nar)])])),
+                LogOperation::OpenRelease(nar) => drop(writer.append(&[Record::Release(vec![tag(nar)])])),
+                LogOperation::Epoch => {
                     epoch += 1;
                     author.get_keys(cluster.keyring(epoch));
                 }
-                Operation::Checkpoint => {
+                LogOperation::Checkpoint => {
                     let node = writer.node();
                     let live = author.directory.live_records(node, &author.log).unwrap();
                     let preamble = (0..).zip(live.preamble(&cluster.certificate(1, Scopes::all()))); let mut entries: Vec<_> = preamble.map(|(index, record)| (0, index, record)).collect();
@@ -460,23 +465,23 @@ proptest! {
                 }
             }
             for segment in &writer.segments[first_new..] {
-                author.take(segment);
-                outsider.take(segment);
+                author.apply(segment);
+                outsider.apply(segment);
             }
             if is_checkpoint {
-                prop_assert_eq!(known(&author, &cluster, &writer), before);
+                prop_assert_eq!(private_view(&author, &cluster, &writer), before);
             }
             prop_assert_eq!(outsider.directory.digest(), author.directory.digest());
             prop_assert!(outsider.directory.paths(cache, None, 1).is_empty());
         }
         outsider.get_keys(cluster.keyring(epoch));
-        let late = known(&outsider, &cluster, &writer);
-        prop_assert_eq!(&late, &known(&author, &cluster, &writer));
-        let mut reader = Node::with_keys(&cluster, epoch);
+        let late = private_view(&outsider, &cluster, &writer);
+        prop_assert_eq!(&late, &private_view(&author, &cluster, &writer));
+        let mut reader = DirectoryFixture::with_keys(&cluster, epoch);
         let needed = author.directory.first_needed_seq(writer.node());
         let needed = writer.segments.iter().filter(|segment| segment.head().seq >= needed);
-        needed.for_each(|segment| reader.take(segment));
-        prop_assert_eq!(&late, &known(&reader, &cluster, &writer));
+        needed.for_each(|segment| reader.apply(segment));
+        prop_assert_eq!(&late, &private_view(&reader, &cluster, &writer));
         let unkeyed = reader.directory.set_unsealer(Arc::new(KeylessUnsealer), &mut reader.log);
         prop_assert!(unkeyed.unwrap().is_empty(), "nothing was shut, so nothing is looked at");
     }

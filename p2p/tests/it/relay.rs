@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, FutureExt, ready};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
-use crate::network::{Node, PasswordGate, eventually, options};
+use crate::network::{NetworkNode, PasswordGate, eventually, options};
 
 /// Admits every peer and echoes its hello.
 struct EchoGate;
@@ -34,48 +34,52 @@ impl AdmissionGate for EchoGate {
     }
 }
 
-async fn relay(seed: u8) -> Node {
+async fn relay(seed: u8) -> NetworkNode {
     let options = NetworkOptions {
         relay_server: true,
         ..options()
     };
-    Node::with(seed, options, Arc::new(EchoGate)).await
+    NetworkNode::with(seed, options, Arc::new(EchoGate)).await
 }
 
 /// A node that only `relay` reaches, and its circuit address.
-async fn behind(relay: &Node, seed: u8, gate: impl AdmissionGate) -> (Node, Multiaddr) {
+async fn node_behind(
+    relay: &NetworkNode,
+    seed: u8,
+    gate: impl AdmissionGate,
+) -> (NetworkNode, Multiaddr) {
     let options = NetworkOptions {
         listen: Vec::new(),
         relays: vec![relay.address.clone()],
         ..options()
     };
-    let node = Node::with(seed, options, Arc::new(gate)).await;
+    let node = NetworkNode::with(seed, options, Arc::new(gate)).await;
     let address = node.address.clone();
     (node, address)
 }
 
 /// A relay, and two nodes that met through it.
-async fn relayed_pair() -> (Node, Node, Node) {
+async fn relayed_pair() -> (NetworkNode, NetworkNode, NetworkNode) {
     let relay = relay(1).await;
-    let (mut a, address) = behind(&relay, 2, PasswordGate("word")).await;
-    let (b, _) = behind(&relay, 3, PasswordGate("word")).await;
+    let (mut a, address) = node_behind(&relay, 2, PasswordGate("word")).await;
+    let (b, _) = node_behind(&relay, 3, PasswordGate("word")).await;
     assert_eq!(b.network.dial(address).await, Ok(a.id));
     a.up(b.id).await;
     (relay, a, b)
 }
 
-fn is_relayed(node: &Node, peer: NodeId) -> Option<bool> {
+fn is_relayed(node: &NetworkNode, peer: NodeId) -> Option<bool> {
     let peers = node.network.peers();
     let info = peers.iter().find(|info| info.node == peer)?;
     Some(info.relay.is_some())
 }
 
-fn relay_to(node: &Node, peer: NodeId) -> Option<NodeId> {
+fn relay_to(node: &NetworkNode, peer: NodeId) -> Option<NodeId> {
     node.network.status().peer(&peer)?.relay
 }
 
 /// A relay that both nodes are connected to, and that neither's options name.
-async fn second_relay(a: &Node, b: &Node) -> Node {
+async fn second_relay(a: &NetworkNode, b: &NetworkNode) -> NetworkNode {
     let second = relay(4).await;
     for node in [a, b] {
         node.network.dial(second.address.clone()).await.unwrap();
@@ -90,7 +94,10 @@ async fn a_circuit_carries_requests_and_bulk_streams() {
         eventually(async || is_relayed(node, peer) == Some(true)).await;
         assert_eq!(is_relayed(node, relay.id), Some(false));
     }
-    assert_eq!(b.ask(&mut a, Some("hi".into())).await, Ok("hi".into()));
+    assert_eq!(
+        b.exchange_request(&mut a, Some("hi".into())).await,
+        Ok("hi".into())
+    );
     b.network.open_bulk(a.id).await.unwrap();
     assert_eq!(b.network.status().peer(&a.id).unwrap().tier, Tier::Wan);
     eventually(async || relay.network.status().counters.circuits_carried == 1).await;
@@ -101,8 +108,8 @@ async fn a_circuit_carries_requests_and_bulk_streams() {
 #[tokio::test]
 async fn a_stranger_gets_no_further_through_a_relay_than_without() {
     let relay = relay(1).await;
-    let (mut a, address) = behind(&relay, 2, PasswordGate("word")).await;
-    let (stranger, _) = behind(&relay, 3, PasswordGate("wort")).await;
+    let (mut a, address) = node_behind(&relay, 2, PasswordGate("word")).await;
+    let (stranger, _) = node_behind(&relay, 3, PasswordGate("wort")).await;
     let dialed = stranger.network.dial(address).await;
     let refusal = RefusalReason::new("they do not like our word");
     assert_eq!(dialed, Err(DialError::Refused(refusal)));
@@ -119,12 +126,12 @@ async fn a_stranger_gets_no_further_through_a_relay_than_without() {
 #[tokio::test]
 async fn nodes_that_met_through_a_relay_do_without_it_when_they_can() {
     let relay = relay(1).await;
-    let (a, address) = behind(&relay, 2, PasswordGate("word")).await;
+    let (a, address) = node_behind(&relay, 2, PasswordGate("word")).await;
     let options = NetworkOptions {
         relay_client: true,
         ..options()
     };
-    let b = Node::with(3, options, Arc::new(PasswordGate("word"))).await;
+    let b = NetworkNode::with(3, options, Arc::new(PasswordGate("word"))).await;
     b.network.dial(address).await.unwrap();
     eventually(async || is_relayed(&a, b.id) == Some(true)).await;
     a.network.suggest_addresses(vec![b.address.clone()]).await;
@@ -138,9 +145,9 @@ async fn a_node_is_found_through_a_common_peer_without_any_address() {
     let relay = relay(1).await;
     let mut others = Vec::new();
     for seed in 10..40 {
-        others.push(behind(&relay, seed, PasswordGate("word")).await.0);
+        others.push(node_behind(&relay, seed, PasswordGate("word")).await.0);
     }
-    let (a, _) = behind(&relay, 2, PasswordGate("word")).await;
+    let (a, _) = node_behind(&relay, 2, PasswordGate("word")).await;
     a.network
         .seek(others.iter().map(|other| other.id).collect())
         .await;
@@ -161,8 +168,8 @@ async fn a_spared_relay_is_left_but_carries_a_request_on_when_the_other_ends() {
         let has_moved = |info: &PeerInfo| info.relay == Some(second.id) && info.connections == 1;
         eventually(async || node.network.status().peer(&peer).is_some_and(has_moved)).await;
     }
-    let asking = b.network.request(a.id, SlotPolicy::Any, "hello".into());
-    let answering = async {
+    let request = b.network.request(a.id, SlotPolicy::Any, "hello".into());
+    let responder = async {
         let _unanswered = a.request().await;
         second.network.shutdown().await;
         loop {
@@ -171,8 +178,8 @@ async fn a_spared_relay_is_left_but_carries_a_request_on_when_the_other_ends() {
         }
     };
     tokio::select! {
-        answer = asking => assert_eq!(answer, Ok("hi".into())),
-        () = answering => {}
+        reply = request => assert_eq!(reply, Ok("hi".into())),
+        () = responder => {}
     }
     assert_eq!(relay_to(&b, a.id), Some(first.id));
     while let Ok(event) = b.events.try_recv() {
@@ -191,8 +198,8 @@ async fn a_peer_is_down_when_its_last_relay_is() {
 #[tokio::test]
 async fn circuits_are_off_unless_asked_for() {
     let relay = relay(1).await;
-    let (_a, address) = behind(&relay, 2, PasswordGate("word")).await;
-    let plain = Node::with(3, options(), Arc::new(PasswordGate("word"))).await;
+    let (_a, address) = node_behind(&relay, 2, PasswordGate("word")).await;
+    let plain = NetworkNode::with(3, options(), Arc::new(PasswordGate("word"))).await;
     plain.fails_to_reach(address).await;
     assert_eq!(relay.network.status().counters.circuits_carried, 0);
 }
@@ -205,14 +212,14 @@ async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
         autonat: true,
         ..options()
     };
-    for [client, asked] in [[1, 2], [2, 1]] {
-        let mut client = Node::with(client, options(), Arc::new(PasswordGate("word"))).await;
-        let asked = Node::with(asked, options(), Arc::new(PasswordGate("word"))).await;
-        let dialed = client.network.dial(asked.address.clone()).await;
-        assert_eq!(dialed, Ok(asked.id));
-        client.up(asked.id).await;
+    for [client, prober] in [[1, 2], [2, 1]] {
+        let mut client = NetworkNode::with(client, options(), Arc::new(PasswordGate("word"))).await;
+        let prober = NetworkNode::with(prober, options(), Arc::new(PasswordGate("word"))).await;
+        let dialed = client.network.dial(prober.address.clone()).await;
+        assert_eq!(dialed, Ok(prober.id));
+        client.up(prober.id).await;
         eventually(async || client.network.status().counters.confirmed > 0).await;
-        for (node, peer) in [(&client, asked.id), (&asked, client.id)] {
+        for (node, peer) in [(&client, prober.id), (&prober, client.id)] {
             eventually(async || {
                 let peers = node.network.peers();
                 let peer = peers.iter().find(|info| info.node == peer);
@@ -232,8 +239,8 @@ async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
 #[tokio::test]
 async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
     let relay = relay(1).await;
-    let (a, address) = behind(&relay, 2, PasswordGate("word")).await;
-    let (b, _) = behind(&relay, 3, PasswordGate("word")).await;
+    let (a, address) = node_behind(&relay, 2, PasswordGate("word")).await;
+    let (b, _) = node_behind(&relay, 3, PasswordGate("word")).await;
     for seed in 100..170 {
         let off = Identity::from_seed([seed; 32]).peer_id();
         let circuit = relay.address.clone().with(Protocol::P2pCircuit);
@@ -246,10 +253,10 @@ async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
 #[tokio::test]
 async fn thirty_callers_reach_one_callee_at_once() {
     let relay = relay(1).await;
-    let (callee, address) = behind(&relay, 2, PasswordGate("word")).await;
+    let (callee, address) = node_behind(&relay, 2, PasswordGate("word")).await;
     let mut callers = Vec::new();
     for seed in 10..40 {
-        callers.push(behind(&relay, seed, PasswordGate("word")).await.0);
+        callers.push(node_behind(&relay, seed, PasswordGate("word")).await.0);
     }
     let dials = callers
         .iter()
@@ -263,9 +270,9 @@ async fn thirty_callers_reach_one_callee_at_once() {
 #[tokio::test]
 async fn a_relay_carries_long_logs() {
     let (_relay, mut a, b) = relayed_pair().await;
-    let answer = Bytes::from(vec![7; RESPONSE_LEN_MAX]);
+    let reply = Bytes::from(vec![7; RESPONSE_LEN_MAX]);
     for _ in 0..(16 << 20) / RESPONSE_LEN_MAX {
-        let answered = b.ask(&mut a, Some(answer.clone())).await;
-        assert!(answered.as_ref() == Ok(&answer), "{:?}", answered.err());
+        let received = b.exchange_request(&mut a, Some(reply.clone())).await;
+        assert!(received.as_ref() == Ok(&reply), "{:?}", received.err());
     }
 }

@@ -15,19 +15,19 @@ use attic_p2p::replica::{
 use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 
-use crate::cluster::{Cluster, del, node, path_hash, tag};
+use crate::cluster::{ClusterFixture, del, node, path_hash, tag};
 
 mod compaction;
 mod slow_lines;
 
 /// Nodes 1 to N, all connected unless cut, with messages in flight.
-struct World {
-    cluster: Cluster,
+struct ReplicaNetwork {
+    cluster: ClusterFixture,
     now: UnixMillis,
     nodes: BTreeMap<u8, Replica<MemoryLog>>,
     names: BTreeMap<NodeId, u8>,
     /// Recipient and event, ordered by arrival time and send order.
-    flying: BTreeMap<(UnixMillis, u64), (u8, ReplicaEvent)>,
+    in_flight: BTreeMap<(UnixMillis, u64), (u8, ReplicaEvent)>,
     wakes: BTreeMap<u8, UnixMillis>,
     sent: u64,
     /// Links that are cut.
@@ -50,14 +50,14 @@ struct World {
     rejected: usize,
 }
 
-impl World {
-    fn new(count: u8, gossip_loss: u64, seed: u64) -> World {
-        let mut world = World {
-            cluster: Cluster::new(),
+impl ReplicaNetwork {
+    fn new(count: u8, gossip_loss: u64, seed: u64) -> ReplicaNetwork {
+        let mut world = ReplicaNetwork {
+            cluster: ClusterFixture::new(),
             now: UnixMillis(1_800_000_000_000),
             nodes: BTreeMap::new(),
             names: BTreeMap::new(),
-            flying: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             wakes: BTreeMap::new(),
             sent: 0,
             cut: BTreeSet::new(),
@@ -80,7 +80,7 @@ impl World {
     }
 
     fn boot(&mut self, number: u8, log: MemoryLog) {
-        let identity = Cluster::identity(number);
+        let identity = ClusterFixture::identity(number);
         let node = identity.node_id();
         let replica = Replica::new(ReplicaSetup {
             identity,
@@ -125,7 +125,7 @@ impl World {
         for other in self.others(number) {
             self.event(other, ReplicaEvent::PeerDown(node(number)));
         }
-        self.flying.retain(|_, (to, _)| *to != number);
+        self.in_flight.retain(|_, (to, _)| *to != number);
         self.wakes.remove(&number);
         self.nodes.remove(&number).unwrap().into_log()
     }
@@ -206,10 +206,10 @@ impl World {
                 );
             }
             ReplicaAction::Respond { id, bytes } => {
-                let asker = (id & 0xff) as u8;
+                let requester = (id & 0xff) as u8;
                 let id = id >> 8;
-                if !self.cut.contains(&(number, asker)) {
-                    self.respond(number, asker, id, bytes);
+                if !self.cut.contains(&(number, requester)) {
+                    self.respond(number, requester, id, bytes);
                 }
             }
             ReplicaAction::Wake(at) => {
@@ -220,18 +220,18 @@ impl World {
             }
             ReplicaAction::Rejected(records) => self.rejected += records.len(),
             ReplicaAction::LogFailed(error) => panic!("{error}"),
-            ReplicaAction::Report(verdict) => assert_ne!(verdict, GossipDecision::Reject),
+            ReplicaAction::Report(decision) => assert_ne!(decision, GossipDecision::Reject),
             ReplicaAction::Changed(_) | ReplicaAction::Receipt { .. } => {}
         }
     }
 
     /// Like an older member, cuts off a response that exceeds a stream's first window and 5 s.
-    fn respond(&mut self, number: u8, asker: u8, id: u64, bytes: Bytes) {
+    fn respond(&mut self, number: u8, requester: u8, id: u64, bytes: Bytes) {
         let from = node(number);
         let len = bytes.len();
         let mut bytes = Some(bytes);
         let Some(rate) = self.rates.get(&number) else {
-            return self.send(asker, len, ReplicaEvent::Response { from, id, bytes });
+            return self.send(requester, len, ReplicaEvent::Response { from, id, bytes });
         };
         let at = UnixMillis(self.line_free_at.max(self.now).0 + len as u64 * 1000 / rate);
         if len > 256 << 10 && at.0 > self.now.0 + 5_000 {
@@ -240,9 +240,9 @@ impl World {
         self.line_free_at = at;
         self.bytes_on_wire += len;
         self.sent += 1;
-        self.flying.insert(
+        self.in_flight.insert(
             (at, self.sent),
-            (asker, ReplicaEvent::Response { from, id, bytes }),
+            (requester, ReplicaEvent::Response { from, id, bytes }),
         );
     }
 
@@ -250,13 +250,13 @@ impl World {
         self.bytes_on_wire += len;
         self.sent += 1;
         let at = UnixMillis(self.now.0 + 1 + self.random(40));
-        self.flying.insert((at, self.sent), (to, event));
+        self.in_flight.insert((at, self.sent), (to, event));
     }
 
     fn run(&mut self, millis: u64) {
         let end = UnixMillis(self.now.0 + millis);
         loop {
-            let message = self.flying.keys().next().map(|(at, _)| *at);
+            let message = self.in_flight.keys().next().map(|(at, _)| *at);
             let wake = self.wakes.iter().map(|(number, at)| (*at, *number)).min();
             let next = message.into_iter().chain(wake.map(|(at, _)| at)).min();
             let Some(at) = next.filter(|at| *at <= end) else {
@@ -265,7 +265,7 @@ impl World {
             };
             self.now = self.now.max(at);
             if message == Some(at) {
-                let (_, (to, event)) = self.flying.pop_first().unwrap();
+                let (_, (to, event)) = self.in_flight.pop_first().unwrap();
                 self.event(to, event);
             } else if let Some((_, number)) = wake {
                 self.wakes.remove(&number);
@@ -301,7 +301,7 @@ impl World {
 
 #[test]
 fn a_path_is_known_everywhere_within_a_second() {
-    let mut world = World::new(8, 0, 1);
+    let mut world = ReplicaNetwork::new(8, 0, 1);
     world.run(5_000);
     world.publish(1, vec![world.cluster.config(1), world.path(7)]);
     world.run(1_000);
@@ -314,7 +314,7 @@ fn a_path_is_known_everywhere_within_a_second() {
 /// The head alone would count as announced, and the path would never be sent again.
 #[test]
 fn a_full_queue_takes_no_head_without_its_parts() {
-    let mut world = World::new(1, 0, 1);
+    let mut world = ReplicaNetwork::new(1, 0, 1);
     world.publish(1, vec![world.cluster.config(1)]);
     for number in 0..12 {
         let records = world.cluster.long_path(number, 20_000).into_records();
@@ -331,12 +331,12 @@ fn a_full_queue_takes_no_head_without_its_parts() {
 
 #[test]
 fn it_converges_when_gossip_delivers_nothing() {
-    let mut world = World::new(6, 100, 2);
+    let mut world = ReplicaNetwork::new(6, 100, 2);
     world.run(5_000);
     for number in 1..=6 {
         let path = world.path(u32::from(number));
-        let hold = Record::Have(vec![tag(u32::from(number))]);
-        world.publish(number, vec![world.cluster.config(1), path, hold]);
+        let have = Record::Have(vec![tag(u32::from(number))]);
+        world.publish(number, vec![world.cluster.config(1), path, have]);
     }
     world.run(10 * 60_000);
     world.assert_converged();
@@ -347,7 +347,7 @@ fn it_converges_when_gossip_delivers_nothing() {
 /// retry must not wait for the next round.
 #[test]
 fn a_comparison_that_failed_is_repeated_soon() {
-    let mut world = World::new(2, 100, 7);
+    let mut world = ReplicaNetwork::new(2, 100, 7);
     world.run(5_000);
     world.disconnect(1, 2);
     let path = world.path(1);
@@ -361,7 +361,7 @@ fn a_comparison_that_failed_is_repeated_soon() {
 /// A node that missed gossip must not wait five to twenty seconds for the next anti-entropy round.
 #[test]
 fn missed_gossip_triggers_an_immediate_sync() {
-    let mut world = World::new(8, 100, 8);
+    let mut world = ReplicaNetwork::new(8, 100, 8);
     world.run(60_000);
     let slow = node(2);
     world.publish(1, vec![world.cluster.config(1)]);
@@ -376,7 +376,7 @@ fn missed_gossip_triggers_an_immediate_sync() {
 
 #[test]
 fn missed_gossip_triggers_one_sync_per_second() {
-    let mut world = World::new(2, 100, 9);
+    let mut world = ReplicaNetwork::new(2, 100, 9);
     world.run(60_000);
     let slow = node(2);
     let before = world.hellos;
@@ -384,15 +384,15 @@ fn missed_gossip_triggers_one_sync_per_second() {
         world.event(1, ReplicaEvent::GossipDropped(slow));
         world.run(10);
     }
-    let asked = world.hellos - before;
+    let hello_count = world.hellos - before;
     // Eleven, plus the periodic syncs.
-    assert!((10..=14).contains(&asked), "{asked}");
+    assert!((10..=14).contains(&hello_count), "{hello_count}");
 }
 
 #[test]
 fn it_converges_through_loss_partition_and_restarts() {
     for seed in 0..12 {
-        let mut world = World::new(5, 30, seed);
+        let mut world = ReplicaNetwork::new(5, 30, seed);
         world.publish(1, vec![world.cluster.config(1)]);
         let mut path = 0;
         for round in 0..30 {
@@ -441,7 +441,7 @@ fn it_converges_through_loss_partition_and_restarts() {
 
 #[test]
 fn ten_thousand_differing_records_heal_in_ten_seconds_for_little_more_than_their_bytes() {
-    let mut world = World::new(2, 0, 3);
+    let mut world = ReplicaNetwork::new(2, 0, 3);
     world.publish(1, vec![world.cluster.config(1)]);
     world.run(5_000);
     world.disconnect(1, 2);
@@ -471,7 +471,7 @@ fn ten_thousand_differing_records_heal_in_ten_seconds_for_little_more_than_their
     assert!(world.knows(1, 9_999) && world.knows(2, 0));
 }
 
-fn log_bytes(world: &World, number: u8) -> usize {
+fn log_bytes(world: &ReplicaNetwork, number: u8) -> usize {
     let log = world.nodes[&number].log();
     let lens = log.nodes().into_iter().map(|node| log.len_bytes(node));
     lens.sum::<u64>() as usize
@@ -479,7 +479,7 @@ fn log_bytes(world: &World, number: u8) -> usize {
 
 #[test]
 fn disk_rollback_does_not_fork_the_log() {
-    let mut world = World::new(3, 0, 4);
+    let mut world = ReplicaNetwork::new(3, 0, 4);
     world.publish(1, vec![world.cluster.config(1), world.path(1)]);
     world.run(5_000);
     let old = world.nodes[&1].log().clone();
@@ -498,7 +498,7 @@ fn disk_rollback_does_not_fork_the_log() {
 /// The author's segments reached only the bucket before it disappeared.
 #[test]
 fn bucket_segments_are_folded_in_any_order_and_replicated() {
-    let mut world = World::new(3, 0, 11);
+    let mut world = ReplicaNetwork::new(3, 0, 11);
     world.publish(1, vec![world.cluster.config(1)]);
     world.run(5_000);
     world.disconnect(1, 2);
@@ -524,12 +524,12 @@ fn bucket_segments_are_folded_in_any_order_and_replicated() {
 
 #[test]
 fn a_cloned_node_is_excluded_by_all_and_knows_it() {
-    let mut world = World::new(3, 0, 5);
+    let mut world = ReplicaNetwork::new(3, 0, 5);
     world.publish(1, vec![world.cluster.config(1), world.path(1)]);
     world.run(5_000);
     let log = world.nodes[&1].log().clone();
     // The clone runs alone for a while, then its segment reaches the other nodes.
-    let mut clone = World::new(0, 0, 6);
+    let mut clone = ReplicaNetwork::new(0, 0, 6);
     clone.boot(1, log);
     clone.run(5_000);
     clone.publish(1, vec![clone.path(50)]);
@@ -553,7 +553,7 @@ fn a_cloned_node_is_excluded_by_all_and_knows_it() {
 
 #[test]
 fn an_own_log_that_is_mostly_obsolete_is_compacted_and_late_joiners_fetch_little() {
-    let mut world = World::new(2, 0, 7);
+    let mut world = ReplicaNetwork::new(2, 0, 7);
     world.publish(1, vec![world.cluster.config(1)]);
     world.run(5_000);
     // The same few paths again and again: the newest of each counts.
@@ -574,9 +574,9 @@ fn an_own_log_that_is_mostly_obsolete_is_compacted_and_late_joiners_fetch_little
 /// Republished paths replace their earlier records. A log that is more than half live would fill up
 /// if compaction always had to halve it.
 #[test]
-fn log_has_room_for_republished_paths() {
+fn log_has_capacity_for_republished_paths() {
     const MAX: u64 = 4_000_000;
-    let mut world = World::new(0, 0, 11);
+    let mut world = ReplicaNetwork::new(0, 0, 11);
     world.boot_limited([1, 2], MAX);
     let node = node(1);
     let mut paths = 0;
@@ -604,7 +604,7 @@ fn log_has_room_for_republished_paths() {
 fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
     const MAX: u64 = 2_000_000;
     const PATHS: u32 = 8_000;
-    let mut world = World::new(1, 0, 9);
+    let mut world = ReplicaNetwork::new(1, 0, 9);
     world.boot_limited([2, 3], MAX);
     world.publish_paths(PATHS, |number| number);
     world.run(120_000);
@@ -657,7 +657,7 @@ fn a_log_that_is_too_long_is_not_taken_until_it_is_shorter() {
 #[test]
 fn an_honest_node_stops_before_its_log_is_too_long() {
     const MAX: u64 = 500_000;
-    let mut world = World::new(0, 0, 10);
+    let mut world = ReplicaNetwork::new(0, 0, 10);
     world.boot_limited([1, 2], MAX);
     world.publish_paths(2_000, |number| number);
     world.run(60_000);
@@ -675,7 +675,7 @@ fn an_honest_node_stops_before_its_log_is_too_long() {
 
 #[test]
 fn garbage_and_forgeries_are_blamed_on_the_sender() {
-    let mut world = World::new(2, 0, 8);
+    let mut world = ReplicaNetwork::new(2, 0, 8);
     world.run(5_000);
     let from = node(2);
     let replica = world.nodes.get_mut(&1).unwrap();
@@ -701,7 +701,7 @@ fn garbage_and_forgeries_are_blamed_on_the_sender() {
 /// After a partition, a node reports its lag and then catches up.
 #[test]
 fn a_lag_is_seen_and_goes_away() {
-    let mut world = World::new(2, 0, 10);
+    let mut world = ReplicaNetwork::new(2, 0, 10);
     world.run(5_000);
     let [one, two] = [1, 2].map(node);
     assert_eq!(world.nodes[&1].lag(two), Some(PeerLag::default()));
@@ -715,7 +715,7 @@ fn a_lag_is_seen_and_goes_away() {
     world.connect(1, 2);
     assert!(!world.nodes[&2].is_in_sync_with_any());
     let mut behind = 0;
-    let mut lacks = 0;
+    let mut missing_max = 0;
     for _ in 0..5_000 {
         world.run(1);
         if world.nodes[&2].is_in_sync_with_any() {
@@ -725,12 +725,12 @@ fn a_lag_is_seen_and_goes_away() {
         let lag = world.nodes[&2].lag(one).unwrap_or_default();
         behind = lag.behind.max(behind);
         let lag = world.nodes[&1].lag(two).unwrap_or_default();
-        lacks = lag.peer_missing.max(lacks);
+        missing_max = lag.peer_missing.max(missing_max);
     }
     let segments = world.nodes[&1].directory().seq(one);
     assert!(segments > 10, "{segments}");
     assert!(behind > 10 && behind <= segments, "{behind} of {segments}");
-    assert!(lacks <= segments, "{lacks} of {segments}");
+    assert!(missing_max <= segments, "{missing_max} of {segments}");
     world.run(120_000);
     world.assert_converged();
     assert_eq!(world.nodes[&1].lag(two), Some(PeerLag::default()));
@@ -741,7 +741,7 @@ fn a_lag_is_seen_and_goes_away() {
 #[test]
 fn the_same_seed_makes_the_same_history() {
     let run = || {
-        let mut world = World::new(4, 20, 9);
+        let mut world = ReplicaNetwork::new(4, 20, 9);
         world.publish(1, vec![world.cluster.config(1)]);
         for number in 0..20 {
             world.publish(1 + number as u8 % 4, vec![world.path(number)]);

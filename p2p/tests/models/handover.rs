@@ -30,8 +30,8 @@ enum Mutant {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Node {
-    holds: bool,
+struct NodeState {
+    has_copy: bool,
     /// The node pushed the path.
     is_own: bool,
     handover: PathHandover,
@@ -48,8 +48,8 @@ type Request = (u8, usize, usize);
 type Response = (u8, usize, usize, bool);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct State {
-    nodes: [Node; NODES],
+struct ModelState {
+    nodes: [NodeState; NODES],
     requests: BTreeSet<Request>,
     responses: BTreeSet<Response>,
     /// The remaining budget for each kind of action.
@@ -61,7 +61,7 @@ struct State {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
+enum ModelAction {
     SyncRequest(usize, usize),
     Arrive(Request),
     Response(Response),
@@ -76,7 +76,7 @@ enum Action {
     Leave(usize),
 }
 
-struct Cluster {
+struct HandoverModel {
     mutant: Option<Mutant>,
     /// The request budget.
     requests_left: u8,
@@ -86,18 +86,18 @@ fn id(node: usize) -> NodeId {
     NodeId::from_bytes([node as u8 + 1; 32])
 }
 
-impl Cluster {
-    fn is(&self, mutant: Mutant) -> bool {
+impl HandoverModel {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 
     /// Whether a node must keep the path.
-    fn is_bound(&self, state: &State, node: usize) -> bool {
+    fn is_bound(&self, state: &ModelState, node: usize) -> bool {
         let own = &state.nodes[node];
-        if self.is(Mutant::ReleasesOnRequest) && own.handover.is_leaving() {
+        if self.has_mutant(Mutant::ReleasesOnRequest) && own.handover.is_leaving() {
             return false;
         }
-        if self.is(Mutant::CountsOnHolders) && holders(state).any(|other| other != node) {
+        if self.has_mutant(Mutant::CountsOnHolders) && holders(state).any(|other| other != node) {
             return false;
         }
         own.handover.must_keep(own.is_own, |successor| {
@@ -107,22 +107,22 @@ impl Cluster {
     }
 }
 
-fn holders(state: &State) -> impl Iterator<Item = usize> {
-    let is_one = |node: &Node| node.holds && !node.has_left;
+fn holders(state: &ModelState) -> impl Iterator<Item = usize> {
+    let is_one = |node: &NodeState| node.has_copy && !node.has_left;
     (0..NODES).filter(move |number| is_one(&state.nodes[*number]))
 }
 
-impl Model for Cluster {
-    type State = State;
-    type Action = Action;
+impl Model for HandoverModel {
+    type State = ModelState;
+    type Action = ModelAction;
 
-    fn init_states(&self) -> Vec<State> {
-        let mut nodes = [Node::default(); NODES];
+    fn init_states(&self) -> Vec<ModelState> {
+        let mut nodes = [NodeState::default(); NODES];
         // The path was pushed to the first node and copied by the second.
-        nodes[0].holds = true;
+        nodes[0].has_copy = true;
         nodes[0].is_own = true;
-        nodes[1].holds = true;
-        vec![State {
+        nodes[1].has_copy = true;
+        vec![ModelState {
             nodes,
             requests: BTreeSet::new(),
             responses: BTreeSet::new(),
@@ -134,41 +134,41 @@ impl Model for Cluster {
         }]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+    fn actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
         for (number, node) in state.nodes.iter().enumerate() {
             if node.has_left {
                 continue;
             }
             match node.pending {
-                Some(_) => actions.push(Action::GiveUp(number)),
-                None if node.holds && state.requests_left > 0 => {
+                Some(_) => actions.push(ModelAction::GiveUp(number)),
+                None if node.has_copy && state.requests_left > 0 => {
                     let others = holders(state).filter(|other| *other != number);
-                    actions.extend(others.map(|other| Action::SyncRequest(number, other)));
+                    actions.extend(others.map(|other| ModelAction::SyncRequest(number, other)));
                 }
                 None => {}
             }
-            if node.holds {
-                actions.push(Action::Evict(number))
+            if node.has_copy {
+                actions.push(ModelAction::Evict(number))
             } else {
-                actions.push(Action::Forget(number))
+                actions.push(ModelAction::Forget(number))
             }
             let is_had = holders(state).next().is_some();
-            if !node.holds && is_had && state.fetches > 0 {
-                actions.push(Action::Fetch(number));
+            if !node.has_copy && is_had && state.fetches > 0 {
+                actions.push(ModelAction::Fetch(number));
             }
-            actions.extend((state.pushes > 0).then_some(Action::Push(number)));
-            actions.extend((state.crashes > 0).then_some(Action::Crash(number)));
-            actions.extend((state.leaves > 0).then_some(Action::Leave(number)));
+            actions.extend((state.pushes > 0).then_some(ModelAction::Push(number)));
+            actions.extend((state.crashes > 0).then_some(ModelAction::Crash(number)));
+            actions.extend((state.leaves > 0).then_some(ModelAction::Leave(number)));
         }
-        actions.extend(state.requests.iter().copied().map(Action::Arrive));
-        actions.extend(state.responses.iter().copied().map(Action::Response));
+        actions.extend(state.requests.iter().copied().map(ModelAction::Arrive));
+        actions.extend(state.responses.iter().copied().map(ModelAction::Response));
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+    fn next_state(&self, last: &ModelState, action: ModelAction) -> Option<ModelState> {
         let mut state = last.clone();
         match action {
-            Action::SyncRequest(node, _) if !self.is_bound(last, node) => return None,
-            Action::SyncRequest(node, other) => {
+            ModelAction::SyncRequest(node, _) if !self.is_bound(last, node) => return None,
+            ModelAction::SyncRequest(node, other) => {
                 state.requests.insert((state.requests_left, node, other));
                 let requester = &mut state.nodes[node];
                 requester.handover.begin_request();
@@ -176,14 +176,14 @@ impl Model for Cluster {
                 requester.is_late = false;
                 state.requests_left -= 1;
             }
-            Action::Arrive((request, node, other)) => {
+            ModelAction::Arrive((request, node, other)) => {
                 state.requests.remove(&(request, node, other));
                 let responder = &mut state.nodes[other];
                 if responder.has_left {
                     return Some(state);
                 }
-                let promises = responder.holds
-                    && if self.is(Mutant::PromisesWhatLeaves) {
+                let promises = responder.has_copy
+                    && if self.has_mutant(Mutant::PromisesWhatLeaves) {
                         let successor = responder.handover.successor();
                         let is_leaving = responder.handover.is_leaving();
                         responder.handover.cancel();
@@ -198,7 +198,7 @@ impl Model for Cluster {
                     };
                 state.responses.insert((request, other, node, promises));
             }
-            Action::Response((request, other, node, promises)) => {
+            ModelAction::Response((request, other, node, promises)) => {
                 state.responses.remove(&(request, other, node, promises));
                 let requester = &mut state.nodes[node];
                 // The request is no longer pending.
@@ -206,19 +206,19 @@ impl Model for Cluster {
                     return Some(state);
                 }
                 requester.pending = None;
-                if self.is(Mutant::TakesLateAnswers) && requester.is_late {
+                if self.has_mutant(Mutant::TakesLateAnswers) && requester.is_late {
                     requester.handover.begin_request();
                 }
                 requester.handover.record_reply(promises.then(|| id(other)));
             }
-            Action::GiveUp(node) => {
+            ModelAction::GiveUp(node) => {
                 let node = &mut state.nodes[node];
                 node.pending = None;
                 node.handover.record_reply(None);
             }
-            Action::Evict(node) if self.is_bound(last, node) => return None,
-            Action::Evict(node) => state.nodes[node].holds = false,
-            Action::Forget(node) => {
+            ModelAction::Evict(node) if self.is_bound(last, node) => return None,
+            ModelAction::Evict(node) => state.nodes[node].has_copy = false,
+            ModelAction::Forget(node) => {
                 let node = &mut state.nodes[node];
                 // A pending request still needs the handover.
                 if node.pending.is_some() || node.handover == PathHandover::default() {
@@ -226,28 +226,29 @@ impl Model for Cluster {
                 }
                 node.handover = PathHandover::default();
             }
-            Action::Fetch(node) => {
+            ModelAction::Fetch(node) => {
                 state.fetches -= 1;
-                state.nodes[node].holds = true;
+                state.nodes[node].has_copy = true;
             }
-            Action::Push(node) => {
+            ModelAction::Push(node) => {
                 state.pushes -= 1;
                 let node = &mut state.nodes[node];
                 node.is_late = node.pending.is_some();
                 node.handover.cancel();
                 node.is_own = true;
-                node.holds = true;
+                node.has_copy = true;
             }
-            Action::Crash(node) => {
+            ModelAction::Crash(node) => {
                 state.crashes -= 1;
                 let node = &mut state.nodes[node];
-                let is_promised = node.handover.is_promised() && !self.is(Mutant::ForgetsPromises);
+                let is_promised =
+                    node.handover.is_promised() && !self.has_mutant(Mutant::ForgetsPromises);
                 node.handover = PathHandover::restored(is_promised);
                 node.pending = None;
             }
-            Action::Leave(node) => {
-                let must_stay = last.nodes[node].holds && self.is_bound(last, node);
-                if must_stay && !self.is(Mutant::LeavesWithoutAWord) {
+            ModelAction::Leave(node) => {
+                let must_stay = last.nodes[node].has_copy && self.is_bound(last, node);
+                if must_stay && !self.has_mutant(Mutant::LeavesWithoutAWord) {
                     return None;
                 }
                 state.leaves -= 1;
@@ -258,13 +259,13 @@ impl Model for Cluster {
         Some(state)
     }
 
-    fn properties(&self) -> Vec<Property<Cluster>> {
-        let is_kept = |office: &Cluster, state: &State| {
+    fn properties(&self) -> Vec<Property<HandoverModel>> {
+        let is_kept = |office: &HandoverModel, state: &ModelState| {
             holders(state).any(|node| office.is_bound(state, node))
         };
-        let somebody_else = |_: &Cluster, state: &State| {
+        let somebody_else = |_: &HandoverModel, state: &ModelState| {
             let first = state.nodes[0];
-            !first.holds && holders(state).count() == 1
+            !first.has_copy && holders(state).count() == 1
         };
         vec![
             Property::always("a holder is bound to keep the path", is_kept),
@@ -274,7 +275,7 @@ impl Model for Cluster {
 }
 
 fn check(mutant: Option<Mutant>, requests_left: u8) -> (Option<String>, usize) {
-    let checker = Cluster {
+    let checker = HandoverModel {
         mutant,
         requests_left,
     }

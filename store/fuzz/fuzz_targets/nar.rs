@@ -11,9 +11,9 @@ use libfuzzer_sys::fuzz_target;
 use serde_json::Value;
 
 fuzz_target!(|nar: &[u8]| {
-    let whole = parse(nar.len(), nar);
-    assert_eq!(parse(nar.len() % 61, nar), whole);
-    if let Ok(listing) = whole
+    let unsplit = parse(nar.len(), nar);
+    assert_eq!(parse(nar.len() % 61, nar), unsplit);
+    if let Ok(listing) = unsplit
         && let Ok(json) = listing.into_json()
     {
         let listing: Value = serde_json::from_str(&json).expect("a listing is JSON");
@@ -21,15 +21,15 @@ fuzz_target!(|nar: &[u8]| {
     }
 });
 
-fn parse(piece_len: usize, nar: &[u8]) -> Result<NarListing, NarError> {
+fn parse(part_len: usize, nar: &[u8]) -> Result<NarListing, NarError> {
     // serde_json reads 128 levels, and a directory takes two.
     let limits = NarLimits {
         depth_max: 50,
         ..NarLimits::default()
     };
     let mut parser = NarParser::new(limits);
-    for piece in nar.chunks(piece_len.max(1)) {
-        parser.push(piece)?;
+    for part in nar.chunks(part_len.max(1)) {
+        parser.push(part)?;
     }
     parser.finish()
 }

@@ -16,17 +16,17 @@ use attic_store::store_path::{StoreDir, StorePath, StorePathHash};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
-    exact::<CacheName>(text);
-    exact::<ChunkId>(text);
-    exact::<Compression>(text);
-    exact::<PublicKey>(text);
-    exact::<Signature>(text);
-    exact::<StoreDir>(text);
-    exact::<StorePath>(text);
-    exact::<StorePathHash>(text);
-    several::<ContentAddress>(text);
-    several::<FileHash>(text);
-    several::<NarHash>(text);
+    check_single_form::<CacheName>(text);
+    check_single_form::<ChunkId>(text);
+    check_single_form::<Compression>(text);
+    check_single_form::<PublicKey>(text);
+    check_single_form::<Signature>(text);
+    check_single_form::<StoreDir>(text);
+    check_single_form::<StorePath>(text);
+    check_single_form::<StorePathHash>(text);
+    check_several_forms::<ContentAddress>(text);
+    check_several_forms::<FileHash>(text);
+    check_several_forms::<NarHash>(text);
     if let Ok(key) = text.parse::<SecretKey>() {
         assert_eq!(key.to_text(), text);
     }
@@ -37,14 +37,14 @@ fuzz_target!(|text: &str| {
 });
 
 /// For types with exactly one text form per value.
-fn exact<T: FromStr + Display>(text: &str) {
+fn check_single_form<T: FromStr + Display>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         assert_eq!(value.to_string(), text);
     }
 }
 
 /// For types that accept several text forms of a value.
-fn several<T: FromStr + Display + Debug + PartialEq>(text: &str) {
+fn check_several_forms<T: FromStr + Display + Debug + PartialEq>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         assert_eq!(value.to_string().parse().ok(), Some(value));
     }

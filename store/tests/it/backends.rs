@@ -34,15 +34,15 @@ const FULL: CollectionOptions = CollectionOptions {
 };
 
 /// A store in a temporary folder, with small packs so that tests see many.
-struct Fixture {
+struct StoreFixture {
     dir: TempDir,
     store: Option<Store>,
     options: StoreOptions,
 }
 
-impl Fixture {
-    fn new() -> Fixture {
-        Fixture::with(StoreOptions {
+impl StoreFixture {
+    fn new() -> StoreFixture {
+        StoreFixture::with(StoreOptions {
             pack_len_target: 256 << 10,
             upload_grace: Duration::ZERO,
             threads: 2,
@@ -50,21 +50,21 @@ impl Fixture {
         })
     }
 
-    fn with(options: StoreOptions) -> Fixture {
+    fn with(options: StoreOptions) -> StoreFixture {
         let dir = tempfile::tempdir().expect("temporary folder");
         let store = Store::open(dir.path(), options.clone()).expect("opens");
-        Fixture {
+        StoreFixture {
             dir,
             store: Some(store),
             options,
         }
     }
 
-    /// With packs of this length, and optionally a cap that leaves `room` bytes for them.
-    fn with_packs(pack_len_target: u64, room: Option<u64>) -> Fixture {
-        Fixture::with(StoreOptions {
+    /// With packs of this length, and optionally a cap that leaves `capacity` bytes for them.
+    fn with_packs(pack_len_target: u64, capacity: Option<u64>) -> StoreFixture {
+        StoreFixture::with(StoreOptions {
             pack_len_target,
-            size_cap: room.map(|room| room + derived_allowance()),
+            size_cap: capacity.map(|capacity| capacity + derived_allowance()),
             ..StoreOptions::default()
         })
     }
@@ -194,7 +194,7 @@ fn publish(store: &Store, index: u8, nar: &ImportedNar, published_at: u64) {
     store.publish(vec![row]).expect("publishes");
 }
 
-fn assert_below_cap(fixture: &Fixture) {
+fn assert_below_cap(fixture: &StoreFixture) {
     let usage = fixture.store().usage();
     let size = usage.pack_bytes + usage.derived_bytes;
     let cap = usage.size_cap.expect("a cap");
@@ -265,13 +265,13 @@ fn nar_of(contents: &[u8]) -> Vec<u8> {
     out
 }
 
-fn pack_bytes(fixture: &Fixture) -> u64 {
+fn pack_bytes(fixture: &StoreFixture) -> u64 {
     fixture.store().usage().pack_bytes
 }
 
 /// A fresh sled index takes some megabytes of disk by itself.
 fn derived_allowance() -> u64 {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     fixture.publish(0, &nar_of(b"x"), &[]);
     fixture.store().maintain().expect("maintains");
     fixture.store().usage().derived_bytes + (1 << 20)

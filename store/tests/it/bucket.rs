@@ -67,7 +67,7 @@ async fn a_lost_request_is_never_applied() {
 }
 
 #[tokio::test]
-async fn a_request_whose_answer_is_lost_is_applied() {
+async fn a_request_whose_response_is_lost_is_applied() {
     let bucket = filled().await;
     bucket.inject_faults([Some(InjectedFault::ResponseLost); 2]);
     assert_fails!(bucket.put("new", body("x")).await, Unclear);
@@ -186,10 +186,10 @@ async fn random_faults_are_deterministic_and_responses_accurate() {
     assert!(kinds.iter().all(|count| *count > 100), "{kinds:?}");
 }
 
-type Outcomes = Vec<(String, Result<(), BucketError>)>;
+type WriteResults = Vec<(String, Result<(), BucketError>)>;
 
 /// Writes twenty objects with distinct keys under random faults.
-async fn random_run(seed: u64) -> (Outcomes, BTreeMap<String, Bytes>) {
+async fn random_run(seed: u64) -> (WriteResults, BTreeMap<String, Bytes>) {
     let bucket = MemoryBucket::new();
     let chances = FaultProbabilities {
         request_lost: 100,
@@ -246,7 +246,7 @@ async fn check_detects_lagging_listings() {
 }
 
 #[tokio::test]
-async fn the_check_of_a_server_that_does_not_answer_proves_nothing() {
+async fn the_check_of_an_unresponsive_server_proves_nothing() {
     let bucket = MemoryBucket::new();
     let client = bucket.new_shared_client();
     client.set_down(true);

@@ -16,7 +16,7 @@ use crate::bucket::assert_fails;
 
 /// A scripted reaction to a request.
 #[derive(Clone, Debug)]
-enum Reply {
+enum ScriptedResponse {
     /// Sends these bytes and closes the connection.
     Bytes(Vec<u8>),
     /// Closes the connection.
@@ -28,19 +28,19 @@ enum Reply {
 }
 
 /// A server that sends its replies in order, then repeats the last one.
-struct Script {
+struct ScriptedServer {
     address: String,
     seen: Arc<Mutex<Vec<String>>>,
     server: JoinHandle<()>,
 }
 
-impl Script {
-    async fn new(replies: Vec<Reply>) -> Script {
+impl ScriptedServer {
+    async fn new(replies: Vec<ScriptedResponse>) -> ScriptedServer {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("bind");
         let address = listener.local_addr().expect("bound").to_string();
         let seen = Arc::new(Mutex::new(Vec::new()));
         let server = tokio::spawn(serve(listener, replies, Arc::clone(&seen)));
-        Script {
+        ScriptedServer {
             address,
             seen,
             server,
@@ -57,13 +57,17 @@ impl Script {
     }
 }
 
-impl Drop for Script {
+impl Drop for ScriptedServer {
     fn drop(&mut self) {
         self.server.abort();
     }
 }
 
-async fn serve(listener: TcpListener, replies: Vec<Reply>, seen: Arc<Mutex<Vec<String>>>) {
+async fn serve(
+    listener: TcpListener,
+    replies: Vec<ScriptedResponse>,
+    seen: Arc<Mutex<Vec<String>>>,
+) {
     let mut kept = Vec::new();
     loop {
         let (mut stream, _) = listener.accept().await.expect("accept");
@@ -76,14 +80,14 @@ async fn serve(listener: TcpListener, replies: Vec<Reply>, seen: Arc<Mutex<Vec<S
             seen.len() - 1
         };
         match &replies[number.min(replies.len() - 1)] {
-            Reply::Bytes(bytes) => {
+            ScriptedResponse::Bytes(bytes) => {
                 // The client may already have disconnected.
                 let _ = stream.write_all(bytes).await;
                 let _ = stream.shutdown().await;
             }
-            Reply::Close => {}
-            Reply::Silence => kept.push(stream),
-            Reply::Stall(bytes) => {
+            ScriptedResponse::Close => {}
+            ScriptedResponse::Silence => kept.push(stream),
+            ScriptedResponse::Stall(bytes) => {
                 let _ = stream.write_all(bytes).await;
                 kept.push(stream);
             }
@@ -150,44 +154,44 @@ fn bucket_at(address: &str, attempt_time_max: Duration) -> S3Bucket {
     S3Bucket::new(options).expect("right options")
 }
 
-fn reply(status: &str, headers: &str, body: &str) -> Reply {
+fn reply(status: &str, headers: &str, body: &str) -> ScriptedResponse {
     let len = body.len();
     let head = format!("HTTP/1.1 {status}\r\nContent-Length: {len}\r\nConnection: close\r\n");
-    Reply::Bytes(format!("{head}{headers}\r\n{body}").into_bytes())
+    ScriptedResponse::Bytes(format!("{head}{headers}\r\n{body}").into_bytes())
 }
 
-fn error(status: &str, code: &str) -> Reply {
+fn error(status: &str, code: &str) -> ScriptedResponse {
     let body = format!("<Error><Code>{code}</Code><Message>the message</Message></Error>");
     reply(status, "", &body)
 }
 
 /// `body` as the part of an object that begins at `first`.
-fn part(first: u64, body: &str, total: &str) -> Reply {
+fn part(first: u64, body: &str, total: &str) -> ScriptedResponse {
     let last = first + body.len() as u64 - 1;
     partial(&format!("bytes {first}-{last}/{total}"), body)
 }
 
-fn partial(range: &str, body: &str) -> Reply {
+fn partial(range: &str, body: &str) -> ScriptedResponse {
     let header = format!("Content-Range: {range}\r\n");
     reply("206 Partial Content", &header, body)
 }
 
-fn raw(text: &str) -> Reply {
-    Reply::Bytes(text.as_bytes().to_vec())
+fn raw(text: &str) -> ScriptedResponse {
+    ScriptedResponse::Bytes(text.as_bytes().to_vec())
 }
 
-fn listing(is_truncated: bool, keys: &[&str]) -> Reply {
+fn listing(is_truncated: bool, keys: &[&str]) -> ScriptedResponse {
     let truncated = format!("<IsTruncated>{is_truncated}</IsTruncated>");
     listing_with(&truncated, keys)
 }
 
 /// A page without keys that is not the last one.
-fn listing_without_keys(continuation: &str) -> Reply {
+fn listing_without_keys(continuation: &str) -> ScriptedResponse {
     let next = format!("<NextContinuationToken>{continuation}</NextContinuationToken>");
     listing_with(&format!("<IsTruncated>true</IsTruncated>{next}"), &[])
 }
 
-fn listing_with(fields: &str, keys: &[&str]) -> Reply {
+fn listing_with(fields: &str, keys: &[&str]) -> ScriptedResponse {
     let objects: String = keys
         .iter()
         .map(|key| {
@@ -202,14 +206,14 @@ fn listing_with(fields: &str, keys: &[&str]) -> Reply {
 }
 
 /// Reads bytes 2..6 and returns the result and the request count.
-async fn range_read(replies: Vec<Reply>) -> (Result<Bytes, BucketError>, usize) {
-    let script = Script::new(replies).await;
+async fn range_read(replies: Vec<ScriptedResponse>) -> (Result<Bytes, BucketError>, usize) {
+    let script = ScriptedServer::new(replies).await;
     let got = script.bucket().get_range("k", 2..6).await;
     (got, script.seen().len())
 }
 
 #[tokio::test]
-async fn a_range_is_exactly_what_was_asked_for_or_an_error() {
+async fn a_range_is_exactly_what_was_requested_or_an_error() {
     let truncated = |len| {
         let key = "k".to_owned();
         Err(BucketError::Truncated {
@@ -276,10 +280,10 @@ async fn a_truncated_body_is_retried_and_then_an_error() {
 }
 
 #[tokio::test]
-async fn no_more_of_an_object_is_read_than_was_asked_for() {
+async fn no_more_of_an_object_is_read_than_was_requested() {
     // The server declares more bytes than fit in memory, and sends none.
     let huge = raw("HTTP/1.1 200 OK\r\nContent-Length: 1000000000000000\r\n\r\n");
-    let script = Script::new(vec![huge]).await;
+    let script = ScriptedServer::new(vec![huge]).await;
     let got = script.bucket().get("k", 1 << 20).await;
     let expected = BucketError::TooLong {
         key: "k".to_owned(),
@@ -290,14 +294,14 @@ async fn no_more_of_an_object_is_read_than_was_asked_for() {
 
     let unknown =
         raw("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
-    let script = Script::new(vec![unknown]).await;
+    let script = ScriptedServer::new(vec![unknown]).await;
     assert_fails!(script.bucket().get("k", 1 << 20).await, InvalidResponse);
 }
 
 #[tokio::test]
 async fn a_write_that_may_have_been_applied_is_not_retried() {
     let unclear = [
-        Reply::Close,
+        ScriptedResponse::Close,
         error("500 Internal Server Error", "InternalError"),
         error("503 Service Unavailable", "ServiceUnavailable"),
         reply("502 Bad Gateway", "", "<html>no"),
@@ -305,7 +309,7 @@ async fn a_write_that_may_have_been_applied_is_not_retried() {
         raw("this is not HTTP\r\n\r\n"),
     ];
     for lost in unclear {
-        let script = Script::new(vec![lost.clone(), reply("200 OK", "", "")]).await;
+        let script = ScriptedServer::new(vec![lost.clone(), reply("200 OK", "", "")]).await;
         let got = script.bucket().put("k", Bytes::from_static(b"body")).await;
         assert!(
             matches!(got, Err(BucketError::Unclear { .. })),
@@ -321,7 +325,7 @@ async fn a_write_that_may_have_been_applied_is_not_retried() {
 #[tokio::test]
 async fn a_throttled_write_is_retried() {
     let put = async |replies| {
-        let script = Script::new(replies).await;
+        let script = ScriptedServer::new(replies).await;
         let bucket = script.bucket();
         let got = bucket.put("k", Bytes::from_static(b"body")).await;
         let counted = bucket.counters().put;
@@ -335,14 +339,14 @@ async fn a_throttled_write_is_retried() {
     let (got, counted) = put(vec![slow()]).await;
     assert_fails!(got, Busy);
     assert_eq!(counted, (3, 3, 2));
-    let (got, counted) = put(vec![slow(), Reply::Close, done()]).await;
+    let (got, counted) = put(vec![slow(), ScriptedResponse::Close, done()]).await;
     assert_fails!(got, Unclear);
     assert_eq!(counted, (2, 1, 1));
 }
 
 #[tokio::test]
-async fn a_write_without_an_answer_in_time_is_unclear() {
-    let script = Script::new(vec![Reply::Silence]).await;
+async fn a_write_that_times_out_has_an_unknown_outcome() {
+    let script = ScriptedServer::new(vec![ScriptedResponse::Silence]).await;
     let bucket = bucket_at(&script.address, Duration::from_millis(50));
     let got = bucket.put("k", Bytes::from_static(b"body")).await;
     assert_fails!(got, Unclear);
@@ -351,9 +355,9 @@ async fn a_write_without_an_answer_in_time_is_unclear() {
 
 /// Regression: a stalled body got the timeout of a whole transfer over a slow link.
 #[tokio::test]
-async fn an_answer_that_stops_is_noticed_soon() {
+async fn a_stalled_response_is_noticed_soon() {
     let begun = b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\nabc".to_vec();
-    let script = Script::new(vec![Reply::Stall(begun)]).await;
+    let script = ScriptedServer::new(vec![ScriptedResponse::Stall(begun)]).await;
     let bucket = bucket_at(&script.address, Duration::from_millis(50));
     let got = timeout(Duration::from_secs(60), bucket.get("k", 1 << 30)).await;
     assert_fails!(got.expect("not after hours"), Unreachable);
@@ -362,7 +366,8 @@ async fn an_answer_that_stops_is_noticed_soon() {
 #[tokio::test]
 async fn reads_and_deletions_are_retried() {
     let slow = || error("503 Slow Down", "SlowDown");
-    let (got, requests) = range_read(vec![slow(), Reply::Close, part(2, "cdef", "9")]).await;
+    let (got, requests) =
+        range_read(vec![slow(), ScriptedResponse::Close, part(2, "cdef", "9")]).await;
     assert_eq!((got, requests), (Ok(Bytes::from_static(b"cdef")), 3));
     let (got, requests) = range_read(vec![slow()]).await;
     assert_fails!(got, Busy);
@@ -371,14 +376,18 @@ async fn reads_and_deletions_are_retried() {
     assert_fails!(got, Unreachable);
     assert_eq!(requests, 3);
 
-    let script = Script::new(vec![Reply::Close, reply("204 No Content", "", "")]).await;
+    let script = ScriptedServer::new(vec![
+        ScriptedResponse::Close,
+        reply("204 No Content", "", ""),
+    ])
+    .await;
     assert_eq!(script.bucket().delete("k").await, Ok(()));
     // The first attempt may still be applied, although the retries were refused.
-    let script = Script::new(vec![Reply::Close, slow()]).await;
+    let script = ScriptedServer::new(vec![ScriptedResponse::Close, slow()]).await;
     assert_fails!(script.bucket().delete("k").await, Unclear);
-    let script = Script::new(vec![error("404 Not Found", "NoSuchKey")]).await;
+    let script = ScriptedServer::new(vec![error("404 Not Found", "NoSuchKey")]).await;
     assert_eq!(script.bucket().delete("k").await, Ok(()));
-    let script = Script::new(vec![error("404 Not Found", "NoSuchBucket")]).await;
+    let script = ScriptedServer::new(vec![error("404 Not Found", "NoSuchBucket")]).await;
     assert_fails!(script.bucket().delete("k").await, NoBucket);
 }
 
@@ -386,7 +395,7 @@ async fn reads_and_deletions_are_retried() {
 #[tokio::test]
 async fn a_deletion_shows_whether_old_versions_are_kept() {
     let keeps_versions = async |headers: &str| {
-        let script = Script::new(vec![reply("204 No Content", headers, "")]).await;
+        let script = ScriptedServer::new(vec![reply("204 No Content", headers, "")]).await;
         let bucket = script.bucket();
         bucket.delete("k").await.expect("deleted");
         bucket.health().keeps_versions
@@ -432,7 +441,7 @@ async fn breaker_opens_after_five_connection_failures() {
 #[tokio::test]
 async fn listing_order_is_validated() {
     let of = |keys: &'static [&'static str]| listing(false, keys);
-    let script = Script::new(vec![of(&["cluster/a", "cluster/b/c"])]).await;
+    let script = ScriptedServer::new(vec![of(&["cluster/a", "cluster/b/c"])]).await;
     let page = script.bucket().list("", None).await.expect("listed");
     let keys: Vec<&str> = page
         .objects
@@ -454,7 +463,7 @@ async fn listing_order_is_validated() {
         listing(true, &[]),
     ];
     for lie in lies {
-        let script = Script::new(vec![lie.clone()]).await;
+        let script = ScriptedServer::new(vec![lie.clone()]).await;
         let got = script.bucket().list("", Some("1")).await;
         assert!(
             matches!(got, Err(BucketError::InvalidResponse { .. })),
@@ -471,23 +480,23 @@ async fn a_page_without_keys_is_not_the_end_of_a_listing() {
         listing_without_keys("two"),
         listing(false, &["cluster/b"]),
     ];
-    let script = Script::new(replies).await;
+    let script = ScriptedServer::new(replies).await;
     // A key that only another program would write.
     let page = script.bucket().list("", Some("a b")).await.expect("listed");
     assert_eq!((page.objects[0].key.as_str(), page.is_last), ("b", true));
-    let asked = |continuation: &str| {
+    let requested = |continuation: &str| {
         format!(
             "GET /attic/?list-type=2&prefix=cluster%2F{continuation}&start-after=cluster%2Fa%20b HTTP/1.1"
         )
     };
     let continued = ["", "&continuation-token=one", "&continuation-token=two"];
-    assert_eq!(script.seen(), continued.map(asked));
+    assert_eq!(script.seen(), continued.map(requested));
 }
 
 #[tokio::test]
 async fn a_failed_write_says_nothing_about_reads() {
     for status in ["400 Bad Request", "403 Forbidden", "500 Error", "507 Full"] {
-        let script = Script::new(vec![error(status, "Unheard")]).await;
+        let script = ScriptedServer::new(vec![error(status, "Unheard")]).await;
         let bucket = script.bucket();
         bucket.put("k", Bytes::new()).await.expect_err("refused");
         assert!(!bucket.health().reads_fail, "{status}");
@@ -498,7 +507,7 @@ async fn a_failed_write_says_nothing_about_reads() {
 
 #[tokio::test]
 async fn cold_storage_is_distinguished_from_denial() {
-    let script = Script::new(vec![error("403 Forbidden", "InvalidObjectState")]).await;
+    let script = ScriptedServer::new(vec![error("403 Forbidden", "InvalidObjectState")]).await;
     let bucket = script.bucket();
     let got = bucket.get("k", 10).await.expect_err("it is archived");
     assert!(matches!(got, BucketError::Archived { .. }), "{got:?}");
@@ -507,7 +516,7 @@ async fn cold_storage_is_distinguished_from_denial() {
 
 #[tokio::test]
 async fn denials_give_the_cause_without_leaking_the_secret() {
-    let script = Script::new(vec![error("403 Forbidden", "SignatureDoesNotMatch")]).await;
+    let script = ScriptedServer::new(vec![error("403 Forbidden", "SignatureDoesNotMatch")]).await;
     let bucket = script.bucket();
     let got = bucket.get("k", 10).await.expect_err("refused");
     let text = format!("{got} {got:?} {bucket:?} {:?}", bucket.health());
@@ -523,7 +532,7 @@ async fn denials_give_the_cause_without_leaking_the_secret() {
     // A denial from a server with a skewed clock.
     let body = "<Error><Code>AccessDenied</Code></Error>";
     let date = "Date: Thu, 01 Jan 2015 00:00:00 GMT\r\n";
-    let script = Script::new(vec![reply("403 Forbidden", date, body)]).await;
+    let script = ScriptedServer::new(vec![reply("403 Forbidden", date, body)]).await;
     let bucket = script.bucket();
     assert_fails!(bucket.get("k", 10).await, ClockSkew);
     let ahead = bucket

@@ -90,10 +90,10 @@ fn writer_makes_the_bytes_of_nix_from_every_golden_tree() {
 
 #[test]
 fn split_point_does_not_affect_parsing() {
-    let whole = golden::bytes("nar/tree.nar");
-    let expected = parse(&whole);
-    for at in 0..=whole.len() {
-        let (head, tail) = whole.split_at(at);
+    let complete = golden::bytes("nar/tree.nar");
+    let expected = parse(&complete);
+    for at in 0..=complete.len() {
+        let (head, tail) = complete.split_at(at);
         let mut parser = NarParser::new(NarLimits::default());
         parser.push(head).and_then(|()| parser.push(tail)).unwrap();
         assert_eq!(parser.finish(), expected, "cut at {at}");
@@ -103,9 +103,9 @@ fn split_point_does_not_affect_parsing() {
 #[test]
 fn a_nar_without_its_end_is_truncated_wherever_it_ends() {
     for name in ["nar/tree.nar", "nar/link.nar", "nar/single.nar"] {
-        let whole = golden::bytes(name);
-        for len in 0..whole.len() {
-            let error = parse(&whole[..len]).unwrap_err();
+        let complete = golden::bytes(name);
+        for len in 0..complete.len() {
+            let error = parse(&complete[..len]).unwrap_err();
             assert!(matches!(error, NarError::Truncated { offset } if offset <= len as u64));
         }
     }
@@ -345,10 +345,10 @@ fn contents_larger_than_memory_are_skipped() {
 
 #[test]
 fn writer_refuses_what_would_not_be_a_nar() {
-    type Step = fn(&mut NarWriter<fn(&[u8])>) -> Result<(), NarWriteError>;
-    let begin: Step = |w| w.directory_begin();
+    type WriterCall = fn(&mut NarWriter<fn(&[u8])>) -> Result<(), NarWriteError>;
+    let begin: WriterCall = |w| w.directory_begin();
     let sequence = "call out of sequence";
-    let rows: &[(&[Step], &str)] = &[
+    let rows: &[(&[WriterCall], &str)] = &[
         (&[|w| w.entry(b"a")], sequence),
         (&[|w| w.directory_end()], sequence),
         (&[|w| w.contents(b"x")], sequence),
@@ -400,13 +400,13 @@ fn writer_refuses_what_would_not_be_a_nar() {
 
 /// A file-system tree with names and targets that JSON can carry.
 #[derive(Debug, Clone)]
-enum Tree {
+enum FileTree {
     File { executable: bool, contents: Vec<u8> },
     Link(String),
-    Directory(BTreeMap<String, Tree>),
+    Directory(BTreeMap<String, FileTree>),
 }
 
-impl Tree {
+impl FileTree {
     fn write<S: FnMut(&[u8])>(&self, writer: &mut NarWriter<S>) -> Result<(), NarWriteError> {
         match self {
             Self::File {
@@ -466,20 +466,22 @@ impl Tree {
 fn rebuilt(listing: &str, nar: &[u8]) -> Vec<u8> {
     let listing: Value = serde_json::from_str(listing).unwrap();
     assert_eq!(listing["version"], 1);
-    Tree::listed(&listing["root"], nar).to_nar()
+    FileTree::listed(&listing["root"], nar).to_nar()
 }
 
-fn any_tree() -> impl Strategy<Value = Tree> {
+fn any_tree() -> impl Strategy<Value = FileTree> {
     let leaf = prop_oneof![
-        (any::<bool>(), vec(any::<u8>(), 0..40)).prop_map(|(executable, contents)| Tree::File {
-            executable,
-            contents
+        (any::<bool>(), vec(any::<u8>(), 0..40)).prop_map(|(executable, contents)| {
+            FileTree::File {
+                executable,
+                contents,
+            }
         }),
-        "[^\0]{1,20}".prop_map(Tree::Link),
+        "[^\0]{1,20}".prop_map(FileTree::Link),
     ];
     leaf.prop_recursive(4, 32, 6, |inner| {
         let names = "[^\0/]{1,12}".prop_filter("dots", |name| name != "." && name != "..");
-        btree_map(names, inner, 0..6).prop_map(Tree::Directory)
+        btree_map(names, inner, 0..6).prop_map(FileTree::Directory)
     })
 }
 
@@ -504,12 +506,12 @@ fn any_damaged_nar() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Parses `nar` in pieces, cycling through the lengths in `cuts`.
-fn parse_in_pieces(nar: &[u8], cuts: &[usize]) -> Result<NarListing, NarError> {
+fn parse_in_parts(nar: &[u8], cuts: &[usize]) -> Result<NarListing, NarError> {
     let mut parser = NarParser::new(NarLimits::default());
     let mut rest = nar;
     for len in cuts.iter().cycle() {
-        let (piece, tail) = rest.split_at((*len).min(rest.len()));
-        parser.push(piece)?;
+        let (part, tail) = rest.split_at((*len).min(rest.len()));
+        parser.push(part)?;
         rest = tail;
         if rest.is_empty() {
             break;
@@ -528,7 +530,7 @@ proptest! {
 
     #[test]
     fn how_bytes_are_split_never_changes_the_result(nar in any_damaged_nar(), cuts in vec(1usize..50, 1..6)) {
-        prop_assert_eq!(parse_in_pieces(&nar, &cuts), parse(&nar));
+        prop_assert_eq!(parse_in_parts(&nar, &cuts), parse(&nar));
     }
 
     #[test]

@@ -83,8 +83,8 @@ fn every_field_of_a_golden_file_is_understood() {
 
 #[test]
 fn tolerated_variants_parse_as_in_nix() {
-    type Holds = fn(&NarInfo) -> bool;
-    let rows: &[(String, Holds)] = &[
+    type NarInfoPredicate = fn(&NarInfo) -> bool;
+    let rows: &[(String, NarInfoPredicate)] = &[
         (BASE.to_owned(), |info| info.info.nar_size == 288),
         (BASE.split_inclusive('\n').rev().collect(), |info| {
             info.info.nar_size == 288
@@ -129,9 +129,9 @@ fn tolerated_variants_parse_as_in_nix() {
             |info| info.info.signatures.len() == 2,
         ),
     ];
-    for (text, holds) in rows {
+    for (text, predicate) in rows {
         let info = parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"));
-        assert!(holds(&info), "{text}");
+        assert!(predicate(&info), "{text}");
     }
 }
 

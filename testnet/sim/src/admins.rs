@@ -13,8 +13,8 @@ use attic_p2p::record::{CacheConfig, Record, RemovalReason, RemovalRecord};
 use attic_p2p::signed::Signed;
 use attic_store::{SecretKey, StorePathHash};
 
-use crate::admins::member::Member;
-use crate::credentials::Credentials;
+use crate::admins::member::SimulatedMember;
+use crate::credentials::ClusterCredentials;
 use crate::seed::TestRng;
 
 mod member;
@@ -30,44 +30,44 @@ pub enum Mutant {
 
 /// Runs one schedule, heals the cluster, and returns the invariants that do not hold.
 pub fn run(seed: u64, mutant: Option<Mutant>) -> Vec<&'static str> {
-    let mut world = World::new(seed, mutant);
+    let mut world = AdminSimulation::new(seed, mutant);
     for step in 0..STEPS {
         world.step(step);
     }
     world.sides = [0; MEMBERS];
-    let has_settled = (0..ROUNDS_MAX).any(|_| !world.meet_all());
+    let has_settled = (0..ROUNDS_MAX).any(|_| !world.sync_all());
     let checks = [("publishing stops", has_settled)]
         .into_iter()
-        .chain(world.checks());
+        .chain(world.check_invariants());
     checks
-        .filter_map(|(invariant, holds)| (!holds).then_some(invariant))
+        .filter_map(|(invariant, is_satisfied)| (!is_satisfied).then_some(invariant))
         .collect()
 }
 
-struct World {
+struct AdminSimulation {
     random: TestRng,
     mutant: Option<Mutant>,
-    credentials: Credentials,
-    members: Vec<Member>,
+    credentials: ClusterCredentials,
+    members: Vec<SimulatedMember>,
     /// Members on the same side reach each other.
     sides: [u64; MEMBERS],
-    expected: Expected,
+    expected: ExpectedState,
 }
 
 /// The outcome of all changes, whichever side made them.
 #[derive(Default)]
-struct Expected {
+struct ExpectedState {
     paths: BTreeSet<StorePathHash>,
     /// Keys that nobody has dropped, each with its earliest end.
     keys: BTreeMap<String, Option<UnixTime>>,
     is_destroyed: bool,
 }
 
-impl World {
-    fn new(seed: u64, mutant: Option<Mutant>) -> World {
-        let credentials = Credentials::new(seed);
+impl AdminSimulation {
+    fn new(seed: u64, mutant: Option<Mutant>) -> AdminSimulation {
+        let credentials = ClusterCredentials::new(seed);
         let mut members: Vec<_> = (0..MEMBERS)
-            .map(|number| Member::new(&credentials, number))
+            .map(|number| SimulatedMember::new(&credentials, number))
             .collect();
         let mut config = credentials.first_config();
         config.begin_history();
@@ -76,18 +76,18 @@ impl World {
         members[0]
             .logs
             .append(&[Record::Cache(Signed::new(config, &credentials.owner))]);
-        let mut world = World {
+        let mut world = AdminSimulation {
             random: TestRng::new(seed),
             mutant,
             credentials,
             members,
             sides: [0; MEMBERS],
-            expected: Expected {
+            expected: ExpectedState {
                 keys,
-                ..Expected::default()
+                ..ExpectedState::default()
             },
         };
-        world.meet_all();
+        world.sync_all();
         world
     }
 
@@ -95,7 +95,7 @@ impl World {
         let [at, other] = [(); 2].map(|()| self.random.below(MEMBERS as u64) as usize);
         match self.random.below(12) {
             0 => self.sides = self.sides.map(|_| self.random.below(3)),
-            1..=3 => self.meet(at, other),
+            1..=3 => self.sync_from(at, other),
             4 => self.members[at].logs.checkpoint(),
             5 | 6 => self.push_or_remove(at, step),
             _ => {
@@ -204,10 +204,10 @@ impl World {
             .cache(self.credentials.cache())?
             .clone();
         config.version += 1;
-        Some(self.merged(at).unwrap_or(config))
+        Some(self.merged_config(at).unwrap_or(config))
     }
 
-    fn merged(&self, at: usize) -> Option<CacheConfig> {
+    fn merged_config(&self, at: usize) -> Option<CacheConfig> {
         if self.mutant == Some(Mutant::NeverMerges) {
             return None;
         }
@@ -224,24 +224,24 @@ impl World {
     }
 
     /// Returns whether anything has changed.
-    fn meet_all(&mut self) -> bool {
-        let state = |member: &Member| (member.logs.directory.tips(), member.has_key);
+    fn sync_all(&mut self) -> bool {
+        let state = |member: &SimulatedMember| (member.logs.directory.tips(), member.has_key);
         let before: Vec<_> = self.members.iter().map(state).collect();
         for pair in 0..MEMBERS * MEMBERS {
-            self.meet(pair / MEMBERS, pair % MEMBERS);
+            self.sync_from(pair / MEMBERS, pair % MEMBERS);
         }
         !self.members.iter().map(state).eq(before)
     }
 
     /// `at` fetches the logs of `other`, and acts on them. `other` learns nothing.
-    fn meet(&mut self, at: usize, other: usize) {
+    fn sync_from(&mut self, at: usize, other: usize) {
         if self.sides[at] != self.sides[other] {
             return;
         }
         let segments = self.members[other]
             .logs
             .segments_for(&self.members[at].logs);
-        self.members[at].logs.take(&segments);
+        self.members[at].logs.apply_segments(&segments);
         let me = &self.members[at];
         let peer = &self.members[other];
         let has_other_admin = me.admins().iter().any(|id| *id != me.id);
@@ -259,7 +259,7 @@ impl World {
             None => {}
         }
         self.renew(at, other);
-        if let Some(merged) = self.merged(at)
+        if let Some(merged) = self.merged_config(at)
             && self.members[at].is_admin()
         {
             self.publish(at, merged);
@@ -270,7 +270,7 @@ impl World {
         let member = &self.members[at];
         let issuer = &self.members[by];
         let old = member.logs.certificate.value();
-        if !issuer.issues() {
+        if !issuer.is_issuer() {
             return;
         }
         let Some(rights) = issuer.rights(member.id) else {
@@ -282,7 +282,7 @@ impl World {
         }
     }
 
-    fn checks(&self) -> [(&'static str, bool); 8] {
+    fn check_invariants(&self) -> [(&'static str, bool); 8] {
         let cache = self.credentials.cache();
         let first = &self.members[0];
         let expected = &self.expected;
@@ -294,8 +294,9 @@ impl World {
                 .map(|key| (key.to_string(), config.key_end(key)))
         });
         let paths = BTreeSet::from_iter(first.logs.directory.paths(cache, None, usize::MAX));
-        let all = |holds: &dyn Fn(&Member) -> bool| self.members.iter().all(holds);
-        let is_certified = |member: &Member| {
+        let all =
+            |is_satisfied: &dyn Fn(&SimulatedMember) -> bool| self.members.iter().all(is_satisfied);
+        let is_certified = |member: &SimulatedMember| {
             member
                 .rights(member.id)
                 .is_none_or(|rights| !rights.exceeds(member.logs.certificate.value()))
@@ -307,7 +308,7 @@ impl World {
             ),
             (
                 "an administrator is left",
-                self.members.iter().any(Member::is_admin),
+                self.members.iter().any(SimulatedMember::is_admin),
             ),
             (
                 "exactly the administrators have the key",

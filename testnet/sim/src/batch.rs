@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::channel;
 use std::thread;
 
-use crate::outcome::{Options, Outcome};
+use crate::outcome::{RunOptions, RunOutcome};
 use crate::scenario::Scenario;
 use crate::simulation::run;
 
@@ -15,11 +15,11 @@ use crate::simulation::run;
 /// A panic is reported as a violation. **Order**: by seed.
 pub fn run_seeds(
     scenario: &Scenario,
-    options: &Options,
+    options: &RunOptions,
     seeds: u64,
     threads: usize,
-) -> Vec<Outcome> {
-    let one = |seed| run_caught(scenario, &Options { seed, ..*options });
+) -> Vec<RunOutcome> {
+    let one = |seed| run_catching_panics(scenario, &RunOptions { seed, ..*options });
     in_parallel(options.seed..options.seed + seeds, threads, one)
 }
 
@@ -45,17 +45,17 @@ pub(crate) fn in_parallel<T: Send>(
 }
 
 /// As many threads as the machine has processors.
-pub fn threads() -> usize {
+pub fn thread_count() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
 }
 
-fn run_caught(scenario: &Scenario, options: &Options) -> Outcome {
+fn run_catching_panics(scenario: &Scenario, options: &RunOptions) -> RunOutcome {
     let caught = catch_unwind(AssertUnwindSafe(|| run(scenario, options)));
     caught.unwrap_or_else(|panic| {
         let text = panic
             .downcast_ref::<String>()
             .cloned()
             .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        Outcome::panicked(scenario, options, text.unwrap_or_default())
+        RunOutcome::panicked(scenario, options, text.unwrap_or_default())
     })
 }

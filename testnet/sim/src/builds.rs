@@ -9,8 +9,8 @@ use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::NodeId;
 use attic_p2p::time::UnixMillis;
 
-use crate::builds::graph::Graph;
-use crate::builds::machine::{CACHE, Machine};
+use crate::builds::graph::DerivationGraph;
+use crate::builds::machine::{BuildMachine, CACHE};
 use crate::event_queue::EventQueue;
 use crate::seed::TestRng;
 
@@ -21,7 +21,7 @@ pub use self::machine::{Mutant, WAIT_MAX};
 
 /// The fault of the last machine. That machine runs builds only with the first three variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum MachineFault {
     /// Nothing.
     None,
     /// Its node restarts now and then, and a tenth of all messages is lost or late.
@@ -40,7 +40,7 @@ pub enum Fault {
 
 /// The measurements of one run, over the machines without a fault.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct BuildRunResult {
     /// The size of the graph.
     pub derivations: usize,
     /// Builds on all machines.
@@ -58,11 +58,11 @@ pub struct Outcome {
 }
 
 /// Runs one schedule.
-pub fn run(seed: u64, fault: Fault, mutant: Option<Mutant>) -> Outcome {
+pub fn run(seed: u64, fault: MachineFault, mutant: Option<Mutant>) -> BuildRunResult {
     let mut random = TestRng::new(seed);
-    let graph = Graph::random(&mut random);
-    let machines = (0..3 + random.below(3)).map(|_| Machine::new(&mut random, mutant));
-    let mut world = World {
+    let graph = DerivationGraph::random(&mut random);
+    let machines = (0..3 + random.below(3)).map(|_| BuildMachine::new(&mut random, mutant));
+    let mut world = BuildSimulation {
         machines: machines.collect(),
         events: EventQueue::default(),
         asleep_at: UnixMillis(1000 + random.below(8000)),
@@ -71,20 +71,24 @@ pub fn run(seed: u64, fault: Fault, mutant: Option<Mutant>) -> Outcome {
         graph,
         fault,
     };
-    world.events.at(Duration::ZERO, Event::Step);
+    world.events.at(Duration::ZERO, BuildSimEvent::Step);
     let mut end = TIME_MAX;
     while let Some(event) = world.events.next(end) {
         world.handle(event);
-        if end == TIME_MAX && world.healthy().all(|machine| machine.took.is_some()) {
+        if end == TIME_MAX
+            && world
+                .healthy_machines()
+                .all(|machine| machine.took.is_some())
+        {
             end = world.events.now() + 4 * LEASE;
         }
     }
-    let healthy = || world.healthy();
-    Outcome {
+    let healthy = || world.healthy_machines();
+    BuildRunResult {
         derivations: world.graph.len(),
         builds: world.machines.iter().map(|machine| machine.builds).sum(),
         alone: healthy()
-            .map(|machine| world.graph.time_with(machine.slots))
+            .map(|machine| world.graph.time_with_slots(machine.slots))
             .max()
             .unwrap_or_default(),
         together: healthy().try_fold(Duration::ZERO, |most, machine| {
@@ -102,18 +106,18 @@ pub fn run(seed: u64, fault: Fault, mutant: Option<Mutant>) -> Outcome {
     }
 }
 
-struct World {
+struct BuildSimulation {
     random: TestRng,
-    graph: Graph,
-    machines: Vec<Machine>,
-    events: EventQueue<Event>,
-    fault: Fault,
+    graph: DerivationGraph,
+    machines: Vec<BuildMachine>,
+    events: EventQueue<BuildSimEvent>,
+    fault: MachineFault,
     asleep_at: UnixMillis,
     /// The time of the last report by a machine without a fault.
     last_report: UnixMillis,
 }
 
-enum Event {
+enum BuildSimEvent {
     Step,
     Report {
         from: usize,
@@ -127,46 +131,46 @@ enum Event {
     },
 }
 
-impl World {
+impl BuildSimulation {
     fn now(&self) -> UnixMillis {
         UnixMillis(0).plus(self.events.now())
     }
 
-    fn healthy(&self) -> impl Iterator<Item = &Machine> {
-        let faulty = usize::from(self.fault != Fault::None);
+    fn healthy_machines(&self) -> impl Iterator<Item = &BuildMachine> {
+        let faulty = usize::from(self.fault != MachineFault::None);
         self.machines[..self.machines.len() - faulty].iter()
     }
 
-    fn fault_of(&self, at: usize) -> Fault {
+    fn fault_of(&self, at: usize) -> MachineFault {
         match self.fault {
-            _ if at + 1 < self.machines.len() => Fault::None,
-            Fault::FallsAsleep if self.now() >= self.asleep_at => Fault::Silent,
+            _ if at + 1 < self.machines.len() => MachineFault::None,
+            MachineFault::FallsAsleep if self.now() >= self.asleep_at => MachineFault::Silent,
             fault => fault,
         }
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: BuildSimEvent) {
         let now = self.now();
         match event {
-            Event::Step => {
+            BuildSimEvent::Step => {
                 (0..self.machines.len()).for_each(|at| self.step(at));
-                self.events.after(STEP, Event::Step);
+                self.events.after(STEP, BuildSimEvent::Step);
             }
-            Event::Report { from, to, report } => {
+            BuildSimEvent::Report { from, to, report } => {
                 let sender = self.machines[from].id;
                 self.machines[to].claims.receive(sender, report, now);
                 let reply = self.report_of(to).filter(|_| !self.is_lost());
                 let delay = reply.as_ref().map_or(REQUEST_DEADLINE, |_| self.delay());
                 self.events.after(
                     delay,
-                    Event::Reply {
+                    BuildSimEvent::Reply {
                         from: to,
                         to: from,
                         reply,
                     },
                 );
             }
-            Event::Reply { from, to, reply } => {
+            BuildSimEvent::Reply { from, to, reply } => {
                 let sender = self.machines[from].id;
                 self.machines[to].claims.record_reply(sender, reply, now);
             }
@@ -184,37 +188,45 @@ impl World {
             .filter(|id| *id != me)
             .collect();
         let due = match fault {
-            Fault::Restarts if self.random.chance(0.002) => return self.machines[at].restart(now),
-            Fault::None | Fault::Restarts | Fault::FallsAsleep => {
+            MachineFault::Restarts if self.random.chance(0.002) => {
+                return self.machines[at].restart(now);
+            }
+            MachineFault::None | MachineFault::Restarts | MachineFault::FallsAsleep => {
                 let fetched = self.machines[at].fetches_due(now);
                 for (derivation, builder) in fetched {
                     let builder = self.number_of(builder);
-                    let arrives = self.fault_of(builder) != Fault::Silent
+                    let arrives = self.fault_of(builder) != MachineFault::Silent
                         && self.machines[builder].has(derivation);
                     self.machines[at].end_fetch(&self.graph, derivation, arrives);
                 }
                 self.machines[at].step(&self.graph, &audience, now);
                 self.machines[at].claims.take_due_recipients(&audience, now)
             }
-            Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll if now.0.is_multiple_of(500) => {
+            MachineFault::ClaimsAll | MachineFault::Flaps | MachineFault::OffersAll
+                if now.0.is_multiple_of(500) =>
+            {
                 audience
             }
-            Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll | Fault::Silent => Vec::new(),
+            MachineFault::ClaimsAll
+            | MachineFault::Flaps
+            | MachineFault::OffersAll
+            | MachineFault::Silent => Vec::new(),
         };
         for to in due {
             let from = at;
             let to = self.number_of(to);
-            if fault == Fault::None {
+            if fault == MachineFault::None {
                 self.last_report = now;
             }
             match self.report_of(from).filter(|_| !self.is_lost()) {
                 Some(report) => {
                     let delay = self.delay();
-                    self.events.after(delay, Event::Report { from, to, report });
+                    self.events
+                        .after(delay, BuildSimEvent::Report { from, to, report });
                 }
                 None => self.events.after(
                     REQUEST_DEADLINE,
-                    Event::Reply {
+                    BuildSimEvent::Reply {
                         from: to,
                         to: from,
                         reply: None,
@@ -239,13 +251,15 @@ impl World {
             }
         };
         Some(match self.fault_of(at) {
-            Fault::None | Fault::Restarts | Fault::FallsAsleep => {
+            MachineFault::None | MachineFault::Restarts | MachineFault::FallsAsleep => {
                 self.machines[at].claims.report(now)
             }
-            Fault::Silent => return None,
-            Fault::Flaps if now.0 % 8000 >= 6500 => lie(ClaimStage::Running, 0),
-            Fault::ClaimsAll | Fault::Flaps => lie(ClaimStage::Running, self.graph.len()),
-            Fault::OffersAll => lie(ClaimStage::Built, self.graph.len()),
+            MachineFault::Silent => return None,
+            MachineFault::Flaps if now.0 % 8000 >= 6500 => lie(ClaimStage::Running, 0),
+            MachineFault::ClaimsAll | MachineFault::Flaps => {
+                lie(ClaimStage::Running, self.graph.len())
+            }
+            MachineFault::OffersAll => lie(ClaimStage::Built, self.graph.len()),
         })
     }
 
@@ -257,7 +271,7 @@ impl World {
     }
 
     fn is_lost(&mut self) -> bool {
-        self.fault == Fault::Restarts && self.random.chance(0.05)
+        self.fault == MachineFault::Restarts && self.random.chance(0.05)
     }
 
     fn delay(&mut self) -> Duration {

@@ -1,7 +1,7 @@
 //! Simulates keepers garbage-collecting a shared bucket under faults, in virtual time.
 //!
-//! A [`Setting`] selects the faults. [`run`] executes the schedule of one seed, stops all faults,
-//! and returns measurements and violations in an [`Outcome`]. Runs are deterministic.
+//! A [`FaultProfile`] selects the faults. [`run`] executes the schedule of one seed, stops all faults,
+//! and returns measurements and violations in an [`CollectionRunResult`]. Runs are deterministic.
 //!
 //! The directories, signed logs, journals, plans, writers and collectors are the real code of
 //! `attic-p2p`. Their environment is modelled: a bucket that loses responses and applies requests
@@ -23,16 +23,16 @@ use attic_p2p::journal::JOURNALS;
 use attic_p2p::record::{Record, RemovalReason, RemovalRecord};
 
 use crate::batch::in_parallel;
-use crate::collection::bucket::{Bucket, Request};
-use crate::collection::content::{Chunk, Nar, NarIndex};
-use crate::collection::member::{KeeperState, Member};
-use crate::collection::oracle::Oracle;
-use crate::credentials::{Credentials, EPOCH};
+use crate::collection::bucket::{BucketMutation, SimulatedBucket};
+use crate::collection::content::{ChunkNumber, ChunkedNar, NarIndex};
+use crate::collection::member::{MemberPowerState, SimulatedMember};
+use crate::collection::oracle::CollectionOracle;
+use crate::credentials::{ClusterCredentials, EPOCH};
 use crate::event_queue::EventQueue;
 use crate::seed::TestRng;
 
 pub use crate::collection::oracle::Violation;
-pub use crate::collection::setting::{Mutant, SETTINGS, Setting};
+pub use crate::collection::setting::{FaultProfile, Mutant, SETTINGS};
 
 mod bucket;
 mod checks;
@@ -47,20 +47,20 @@ mod writing;
 
 /// The result of a run.
 #[derive(Clone, Debug)]
-pub struct Outcome {
+pub struct CollectionRunResult {
     /// The seed of the schedule.
     pub seed: u64,
     /// A hash of all events.
     pub trace: [u8; 32],
     /// Event counts.
-    pub counts: Counts,
+    pub counts: EventCounts,
     /// Violated invariants.
     pub violations: Vec<Violation>,
 }
 
 /// Event counts of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct EventCounts {
     /// Records marked durable.
     pub durable: u64,
     /// Packs that were deleted.
@@ -77,22 +77,23 @@ pub struct Counts {
     pub restored: u64,
 }
 
-impl Counts {
+impl EventCounts {
     /// Sums the counts of several runs.
-    pub fn sum(of: impl IntoIterator<Item = Counts>) -> Counts {
-        of.into_iter().fold(Counts::default(), |sum, one| Counts {
-            durable: sum.durable + one.durable,
-            deleted: sum.deleted + one.deleted,
-            saved: sum.saved + one.saved,
-            lost: sum.lost + one.lost,
-            crashes: sum.crashes + one.crashes,
-            rewritten: sum.rewritten + one.rewritten,
-            restored: sum.restored + one.restored,
-        })
+    pub fn sum(of: impl IntoIterator<Item = EventCounts>) -> EventCounts {
+        of.into_iter()
+            .fold(EventCounts::default(), |sum, one| EventCounts {
+                durable: sum.durable + one.durable,
+                deleted: sum.deleted + one.deleted,
+                saved: sum.saved + one.saved,
+                lost: sum.lost + one.lost,
+                crashes: sum.crashes + one.crashes,
+                rewritten: sum.rewritten + one.rewritten,
+                restored: sum.restored + one.restored,
+            })
     }
 }
 
-impl fmt::Display for Counts {
+impl fmt::Display for EventCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -108,13 +109,13 @@ impl fmt::Display for Counts {
 }
 
 /// Runs one schedule.
-pub fn run(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> Outcome {
-    let mut world = World::new(setting, seed, mutant);
+pub fn run(setting: &FaultProfile, seed: u64, mutant: Option<Mutant>) -> CollectionRunResult {
+    let mut world = CollectionSimulation::new(setting, seed, mutant);
     world.run_faults();
     if world.oracle.violations.is_empty() {
-        world.settle();
+        world.run_without_faults();
     }
-    Outcome {
+    CollectionRunResult {
         seed,
         trace: *world.trace.finalize().as_bytes(),
         counts: world.counts,
@@ -124,41 +125,41 @@ pub fn run(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> Outcome {
 
 /// Runs `seeds` schedules in parallel, starting at seed `first`. Outcomes are ordered by seed.
 pub fn run_seeds(
-    setting: &Setting,
+    setting: &FaultProfile,
     first: u64,
     seeds: u64,
     mutant: Option<Mutant>,
     threads: usize,
-) -> Vec<Outcome> {
+) -> Vec<CollectionRunResult> {
     let one = |seed| run(setting, seed, mutant);
     in_parallel(first..first + seeds, threads, one)
 }
 
-/// Index into `World::members`.
-type Index = usize;
+/// Index into `CollectionSimulation::members`.
+type MemberIndex = usize;
 
 /// The whole simulation state.
-struct World {
-    setting: Setting,
+struct CollectionSimulation {
+    setting: FaultProfile,
     mutant: Option<Mutant>,
     random: TestRng,
-    events: EventQueue<WorldEvent>,
-    credentials: Credentials,
-    members: Vec<Member>,
-    nars: Vec<Nar>,
-    bucket: Bucket,
-    oracle: Oracle,
+    events: EventQueue<CollectionEvent>,
+    credentials: ClusterCredentials,
+    members: Vec<SimulatedMember>,
+    nars: Vec<ChunkedNar>,
+    bucket: SimulatedBucket,
+    oracle: CollectionOracle,
     /// Members on one side of the partition.
-    partition: BTreeSet<Index>,
+    partition: BTreeSet<MemberIndex>,
     /// Whether fault injection has ended.
     is_quiet: bool,
-    counts: Counts,
+    counts: EventCounts,
     trace: blake3::Hasher,
 }
 
 /// A scheduled event.
 #[derive(Debug)]
-enum WorldEvent {
+enum CollectionEvent {
     /// A member pushes or removes a path.
     Act,
     /// Random pairs of members exchange logs.
@@ -166,41 +167,41 @@ enum WorldEvent {
     /// A fault is injected.
     Fault,
     /// A keeper's next step in making paths durable.
-    Write { who: Index, incarnation: u64 },
+    Write { who: MemberIndex, incarnation: u64 },
     /// A keeper's next collection step.
-    Collect { who: Index, incarnation: u64 },
+    Collect { who: MemberIndex, incarnation: u64 },
     /// An unacknowledged request takes effect.
-    Apply(Request),
+    Apply(BucketMutation),
     /// A sleeping or crashed member returns.
-    Back { who: Index },
+    Back { who: MemberIndex },
     /// The partition heals.
     Heal,
 }
 
-impl World {
-    fn new(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> World {
-        let credentials = Credentials::new(seed);
+impl CollectionSimulation {
+    fn new(setting: &FaultProfile, seed: u64, mutant: Option<Mutant>) -> CollectionSimulation {
+        let credentials = ClusterCredentials::new(seed);
         let count = setting.keepers + setting.members;
-        let members: Vec<Member> = (0..count)
-            .map(|number| Member::new(&credentials, setting, number))
+        let members: Vec<SimulatedMember> = (0..count)
+            .map(|number| SimulatedMember::new(&credentials, setting, number))
             .collect();
-        let mut world = World {
+        let mut world = CollectionSimulation {
             setting: *setting,
             mutant,
             random: TestRng::new(seed),
             events: EventQueue::default(),
-            oracle: Oracle::new(&credentials),
+            oracle: CollectionOracle::new(&credentials),
             credentials,
             members,
             nars: Vec::new(),
-            bucket: Bucket::default(),
+            bucket: SimulatedBucket::default(),
             partition: BTreeSet::new(),
             is_quiet: false,
-            counts: Counts::default(),
+            counts: EventCounts::default(),
             trace: blake3::Hasher::new(),
         };
         for who in 0..count {
-            world.introduce(who);
+            world.initialise_member(who);
         }
         world.publish(0, world.credentials.config());
         // Sync membership before any fault.
@@ -212,7 +213,7 @@ impl World {
     }
 
     /// Sets a new member's clock and publishes its certificate.
-    fn introduce(&mut self, who: Index) {
+    fn initialise_member(&mut self, who: MemberIndex) {
         let most = self.setting.skew.as_secs();
         let skew = match most {
             0 => 0,
@@ -228,27 +229,27 @@ impl World {
     }
 
     /// Time by a member's own clock.
-    fn own_time(&self, who: Index) -> u64 {
+    fn own_time(&self, who: MemberIndex) -> u64 {
         let skew = self.members[who].skew_seconds;
         self.server_time().saturating_add_signed(skew)
     }
 
-    fn is(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 
     /// A random duration in `least..=most`.
-    fn between(&mut self, least: Duration, most: Duration) -> Duration {
+    fn random_duration(&mut self, least: Duration, most: Duration) -> Duration {
         let spread = (most - least).as_millis() as u64 + 1;
         least + Duration::from_millis(self.random.below(spread))
     }
 
     /// Runs the fault phase.
     fn run_faults(&mut self) {
-        self.events.after(ACT_EVERY, WorldEvent::Act);
-        self.events.after(FAULT_EVERY, WorldEvent::Fault);
+        self.events.after(ACT_EVERY, CollectionEvent::Act);
+        self.events.after(FAULT_EVERY, CollectionEvent::Fault);
         if let Some(every) = self.setting.exchange_every {
-            self.events.after(every, WorldEvent::Exchange);
+            self.events.after(every, CollectionEvent::Exchange);
         }
         self.run_until(self.fault_phase());
     }
@@ -269,48 +270,49 @@ impl World {
         }
     }
 
-    fn handle(&mut self, event: WorldEvent) {
+    fn handle(&mut self, event: CollectionEvent) {
         match event {
-            WorldEvent::Act | WorldEvent::Fault if self.is_quiet => {}
-            WorldEvent::Act => {
-                self.act();
-                let pause = self.between(ACT_EVERY / 4, ACT_EVERY * 2);
-                self.events.after(pause, WorldEvent::Act);
+            CollectionEvent::Act | CollectionEvent::Fault if self.is_quiet => {}
+            CollectionEvent::Act => {
+                self.push_or_remove();
+                let pause = self.random_duration(ACT_EVERY / 4, ACT_EVERY * 2);
+                self.events.after(pause, CollectionEvent::Act);
             }
-            WorldEvent::Exchange => {
+            CollectionEvent::Exchange => {
                 self.exchange_some();
                 let quiet = self.is_quiet.then_some(EXCHANGE_EVERY);
                 if let Some(every) = quiet.or(self.setting.exchange_every) {
-                    self.events.after(every, WorldEvent::Exchange);
+                    self.events.after(every, CollectionEvent::Exchange);
                 }
             }
-            WorldEvent::Fault => {
+            CollectionEvent::Fault => {
                 self.inject_fault();
-                let pause = self.between(FAULT_EVERY / 4, FAULT_EVERY * 2);
-                self.events.after(pause, WorldEvent::Fault);
+                let pause = self.random_duration(FAULT_EVERY / 4, FAULT_EVERY * 2);
+                self.events.after(pause, CollectionEvent::Fault);
             }
-            WorldEvent::Write { who, incarnation } | WorldEvent::Collect { who, incarnation }
-                if self.members[who].state != KeeperState::Up
+            CollectionEvent::Write { who, incarnation }
+            | CollectionEvent::Collect { who, incarnation }
+                if self.members[who].state != MemberPowerState::Up
                     || self.members[who].incarnation != incarnation => {}
-            WorldEvent::Write { who, .. } => self.continue_writing(who),
-            WorldEvent::Collect { who, .. } => self.continue_collecting(who),
-            WorldEvent::Apply(request) => self.apply(request),
-            WorldEvent::Back { who } => self.come_back(who),
-            WorldEvent::Heal => self.partition.clear(),
+            CollectionEvent::Write { who, .. } => self.continue_writing(who),
+            CollectionEvent::Collect { who, .. } => self.continue_collecting(who),
+            CollectionEvent::Apply(request) => self.apply(request),
+            CollectionEvent::Back { who } => self.resume_member(who),
+            CollectionEvent::Heal => self.partition.clear(),
         }
     }
 
     /// A random member pushes a new path, pushes a path again, or removes a path.
-    fn act(&mut self) {
+    fn push_or_remove(&mut self) {
         let who = self.random.below(self.members.len() as u64) as usize;
-        if self.members[who].state != KeeperState::Up {
+        if self.members[who].state != MemberPowerState::Up {
             return;
         }
         if self.members[who].is_liar {
-            return self.lie(who);
+            return self.forge_records(who);
         }
         let is_removal = self.random.chance(self.setting.removals);
-        let is_again = self.random.chance(self.setting.again);
+        let is_again = self.random.chance(self.setting.repushes);
         if self.nars.is_empty() || !(is_removal || is_again) {
             let nar = self.make_nar();
             self.push(who, nar);
@@ -332,26 +334,26 @@ impl World {
         let mut chunks = BTreeSet::new();
         for _ in 0..count {
             if all > 0 && self.random.chance(self.setting.shared) {
-                chunks.insert(self.random.below(all.into()) as Chunk);
+                chunks.insert(self.random.below(all.into()) as ChunkNumber);
             } else {
                 chunks.insert(self.oracle.chunks);
                 self.oracle.chunks += 1;
             }
         }
         let record = self.credentials.path(number, 1 << 20);
-        self.nars.push(Nar { record, chunks });
+        self.nars.push(ChunkedNar { record, chunks });
         number
     }
 
-    fn push(&mut self, who: Index, nar: NarIndex) {
+    fn push(&mut self, who: MemberIndex, nar: NarIndex) {
         if !self.members[who].pretends {
-            self.members[who].holds.insert(nar);
+            self.members[who].stored_nars.insert(nar);
         }
         let dot = self.publish(who, Record::Path(self.nars[nar].record.clone()));
         self.oracle.nars.insert(dot, nar);
     }
 
-    fn remove(&mut self, who: Index, nar: NarIndex) {
+    fn remove(&mut self, who: MemberIndex, nar: NarIndex) {
         let record = &self.nars[nar].record;
         let cache = record.cache;
         let hash = *record.info.path.hash();
@@ -363,7 +365,7 @@ impl World {
     }
 
     /// A member without write access removes others' paths and publishes forged paths.
-    fn lie(&mut self, who: Index) {
+    fn forge_records(&mut self, who: MemberIndex) {
         if !self.nars.is_empty() {
             let nar = self.random.below(self.nars.len() as u64) as usize;
             self.remove(who, nar);
@@ -373,7 +375,7 @@ impl World {
     }
 
     /// Appends a record to a member's log and to the oracle.
-    fn publish(&mut self, who: Index, record: Record) -> RecordId {
+    fn publish(&mut self, who: MemberIndex, record: Record) -> RecordId {
         let clock = self.own_time(who) * 1000;
         let segment = self.members[who].write(clock, &record);
         let taken = self
@@ -407,8 +409,8 @@ impl World {
     }
 
     /// Replicates the logs of `from` to `to`, if they are connected.
-    fn exchange(&mut self, from: Index, to: Index) {
-        let are_up = [from, to].map(|who| self.members[who].state) == [KeeperState::Up; 2];
+    fn exchange(&mut self, from: MemberIndex, to: MemberIndex) {
+        let are_up = [from, to].map(|who| self.members[who].state) == [MemberPowerState::Up; 2];
         let is_partitioned = self.partition.contains(&from) != self.partition.contains(&to);
         let is_withheld = self.members[from].withholds && !self.is_quiet && to != 0;
         if from == to || !are_up || is_partitioned || is_withheld {
@@ -416,11 +418,11 @@ impl World {
         }
         let segments =
             self.members[from].segments_after(|node| self.members[to].directory.seq(node));
-        self.members[to].take(&segments);
+        self.members[to].apply_segments(&segments);
         // A keeper fetches the paths that it may have to make durable.
         if self.members[to].keeper.is_some() {
-            let holds = self.members[from].holds.clone();
-            self.members[to].holds.extend(holds);
+            let stored_nars = self.members[from].stored_nars.clone();
+            self.members[to].stored_nars.extend(stored_nars);
         }
     }
 
@@ -433,23 +435,24 @@ impl World {
             self.partition = (0..side)
                 .map(|_| self.random.below(count) as usize)
                 .collect();
-            let span = self.between(Duration::from_secs(10), Duration::from_secs(300));
-            self.events.after(span, WorldEvent::Heal);
+            let span = self.random_duration(Duration::from_secs(10), Duration::from_secs(300));
+            self.events.after(span, CollectionEvent::Heal);
         }
-        if setting.sleeps && self.members[who].state == KeeperState::Up {
-            self.members[who].state = KeeperState::Asleep;
-            let span = self.between(Duration::from_secs(20), 3 * setting.grace + SLEEP_LEAST);
-            self.events.after(span, WorldEvent::Back { who });
+        if setting.sleeps && self.members[who].state == MemberPowerState::Up {
+            self.members[who].state = MemberPowerState::Asleep;
+            let span =
+                self.random_duration(Duration::from_secs(20), 3 * setting.grace + SLEEP_LEAST);
+            self.events.after(span, CollectionEvent::Back { who });
         }
-        if setting.crashes > 0.0 && self.members[who].state == KeeperState::Up {
+        if setting.crashes > 0.0 && self.members[who].state == MemberPowerState::Up {
             self.crash(who);
         }
         if setting.deaths && who != 0 && self.random.chance(0.05) {
-            self.members[who].state = KeeperState::Dead;
+            self.members[who].state = MemberPowerState::Dead;
         }
         let is_keeper = self.members[who].keeper.is_some();
         if setting.losses && is_keeper && who != 0 && self.random.chance(0.2) {
-            self.members[who].state = KeeperState::Dead;
+            self.members[who].state = MemberPowerState::Dead;
             self.restore();
         }
     }
@@ -463,59 +466,62 @@ impl World {
         let keys = self.bucket.keys(JOURNALS);
         let entries = keys.iter().filter_map(|key| self.bucket.entry(key));
         let segments = entries.flat_map(|entry| entry.segments.clone());
-        let member = Member::restored(&self.credentials, who, segments);
+        let member = SimulatedMember::restored(&self.credentials, who, segments);
         self.members.push(member);
         self.counts.restored += 1;
-        self.introduce(who);
+        self.initialise_member(who);
         self.start(who);
     }
 
     /// Crashes a member, preserving its disk state.
-    fn crash(&mut self, who: Index) {
+    fn crash(&mut self, who: MemberIndex) {
         self.counts.crashes += 1;
         let member = &mut self.members[who];
-        member.state = KeeperState::Down;
+        member.state = MemberPowerState::Down;
         member.incarnation += 1;
         if let Some(keeper) = &mut member.keeper {
-            keeper.forget();
+            keeper.clear_memory();
         }
-        let span = self.between(Duration::from_millis(100), Duration::from_secs(60));
-        self.events.after(span, WorldEvent::Back { who });
+        let span = self.random_duration(Duration::from_millis(100), Duration::from_secs(60));
+        self.events.after(span, CollectionEvent::Back { who });
     }
 
-    fn come_back(&mut self, who: Index) {
+    fn resume_member(&mut self, who: MemberIndex) {
         let member = &mut self.members[who];
-        if matches!(member.state, KeeperState::Asleep | KeeperState::Down) {
-            member.state = KeeperState::Up;
+        if matches!(
+            member.state,
+            MemberPowerState::Asleep | MemberPowerState::Down
+        ) {
+            member.state = MemberPowerState::Up;
             member.incarnation += u64::from(member.keeper.is_some());
             self.start(who);
         }
     }
 
-    fn start(&mut self, who: Index) {
+    fn start(&mut self, who: MemberIndex) {
         if self.members[who].keeper.is_none() {
             return;
         }
         let incarnation = self.members[who].incarnation;
-        let soon = self.between(Duration::ZERO, Duration::from_secs(2));
+        let soon = self.random_duration(Duration::ZERO, Duration::from_secs(2));
         self.events
-            .after(soon, WorldEvent::Write { who, incarnation });
-        let later = self.between(Duration::ZERO, COLLECT_EVERY);
+            .after(soon, CollectionEvent::Write { who, incarnation });
+        let later = self.random_duration(Duration::ZERO, COLLECT_EVERY);
         self.events
-            .after(later, WorldEvent::Collect { who, incarnation });
+            .after(later, CollectionEvent::Collect { who, incarnation });
     }
 
     /// Stops all faults and lets keepers finish. Dead members are not revoked: collection must
     /// succeed regardless.
-    fn settle(&mut self) {
+    fn run_without_faults(&mut self) {
         self.is_quiet = true;
         self.partition.clear();
         for who in 0..self.members.len() {
             self.members[who].skew_seconds = 0;
-            self.come_back(who);
+            self.resume_member(who);
         }
         if self.setting.exchange_every.is_none() {
-            self.events.after(Duration::ZERO, WorldEvent::Exchange);
+            self.events.after(Duration::ZERO, CollectionEvent::Exchange);
         }
         // Long enough for even never-referenced packs to age out.
         self.run_until(self.fault_phase() + SETTLING);

@@ -8,15 +8,15 @@ use attic_p2p::record::{NarTag, PathRecord};
 use attic_p2p::wire::{NarLayout, NarObject};
 use attic_store::StorePathHash;
 
-use crate::credentials::Credentials;
+use crate::credentials::ClusterCredentials;
 use crate::seed::TestRng;
 
-/// An index into [`Content`].
+/// An index into [`NarCatalog`].
 pub(crate) type NarIndex = usize;
 
 /// A path and its NAR's chunk layout.
 #[derive(Clone, Debug)]
-pub(crate) struct Nar {
+pub(crate) struct SimulatedNar {
     pub(crate) path: PathRecord,
     pub(crate) object: NarObject,
     pub(crate) layout: Arc<NarLayout>,
@@ -26,17 +26,17 @@ pub(crate) struct Nar {
 
 /// Every path ever pushed. Only the simulator has this view.
 #[derive(Debug, Default)]
-pub(crate) struct Content {
-    pub(crate) nars: Vec<Nar>,
+pub(crate) struct NarCatalog {
+    pub(crate) nars: Vec<SimulatedNar>,
     by_hash: BTreeMap<StorePathHash, NarIndex>,
     by_tag: BTreeMap<NarTag, NarIndex>,
 }
 
-impl Content {
+impl NarCatalog {
     /// Creates a path whose NAR is `len` bytes on the wire.
-    pub(crate) fn make(
+    pub(crate) fn create_path(
         &mut self,
-        credentials: &Credentials,
+        credentials: &ClusterCredentials,
         random: &mut TestRng,
         len: u64,
     ) -> NarIndex {
@@ -48,7 +48,7 @@ impl Content {
             manifest: path.manifest,
             cache: Some(path.cache),
         };
-        let nar = Nar {
+        let nar = SimulatedNar {
             hash: *path.info.path.hash(),
             tag: NarTag::of(&object.nar),
             path,
@@ -98,7 +98,7 @@ pub(crate) enum ChunkIdentity {
 
 /// The records published by honest nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
+pub(crate) struct RecordLedger {
     /// The records announcing each path.
     pub(crate) announced: BTreeMap<StorePathHash, Vec<RecordId>>,
     /// The removals of each removed record.

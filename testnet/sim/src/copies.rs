@@ -29,11 +29,11 @@ use attic_p2p::record::{CacheConfig, CopyPolicy, LogFrontier, Record};
 use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
-use crate::copies::history::History;
-use crate::copies::member::{Member, MemberState};
-use crate::copies::path::{Build, Path};
-use crate::credentials::{Credentials, EPOCH};
-use crate::logs::Flaw;
+use crate::copies::history::AcknowledgedHistory;
+use crate::copies::member::{MemberRunState, SimulatedMember};
+use crate::copies::path::{SimulatedPath, SimulatedVersion};
+use crate::credentials::{ClusterCredentials, EPOCH};
+use crate::logs::LogMutant;
 use crate::seed::TestRng;
 
 mod absences;
@@ -154,12 +154,12 @@ pub struct Violation {
     /// The invariant.
     pub invariant: Invariant,
     /// The steps that led to it, and then what is wrong.
-    pub story: Vec<String>,
+    pub steps: Vec<String>,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}\n{:?}", self.story.join("\n"), self.invariant)
+        write!(formatter, "{}\n{:?}", self.steps.join("\n"), self.invariant)
     }
 }
 
@@ -167,64 +167,64 @@ impl fmt::Display for Violation {
 ///
 /// **Errors**: the first invariant that does not hold.
 pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<(), Violation> {
-    let mut world = World::new(seed, mutant);
+    let mut world = CopySimulation::new(seed, mutant);
     world.run().map_err(|(invariant, detail)| {
-        world.story.push(detail);
+        world.steps.push(detail);
         Violation {
             invariant,
-            story: world.story,
+            steps: world.steps,
         }
     })
 }
 
-struct World {
+struct CopySimulation {
     random: TestRng,
     mutant: Option<Mutant>,
-    credentials: Credentials,
-    keys: Keys,
+    credentials: ClusterCredentials,
+    keys: SigningKeys,
     now: UnixTime,
     caches: Vec<CacheId>,
     /// The cache with a retention period.
     expiring: Option<CacheId>,
     /// Each path in each cache.
-    paths: Vec<Path>,
-    members: Vec<Member>,
+    paths: Vec<SimulatedPath>,
+    members: Vec<SimulatedMember>,
     has_troubles: bool,
     /// The builds that the bucket really has.
-    bucket: BTreeSet<Build>,
+    bucket: BTreeSet<SimulatedVersion>,
     is_bucket_gone: bool,
     /// The number of identities that were given out.
     identities: usize,
-    errands: Vec<Errand>,
+    searches: Vec<PendingSearch>,
     /// The number of NARs that went from one member to another.
     moves: u64,
-    history: History,
+    history: AcknowledgedHistory,
     /// The first fault of a deletion, until the step ends.
-    deletions: Checked,
-    story: Vec<String>,
+    deletions: InvariantResult,
+    steps: Vec<String>,
 }
 
 /// A running search for members that promise to keep a path.
-struct Errand {
+struct PendingSearch {
     at: usize,
-    build: Build,
+    build: SimulatedVersion,
     goal: SearchGoal,
     search: PromiseSearch,
     frontiers: Vec<LogFrontier>,
     /// A reply that is on its way back.
-    answer: Option<(NodeId, KeepReply)>,
+    reply: Option<(NodeId, KeepReply)>,
 }
 
 /// All signing keys that were ever generated.
-struct Keys(Vec<SecretKey>);
+struct SigningKeys(Vec<SecretKey>);
 
-type Checked = Result<(), (Invariant, String)>;
+type InvariantResult = Result<(), (Invariant, String)>;
 
-impl World {
+impl CopySimulation {
     /// One of three clusters has an older member. In another, the paths of one cache expire.
-    fn new(seed: u64, mutant: Option<Mutant>) -> World {
-        let credentials = Credentials::new(seed);
-        let keys = Keys::new();
+    fn new(seed: u64, mutant: Option<Mutant>) -> CopySimulation {
+        let credentials = ClusterCredentials::new(seed);
+        let keys = SigningKeys::new();
         let configs = ["main", "staging"].map(|name| first_config(&credentials, &keys, name));
         let caches: Vec<CacheId> = configs
             .iter()
@@ -235,10 +235,10 @@ impl World {
             paths.extend(
                 caches
                     .iter()
-                    .map(|cache| Path::new(&credentials, *cache, number)),
+                    .map(|cache| SimulatedPath::new(&credentials, *cache, number)),
             );
         }
-        let mut world = World {
+        let mut world = CopySimulation {
             random: TestRng::new(seed),
             now: UnixTime(EPOCH),
             members: Vec::new(),
@@ -247,11 +247,11 @@ impl World {
             is_bucket_gone: false,
             expiring: seed.is_multiple_of(3).then_some(caches[1]),
             identities: 0,
-            errands: Vec::new(),
+            searches: Vec::new(),
             moves: 0,
-            history: History::default(),
+            history: AcknowledgedHistory::default(),
             deletions: Ok(()),
-            story: Vec::new(),
+            steps: Vec::new(),
             mutant,
             credentials,
             keys,
@@ -280,13 +280,13 @@ impl World {
         world
     }
 
-    fn new_member(&mut self) -> Member {
+    fn new_member(&mut self) -> SimulatedMember {
         self.identities += 1;
-        let mut member = Member::new(&self.credentials, self.identities, self.now);
-        member.logs.flaw = match self.mutant {
-            Some(Mutant::WritesUnsynced) => Some(Flaw::WritesUnsynced),
-            Some(Mutant::DropsCertificates) => Some(Flaw::DropsCertificates),
-            Some(Mutant::DropsUnwritten) => Some(Flaw::DropsUnwritten),
+        let mut member = SimulatedMember::new(&self.credentials, self.identities, self.now);
+        member.logs.mutant = match self.mutant {
+            Some(Mutant::WritesUnsynced) => Some(LogMutant::WritesUnsynced),
+            Some(Mutant::DropsCertificates) => Some(LogMutant::DropsCertificates),
+            Some(Mutant::DropsUnwritten) => Some(LogMutant::DropsUnwritten),
             _ => None,
         };
         member
@@ -299,30 +299,30 @@ impl World {
     /// The policy that a member announces and acts on.
     fn policy(&self, at: usize) -> CopyPolicy {
         let policy = self.members[at].policy;
-        if self.is(Mutant::IgnoresPolicy(policy)) {
+        if self.has_mutant(Mutant::IgnoresPolicy(policy)) {
             CopyPolicy::Some
         } else {
             policy
         }
     }
 
-    fn is(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 
     fn running(&self) -> Vec<usize> {
         (0..MEMBERS)
-            .filter(|at| self.members[*at].state == MemberState::Running)
+            .filter(|at| self.members[*at].state == MemberRunState::Running)
             .collect()
     }
 
-    fn tell(&mut self, event: String) {
-        self.story
+    fn log_step(&mut self, event: String) {
+        self.steps
             .push(format!("{:>8} s: {event}", self.now.0 - EPOCH));
     }
 }
 
-fn first_config(credentials: &Credentials, keys: &Keys, name: &str) -> CacheConfig {
+fn first_config(credentials: &ClusterCredentials, keys: &SigningKeys, name: &str) -> CacheConfig {
     let mut config = credentials.first_config();
     config.genesis.name = name.parse().expect("a cache's name");
     config.public_keys = vec![keys.first()];

@@ -17,7 +17,7 @@ use attic_store::{FileHash, NarHash, PathInfo, SecretKey, StoreDir, StorePath, S
 pub(crate) const EPOCH: u64 = 1_800_000_000;
 
 /// The keys of a cluster and of its one cache.
-pub struct Credentials {
+pub struct ClusterCredentials {
     seed: u64,
     pub(crate) key: ClusterKey,
     /// The record that founds the cluster.
@@ -28,9 +28,9 @@ pub struct Credentials {
     other_key: SecretKey,
 }
 
-impl Credentials {
+impl ClusterCredentials {
     /// The same seed gives the same keys.
-    pub fn new(seed: u64) -> Credentials {
+    pub fn new(seed: u64) -> ClusterCredentials {
         let key = ClusterKey::from_seed(derive(seed, "cluster", 0));
         let name = "office".parse().expect("a cluster's name");
         let nonce = *derive(seed, "nonce", 0).first_chunk().expect("16 of 32");
@@ -38,7 +38,7 @@ impl Credentials {
             let key = SecretKey::generate("office-1", derive(seed, what, 0));
             key.expect("a key's name")
         };
-        Credentials {
+        ClusterCredentials {
             seed,
             genesis: key.create_genesis(name, nonce),
             key,

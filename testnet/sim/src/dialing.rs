@@ -8,7 +8,7 @@ use attic_p2p::dialer::Dialer;
 use attic_p2p::ids::NodeId;
 use attic_p2p::member_list::{ListedMember, MemberList};
 
-pub(crate) struct Dialing {
+pub(crate) struct HostDialer {
     pub(crate) dialer: Dialer,
     /// The dialer's time at the start of the simulation. Only differences matter.
     pub(crate) epoch: Instant,
@@ -17,11 +17,11 @@ pub(crate) struct Dialing {
     pub(crate) pending: usize,
 }
 
-impl Dialing {
-    pub(crate) fn new(me: NodeId, seed: u64, members: Arc<MemberList>) -> Dialing {
+impl HostDialer {
+    pub(crate) fn new(me: NodeId, seed: u64, members: Arc<MemberList>) -> HostDialer {
         let mut dialer = Dialer::new(me, seed);
         dialer.set_members(members);
-        Dialing {
+        HostDialer {
             dialer,
             epoch: Instant::now(),
             outbound: BTreeSet::new(),
@@ -43,9 +43,9 @@ pub(crate) fn member_list(nodes: impl Iterator<Item = NodeId>) -> Arc<MemberList
     };
     if !list.is_large() {
         list.limits.full_mesh = list.members.len() / 2;
-        list.limits.persistent = FEW_STANDING;
+        list.limits.persistent = FEW_PERSISTENT_PEERS;
     }
     Arc::new(list)
 }
 
-const FEW_STANDING: usize = 4;
+const FEW_PERSISTENT_PEERS: usize = 4;

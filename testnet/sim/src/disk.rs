@@ -15,7 +15,7 @@ use crate::seed::TestRng;
 /// The node's own segments are flushed on append, others periodically. A power loss keeps an
 /// arbitrary prefix of each log's unflushed segments.
 #[derive(Clone, Debug)]
-pub(crate) struct Disk {
+pub(crate) struct SimulatedDisk {
     own: NodeId,
     pub(crate) log: MemoryLog,
     /// Sequence numbers of unflushed segments, by author, ascending.
@@ -25,9 +25,9 @@ pub(crate) struct Disk {
     pub(crate) is_at_reserve: bool,
 }
 
-impl Disk {
-    pub(crate) fn new(own: NodeId, log: MemoryLog) -> Disk {
-        Disk {
+impl SimulatedDisk {
+    pub(crate) fn new(own: NodeId, log: MemoryLog) -> SimulatedDisk {
+        SimulatedDisk {
             own,
             log,
             unflushed: RefCell::default(),
@@ -36,9 +36,9 @@ impl Disk {
         }
     }
 
-    fn check_room(&self, node: NodeId, seq: u64) -> Result<(), LogError> {
+    fn check_space(&self, node: NodeId, seq: u64) -> Result<(), LogError> {
         if self.full.get() {
-            Err(no_room(node, seq))
+            Err(disk_full_error(node, seq))
         } else {
             Ok(())
         }
@@ -60,15 +60,15 @@ impl Disk {
     }
 }
 
-fn no_room(node: NodeId, seq: u64) -> LogError {
+fn disk_full_error(node: NodeId, seq: u64) -> LogError {
     let source = io::ErrorKind::StorageFull.into();
     LogError { node, seq, source }
 }
 
-impl LogStore for Disk {
+impl LogStore for SimulatedDisk {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         if self.is_at_reserve && node != self.own {
-            return Err(no_room(node, seq));
+            return Err(disk_full_error(node, seq));
         }
         self.append_from_reserve(node, seq, bytes)
     }
@@ -79,7 +79,7 @@ impl LogStore for Disk {
         seq: u64,
         bytes: Bytes,
     ) -> Result<(), LogError> {
-        self.check_room(node, seq)?;
+        self.check_space(node, seq)?;
         self.log.append(node, seq, bytes)?;
         if node != self.own {
             self.unflushed.get_mut().entry(node).or_default().push(seq);
@@ -97,7 +97,7 @@ impl LogStore for Disk {
     }
 
     fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        self.check_room(node, seq)?;
+        self.check_space(node, seq)?;
         self.log.repair(node, seq, bytes)
     }
 
@@ -139,7 +139,7 @@ mod tests {
         let own = NodeId::from_bytes([1; 32]);
         let other = NodeId::from_bytes([2; 32]);
         for seed in 0..50 {
-            let mut disk = Disk::new(own, MemoryLog::default());
+            let mut disk = SimulatedDisk::new(own, MemoryLog::default());
             for seq in 1..=10 {
                 disk.append(own, seq, Bytes::new()).unwrap();
                 disk.append(other, seq, Bytes::new()).unwrap();
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn full_disk_refuses_appends() {
         let own = NodeId::from_bytes([1; 32]);
-        let mut disk = Disk::new(own, MemoryLog::default());
+        let mut disk = SimulatedDisk::new(own, MemoryLog::default());
         disk.full.set(true);
         assert!(disk.append(own, 1, Bytes::new()).is_err());
         assert_eq!(disk.range(own), None);

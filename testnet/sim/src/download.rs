@@ -6,10 +6,10 @@ use std::time::Duration;
 use attic_p2p::fetch::FetchScheduler;
 use attic_p2p::wire::RequestPriority;
 
-use crate::index::Index;
+use crate::index::HostIndex;
 
 /// The download of one NAR.
-pub(crate) struct Download {
+pub(crate) struct HostDownload {
     pub(crate) fetch: FetchScheduler,
     /// Chunks that are in the store.
     pub(crate) chunks: Vec<bool>,
@@ -27,5 +27,5 @@ pub(crate) struct Download {
     pub(super) reader_since: Duration,
     pub(super) reader_wait: Duration,
     /// Peers that were sent a have query and keep sending updates.
-    pub(crate) watched: BTreeSet<Index>,
+    pub(crate) watched: BTreeSet<HostIndex>,
 }

@@ -47,19 +47,19 @@ impl<E> EventQueue<E> {
 
 /// A hash of all events. Equal hashes mean identical runs.
 #[derive(Debug, Default)]
-pub(crate) struct Trace {
+pub(crate) struct TraceHasher {
     hasher: blake3::Hasher,
-    pub(crate) notes: u64,
+    pub(crate) event_count: u64,
 }
 
-impl Trace {
-    pub(crate) fn note(&mut self, now: Duration, what: Note, numbers: [u64; 3]) {
-        self.notes += 1;
+impl TraceHasher {
+    pub(crate) fn record(&mut self, now: Duration, what: TraceEventKind, numbers: [u64; 3]) {
+        self.event_count += 1;
         let mut bytes = [0; 33];
         bytes[0] = what as u8;
         bytes[1..9].copy_from_slice(&(now.as_nanos() as u64).to_le_bytes());
-        for (place, number) in bytes[9..].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (slot, number) in bytes[9..].chunks_exact_mut(8).zip(numbers) {
+            slot.copy_from_slice(&number.to_le_bytes());
         }
         self.hasher.update(&bytes);
     }
@@ -72,7 +72,7 @@ impl Trace {
 
 /// The kind of a trace event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Note {
+pub(crate) enum TraceEventKind {
     Step,
     Boot,
     Down,
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_as_planned() {
+    fn events_run_by_time_and_then_in_scheduling_order() {
         let mut events = EventQueue::default();
         let at = Duration::from_secs;
         for (time, name) in [(2, 'c'), (1, 'a'), (1, 'b'), (3, 'd')] {

@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::index::Index;
-use crate::message::{Envelope, Stream};
-use crate::scenario::network::Line;
+use crate::index::HostIndex;
+use crate::message::{MessageEnvelope, StreamKind};
+use crate::scenario::network::SlowLine;
 
-pub(crate) struct Flow {
-    line: Line,
+pub(crate) struct PacketFlow {
+    line: SlowLine,
     /// The streams that have something to send, in turn.
     queues: VecDeque<StreamQueue>,
     in_flight: u64,
@@ -19,35 +19,35 @@ pub(crate) struct Flow {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FlowId {
-    pub(crate) from: Index,
-    pub(crate) to: Index,
+    pub(crate) from: HostIndex,
+    pub(crate) to: HostIndex,
     pub(crate) session: u64,
 }
 
 pub(crate) struct Packet {
-    pub(crate) stream: Stream,
+    pub(crate) stream: StreamKind,
     pub(crate) len: u64,
     /// The message whose last byte it carries.
-    pub(crate) completes: Option<Envelope>,
+    pub(crate) completes: Option<MessageEnvelope>,
 }
 
 struct StreamQueue {
-    stream: Stream,
-    messages: VecDeque<Envelope>,
+    stream: StreamKind,
+    messages: VecDeque<MessageEnvelope>,
     /// Bytes of the first message that have left.
     sent: u64,
 }
 
-impl Flow {
-    pub(crate) fn new(line: Line) -> Flow {
-        Flow {
+impl PacketFlow {
+    pub(crate) fn new(line: SlowLine) -> PacketFlow {
+        PacketFlow {
             line,
             queues: VecDeque::new(),
             in_flight: 0,
         }
     }
 
-    pub(crate) fn push(&mut self, envelope: Envelope) {
+    pub(crate) fn push(&mut self, envelope: MessageEnvelope) {
         let stream = envelope.message.stream();
         match self.queues.iter_mut().find(|queue| queue.stream == stream) {
             Some(queue) => queue.messages.push_back(envelope),

@@ -23,17 +23,17 @@ use futures::future::BoxFuture;
 
 /// A host's gate and its state.
 pub(crate) struct HostGate {
-    data: Arc<GateData>,
-    gate: MemberGate<SharedState>,
+    data: Arc<GateStorage>,
+    gate: MemberGate<SharedGateState>,
 }
 
-struct GateData {
+struct GateStorage {
     now: AtomicU64,
     view: Mutex<Arc<GateSnapshot>>,
 }
 
 /// Implements `GateState`.
-struct SharedState(Arc<GateData>);
+struct SharedGateState(Arc<GateStorage>);
 
 impl HostGate {
     pub(crate) fn new(
@@ -54,11 +54,11 @@ impl HostGate {
             tickets: Default::default(),
             legacy_nodes: Default::default(),
         };
-        let data = Arc::new(GateData {
+        let data = Arc::new(GateStorage {
             now: AtomicU64::new(0),
             view: Mutex::new(Arc::new(view)),
         });
-        let gate = MemberGate::new(SharedState(Arc::clone(&data)));
+        let gate = MemberGate::new(SharedGateState(Arc::clone(&data)));
         HostGate { data, gate }
     }
 
@@ -91,23 +91,23 @@ impl HostGate {
     }
 }
 
-impl GateData {
+impl GateStorage {
     fn view(&self) -> MutexGuard<'_, Arc<GateSnapshot>> {
         self.view.lock().expect("no panic under this lock")
     }
 
     fn revoke(&self, revocations: impl Iterator<Item = Signed<Revocation>>) {
-        let mut place = self.view();
-        let mut view = GateSnapshot::clone(&place);
+        let mut guard = self.view();
+        let mut view = GateSnapshot::clone(&guard);
         for revocation in revocations {
             let inserted = view.revocations.insert(revocation, &view.genesis);
             inserted.expect("only checked ones are handed in");
         }
-        *place = Arc::new(view);
+        *guard = Arc::new(view);
     }
 }
 
-impl GateState for SharedState {
+impl GateState for SharedGateState {
     fn now(&self) -> UnixTime {
         UnixTime(self.0.now.load(Ordering::Relaxed))
     }

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::index::Index;
+use crate::index::HostIndex;
 
 /// A prefix of the message's BLAKE3 hash.
 pub(crate) type MessageId = [u8; 16];
 
 /// A host's gossip state.
 #[derive(Debug, Default)]
-pub(crate) struct Gossip {
-    pub(crate) mesh: BTreeSet<Index>,
+pub(crate) struct GossipState {
+    pub(crate) mesh: BTreeSet<HostIndex>,
     /// Received message ids and their arrival times.
     pub(super) seen: BTreeSet<MessageId>,
     seen_at: VecDeque<(Duration, MessageId)>,
@@ -25,10 +25,10 @@ pub(crate) struct Gossip {
     pub(super) recent: VecDeque<(Duration, MessageId, Bytes)>,
     pub(super) round_planned: bool,
     /// Rejected messages per peer.
-    pub(super) rejected: BTreeMap<Index, u32>,
+    pub(super) rejected: BTreeMap<HostIndex, u32>,
 }
 
-impl Gossip {
+impl GossipState {
     /// Records a message; false for a duplicate.
     pub(super) fn is_new(&mut self, now: Duration, id: MessageId, forgets: bool) -> bool {
         while let Some((at, old)) = self.seen_at.front().copied()
@@ -52,7 +52,7 @@ impl Gossip {
     }
 
     /// Time between the oldest and newest remembered message.
-    pub(crate) fn memory(&self) -> Duration {
+    pub(crate) fn remembered_span(&self) -> Duration {
         match (self.seen_at.front(), self.seen_at.back()) {
             (Some((oldest, _)), Some((newest, _))) => *newest - *oldest,
             (_, _) => Duration::ZERO,

@@ -17,21 +17,21 @@ use attic_p2p::time::UnixMillis;
 use attic_store::StorePathHash;
 
 use crate::content::NarIndex;
-use crate::credentials::{Credentials, EPOCH};
-use crate::dialing::Dialing;
-use crate::disk::Disk;
-use crate::download::Download;
+use crate::credentials::{ClusterCredentials, EPOCH};
+use crate::dialing::HostDialer;
+use crate::disk::SimulatedDisk;
+use crate::download::HostDownload;
 use crate::gate::HostGate;
-use crate::gossip::Gossip;
-use crate::index::Index;
-use crate::link::Pipe;
-use crate::liveness::Liveness;
-use crate::message::Envelope;
-use crate::scenario::network::Line;
-use crate::scenario::{Behaviour, Cluster};
+use crate::gossip::GossipState;
+use crate::index::HostIndex;
+use crate::link::RateLimitedQueue;
+use crate::liveness::PeerLiveness;
+use crate::message::MessageEnvelope;
+use crate::scenario::network::SlowLine;
+use crate::scenario::{ClusterSpec, HostBehaviour};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HostState {
+pub(crate) enum HostRunState {
     Running,
     /// Suspended: connections stay open but unread, and the program's clocks stop.
     Asleep,
@@ -39,36 +39,36 @@ pub(crate) enum HostState {
     Down,
 }
 
-pub(crate) struct Host {
+pub(crate) struct SimulatedHost {
     pub(crate) node: NodeId,
     pub(crate) identity: Identity,
     pub(crate) certificate: Signed<Certificate>,
     pub(crate) gate: HostGate,
-    pub(crate) behaviour: Behaviour,
-    pub(crate) state: HostState,
+    pub(crate) behaviour: HostBehaviour,
+    pub(crate) state: HostRunState,
     /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
     pub(crate) incarnation: u64,
-    pub(crate) clock: Clock,
+    pub(crate) clock: HostClock,
     /// Present while running or asleep.
-    pub(crate) replica: Option<Replica<Disk>>,
+    pub(crate) replica: Option<Replica<SimulatedDisk>>,
     /// Present while `replica` is not.
-    pub(crate) disk: Option<Disk>,
+    pub(crate) disk: Option<SimulatedDisk>,
     /// A copy of the whole disk.
-    image: Option<(MemoryLog, Store)>,
-    pub(crate) store: Store,
+    image: Option<(MemoryLog, HostStore)>,
+    pub(crate) store: HostStore,
     /// Connected peers and their session ids.
-    pub(crate) links: BTreeMap<Index, u64>,
-    pub(crate) liveness: Liveness,
+    pub(crate) links: BTreeMap<HostIndex, u64>,
+    pub(crate) liveness: PeerLiveness,
     /// Present while it runs, if the scenario has dialers.
-    pub(crate) dialing: Option<Dialing>,
+    pub(crate) dialing: Option<HostDialer>,
     /// Banned peers and the end of each ban.
-    pub(crate) bans: BTreeMap<Index, Duration>,
-    pub(crate) gossip: Gossip,
+    pub(crate) bans: BTreeMap<HostIndex, Duration>,
+    pub(crate) gossip: GossipState,
     /// Requests awaiting the replica's response: the peer and its request id.
-    pub(crate) pending_requests: BTreeMap<u64, (Index, u64)>,
+    pub(crate) pending_requests: BTreeMap<u64, (HostIndex, u64)>,
     pub(crate) next_request_id: u64,
     /// The replica's unanswered requests: the peer, and the monotonic time of sending.
-    pub(crate) open_requests: BTreeMap<u64, (Index, Duration)>,
+    pub(crate) open_requests: BTreeMap<u64, (HostIndex, Duration)>,
     /// The replica's most recently requested wake-up.
     pub(crate) wake: Option<Duration>,
     pub(crate) was_starting: bool,
@@ -77,30 +77,30 @@ pub(crate) struct Host {
     pub(crate) peers: PeerTable,
     /// When `peers` last got the state of the links.
     pub(crate) observed_at: Duration,
-    pub(crate) downloads: BTreeMap<NarIndex, Download>,
+    pub(crate) downloads: BTreeMap<NarIndex, HostDownload>,
     /// NARs fetched in this incarnation. Request numbers encode an index into this list.
     pub(crate) slots: Vec<NarIndex>,
     /// Peers known to be fetching each NAR.
-    pub(crate) fetching: BTreeMap<NarIndex, BTreeSet<Index>>,
+    pub(crate) fetching: BTreeMap<NarIndex, BTreeSet<HostIndex>>,
     /// NARs to fetch as soon as their path is known.
     pub(crate) wants: BTreeSet<NarIndex>,
     /// Paths whose narinfo the host would serve.
     pub(crate) shown: BTreeSet<StorePathHash>,
-    pub(crate) line: Option<Line>,
-    pub(crate) up: Pipe,
-    pub(crate) down: Pipe,
-    pub(crate) traffic: Traffic,
+    pub(crate) line: Option<SlowLine>,
+    pub(crate) up: RateLimitedQueue,
+    pub(crate) down: RateLimitedQueue,
+    pub(crate) traffic: HostTraffic,
     /// Messages that the OS buffered while the host slept.
-    pub(crate) inbox: Vec<Envelope>,
+    pub(crate) inbox: Vec<MessageEnvelope>,
 }
 
 /// Persistent state other than the logs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Store {
+pub(crate) struct HostStore {
     /// Paths published locally, after a push or a fetch.
     pub(crate) rows: BTreeSet<NarIndex>,
     /// NARs that are complete.
-    pub(crate) held: BTreeSet<NarIndex>,
+    pub(crate) complete: BTreeSet<NarIndex>,
     /// Pushed locally but not yet known to be in the host's own log.
     pub(crate) unannounced: BTreeSet<NarIndex>,
     /// Chunks stored with wrong contents. Empty on honest nodes.
@@ -109,7 +109,7 @@ pub(crate) struct Store {
 
 /// Bytes sent, by kind.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Traffic {
+pub(crate) struct HostTraffic {
     pub(crate) gossip: u64,
     pub(crate) sync: u64,
     /// Frames, chunks included.
@@ -120,7 +120,7 @@ pub(crate) struct Traffic {
 
 /// A host's clocks.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Clock {
+pub(crate) struct HostClock {
     /// Wall-clock offset from true time, in milliseconds.
     pub(crate) skew: i64,
     /// Offset of the replica's clock: the skew at program start.
@@ -129,7 +129,7 @@ pub(crate) struct Clock {
     pub(crate) slept: Duration,
 }
 
-impl Clock {
+impl HostClock {
     /// The replica's clock.
     pub(crate) fn millis(&self, now: Duration) -> UnixMillis {
         let awake = now.saturating_sub(self.slept).as_millis() as i64;
@@ -138,7 +138,7 @@ impl Clock {
     }
 
     /// The virtual time at which the replica's clock reads `at`.
-    pub(crate) fn when(&self, now: Duration, at: UnixMillis) -> Duration {
+    pub(crate) fn virtual_time_at(&self, now: Duration, at: UnixMillis) -> Duration {
         let after = at.0.saturating_sub(self.millis(now).0);
         now + Duration::from_millis(after.min(WAKE_MAX))
     }
@@ -155,39 +155,39 @@ impl Clock {
     }
 }
 
-impl Host {
+impl SimulatedHost {
     pub(crate) fn new(
-        credentials: &Credentials,
-        cluster: &Cluster,
-        number: Index,
-        behaviour: Behaviour,
+        credentials: &ClusterCredentials,
+        cluster: &ClusterSpec,
+        number: HostIndex,
+        behaviour: HostBehaviour,
         log: MemoryLog,
-    ) -> Host {
+    ) -> SimulatedHost {
         let identity = credentials.identity(number);
         let certificate = credentials.certificate(&identity, behaviour.scopes());
-        let bucket_up = if behaviour == Behaviour::Bucket {
+        let bucket_up = if behaviour == HostBehaviour::Bucket {
             cluster.bucket_up
         } else {
             None
         };
-        Host {
+        SimulatedHost {
             node: identity.node_id(),
             gate: HostGate::new(&identity, &credentials.genesis, &certificate),
             certificate,
             behaviour,
-            state: HostState::Down,
+            state: HostRunState::Down,
             incarnation: 0,
-            clock: Clock::default(),
+            clock: HostClock::default(),
             replica: None,
-            disk: Some(Disk::new(identity.node_id(), log)),
+            disk: Some(SimulatedDisk::new(identity.node_id(), log)),
             identity,
             image: None,
-            store: Store::default(),
+            store: HostStore::default(),
             links: BTreeMap::new(),
-            liveness: Liveness::default(),
+            liveness: PeerLiveness::default(),
             dialing: None,
             bans: BTreeMap::new(),
-            gossip: Gossip::default(),
+            gossip: GossipState::default(),
             pending_requests: BTreeMap::new(),
             next_request_id: 0,
             open_requests: BTreeMap::new(),
@@ -203,23 +203,23 @@ impl Host {
             wants: BTreeSet::new(),
             shown: BTreeSet::new(),
             line: None,
-            up: Pipe::new(bucket_up.unwrap_or(cluster.up).0),
-            down: Pipe::new(cluster.down.unwrap_or(cluster.up).0),
-            traffic: Traffic::default(),
+            up: RateLimitedQueue::new(bucket_up.unwrap_or(cluster.up).0),
+            down: RateLimitedQueue::new(cluster.down.unwrap_or(cluster.up).0),
+            traffic: HostTraffic::default(),
             inbox: Vec::new(),
         }
     }
 
-    pub(crate) fn put_behind(&mut self, line: Line) {
+    pub(crate) fn set_slow_line(&mut self, line: SlowLine) {
         self.line = Some(line);
-        self.up = Pipe::new(line.rate.0);
-        self.down = Pipe::new(line.rate.0);
+        self.up = RateLimitedQueue::new(line.rate.0);
+        self.down = RateLimitedQueue::new(line.rate.0);
     }
 
     /// Starts the program on the disk as it is.
-    pub(crate) fn boot(&mut self, credentials: &Credentials, seed: u64) {
+    pub(crate) fn boot(&mut self, credentials: &ClusterCredentials, seed: u64) {
         let disk = self.disk.take().expect("only a stopped host is started");
-        self.clock = Clock {
+        self.clock = HostClock {
             skew: self.clock.skew,
             started_with: self.clock.skew,
             slept: Duration::ZERO,
@@ -236,7 +236,7 @@ impl Host {
         let replica = replica.expect("a simulated log can be read");
         self.gate.take_revocations(replica.directory());
         self.replica = Some(replica);
-        self.state = HostState::Running;
+        self.state = HostRunState::Running;
         self.incarnation += 1;
         self.was_starting = true;
     }
@@ -246,12 +246,12 @@ impl Host {
         if let Some(replica) = self.replica.take() {
             self.disk = Some(replica.into_log());
         }
-        self.state = HostState::Down;
+        self.state = HostRunState::Down;
         self.links.clear();
         self.dialing = None;
-        self.liveness = Liveness::default();
+        self.liveness = PeerLiveness::default();
         self.bans.clear();
-        self.gossip = Gossip::default();
+        self.gossip = GossipState::default();
         self.pending_requests.clear();
         self.open_requests.clear();
         self.wake = None;
@@ -275,7 +275,7 @@ impl Host {
     /// Puts the copy back. The host must be down.
     pub(crate) fn restore_image(&mut self) {
         if let Some((log, store)) = self.image.clone() {
-            self.disk = Some(Disk::new(self.node, log));
+            self.disk = Some(SimulatedDisk::new(self.node, log));
             self.store = store;
         }
     }
@@ -285,7 +285,7 @@ impl Host {
     }
 
     /// The disk of a host that is not down.
-    pub(crate) fn log(&self) -> Option<&Disk> {
+    pub(crate) fn log(&self) -> Option<&SimulatedDisk> {
         self.replica.as_ref().map(Replica::log)
     }
 
@@ -299,7 +299,7 @@ impl Host {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.state == HostState::Running
+        self.state == HostRunState::Running
     }
 
     pub(crate) fn disk_is_full(&self) -> bool {

@@ -1,4 +1,4 @@
 //! The index that identifies a simulated host.
 
 /// Index into `World::hosts`.
-pub(crate) type Index = usize;
+pub(crate) type HostIndex = usize;

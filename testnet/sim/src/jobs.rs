@@ -21,16 +21,16 @@ use attic_p2p::signed::Signed;
 use attic_p2p::time::UnixMillis;
 use attic_store::StorePathHash;
 
-use crate::credentials::{Credentials, EPOCH};
+use crate::credentials::{ClusterCredentials, EPOCH};
 use crate::jobs::job::{log_of, presence};
-use crate::jobs::member::Member;
+use crate::jobs::member::ReplicaMember;
 
 mod job;
 mod member;
 
 /// The size of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
+pub struct RunSize {
     /// The members that stay, at least three.
     pub members: usize,
     /// The jobs of each day.
@@ -39,7 +39,7 @@ pub struct Size {
 
 /// What the cluster costs on one day.
 #[derive(Clone, Copy, Debug)]
-pub struct Cost {
+pub struct ClusterCost {
     /// The logs on each member.
     pub logs: u64,
     /// The rows of its directory.
@@ -53,10 +53,10 @@ pub struct Cost {
 /// Returns the cost on day 120 and on day 365.
 ///
 /// Panics if a job's log is refused, if a path is lost or returns, or if the members disagree.
-pub fn run(size: Size) -> [Cost; 2] {
-    let credentials = Credentials::new(1);
+pub fn run(size: RunSize) -> [ClusterCost; 2] {
+    let credentials = ClusterCredentials::new(1);
     let start = |number| {
-        Member::start(
+        ReplicaMember::start(
             &credentials,
             credentials.identity(number),
             MemoryLog::default(),
@@ -65,7 +65,7 @@ pub fn run(size: Size) -> [Cost; 2] {
     let mut config = credentials.first_config();
     config.retention = Some(RETENTION_DAYS * DAY);
     let config = Record::Cache(Signed::new(config, &credentials.owner));
-    let mut year = Year {
+    let mut year = YearSimulation {
         members: (0..size.members).map(start).collect(),
         credentials,
         size,
@@ -81,10 +81,10 @@ pub fn run(size: Size) -> [Cost; 2] {
     })
 }
 
-struct Year {
-    credentials: Credentials,
-    size: Size,
-    members: Vec<Member>,
+struct YearSimulation {
+    credentials: ClusterCredentials,
+    size: RunSize,
+    members: Vec<ReplicaMember>,
     day: u64,
     /// The paths that the cache should have.
     paths: BTreeMap<StorePathHash, LivePath>,
@@ -98,13 +98,13 @@ struct LivePath {
     used_on: u64,
 }
 
-impl Year {
+impl YearSimulation {
     fn pass_day(&mut self) {
         self.day += 1;
         if self.day == ASLEEP.end {
             self.wake_sleeper();
         }
-        for member in 0..self.awake() {
+        for member in 0..self.awake_count() {
             self.write(member, vec![presence(self.now(), false)]);
         }
         self.run_jobs();
@@ -150,7 +150,7 @@ impl Year {
             grants.push(Record::Grant(Signed::new(grant, &self.credentials.owner)));
         }
         let millis = self.millis();
-        let awake = self.awake();
+        let awake = self.awake_count();
         thread::scope(|scope| {
             for member in &mut self.members[..awake] {
                 scope.spawn(|| member.receive(millis, &segments));
@@ -291,9 +291,9 @@ impl Year {
         }
     }
 
-    fn measure(&mut self) -> Cost {
+    fn measure(&mut self) -> ClusterCost {
         let start = |log| {
-            Member::start(
+            ReplicaMember::start(
                 &self.credentials,
                 self.credentials.identity(usize::MAX),
                 log,
@@ -306,15 +306,19 @@ impl Year {
             self.check(member);
         }
         let stats = self.members[ADMIN].directory().stats();
-        Cost {
+        ClusterCost {
             logs: stats.logs as u64,
             rows: (stats.paths + stats.stored_nars + stats.removals + stats.touches) as u64,
-            log_bytes: self.members.iter().map(Member::log_bytes).fold(0, u64::max),
+            log_bytes: self
+                .members
+                .iter()
+                .map(ReplicaMember::log_bytes)
+                .fold(0, u64::max),
             download_bytes,
         }
     }
 
-    fn check(&self, member: &Member) {
+    fn check(&self, member: &ReplicaMember) {
         let directory = member.directory();
         let day = self.day;
         let paths: BTreeSet<_> = directory
@@ -336,17 +340,17 @@ impl Year {
     fn write(&mut self, author: usize, records: Vec<Record>) {
         let now = self.millis();
         let segments = self.members[author].write(now, records);
-        for other in (0..self.awake()).filter(|other| *other != author) {
+        for other in (0..self.awake_count()).filter(|other| *other != author) {
             self.members[other].receive(now, &segments);
         }
     }
 
-    fn awake(&self) -> usize {
+    fn awake_count(&self) -> usize {
         self.size.members - usize::from(ASLEEP.contains(&self.day))
     }
 
     fn turn(&self) -> usize {
-        self.day as usize % self.awake()
+        self.day as usize % self.awake_count()
     }
 
     fn now(&self) -> UnixTime {

@@ -1,8 +1,8 @@
 //! Simulates a cluster of `attic-p2p` state machines on one thread, in virtual time.
 //!
 //! A [`Scenario`] defines the hosts, network and steps. [`run`] executes it and returns
-//! measurements and violations in an [`Outcome`]. Runs are deterministic: a seed gives the same
-//! [`Outcome::trace`] on every machine.
+//! measurements and violations in an [`RunOutcome`]. Runs are deterministic: a seed gives the same
+//! [`RunOutcome::trace`] on every machine.
 //!
 //! The replica, directory, log comparison, membership gate, fetching and serving are the node's
 //! real code, with real keys, certificates and signatures. Connections, gossipsub, disks, clocks
@@ -21,11 +21,11 @@
 //! of machines that need the same derivations, and [`copies`] a fifth, of members that keep and
 //! remove paths. [`jobs`] runs a year of CI.
 
-pub use crate::batch::{run_seeds, threads};
+pub use crate::batch::{run_seeds, thread_count};
 pub use crate::mutant::Mutant;
 pub use crate::oracle::Violation;
-pub use crate::outcome::{Options, Outcome, Samples};
-pub use crate::scenario::{Scale, Scenario};
+pub use crate::outcome::{PlotSamples, RunOptions, RunOutcome};
+pub use crate::scenario::{RunScale, Scenario};
 pub use crate::simulation::run;
 
 pub mod admins;

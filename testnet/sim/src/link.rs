@@ -6,29 +6,29 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::index::Index;
+use crate::index::HostIndex;
 use crate::scenario::network::NetworkConditions;
-use crate::scenario::units::Span;
+use crate::scenario::units::TimeSpan;
 use crate::seed::TestRng;
 
 /// One direction of a host's link: a rate-limited queue.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pipe {
+pub(crate) struct RateLimitedQueue {
     pub(crate) rate: u64,
     free_at: Duration,
 }
 
-impl Pipe {
+impl RateLimitedQueue {
     /// `rate` in bytes per second.
-    pub(crate) fn new(rate: u64) -> Pipe {
-        Pipe {
+    pub(crate) fn new(rate: u64) -> RateLimitedQueue {
+        RateLimitedQueue {
             rate,
             free_at: Duration::ZERO,
         }
     }
 
     /// Queues `bytes` at `now` and returns the time they finish.
-    pub(crate) fn pass(&mut self, now: Duration, bytes: u64) -> Duration {
+    pub(crate) fn enqueue(&mut self, now: Duration, bytes: u64) -> Duration {
         let time = Duration::from_nanos(bytes * 1_000_000_000 / self.rate);
         self.free_at = self.free_at.max(now) + time;
         self.free_at
@@ -42,18 +42,18 @@ impl Pipe {
 
 /// The network between all hosts.
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct NetworkModel {
     pub(crate) conditions: NetworkConditions,
     hosts: usize,
     /// Whether traffic is blocked, by sender and receiver.
     blocked: Vec<bool>,
     /// Arrival time of each stream's last small frame, to preserve order.
-    last: BTreeMap<(Index, Index), Duration>,
+    last: BTreeMap<(HostIndex, HostIndex), Duration>,
 }
 
-impl Links {
-    pub(crate) fn new(hosts: usize, conditions: NetworkConditions) -> Links {
-        Links {
+impl NetworkModel {
+    pub(crate) fn new(hosts: usize, conditions: NetworkConditions) -> NetworkModel {
+        NetworkModel {
             conditions,
             hosts,
             blocked: vec![false; hosts * hosts],
@@ -62,16 +62,16 @@ impl Links {
     }
 
     /// Whether traffic from `from` can reach `to`.
-    pub(crate) fn reaches(&self, from: Index, to: Index) -> bool {
+    pub(crate) fn reaches(&self, from: HostIndex, to: HostIndex) -> bool {
         !self.blocked[from * self.hosts + to]
     }
 
     /// Whether two hosts can have a connection.
-    pub(crate) fn connects(&self, one: Index, other: Index) -> bool {
+    pub(crate) fn connects(&self, one: HostIndex, other: HostIndex) -> bool {
         self.reaches(one, other) && self.reaches(other, one)
     }
 
-    pub(crate) fn set_blocked(&mut self, from: Index, to: Index, is_blocked: bool) {
+    pub(crate) fn set_blocked(&mut self, from: HostIndex, to: HostIndex, is_blocked: bool) {
         self.blocked[from * self.hosts + to] = is_blocked;
     }
 
@@ -80,7 +80,7 @@ impl Links {
     }
 
     /// Transit time of a large stream message, excluding queueing.
-    pub(crate) fn transit(&self, random: &mut TestRng) -> Duration {
+    pub(crate) fn transit_time(&self, random: &mut TestRng) -> Duration {
         let mut transit = self.latency(random);
         let mut wait = RETRANSMIT;
         while self.conditions.loss > 0.0
@@ -94,20 +94,20 @@ impl Links {
     }
 
     /// Arrival time of a small stream message sent `now`, preserving order.
-    pub(crate) fn arrival(
+    pub(crate) fn arrival_time(
         &mut self,
         now: Duration,
-        (from, to): (Index, Index),
+        (from, to): (HostIndex, HostIndex),
         random: &mut TestRng,
     ) -> Duration {
-        let at = now + self.transit(random);
+        let at = now + self.transit_time(random);
         let last = self.last.entry((from, to)).or_default();
         *last = at.max(*last);
         *last
     }
 
     /// The delay of each copy of a gossip message; empty if it is lost.
-    pub(crate) fn gossip(&self, random: &mut TestRng) -> Vec<Duration> {
+    pub(crate) fn gossip_delays(&self, random: &mut TestRng) -> Vec<Duration> {
         let conditions = &self.conditions;
         let lost = |random: &mut TestRng, share: f64| share > 0.0 && random.chance(share);
         if lost(random, conditions.loss) || lost(random, conditions.gossip_loss) {
@@ -118,7 +118,7 @@ impl Links {
     }
 
     fn latency(&self, random: &mut TestRng) -> Duration {
-        let Span(latency) = self.conditions.latency;
+        let TimeSpan(latency) = self.conditions.latency;
         let spread = latency.mul_f64(self.conditions.jitter).as_nanos() as u64;
         latency + Duration::from_nanos(random.below(spread + 1))
     }
@@ -132,15 +132,15 @@ const RETRANSMIT_MAX: Duration = Duration::from_secs(6);
 mod tests {
     use super::*;
 
-    fn links(loss: f64) -> Links {
+    fn links(loss: f64) -> NetworkModel {
         let conditions = NetworkConditions {
-            latency: Span(Duration::from_millis(1)),
+            latency: TimeSpan(Duration::from_millis(1)),
             jitter: 0.5,
             loss,
             gossip_loss: 0.0,
             twice: 0.1,
         };
-        Links::new(3, conditions)
+        NetworkModel::new(3, conditions)
     }
 
     #[test]
@@ -151,10 +151,15 @@ mod tests {
         let mut gossiped = Vec::new();
         for sent in 0..1000 {
             let now = Duration::from_micros(100 * sent);
-            let at = links.arrival(now, (0, 1), &mut random);
+            let at = links.arrival_time(now, (0, 1), &mut random);
             assert!(at >= last);
             last = at;
-            gossiped.extend(links.gossip(&mut random).iter().map(|after| now + *after));
+            gossiped.extend(
+                links
+                    .gossip_delays(&mut random)
+                    .iter()
+                    .map(|after| now + *after),
+            );
         }
         assert!(!gossiped.is_sorted());
         assert!((750..1_000).contains(&gossiped.len()), "{}", gossiped.len());
@@ -172,10 +177,10 @@ mod tests {
 
     #[test]
     fn pipe_serialises_transfers() {
-        let mut pipe = Pipe::new(1_000);
+        let mut pipe = RateLimitedQueue::new(1_000);
         let second = Duration::from_secs(1);
-        assert_eq!(pipe.pass(second, 500), second * 3 / 2);
-        assert_eq!(pipe.pass(second, 500), second * 2);
-        assert_eq!(pipe.pass(second * 9, 500), second * 19 / 2);
+        assert_eq!(pipe.enqueue(second, 500), second * 3 / 2);
+        assert_eq!(pipe.enqueue(second, 500), second * 2);
+        assert_eq!(pipe.enqueue(second * 9, 500), second * 19 / 2);
     }
 }

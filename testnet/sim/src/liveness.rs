@@ -5,32 +5,40 @@ use std::time::Duration;
 
 use attic_p2p::progress::LinkProgress;
 
-use crate::index::Index;
-use crate::message::Stream;
+use crate::index::HostIndex;
+use crate::message::StreamKind;
 
 /// The progress of each of a host's links. Times are those of the host's monotonic clock.
 #[derive(Default)]
-pub(crate) struct Liveness {
-    links: BTreeMap<Index, PeerLink>,
+pub(crate) struct PeerLiveness {
+    links: BTreeMap<HostIndex, PeerLinkProgress>,
 }
 
 #[derive(Default)]
-struct PeerLink {
+struct PeerLinkProgress {
     progress: LinkProgress,
     next_ping: Duration,
 }
 
-impl Liveness {
-    pub(crate) fn hear(&mut self, now: Duration, peer: Index, stream: Stream, len: u64) {
+impl PeerLiveness {
+    pub(crate) fn record_received(
+        &mut self,
+        now: Duration,
+        peer: HostIndex,
+        stream: StreamKind,
+        len: u64,
+    ) {
         let progress = &mut self.links.entry(peer).or_default().progress;
         match stream {
-            Stream::Response(_) | Stream::BulkAnswers => progress.record_reply_bytes(now, len),
-            Stream::Gossip | Stream::Requests => progress.record_raw_bytes(now, len),
+            StreamKind::Response(_) | StreamKind::BulkReplies => {
+                progress.record_reply_bytes(now, len)
+            }
+            StreamKind::Gossip | StreamKind::Requests => progress.record_raw_bytes(now, len),
         }
     }
 
     /// Pings are not simulated as messages. This takes the result of one, if it is due.
-    pub(crate) fn ping(&mut self, now: Duration, peer: Index, round_trip: Duration) {
+    pub(crate) fn ping(&mut self, now: Duration, peer: HostIndex, round_trip: Duration) {
         let link = self.links.entry(peer).or_default();
         if now >= link.next_ping {
             link.next_ping = now + PING_EVERY;
@@ -38,12 +46,12 @@ impl Liveness {
         }
     }
 
-    pub(crate) fn forget(&mut self, peer: Index) {
+    pub(crate) fn forget(&mut self, peer: HostIndex) {
         self.links.remove(&peer);
     }
 
     /// A snapshot, which takes the host's other links into account.
-    pub(crate) fn progress(&self, peer: Index) -> LinkProgress {
+    pub(crate) fn progress(&self, peer: HostIndex) -> LinkProgress {
         let mut progress = self
             .links
             .get(&peer)
@@ -60,11 +68,11 @@ impl Liveness {
     pub(crate) fn time_left(
         &self,
         now: Duration,
-        peer: Index,
+        peer: HostIndex,
         since: Duration,
-        patience: Duration,
+        timeout: Duration,
     ) -> Duration {
-        let stalls_at = self.progress(peer).stalls_at(now, since, patience);
+        let stalls_at = self.progress(peer).stalls_at(now, since, timeout);
         stalls_at.saturating_sub(now)
     }
 }

@@ -15,17 +15,17 @@ use attic_p2p::record::Record;
 use attic_p2p::segment::{Segment, SegmentPosition};
 use attic_p2p::signed::Signed;
 
-use crate::credentials::Credentials;
-use crate::disk::Disk;
+use crate::credentials::ClusterCredentials;
+use crate::disk::SimulatedDisk;
 use crate::seed::TestRng;
 
-pub(crate) struct Logs {
+pub(crate) struct MemberLogs {
     pub(crate) id: NodeId,
     identity: Identity,
     pub(crate) certificate: Signed<Certificate>,
     pub(crate) directory: Directory,
-    pub(crate) log: BufferedLog<Disk>,
-    pub(crate) flaw: Option<Flaw>,
+    pub(crate) log: BufferedLog<SimulatedDisk>,
+    pub(crate) mutant: Option<LogMutant>,
     /// The time that new segments carry.
     pub(crate) now: UnixTime,
     /// What the directory has reported, until a caller takes it.
@@ -34,27 +34,27 @@ pub(crate) struct Logs {
 
 /// A deliberate bug in the handling of logs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub(crate) enum LogMutant {
     WritesUnsynced,
     DropsCertificates,
     DropsUnwritten,
 }
 
-impl Logs {
+impl MemberLogs {
     pub(crate) fn new(
-        credentials: &Credentials,
+        credentials: &ClusterCredentials,
         number: usize,
         scopes: Scopes,
         now: UnixTime,
-    ) -> Logs {
+    ) -> MemberLogs {
         let identity = credentials.identity(number);
         let id = identity.node_id();
-        let mut logs = Logs {
+        let mut logs = MemberLogs {
             id,
             certificate: credentials.certificate(&identity, scopes),
             directory: Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer)),
-            log: BufferedLog::new(Disk::new(id, MemoryLog::default()), id),
-            flaw: None,
+            log: BufferedLog::new(SimulatedDisk::new(id, MemoryLog::default()), id),
+            mutant: None,
             changes: Vec::new(),
             identity,
             now,
@@ -63,7 +63,7 @@ impl Logs {
         logs
     }
 
-    pub(crate) fn renew(&mut self, holder: CertificateSubject, credentials: &Credentials) {
+    pub(crate) fn renew(&mut self, holder: CertificateSubject, credentials: &ClusterCredentials) {
         let old = self.certificate.value();
         let at = UnixTime(old.issued_at.0 + 1);
         let next = Certificate::new(old.cluster, holder, CertIssuer::Cluster, at, old.serial);
@@ -77,11 +77,12 @@ impl Logs {
             return;
         }
         let body: Vec<u8> = records.iter().flat_map(encode).collect();
-        let segment = Segment::append(&self.identity, self.next_place(), &body).expect("it fits");
+        let segment =
+            Segment::append(&self.identity, self.next_position(), &body).expect("it fits");
         let removes = records
             .iter()
             .any(|record| matches!(record, Record::Remove(_)));
-        if (removes || self.log.has_unwritten()) && self.flaw != Some(Flaw::WritesUnsynced) {
+        if (removes || self.log.has_unwritten()) && self.mutant != Some(LogMutant::WritesUnsynced) {
             let staged = self.log.stage(&segment, true);
             assert!(
                 matches!(staged, Poll::Ready(Ok(()))),
@@ -98,7 +99,7 @@ impl Logs {
 
     /// Writes none while other segments wait for room.
     pub(crate) fn checkpoint(&mut self) {
-        if self.flaw != Some(Flaw::WritesUnsynced) && !self.sync() {
+        if self.mutant != Some(LogMutant::WritesUnsynced) && !self.sync() {
             return;
         }
         let live = self
@@ -106,7 +107,7 @@ impl Logs {
             .live_records(self.id, &self.log)
             .expect("logs are in memory");
         let mut own = live.preamble(&self.certificate);
-        if self.flaw == Some(Flaw::DropsCertificates) {
+        if self.mutant == Some(LogMutant::DropsCertificates) {
             own.retain(
                 |record| !matches!(record, Record::Member(other) if *other != self.certificate),
             );
@@ -118,18 +119,18 @@ impl Logs {
         for record in live.read(&self.log, ..).expect("logs are in memory") {
             body.extend(record.to_checkpoint_entry());
         }
-        let segment = Segment::checkpoint(&self.identity, self.next_place(), (0, 1), &body);
+        let segment = Segment::checkpoint(&self.identity, self.next_position(), (0, 1), &body);
         self.write(&segment.expect("it fits"));
     }
 
     /// Loses some of the unsynced segments, and folds the rest anew.
-    pub(crate) fn lose_power(&mut self, credentials: &Credentials, random: &mut TestRng) {
+    pub(crate) fn lose_power(&mut self, credentials: &ClusterCredentials, random: &mut TestRng) {
         self.log.disk.lose_power(random);
         self.reload(credentials);
     }
 
     /// Loses the segments that are only in memory.
-    pub(crate) fn reload(&mut self, credentials: &Credentials) {
+    pub(crate) fn reload(&mut self, credentials: &ClusterCredentials) {
         self.log = BufferedLog::new(self.log.disk.clone(), self.id);
         self.changes.clear();
         self.directory = Directory::load(
@@ -141,7 +142,7 @@ impl Logs {
     }
 
     /// The segments that `other` lacks.
-    pub(crate) fn segments_for(&self, other: &Logs) -> Vec<Segment> {
+    pub(crate) fn segments_for(&self, other: &MemberLogs) -> Vec<Segment> {
         let mut segments = Vec::new();
         for node in self.log.nodes() {
             for seq in other.directory.next_missing_seq(node)..=self.log.last_seq(node) {
@@ -151,7 +152,7 @@ impl Logs {
         segments
     }
 
-    pub(crate) fn take(&mut self, segments: &[Segment]) {
+    pub(crate) fn apply_segments(&mut self, segments: &[Segment]) {
         // A segment may have to wait for one of another log.
         let mut left: Vec<&Segment> = segments.iter().collect();
         loop {
@@ -165,7 +166,7 @@ impl Logs {
 
     /// Returns whether the directory took the segment.
     fn fold(&mut self, segment: &Segment) -> bool {
-        let taken = if self.flaw == Some(Flaw::DropsUnwritten) {
+        let taken = if self.mutant == Some(LogMutant::DropsUnwritten) {
             self.directory.add_segment(segment, &mut self.log.disk)
         } else {
             self.directory.add_segment(segment, &mut self.log)
@@ -174,7 +175,7 @@ impl Logs {
             return false;
         };
         for (node, seq) in folded.obsolete_before {
-            if self.flaw != Some(Flaw::WritesUnsynced) {
+            if self.mutant != Some(LogMutant::WritesUnsynced) {
                 self.log.disk.flush();
             }
             self.log
@@ -189,7 +190,7 @@ impl Logs {
         assert!(self.fold(segment), "a member takes its own segments");
     }
 
-    fn next_place(&self) -> SegmentPosition {
+    fn next_position(&self) -> SegmentPosition {
         let tip = self.directory.tip(self.id);
         SegmentPosition {
             cluster: self.directory.cluster(),

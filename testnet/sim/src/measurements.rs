@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::content::NarIndex;
-use crate::download::Download;
-use crate::host::Traffic;
-use crate::index::Index;
+use crate::download::HostDownload;
+use crate::host::HostTraffic;
+use crate::index::HostIndex;
 use crate::liveness::PING_EVERY;
 use crate::scenario::FIGURES;
 
 /// Counters and samples.
 #[derive(Debug, Default)]
-pub(crate) struct Measurements {
+pub(crate) struct RunMeasurements {
     hosts: usize,
     pub(crate) duplicates: u64,
     pub(crate) bans: u64,
@@ -23,18 +23,18 @@ pub(crate) struct Measurements {
     shown: BTreeMap<NarIndex, Vec<bool>>,
     visible: Vec<Duration>,
     hidden: Vec<Duration>,
-    orders: BTreeMap<Index, FetchOrder>,
-    downloads: Downloads,
+    orders: BTreeMap<HostIndex, RequestedFetches>,
+    downloads: DownloadTotals,
     measured_from: Duration,
     /// Hosts' traffic when measuring began.
-    base: Vec<Traffic>,
-    pub(crate) heal: Option<Heal>,
+    base: Vec<HostTraffic>,
+    pub(crate) heal: Option<PartitionHeal>,
     pub(crate) settled: Option<(Duration, Duration)>,
 }
 
 /// The fetches requested by one host's clients.
 #[derive(Debug)]
-struct FetchOrder {
+struct RequestedFetches {
     since: Duration,
     left: BTreeSet<NarIndex>,
     nars: Vec<NarIndex>,
@@ -43,7 +43,7 @@ struct FetchOrder {
 
 /// Sums over the finished downloads.
 #[derive(Debug, Default)]
-struct Downloads {
+struct DownloadTotals {
     arrived: u64,
     hedged: u64,
     failed: u64,
@@ -52,17 +52,17 @@ struct Downloads {
 
 /// The end of the last partition.
 #[derive(Debug)]
-pub(crate) struct Heal {
+pub(crate) struct PartitionHeal {
     pub(crate) at: Duration,
     /// Log bytes that the hosts lacked.
     pub(crate) missing: u64,
-    pub(crate) base: Vec<Traffic>,
+    pub(crate) base: Vec<HostTraffic>,
 }
 
 /// Inputs to the figures other than the measurements.
-pub(crate) struct Sums<'a> {
+pub(crate) struct FigureInputs<'a> {
     pub(crate) now: Duration,
-    pub(crate) traffic: &'a [Traffic],
+    pub(crate) traffic: &'a [HostTraffic],
     /// Connections of all hosts.
     pub(crate) links: usize,
     /// Bytes of each NAR.
@@ -71,34 +71,40 @@ pub(crate) struct Sums<'a> {
     pub(crate) rates: Vec<u64>,
 }
 
-impl Measurements {
-    pub(crate) fn new(hosts: usize) -> Measurements {
-        Measurements {
+impl RunMeasurements {
+    pub(crate) fn new(hosts: usize) -> RunMeasurements {
+        RunMeasurements {
             hosts,
-            base: vec![Traffic::default(); hosts],
-            ..Measurements::default()
+            base: vec![HostTraffic::default(); hosts],
+            ..RunMeasurements::default()
         }
     }
 
-    pub(crate) fn measure_from(&mut self, now: Duration, traffic: Vec<Traffic>) {
+    pub(crate) fn measure_from(&mut self, now: Duration, traffic: Vec<HostTraffic>) {
         self.measured_from = now;
         self.base = traffic;
         self.visible.clear();
         self.hidden.clear();
         self.orders.clear();
-        self.downloads = Downloads::default();
+        self.downloads = DownloadTotals::default();
     }
 
-    pub(crate) fn pushed(&mut self, now: Duration, nar: NarIndex) {
+    pub(crate) fn record_push(&mut self, now: Duration, nar: NarIndex) {
         self.pushed_at.insert(nar, now);
         self.shown.insert(nar, vec![false; self.hosts]);
     }
 
-    pub(crate) fn removed(&mut self, now: Duration, nar: NarIndex) {
+    pub(crate) fn record_removal(&mut self, now: Duration, nar: NarIndex) {
         self.removed_at.entry(nar).or_insert(now);
     }
 
-    pub(crate) fn shown(&mut self, now: Duration, at: Index, nar: NarIndex, shows: bool) {
+    pub(crate) fn record_visible(
+        &mut self,
+        now: Duration,
+        at: HostIndex,
+        nar: NarIndex,
+        shows: bool,
+    ) {
         if !shows {
             let removed = self.removed_at.get(&nar);
             self.hidden.extend(removed.map(|removed| now - *removed));
@@ -110,8 +116,8 @@ impl Measurements {
         }
     }
 
-    pub(crate) fn ordered(&mut self, at: Duration, by: Index, nars: &[NarIndex]) {
-        let order = FetchOrder {
+    pub(crate) fn record_fetch_request(&mut self, at: Duration, by: HostIndex, nars: &[NarIndex]) {
+        let order = RequestedFetches {
             since: at,
             left: nars.iter().copied().collect(),
             nars: nars.to_vec(),
@@ -120,7 +126,7 @@ impl Measurements {
         self.orders.entry(by).or_insert(order);
     }
 
-    pub(crate) fn download_ended(&mut self, download: &Download, complete: bool) {
+    pub(crate) fn download_ended(&mut self, download: &HostDownload, complete: bool) {
         self.downloads.arrived += download.fetch.stats().arrived;
         self.downloads.hedged += download.fetch.stats().hedged;
         self.downloads.failed += u64::from(!complete);
@@ -128,7 +134,7 @@ impl Measurements {
     }
 
     /// Marks a requested NAR as present on a host.
-    pub(crate) fn has(&mut self, now: Duration, at: Index, nar: NarIndex) {
+    pub(crate) fn record_fetched(&mut self, now: Duration, at: HostIndex, nar: NarIndex) {
         if let Some(order) = self.orders.get_mut(&at) {
             order.left.remove(&nar);
             if order.left.is_empty() {
@@ -143,7 +149,7 @@ impl Measurements {
     }
 
     /// Fetch time divided by the ideal time, per finished host, ascending.
-    pub(crate) fn completions(&self, sums: &Sums<'_>) -> Vec<f64> {
+    pub(crate) fn completions(&self, sums: &FigureInputs<'_>) -> Vec<f64> {
         let finished = self.orders.iter().filter_map(|(at, order)| {
             let took = order.ended?.saturating_sub(order.since);
             let bytes: u64 = order.nars.iter().map(|nar| sums.lens[*nar]).sum();
@@ -154,7 +160,7 @@ impl Measurements {
     }
 
     /// All figures by name, omitting figures without data.
-    pub(crate) fn figures(&self, sums: &Sums<'_>) -> BTreeMap<String, f64> {
+    pub(crate) fn figures(&self, sums: &FigureInputs<'_>) -> BTreeMap<String, f64> {
         let mut figures = BTreeMap::new();
         let mut put = |name: &str, value: Option<f64>| {
             debug_assert!(FIGURES.contains(&name));
@@ -169,7 +175,7 @@ impl Measurements {
         let pushed: u64 = sums.lens.iter().sum();
         let downloads = &self.downloads;
         if !downloads.reader_waits.is_empty() {
-            let chunks = |base| sums.since(base, |traffic| traffic.chunks);
+            let chunks = |base| sums.bytes_since(base, |traffic| traffic.chunks);
             put("first_holder_sent", ratio(chunks(&self.base[..1]), pushed));
             put("hedged_share", ratio(downloads.hedged, downloads.arrived));
             let sent = chunks(&self.base);
@@ -184,12 +190,12 @@ impl Measurements {
         put("visible_max_ms", visible.last().copied());
         let hidden = sorted(self.hidden.iter().map(millis));
         put("hidden_p99_ms", percentile(&hidden, 0.99));
-        let gossip = sums.since(&self.base, |traffic| traffic.gossip);
+        let gossip = sums.bytes_since(&self.base, |traffic| traffic.gossip);
         let pushes = self.pushed_at.values();
         let measured = pushes.filter(|at| **at >= self.measured_from);
         let paths = measured.count() as u64 * self.hosts as u64;
         put("gossip_bytes_per_path", ratio(gossip, paths));
-        put("control_bytes_per_second", self.control(sums));
+        put("control_bytes_per_second", self.control_traffic(sums));
         put("bans", Some(self.bans as f64));
         let came = self.gossiped.max(1);
         put("gossip_duplicates", ratio(self.duplicates, came));
@@ -198,7 +204,7 @@ impl Measurements {
             if let Some(heal) = &self.heal {
                 let took = settled.saturating_sub(heal.at);
                 put("heal_seconds", Some(took.as_secs_f64()));
-                let sent = sums.since(&heal.base, |traffic| traffic.gossip + traffic.sync);
+                let sent = sums.bytes_since(&heal.base, |traffic| traffic.gossip + traffic.sync);
                 put("heal_bytes", ratio(sent, heal.missing));
                 let excess = sent as f64 - 2.0 * heal.missing as f64;
                 put("heal_excess_kib", Some(excess / self.hosts as f64 / 1024.0));
@@ -208,18 +214,18 @@ impl Measurements {
     }
 
     /// Control traffic in bytes per second and host.
-    fn control(&self, sums: &Sums<'_>) -> Option<f64> {
+    fn control_traffic(&self, sums: &FigureInputs<'_>) -> Option<f64> {
         let seconds = sums.now.saturating_sub(self.measured_from).as_secs_f64();
-        let sent = sums.since(&self.base, |traffic| traffic.gossip + traffic.sync);
+        let sent = sums.bytes_since(&self.base, |traffic| traffic.gossip + traffic.sync);
         let links = sums.links as f64 / self.hosts as f64;
         let pings = links * PING_BYTES / PING_EVERY.as_secs_f64();
         (seconds > 0.0).then(|| sent as f64 / seconds / self.hosts as f64 + pings)
     }
 }
 
-impl Sums<'_> {
+impl FigureInputs<'_> {
     /// Bytes of one kind that the hosts in `base` have sent since then.
-    fn since(&self, base: &[Traffic], kind: fn(&Traffic) -> u64) -> u64 {
+    fn bytes_since(&self, base: &[HostTraffic], kind: fn(&HostTraffic) -> u64) -> u64 {
         let pairs = self.traffic.iter().zip(base);
         pairs.map(|(now, base)| kind(now) - kind(base)).sum()
     }
@@ -242,8 +248,8 @@ pub(crate) fn percentile(ascending: &[f64], share: f64) -> Option<f64> {
     Some(ascending[at.saturating_sub(1).min(last)])
 }
 
-fn ratio(part: u64, whole: u64) -> Option<f64> {
-    (whole > 0).then(|| part as f64 / whole as f64)
+fn ratio(part: u64, total: u64) -> Option<f64> {
+    (total > 0).then(|| part as f64 / total as f64)
 }
 
 /// Bytes of a ping and its response, including noise, yamux, TCP and IP overhead.

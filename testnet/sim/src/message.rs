@@ -5,21 +5,21 @@ use bytes::Bytes;
 
 use crate::content::{ChunkIdentity, NarIndex};
 use crate::gossip::MessageId;
-use crate::index::Index;
+use crate::index::HostIndex;
 
 /// A message in transit.
 #[derive(Clone)]
-pub(crate) struct Envelope {
-    pub(crate) from: Index,
-    pub(crate) to: Index,
+pub(crate) struct MessageEnvelope {
+    pub(crate) from: HostIndex,
+    pub(crate) to: HostIndex,
     /// Identifies the connection that the message was sent over.
     pub(crate) session: u64,
-    pub(crate) message: Message,
+    pub(crate) message: HostMessage,
 }
 
 /// A message between hosts.
 #[derive(Clone, Debug)]
-pub(crate) enum Message {
+pub(crate) enum HostMessage {
     Gossip {
         id: MessageId,
         bytes: Bytes,
@@ -56,30 +56,32 @@ pub(crate) enum Message {
 
 /// A stream of a connection. Its messages stay in order.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stream {
+pub(crate) enum StreamKind {
     Gossip,
     /// Requests of all kinds. They are short, so one stream stands for all of theirs.
     Requests,
     /// The response to the request with this id.
     Response(u64),
     /// The frames of a provider.
-    BulkAnswers,
+    BulkReplies,
 }
 
-impl Message {
-    pub(crate) fn stream(&self) -> Stream {
+impl HostMessage {
+    pub(crate) fn stream(&self) -> StreamKind {
         match self {
-            Message::Gossip { .. } | Message::IHave(_) | Message::IWant(_) => Stream::Gossip,
-            Message::SyncRequest { .. } | Message::Fetching { .. } | Message::Keep { .. } => {
-                Stream::Requests
+            HostMessage::Gossip { .. } | HostMessage::IHave(_) | HostMessage::IWant(_) => {
+                StreamKind::Gossip
             }
-            Message::SyncResponse { id, .. } => Stream::Response(*id),
-            Message::Frame { frame, .. } => match frame {
+            HostMessage::SyncRequest { .. }
+            | HostMessage::Fetching { .. }
+            | HostMessage::Keep { .. } => StreamKind::Requests,
+            HostMessage::SyncResponse { id, .. } => StreamKind::Response(*id),
+            HostMessage::Frame { frame, .. } => match frame {
                 Frame::HaveQuery { .. }
                 | Frame::Get { .. }
                 | Frame::Cancel { .. }
-                | Frame::Credit { .. } => Stream::Requests,
-                _ => Stream::BulkAnswers,
+                | Frame::Credit { .. } => StreamKind::Requests,
+                _ => StreamKind::BulkReplies,
             },
         }
     }
@@ -87,16 +89,18 @@ impl Message {
     /// Bytes on the wire.
     pub(crate) fn len(&self) -> u64 {
         let len = match self {
-            Message::Gossip { bytes, .. } => bytes.len(),
-            Message::IHave(ids) | Message::IWant(ids) => ids.len() * size_of::<MessageId>(),
-            Message::SyncRequest { bytes, .. } | Message::SyncResponse { bytes, .. } => bytes.len(),
-            Message::Frame { frame, .. } => match frame {
+            HostMessage::Gossip { bytes, .. } => bytes.len(),
+            HostMessage::IHave(ids) | HostMessage::IWant(ids) => ids.len() * size_of::<MessageId>(),
+            HostMessage::SyncRequest { bytes, .. } | HostMessage::SyncResponse { bytes, .. } => {
+                bytes.len()
+            }
+            HostMessage::Frame { frame, .. } => match frame {
                 Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } => {
                     bytes.len() + DATA_HEAD_LEN
                 }
                 small => small.encode().len(),
             },
-            Message::Fetching { .. } | Message::Keep { .. } => OBJECT_LEN,
+            HostMessage::Fetching { .. } | HostMessage::Keep { .. } => OBJECT_LEN,
         };
         len as u64
     }
@@ -104,10 +108,10 @@ impl Message {
     /// Whether the message is subject to a fast link's rate. Small messages bypass the queue.
     pub(super) fn is_large(&self) -> bool {
         match self {
-            Message::Frame { frame, .. } => {
+            HostMessage::Frame { frame, .. } => {
                 matches!(frame, Frame::Data { .. } | Frame::Delta { .. })
             }
-            Message::SyncResponse { bytes, .. } => bytes.len() > SMALL_LEN_MAX,
+            HostMessage::SyncResponse { bytes, .. } => bytes.len() > SMALL_LEN_MAX,
             _ => false,
         }
     }

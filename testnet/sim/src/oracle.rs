@@ -6,7 +6,7 @@ use std::time::Duration;
 use attic_p2p::ids::NodeId;
 use serde::Serialize;
 
-use crate::index::Index;
+use crate::index::HostIndex;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -23,13 +23,13 @@ pub struct Violation {
 
 /// The oracle's observations so far.
 #[derive(Debug, Default)]
-pub(crate) struct Oracle {
+pub(crate) struct OracleState {
     pub(crate) violations: Vec<Violation>,
     /// Revoked hosts and their last valid segment.
-    pub(crate) revoked: BTreeMap<Index, u64>,
+    pub(crate) revoked: BTreeMap<HostIndex, u64>,
     /// Each host's last observed position in each log. Forgotten when the host loses data.
-    pub(crate) floors: BTreeMap<Index, BTreeMap<NodeId, u64>>,
+    pub(crate) floors: BTreeMap<HostIndex, BTreeMap<NodeId, u64>>,
     /// The time since which the cluster has been settled.
     pub(crate) settled_at: Option<Duration>,
-    pub(crate) whole_at: Duration,
+    pub(crate) last_full_check: Duration,
 }

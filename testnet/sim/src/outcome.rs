@@ -7,15 +7,15 @@ use serde::Serialize;
 
 use crate::mutant::Mutant;
 use crate::oracle::Violation;
-use crate::scenario::{Scale, Scenario};
+use crate::scenario::{RunScale, Scenario};
 
 /// How to run a scenario.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct RunOptions {
     /// The random seed.
     pub seed: u64,
     /// The size of the run.
-    pub scale: Scale,
+    pub scale: RunScale,
     /// Overrides the scenario's node count.
     pub nodes: Option<usize>,
     /// A bug to inject into all nodes.
@@ -24,13 +24,13 @@ pub struct Options {
 
 /// The result of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Outcome {
+pub struct RunOutcome {
     /// Name of the scenario.
     pub scenario: String,
     /// The random seed.
     pub seed: u64,
     /// The size of the run.
-    pub scale: Scale,
+    pub scale: RunScale,
     /// How many nodes took part.
     pub nodes: usize,
     /// The injected bug, if any.
@@ -46,12 +46,12 @@ pub struct Outcome {
     /// Violated invariants.
     pub violations: Vec<Violation>,
     /// For plots.
-    pub samples: Samples,
+    pub samples: PlotSamples,
 }
 
 /// Samples behind the figures.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Samples {
+pub struct PlotSamples {
     /// Fetch time divided by the ideal time, per fetching host, ascending.
     pub completion: Vec<f64>,
     /// From a push until a host shows the path, milliseconds, ascending; at most a thousand.
@@ -60,14 +60,14 @@ pub struct Samples {
     pub sent: Vec<[u64; 3]>,
 }
 
-impl Outcome {
+impl RunOutcome {
     /// Whether the run had no violations.
     pub fn is_good(&self) -> bool {
         self.violations.is_empty()
     }
 
     /// The command that repeats the run.
-    pub fn replay(&self) -> String {
+    pub fn replay_command(&self) -> String {
         let value = self.mutant.and_then(|mutant| mutant.to_possible_value());
         let mutant = value.map_or(String::new(), |value| {
             format!(" --mutant {}", value.get_name())
@@ -81,14 +81,14 @@ impl Outcome {
         )
     }
 
-    pub(crate) fn panicked(scenario: &Scenario, options: &Options, text: String) -> Outcome {
+    pub(crate) fn panicked(scenario: &Scenario, options: &RunOptions, text: String) -> RunOutcome {
         let violation = Violation {
             claim: "panic",
             at: 0.0,
             host: None,
             what: text,
         };
-        Outcome {
+        RunOutcome {
             scenario: scenario.name.clone(),
             seed: options.seed,
             scale: options.scale,
@@ -99,7 +99,7 @@ impl Outcome {
             seconds: 0.0,
             figures: BTreeMap::new(),
             violations: vec![violation],
-            samples: Samples::default(),
+            samples: PlotSamples::default(),
         }
     }
 }

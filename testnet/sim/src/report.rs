@@ -7,14 +7,14 @@ use std::io;
 use std::path::Path;
 
 use crate::measurements::percentile;
-use crate::outcome::Outcome;
+use crate::outcome::RunOutcome;
 use crate::report::plot::{bars, curves};
 use crate::scenario::Scenario;
 
 mod plot;
 
 /// A Markdown table of all figures: the median over the runs, and the worst.
-pub fn table(scenario: &Scenario, outcomes: &[Outcome]) -> String {
+pub fn table(scenario: &Scenario, outcomes: &[RunOutcome]) -> String {
     let mut text = format!("{}: {}\n\n", scenario.name, scenario.about);
     let bad = outcomes.iter().filter(|outcome| !outcome.is_good()).count();
     if let Some(first) = outcomes.first() {
@@ -34,10 +34,10 @@ pub fn table(scenario: &Scenario, outcomes: &[Outcome]) -> String {
 }
 
 /// Each run that went wrong, why, and the command that repeats it.
-pub fn failures(outcomes: &[Outcome]) -> String {
+pub fn failures(outcomes: &[RunOutcome]) -> String {
     let mut text = String::new();
     for outcome in outcomes.iter().filter(|outcome| !outcome.is_good()) {
-        let _ = writeln!(text, "seed {}: {}", outcome.seed, outcome.replay());
+        let _ = writeln!(text, "seed {}: {}", outcome.seed, outcome.replay_command());
         for violation in &outcome.violations {
             let host = violation
                 .host
@@ -52,7 +52,7 @@ pub fn failures(outcomes: &[Outcome]) -> String {
 }
 
 /// Writes `<scenario>.json` and `<scenario>.html` into `dir`.
-pub fn write(dir: &Path, scenario: &Scenario, outcomes: &[Outcome]) -> io::Result<()> {
+pub fn write(dir: &Path, scenario: &Scenario, outcomes: &[RunOutcome]) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let json = serde_json::to_string_pretty(outcomes)?;
     fs::write(dir.join(format!("{}.json", scenario.name)), json)?;
@@ -61,7 +61,7 @@ pub fn write(dir: &Path, scenario: &Scenario, outcomes: &[Outcome]) -> io::Resul
 }
 
 /// A self-contained HTML page.
-pub fn html(scenario: &Scenario, outcomes: &[Outcome]) -> String {
+pub fn html(scenario: &Scenario, outcomes: &[RunOutcome]) -> String {
     let name = escape(&scenario.name);
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>{name}</title>\
@@ -71,7 +71,7 @@ pub fn html(scenario: &Scenario, outcomes: &[Outcome]) -> String {
     page.push_str(&runs(outcomes));
     page.push_str(&figure_rows(outcomes));
     if let Some(first) = outcomes.first() {
-        let all = |samples: fn(&Outcome) -> &[f64]| {
+        let all = |samples: fn(&RunOutcome) -> &[f64]| {
             outcomes
                 .iter()
                 .take(LINES_MAX)
@@ -93,7 +93,7 @@ pub fn html(scenario: &Scenario, outcomes: &[Outcome]) -> String {
 }
 
 /// The median, least and greatest value of each figure.
-fn figures(outcomes: &[Outcome]) -> impl Iterator<Item = (&str, [f64; 3])> {
+fn figures(outcomes: &[RunOutcome]) -> impl Iterator<Item = (&str, [f64; 3])> {
     let mut all = BTreeMap::<&str, Vec<f64>>::new();
     for (name, value) in outcomes.iter().flat_map(|outcome| &outcome.figures) {
         all.entry(name).or_default().push(*value);
@@ -105,12 +105,12 @@ fn figures(outcomes: &[Outcome]) -> impl Iterator<Item = (&str, [f64; 3])> {
     })
 }
 
-fn runs(outcomes: &[Outcome]) -> String {
+fn runs(outcomes: &[RunOutcome]) -> String {
     let mut text = String::from(
         "<table><tr><th>seed<th>nodes<th>virtual s<th>events<th>trace<th>violations</tr>\n",
     );
-    let bad_first = |outcome: &&Outcome| outcome.is_good();
-    let mut shown: Vec<&Outcome> = outcomes.iter().collect();
+    let bad_first = |outcome: &&RunOutcome| outcome.is_good();
+    let mut shown: Vec<&RunOutcome> = outcomes.iter().collect();
     shown.sort_by_key(bad_first);
     for outcome in shown.into_iter().take(ROWS_MAX) {
         let wrong = outcome
@@ -132,7 +132,7 @@ fn runs(outcomes: &[Outcome]) -> String {
     text
 }
 
-fn figure_rows(outcomes: &[Outcome]) -> String {
+fn figure_rows(outcomes: &[RunOutcome]) -> String {
     let mut text = String::from("<table><tr><th>figure<th>median<th>least<th>most</tr>\n");
     for (name, [median, least, most]) in figures(outcomes) {
         let _ = writeln!(
@@ -160,22 +160,22 @@ svg text{font:12px sans-serif;fill:#444}h2{font-size:1rem;margin:2rem 0 0}";
 mod tests {
     use super::*;
     use crate::mutant::Mutant;
-    use crate::outcome::{Options, Samples};
-    use crate::scenario::Scale;
+    use crate::outcome::{PlotSamples, RunOptions};
+    use crate::scenario::RunScale;
 
     #[test]
     fn page_is_self_contained_and_escaped() {
         let text = "about = \"<b>\"\n[cluster]\nnodes = 2\n[[step]]\nat = \"1s\"\nheal = {}";
         let scenario = Scenario::parse("x", text).unwrap();
-        let options = Options {
+        let options = RunOptions {
             seed: 3,
-            scale: Scale::Small,
+            scale: RunScale::Small,
             nodes: None,
             mutant: Some(Mutant::NeverCompares),
         };
-        let mut outcome = Outcome::panicked(&scenario, &options, "<oh>".to_owned());
+        let mut outcome = RunOutcome::panicked(&scenario, &options, "<oh>".to_owned());
         outcome.figures.insert("bans".to_owned(), 1.0);
-        outcome.samples = Samples {
+        outcome.samples = PlotSamples {
             completion: vec![1.0, 2.0],
             visible_ms: vec![5.0],
             sent: vec![[1, 2, 3], [4, 5, 6]],

@@ -11,13 +11,13 @@ use std::time::Duration;
 use attic_p2p::membership::scopes::Scopes;
 use serde::Deserialize;
 
-use crate::scenario::network::{Line, NetworkConditions};
-use crate::scenario::units::Hosts;
+use crate::scenario::network::{NetworkConditions, SlowLine};
+use crate::scenario::units::HostSelection;
 
-pub use crate::scenario::scale::{Scale, Scaled, Scales};
-pub use crate::scenario::units::{Rate, Size, Span};
+pub use crate::scenario::scale::{RunScale, ScaledValue, ValuesByScale};
+pub use crate::scenario::units::{ByteRate, ByteSize, TimeSpan};
 
-pub(crate) use crate::scenario::step::{Step, Verb};
+pub(crate) use crate::scenario::step::{ScenarioStep, StepAction};
 
 pub(crate) mod network;
 mod scale;
@@ -33,40 +33,40 @@ pub struct Scenario {
     pub name: String,
     /// A one-sentence description.
     pub about: String,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: ClusterSpec,
     #[serde(default)]
     pub(crate) network: NetworkConditions,
     #[serde(rename = "step")]
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<ScenarioStep>,
     #[serde(default)]
-    pub(crate) expect: Expect,
+    pub(crate) expect: ExpectedResults,
 }
 
 /// The hosts of a scenario.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Cluster {
-    pub(crate) nodes: Scaled<usize>,
+pub(crate) struct ClusterSpec {
+    pub(crate) nodes: ScaledValue<usize>,
     /// Not started until a step starts them.
     #[serde(default)]
-    pub(crate) absent: Hosts,
+    pub(crate) absent: HostSelection,
     /// Hosts with non-default behaviour.
     #[serde(default)]
-    pub(crate) behaviours: BTreeMap<Hosts, Behaviour>,
+    pub(crate) behaviours: BTreeMap<HostSelection, HostBehaviour>,
     /// Bytes per second each host can send; and receive, if `down` is not given.
     #[serde(default = "gigabit")]
-    pub(crate) up: Rate,
-    pub(crate) down: Option<Rate>,
+    pub(crate) up: ByteRate,
+    pub(crate) down: Option<ByteRate>,
     /// The rate at which the bucket sends, if it differs from `up`.
-    pub(crate) bucket_up: Option<Rate>,
+    pub(crate) bucket_up: Option<ByteRate>,
     /// Hosts behind a slow line each, which replaces `up` and `down`.
     #[serde(default)]
-    pub(crate) lines: BTreeMap<Hosts, Line>,
+    pub(crate) lines: BTreeMap<HostSelection, SlowLine>,
     /// Concurrent downloads per host; defaults to Nix's substitution jobs.
     #[serde(default = "sixteen")]
     pub(crate) jobs: usize,
     /// Bytes fetched ahead of a reading client; everything goes to disk if it is not given.
-    pub(crate) read_ahead: Option<Size>,
+    pub(crate) read_ahead: Option<ByteSize>,
     /// Whether all hosts have an older version of each NAR, and so exchange deltas.
     #[serde(default)]
     pub(crate) bases: bool,
@@ -81,7 +81,7 @@ pub(crate) struct Cluster {
 /// How a host behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Behaviour {
+pub(crate) enum HostBehaviour {
     Honest,
     /// An honest host that models the bucket: the source for data that no node has.
     Bucket,
@@ -98,15 +98,15 @@ pub(crate) enum Behaviour {
     Floods,
 }
 
-impl Behaviour {
+impl HostBehaviour {
     pub(crate) fn is_honest(self) -> bool {
-        matches!(self, Behaviour::Honest | Behaviour::Bucket)
+        matches!(self, HostBehaviour::Honest | HostBehaviour::Bucket)
     }
 
     /// Forgers get no write access; with it they would not need to forge.
     pub(crate) fn scopes(self) -> Scopes {
         match self {
-            Behaviour::Forges | Behaviour::Floods => Scopes::read_all(),
+            HostBehaviour::Forges | HostBehaviour::Floods => Scopes::read_all(),
             _ => Scopes::all(),
         }
     }
@@ -115,21 +115,21 @@ impl Behaviour {
 /// Expected results.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Expect {
+pub(crate) struct ExpectedResults {
     /// Time allowed to settle after the last step.
-    pub(crate) settled: Scaled<Span>,
+    pub(crate) settled: ScaledValue<TimeSpan>,
     /// Time the cluster must then stay settled.
-    pub(crate) linger: Span,
+    pub(crate) linger: TimeSpan,
     /// Figures with a bound, in virtual time.
-    pub(crate) at_most: BTreeMap<String, Scaled<f64>>,
-    pub(crate) at_least: BTreeMap<String, Scaled<f64>>,
+    pub(crate) at_most: BTreeMap<String, ScaledValue<f64>>,
+    pub(crate) at_least: BTreeMap<String, ScaledValue<f64>>,
 }
 
-impl Default for Expect {
-    fn default() -> Expect {
-        Expect {
-            settled: Scaled::One(Span(Duration::from_secs(30))),
-            linger: Span(Duration::from_secs(2)),
+impl Default for ExpectedResults {
+    fn default() -> ExpectedResults {
+        ExpectedResults {
+            settled: ScaledValue::One(TimeSpan(Duration::from_secs(30))),
+            linger: TimeSpan(Duration::from_secs(2)),
             at_most: BTreeMap::new(),
             at_least: BTreeMap::new(),
         }
@@ -188,13 +188,13 @@ impl Scenario {
     }
 
     /// The number of nodes at `scale`.
-    pub fn nodes(&self, scale: Scale) -> usize {
+    pub fn nodes(&self, scale: RunScale) -> usize {
         self.cluster.nodes.at(scale)
     }
 }
 
-fn gigabit() -> Rate {
-    Rate(125_000_000)
+fn gigabit() -> ByteRate {
+    ByteRate(125_000_000)
 }
 
 fn sixteen() -> usize {

@@ -3,34 +3,34 @@
 use std::time::Duration;
 
 use crate::content::NarIndex;
-use crate::index::Index;
-use crate::scenario::{Scale, Verb};
+use crate::index::HostIndex;
+use crate::scenario::{RunScale, StepAction};
 
 /// Progress and deadlines of a scenario.
 #[derive(Debug)]
-pub(crate) struct Script {
-    pub(crate) scale: Scale,
+pub(crate) struct ScriptProgress {
+    pub(crate) scale: RunScale,
     /// Time of the last action scheduled so far.
-    pub(crate) last_act: Duration,
-    /// Time allowed to settle after `last_act`.
+    pub(crate) last_action_at: Duration,
+    /// Time allowed to settle after `last_action_at`.
     pub(crate) settle_timeout: Duration,
     pub(crate) linger: Duration,
 }
 
-impl Script {
+impl ScriptProgress {
     pub(crate) fn deadline(&self) -> Duration {
-        self.last_act + self.settle_timeout + self.linger
+        self.last_action_at + self.settle_timeout + self.linger
     }
 }
 
 /// A scripted action.
 #[derive(Clone, Debug)]
-pub(crate) enum Act {
-    Step(Box<Verb>),
-    Push { by: Index, size: u64 },
-    Want { by: Index, nars: Vec<NarIndex> },
-    Remove { by: Index },
-    Start(Index),
-    Crash { who: Index, power: bool },
-    Wake { who: Index, slept: Duration },
+pub(crate) enum ScriptedAction {
+    Step(Box<StepAction>),
+    Push { by: HostIndex, size: u64 },
+    Want { by: HostIndex, nars: Vec<NarIndex> },
+    Remove { by: HostIndex },
+    Start(HostIndex),
+    Crash { who: HostIndex, power: bool },
+    Wake { who: HostIndex, slept: Duration },
 }

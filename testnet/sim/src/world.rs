@@ -9,19 +9,19 @@ use attic_p2p::member_list::MemberList;
 use attic_p2p::provider;
 use attic_p2p::wire::Frame;
 
-use crate::content::{Content, Ledger, NarIndex};
-use crate::credentials::Credentials;
-use crate::event_queue::{EventQueue, Note, Trace};
-use crate::flow::{Flow, FlowId, Packet};
-use crate::host::{Host, HostState};
-use crate::index::Index;
-use crate::link::Links;
-use crate::measurements::Measurements;
-use crate::message::{Envelope, Message};
+use crate::content::{NarCatalog, NarIndex, RecordLedger};
+use crate::credentials::ClusterCredentials;
+use crate::event_queue::{EventQueue, TraceEventKind, TraceHasher};
+use crate::flow::{FlowId, Packet, PacketFlow};
+use crate::host::{HostRunState, SimulatedHost};
+use crate::index::HostIndex;
+use crate::link::NetworkModel;
+use crate::measurements::RunMeasurements;
+use crate::message::{HostMessage, MessageEnvelope};
 use crate::mutant::Mutant;
-use crate::oracle::Oracle;
-use crate::scenario::Cluster;
-use crate::script::{Act, Script};
+use crate::oracle::OracleState;
+use crate::scenario::ClusterSpec;
+use crate::script::{ScriptProgress, ScriptedAction};
 use crate::seed::TestRng;
 
 pub(crate) mod byzantine;
@@ -37,58 +37,58 @@ pub(crate) mod script;
 pub(crate) mod serving;
 pub(crate) mod sources;
 
-pub(crate) struct World {
+pub(crate) struct SimulatedWorld {
     pub(crate) events: EventQueue<WorldEvent>,
     pub(crate) random: TestRng,
-    pub(crate) credentials: Credentials,
-    pub(crate) links: Links,
-    pub(crate) flows: BTreeMap<FlowId, Flow>,
-    pub(crate) hosts: Vec<Host>,
-    pub(crate) by_node: BTreeMap<NodeId, Index>,
+    pub(crate) credentials: ClusterCredentials,
+    pub(crate) links: NetworkModel,
+    pub(crate) flows: BTreeMap<FlowId, PacketFlow>,
+    pub(crate) hosts: Vec<SimulatedHost>,
+    pub(crate) by_node: BTreeMap<NodeId, HostIndex>,
     pub(crate) members: Arc<MemberList>,
-    pub(crate) content: Content,
-    pub(crate) ledger: Ledger,
-    pub(crate) script: Script,
-    pub(crate) oracle: Oracle,
-    pub(crate) measurements: Measurements,
-    pub(crate) trace: Trace,
+    pub(crate) content: NarCatalog,
+    pub(crate) ledger: RecordLedger,
+    pub(crate) script: ScriptProgress,
+    pub(crate) oracle: OracleState,
+    pub(crate) measurements: RunMeasurements,
+    pub(crate) trace: TraceHasher,
     pub(crate) mutant: Option<Mutant>,
     /// Pairs that are about to try to connect.
-    pub(crate) dials_pending: BTreeSet<(Index, Index)>,
+    pub(crate) dials_pending: BTreeSet<(HostIndex, HostIndex)>,
     pub(crate) next_session: u64,
     /// End of the reconnection phase after a partition heals.
     pub(crate) reconnecting_until: Duration,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: ClusterSpec,
 }
 
 /// A scheduled event.
 pub(crate) enum WorldEvent {
-    Act(Act),
-    Dial(Index, Index),
-    Connected(Index, Index),
+    Act(ScriptedAction),
+    Dial(HostIndex, HostIndex),
+    Connected(HostIndex, HostIndex),
     Notice {
-        at: Index,
-        other: Index,
+        at: HostIndex,
+        other: HostIndex,
         session: u64,
     },
     /// The last byte left the sender.
-    Left(Box<Envelope>),
+    Left(Box<MessageEnvelope>),
     /// The last byte is at the receiver's end of the wire.
-    Reached(Box<Envelope>),
-    Arrived(Box<Envelope>),
+    Reached(Box<MessageEnvelope>),
+    Arrived(Box<MessageEnvelope>),
     /// Like `Reached`, on a slow line.
     PacketReached(FlowId, Box<Packet>),
     PacketArrived(FlowId, Box<Packet>),
     /// A timer of a host, with the incarnation that set it.
-    Timer(Index, u64, Timer),
+    Timer(HostIndex, u64, HostTimer),
     Inspect,
 }
 
 /// An event within one host.
-pub(crate) enum Timer {
+pub(crate) enum HostTimer {
     Request(u64),
     Dialer,
-    Dialed(Index),
+    Dialed(HostIndex),
     Replica,
     Fetch(NarIndex),
     Provider(provider::ProviderEvent),
@@ -99,23 +99,23 @@ pub(crate) enum Timer {
     Misbehave,
 }
 
-impl World {
+impl SimulatedWorld {
     /// Time since the start.
     pub(crate) fn now(&self) -> Duration {
         self.events.now()
     }
 
     /// Whether this mutant is active.
-    pub(crate) fn is(&self, mutant: Mutant) -> bool {
+    pub(crate) fn has_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 
-    pub(crate) fn index(&self, node: NodeId) -> Option<Index> {
+    pub(crate) fn index(&self, node: NodeId) -> Option<HostIndex> {
         self.by_node.get(&node).copied()
     }
 
-    pub(crate) fn note(&mut self, what: Note, numbers: [u64; 3]) {
-        self.trace.note(self.events.now(), what, numbers);
+    pub(crate) fn trace_event(&mut self, what: TraceEventKind, numbers: [u64; 3]) {
+        self.trace.record(self.events.now(), what, numbers);
     }
 
     /// Runs until the cluster has stayed settled, the deadline passes, or an invariant is violated.
@@ -124,12 +124,12 @@ impl World {
         while !self.is_over() {
             let end = self.script.deadline();
             let Some(event) = self.events.next(end) else {
-                self.oracle_deadline();
+                self.check_deadline();
                 return;
             };
             self.handle(event);
         }
-        self.oracle_end();
+        self.check_final_state();
     }
 
     fn is_over(&self) -> bool {
@@ -142,14 +142,16 @@ impl World {
         match event {
             WorldEvent::Act(act) => self.perform(act),
             WorldEvent::Dial(one, other) => self.dial(one, other),
-            WorldEvent::Connected(one, other) => self.connected(one, other),
-            WorldEvent::Notice { at, other, session } => self.notice(at, other, session),
-            WorldEvent::Left(envelope) => self.left(envelope),
-            WorldEvent::Reached(envelope) => self.reached(envelope),
+            WorldEvent::Connected(one, other) => self.on_connected(one, other),
+            WorldEvent::Notice { at, other, session } => {
+                self.check_connection_loss(at, other, session)
+            }
+            WorldEvent::Left(envelope) => self.on_sent(envelope),
+            WorldEvent::Reached(envelope) => self.on_reached(envelope),
             WorldEvent::Arrived(envelope) => {
                 let message = &envelope.message;
-                self.hear(envelope.to, envelope.from, message.stream(), message.len());
-                self.arrived(*envelope);
+                self.record_received(envelope.to, envelope.from, message.stream(), message.len());
+                self.on_arrived(*envelope);
             }
             WorldEvent::PacketReached(flow, packet) => self.packet_reached(flow, packet),
             WorldEvent::PacketArrived(flow, packet) => self.packet_arrived(flow, *packet),
@@ -157,37 +159,42 @@ impl World {
             WorldEvent::Timer(at, incarnation, timer) => {
                 // A sleeping host rechecks everything on waking.
                 if self.hosts[at].incarnation == incarnation && self.hosts[at].is_running() {
-                    self.fire(at, timer);
+                    self.fire_timer(at, timer);
                 }
             }
         }
     }
 
-    fn set_timer(&mut self, at: Index, after: Duration, timer: Timer) {
+    fn set_timer(&mut self, at: HostIndex, after: Duration, timer: HostTimer) {
         let incarnation = self.hosts[at].incarnation;
         self.events
             .after(after, WorldEvent::Timer(at, incarnation, timer));
     }
 
-    fn fire(&mut self, at: Index, timer: Timer) {
+    fn fire_timer(&mut self, at: HostIndex, timer: HostTimer) {
         match timer {
-            Timer::Request(id) => self.check_request(at, id),
-            Timer::Dialer => _ = self.dialer_tick(at),
-            Timer::Dialed(other) => _ = self.dial_ended(at, other),
-            Timer::Replica => self.replica_wake(at),
-            Timer::Fetch(nar) => self.fetch_wake(at, nar),
-            Timer::Provider(event) => self.drive_provider(at, event),
-            Timer::Sweep => self.sweep(at),
-            Timer::Retry => self.begin_more(at),
-            Timer::GossipRound => self.gossip_round(at),
-            Timer::Replicate(nar) => self.replicate(at, nar, self.cluster.copies),
-            Timer::Misbehave => self.misbehave(at),
+            HostTimer::Request(id) => self.check_request(at, id),
+            HostTimer::Dialer => _ = self.dialer_tick(at),
+            HostTimer::Dialed(other) => _ = self.dial_ended(at, other),
+            HostTimer::Replica => self.replica_wake(at),
+            HostTimer::Fetch(nar) => self.fetch_wake(at, nar),
+            HostTimer::Provider(event) => self.drive_provider(at, event),
+            HostTimer::Sweep => self.sweep(at),
+            HostTimer::Retry => self.begin_more_downloads(at),
+            HostTimer::GossipRound => self.gossip_round(at),
+            HostTimer::Replicate(nar) => self.replicate(at, nar, self.cluster.copies),
+            HostTimer::Misbehave => self.misbehave(at),
         }
     }
 
     /// `None` if the hosts are not connected.
-    fn envelope(&self, from: Index, to: Index, message: Message) -> Option<Box<Envelope>> {
-        Some(Box::new(Envelope {
+    fn envelope(
+        &self,
+        from: HostIndex,
+        to: HostIndex,
+        message: HostMessage,
+    ) -> Option<Box<MessageEnvelope>> {
+        Some(Box::new(MessageEnvelope {
             from,
             to,
             session: *self.hosts[from].links.get(&to)?,
@@ -196,55 +203,57 @@ impl World {
     }
 
     /// Sends a message, or drops it if the hosts are not connected.
-    pub(crate) fn send(&mut self, from: Index, to: Index, message: Message) {
+    pub(crate) fn send(&mut self, from: HostIndex, to: HostIndex, message: HostMessage) {
         let Some(envelope) = self.envelope(from, to, message) else {
             return;
         };
         let now = self.now();
         let len = envelope.message.len();
-        self.count(from, &envelope.message, len);
-        self.oracle_contact(from, "sends to", to);
+        self.count_traffic(from, &envelope.message, len);
+        self.check_peer_not_revoked(from, "sends to", to);
         if let Some(line) = self.line_between(from, to) {
             self.send_over(line, *envelope);
         } else if envelope.message.is_large() {
-            let at = self.hosts[from].up.pass(now, len);
+            let at = self.hosts[from].up.enqueue(now, len);
             self.events.at(at, WorldEvent::Left(envelope));
         } else if self.links.reaches(from, to) {
-            let at = self.links.arrival(now, (from, to), &mut self.random);
+            let at = self.links.arrival_time(now, (from, to), &mut self.random);
             self.events.at(at, WorldEvent::Arrived(envelope));
         }
     }
 
-    fn count(&mut self, from: Index, message: &Message, len: u64) {
+    fn count_traffic(&mut self, from: HostIndex, message: &HostMessage, len: u64) {
         let traffic = &mut self.hosts[from].traffic;
         match message {
-            Message::SyncRequest { .. } | Message::SyncResponse { .. } => traffic.sync += len,
-            Message::Frame { frame, .. } => {
+            HostMessage::SyncRequest { .. } | HostMessage::SyncResponse { .. } => {
+                traffic.sync += len
+            }
+            HostMessage::Frame { frame, .. } => {
                 traffic.bulk += len;
                 if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = frame {
                     traffic.chunks += bytes.len() as u64;
                 }
             }
-            Message::Fetching { .. } | Message::Keep { .. } => traffic.bulk += len,
-            Message::Gossip { .. } | Message::IHave(_) | Message::IWant(_) => {
+            HostMessage::Fetching { .. } | HostMessage::Keep { .. } => traffic.bulk += len,
+            HostMessage::Gossip { .. } | HostMessage::IHave(_) | HostMessage::IWant(_) => {
                 traffic.gossip += len;
             }
         }
     }
 
-    fn left(&mut self, envelope: Box<Envelope>) {
+    fn on_sent(&mut self, envelope: Box<MessageEnvelope>) {
         self.report_sent(&envelope);
         if self.links.reaches(envelope.from, envelope.to) {
-            let transit = self.links.transit(&mut self.random);
+            let transit = self.links.transit_time(&mut self.random);
             self.events.after(transit, WorldEvent::Reached(envelope));
         }
     }
 
     /// Tells the sender's provider that a chunk has left.
-    fn report_sent(&mut self, envelope: &Envelope) {
-        let Envelope { from, to, .. } = *envelope;
+    fn report_sent(&mut self, envelope: &MessageEnvelope) {
+        let MessageEnvelope { from, to, .. } = *envelope;
         let is_open = self.hosts[from].links.get(&to) == Some(&envelope.session);
-        if let Message::Frame { frame, .. } = &envelope.message
+        if let HostMessage::Frame { frame, .. } = &envelope.message
             && let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = frame
             && is_open
             && self.hosts[from].is_running()
@@ -255,36 +264,41 @@ impl World {
         }
     }
 
-    fn reached(&mut self, envelope: Box<Envelope>) {
+    fn on_reached(&mut self, envelope: Box<MessageEnvelope>) {
         let len = envelope.message.len();
         let now = self.now();
-        let at = self.hosts[envelope.to].down.pass(now, len);
+        let at = self.hosts[envelope.to].down.enqueue(now, len);
         self.events.at(at, WorldEvent::Arrived(envelope));
     }
 
-    fn arrived(&mut self, envelope: Envelope) {
+    fn on_arrived(&mut self, envelope: MessageEnvelope) {
         let from = envelope.from;
         let to = envelope.to;
         let session = envelope.session;
         if self.hosts[to].links.get(&from) != Some(&session) {
-            return self.note(Note::Lost, [from as u64, to as u64, session]);
+            return self.trace_event(TraceEventKind::Lost, [from as u64, to as u64, session]);
         }
-        if self.hosts[to].state == HostState::Asleep {
+        if self.hosts[to].state == HostRunState::Asleep {
             self.hosts[to].inbox.push(envelope);
             return self.hosts[to].inbox.truncate(INBOX_MAX);
         }
         let message = envelope.message;
-        self.note(Note::Arrived, [from as u64, to as u64, message.len()]);
-        self.oracle_contact(to, "receives from", from);
+        self.trace_event(
+            TraceEventKind::Arrived,
+            [from as u64, to as u64, message.len()],
+        );
+        self.check_peer_not_revoked(to, "receives from", from);
         match message {
-            Message::Gossip { id, bytes } => self.gossip_arrived(from, to, id, bytes),
-            Message::IHave(ids) => self.offered(from, to, ids),
-            Message::IWant(ids) => self.wanted(from, to, &ids),
-            Message::SyncRequest { id, bytes } => self.request_arrived(from, to, id, bytes),
-            Message::SyncResponse { id, bytes } => self.response_arrived(from, to, id, Some(bytes)),
-            Message::Frame { frame, identity } => self.frame_arrived(from, to, frame, identity),
-            Message::Fetching { nar, begun } => self.peer_fetches(from, to, nar, begun),
-            Message::Keep { nar } => self.replication_requested(to, nar),
+            HostMessage::Gossip { id, bytes } => self.gossip_arrived(from, to, id, bytes),
+            HostMessage::IHave(ids) => self.on_ihave(from, to, ids),
+            HostMessage::IWant(ids) => self.on_iwant(from, to, &ids),
+            HostMessage::SyncRequest { id, bytes } => self.request_arrived(from, to, id, bytes),
+            HostMessage::SyncResponse { id, bytes } => {
+                self.response_arrived(from, to, id, Some(bytes))
+            }
+            HostMessage::Frame { frame, identity } => self.frame_arrived(from, to, frame, identity),
+            HostMessage::Fetching { nar, begun } => self.peer_fetches(from, to, nar, begun),
+            HostMessage::Keep { nar } => self.replication_requested(to, nar),
         }
     }
 }

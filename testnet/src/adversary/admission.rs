@@ -19,10 +19,10 @@ use crate::sys::unix_time;
 
 /// Gate state that tracks only the adversary's certificate.
 #[derive(Clone)]
-pub(super) struct Admission(watch::Sender<Arc<GateSnapshot>>);
+pub(super) struct AdversaryGateState(watch::Sender<Arc<GateSnapshot>>);
 
-impl Admission {
-    pub(super) fn new(identity: &Identity, ticket: &Ticket) -> Admission {
+impl AdversaryGateState {
+    pub(super) fn new(identity: &Identity, ticket: &Ticket) -> AdversaryGateState {
         let view = GateSnapshot {
             node: identity.node_id(),
             sealing_key: OpeningKey::from_identity(identity).sealing_key(),
@@ -36,7 +36,7 @@ impl Admission {
             tickets: Default::default(),
             legacy_nodes: Default::default(),
         };
-        Admission(watch::Sender::new(Arc::new(view)))
+        AdversaryGateState(watch::Sender::new(Arc::new(view)))
     }
 
     /// Its certificate, once it has one.
@@ -51,7 +51,7 @@ impl Admission {
     }
 }
 
-impl GateState for Admission {
+impl GateState for AdversaryGateState {
     fn now(&self) -> UnixTime {
         UnixTime(unix_time().as_secs())
     }

@@ -15,20 +15,24 @@ use attic_store::manifest::Manifest;
 use bytes::{Bytes, BytesMut};
 use tokio::time::timeout;
 
-use super::mode::Mode;
+use super::mode::AdversaryMode;
 
 /// Serves the bulk streams that peers open, and misbehaves as the mode requires.
-pub(super) struct Server {
+pub(super) struct MaliciousBulkServer {
     network: Network,
     cluster: ClusterId,
-    mode: Mode,
+    mode: AdversaryMode,
     /// Manifests from honest nodes. Peers need the manifest before they request chunks.
     manifests: Mutex<BTreeMap<NarObject, Bytes>>,
 }
 
-impl Server {
-    pub(super) fn new(network: Network, cluster: ClusterId, mode: Mode) -> Server {
-        Server {
+impl MaliciousBulkServer {
+    pub(super) fn new(
+        network: Network,
+        cluster: ClusterId,
+        mode: AdversaryMode,
+    ) -> MaliciousBulkServer {
+        MaliciousBulkServer {
             network,
             cluster,
             mode,
@@ -38,28 +42,28 @@ impl Server {
 
     /// Answers one stream to its end.
     pub(super) async fn serve(&self, stream: BulkStream) {
-        let asker = stream.node();
+        let requester = stream.node();
         // The requester may have closed the stream.
-        let _ = self.respond(&mut FrameStream::new(stream), asker).await;
+        let _ = self.respond(&mut FrameStream::new(stream), requester).await;
     }
 
-    async fn respond(&self, frames: &mut FrameStream, asker: NodeId) -> Result<(), BulkError> {
+    async fn respond(&self, frames: &mut FrameStream, requester: NodeId) -> Result<(), BulkError> {
         frames.send(self.greeting()).await?;
         while let Some(frame) = frames.next().await? {
             match frame {
                 Frame::HaveQuery { req, .. } => {
                     // Wrong chunks would get it banned, which wrong pulls must not.
                     let have = match self.mode {
-                        Mode::WrongPulls => Have::Nothing,
+                        AdversaryMode::WrongPulls => Have::Nothing,
                         _ => Have::Complete,
                     };
                     frames.send(Frame::Have { req, have }).await?;
                 }
                 Frame::ManifestQuery { req, object } => {
                     let manifest = match self.mode {
-                        Mode::WrongManifest => Some(Bytes::from(vec![1; 1000])),
-                        Mode::NoManifest => continue,
-                        _ => self.manifest(object, asker).await,
+                        AdversaryMode::WrongManifest => Some(Bytes::from(vec![1; 1000])),
+                        AdversaryMode::NoManifest => continue,
+                        _ => self.manifest(object, requester).await,
                     };
                     frames.send_manifest(req, manifest).await?;
                 }
@@ -83,9 +87,11 @@ impl Server {
         ranges: &[ChunkRange],
     ) -> Result<(), BulkError> {
         match self.mode {
-            Mode::Silent => return Ok(()),
-            Mode::NotFound => return frames.send(Frame::NotFound { req, chunk: None }).await,
-            Mode::GarbageFrames => return frames.sender.send(&[0xee; 4096], &[]).await,
+            AdversaryMode::Silent => return Ok(()),
+            AdversaryMode::NotFound => {
+                return frames.send(Frame::NotFound { req, chunk: None }).await;
+            }
+            AdversaryMode::GarbageFrames => return frames.sender.send(&[0xee; 4096], &[]).await,
             _ => {}
         }
         let layout = self.layout(&object);
@@ -96,7 +102,7 @@ impl Server {
                 _ => 1,
             });
             let len = match self.mode {
-                Mode::WrongLengths => (len - 1).max(1),
+                AdversaryMode::WrongLengths => (len - 1).max(1),
                 _ => len,
             };
             let bytes = Bytes::from(vec![0x66; usize::try_from(len).unwrap_or(1)]);
@@ -108,7 +114,7 @@ impl Server {
                     bytes: bytes.clone(),
                 };
                 frames.send(frame).await?;
-                if self.mode != Mode::Endless {
+                if self.mode != AdversaryMode::Endless {
                     break;
                 }
             }
@@ -124,14 +130,14 @@ impl Server {
         NarLayout::from_manifest(&Manifest::decode(self.manifests().get(object)?).ok()?).ok()
     }
 
-    /// Gets an object's manifest from a peer other than `asker`.
-    async fn manifest(&self, object: NarObject, asker: NodeId) -> Option<Bytes> {
+    /// Gets an object's manifest from a peer other than `requester`.
+    async fn manifest(&self, object: NarObject, requester: NodeId) -> Option<Bytes> {
         if let Some(manifest) = self.manifests().get(&object) {
             return Some(manifest.clone());
         }
         for peer in self.network.peers() {
             let fetched = timeout(FETCH_TIME, self.fetch(peer.node, object));
-            if peer.node != asker
+            if peer.node != requester
                 && let Ok(Some(manifest)) = fetched.await
             {
                 self.manifests().insert(object, manifest.clone());
@@ -149,14 +155,14 @@ impl Server {
             .send(Frame::ManifestQuery { req, object })
             .await
             .ok()?;
-        let mut whole = BytesMut::new();
+        let mut buffer = BytesMut::new();
         while let Some(frame) = frames.next().await.ok()? {
             match frame {
                 Frame::Manifest { total, bytes, .. } => {
-                    whole.extend_from_slice(&bytes);
-                    if whole.len() >= total as usize {
-                        let whole = whole.freeze();
-                        return (ManifestId::of(&whole) == object.manifest).then_some(whole);
+                    buffer.extend_from_slice(&bytes);
+                    if buffer.len() >= total as usize {
+                        let bytes = buffer.freeze();
+                        return (ManifestId::of(&bytes) == object.manifest).then_some(bytes);
                     }
                 }
                 Frame::NotFound { .. } | Frame::Error { .. } | Frame::Busy { .. } => return None,

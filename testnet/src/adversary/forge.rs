@@ -10,18 +10,18 @@ use attic_p2p::signed::Signed;
 use attic_store::NarHash;
 use bytes::Bytes;
 
-use super::mode::Mode;
+use super::mode::AdversaryMode;
 
 /// Generates distinct forged segments.
-pub(super) struct Forger {
+pub(super) struct SegmentForger {
     identity: Identity,
     cluster: ClusterId,
     made: u64,
 }
 
-impl Forger {
-    pub(super) fn new(identity: Identity, cluster: ClusterId) -> Forger {
-        Forger {
+impl SegmentForger {
+    pub(super) fn new(identity: Identity, cluster: ClusterId) -> SegmentForger {
+        SegmentForger {
             identity,
             cluster,
             made: 0,
@@ -29,13 +29,17 @@ impl Forger {
     }
 
     /// The next segment for `mode`, if that mode forges segments.
-    pub(super) fn segment(&mut self, mode: Mode, replica: &Replica<MemoryLog>) -> Option<Bytes> {
+    pub(super) fn segment(
+        &mut self,
+        mode: AdversaryMode,
+        replica: &Replica<MemoryLog>,
+    ) -> Option<Bytes> {
         self.made += 1;
         match mode {
-            Mode::GarbageGossip => Some(self.made.to_be_bytes().repeat(40).into()),
-            Mode::ForgedGossip => self.in_the_name_of_another(replica),
-            Mode::StrangerGossip => self.of_a_stranger(),
-            Mode::Rollback => Some(self.append(&self.identity, 1)?.bytes().clone()),
+            AdversaryMode::GarbageGossip => Some(self.made.to_be_bytes().repeat(40).into()),
+            AdversaryMode::ForgedGossip => self.impersonating_segment(replica),
+            AdversaryMode::StrangerGossip => self.non_member_segment(),
+            AdversaryMode::Rollback => Some(self.append(&self.identity, 1)?.bytes().clone()),
             _ => None,
         }
     }
@@ -51,10 +55,10 @@ impl Forger {
     }
 
     /// A record that announces new, made-up NARs.
-    pub(super) fn holding(&mut self) -> Record {
+    pub(super) fn have_record(&mut self) -> Record {
         let tag = |number: u64| NarTag::of(&NarHash::of(&number.to_be_bytes()));
         let from = self.made;
-        self.made += HELD;
+        self.made += NARS_PER_RECORD;
         Record::Have((from..self.made).map(tag).collect())
     }
 
@@ -71,7 +75,7 @@ impl Forger {
         Some(Record::Path(record))
     }
 
-    fn in_the_name_of_another(&self, replica: &Replica<MemoryLog>) -> Option<Bytes> {
+    fn impersonating_segment(&self, replica: &Replica<MemoryLog>) -> Option<Bytes> {
         let me = self.identity.node_id();
         let victim = replica.log().nodes().into_iter().find(|node| *node != me)?;
         let tip = replica.directory().tip(victim);
@@ -87,21 +91,21 @@ impl Forger {
         Some([&len.to_be_bytes()[..], &signed, &body].concat().into())
     }
 
-    fn of_a_stranger(&self) -> Option<Bytes> {
+    fn non_member_segment(&self) -> Option<Bytes> {
         let [low, high, ..] = self.made.to_le_bytes();
         let mut seed = [0x5a; 32];
         seed[..2].copy_from_slice(&[low, high]);
         Some(self.append(&Identity::from_seed(seed), 1)?.bytes().clone())
     }
 
-    fn append(&self, signer: &Identity, seq: u64) -> Option<Segment> {
-        let place = SegmentPosition {
+    fn append(&self, author: &Identity, seq: u64) -> Option<Segment> {
+        let position = SegmentPosition {
             cluster: self.cluster,
             seq,
             prev: SegmentId::before_first(&self.cluster),
             hlc: self.made,
         };
-        Segment::append(signer, place, &self.body()).ok()
+        Segment::append(author, position, &self.body()).ok()
     }
 
     fn body(&self) -> Vec<u8> {
@@ -111,4 +115,4 @@ impl Forger {
 }
 
 /// NAR tags per record: 4 KiB.
-const HELD: u64 = 512;
+const NARS_PER_RECORD: u64 = 512;

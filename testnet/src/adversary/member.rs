@@ -21,40 +21,40 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::bulk::Server;
-use super::forge::Forger;
-use super::mode::Mode;
+use super::bulk::MaliciousBulkServer;
+use super::forge::SegmentForger;
+use super::mode::AdversaryMode;
 use super::{pull, store, sync};
 use crate::sys::unix_time;
 
-pub(super) struct Member {
-    mode: Mode,
+pub(super) struct AdversaryMember {
+    mode: AdversaryMode,
     identity: Identity,
     certificate: Signed<Certificate>,
     pub(super) network: Network,
     inbox: NetworkInbox,
     topic: GossipTopic,
     replica: Replica<MemoryLog>,
-    answers: (mpsc::Sender<ReplicaEvent>, mpsc::Receiver<ReplicaEvent>),
-    asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    replies: (mpsc::Sender<ReplicaEvent>, mpsc::Receiver<ReplicaEvent>),
+    pending_requests: BTreeMap<u64, oneshot::Sender<Bytes>>,
     next_id: u64,
     wake: Option<Instant>,
     next_attack: Option<Instant>,
     /// The replica's decision on the current gossip message.
-    verdict: Option<GossipDecision>,
-    server: Arc<Server>,
-    forger: Forger,
+    decision: Option<GossipDecision>,
+    server: Arc<MaliciousBulkServer>,
+    forger: SegmentForger,
 }
 
-impl Member {
+impl AdversaryMember {
     pub(super) fn new(
         identity: &Identity,
         ticket: &Ticket,
         certificate: Signed<Certificate>,
         (network, inbox): (Network, NetworkInbox),
         topic: GossipTopic,
-        mode: Mode,
-    ) -> Result<Member, Box<dyn Error>> {
+        mode: AdversaryMode,
+    ) -> Result<AdversaryMember, Box<dyn Error>> {
         let cluster = ticket.genesis().cluster_id();
         let replica = Replica::new(ReplicaSetup {
             identity: identity.clone(),
@@ -65,22 +65,22 @@ impl Member {
             log_len_max: u64::MAX,
             seed: 1,
         })?;
-        Ok(Member {
+        Ok(AdversaryMember {
             mode,
             identity: identity.clone(),
-            server: Arc::new(Server::new(network.clone(), cluster, mode)),
-            forger: Forger::new(identity.clone(), cluster),
+            server: Arc::new(MaliciousBulkServer::new(network.clone(), cluster, mode)),
+            forger: SegmentForger::new(identity.clone(), cluster),
             certificate,
             network,
             inbox,
             topic,
             replica,
-            answers: mpsc::channel(64),
-            asked: BTreeMap::new(),
+            replies: mpsc::channel(64),
+            pending_requests: BTreeMap::new(),
             next_id: 0,
             wake: None,
             next_attack: None,
-            verdict: None,
+            decision: None,
         })
     }
 
@@ -115,7 +115,7 @@ impl Member {
                 let server = Arc::clone(&self.server);
                 tokio::spawn(async move { server.serve(stream).await });
             }
-            Some(answer) = self.answers.1.recv() => self.handle(answer).await,
+            Some(reply) = self.replies.1.recv() => self.handle(reply).await,
             () = sleep_until(wake) => {
                 self.wake = None;
                 self.handle(ReplicaEvent::Tick).await;
@@ -144,8 +144,8 @@ impl Member {
             } => {
                 self.handle(ReplicaEvent::Gossip { from, bytes }).await;
                 // Forwarding another node's forgeries would get this node banned.
-                let verdict = self.verdict.take().unwrap_or(GossipDecision::Ignore);
-                self.network.report_validation(token, verdict).await;
+                let decision = self.decision.take().unwrap_or(GossipDecision::Ignore);
+                self.network.report_validation(token, decision).await;
             }
             NetworkEvent::Request { from, bytes, reply } => self.request(from, &bytes, reply).await,
             NetworkEvent::AddressLearned { .. }
@@ -157,23 +157,28 @@ impl Member {
 
     async fn request(&mut self, from: NodeId, bytes: &Bytes, reply: oneshot::Sender<Bytes>) {
         // Most requests other than log sync are ignored.
-        let Some(ask) = sync::unwrap(bytes) else {
-            if self.mode == Mode::WrongPulls && pull::is_request(bytes) {
-                let _ = reply.send(pull::lie());
-            } else if matches!(self.mode, Mode::WrongStore | Mode::EmptyStore) {
+        let Some(request) = sync::unwrap(bytes) else {
+            if self.mode == AdversaryMode::WrongPulls && pull::is_request(bytes) {
+                let _ = reply.send(pull::false_reply());
+            } else if matches!(
+                self.mode,
+                AdversaryMode::WrongStore | AdversaryMode::EmptyStore
+            ) {
                 let relayed = store::relay(self.network.clone(), self.mode, from, bytes.clone());
                 tokio::spawn(async { relayed.await.map(|bytes| reply.send(bytes)) });
             }
             return;
         };
-        if let Some(lie) = sync::lie(self.mode, &ask, self.replica.log(), &self.identity) {
+        if let Some(lie) =
+            sync::false_reply(self.mode, &request, self.replica.log(), &self.identity)
+        {
             let _ = reply.send(sync::wrap(&lie));
             return;
         }
         self.next_id += 1;
         let id = self.next_id;
-        self.asked.insert(id, reply);
-        let bytes = ask;
+        self.pending_requests.insert(id, reply);
+        let bytes = request;
         self.handle(ReplicaEvent::Request { from, id, bytes }).await;
     }
 
@@ -191,18 +196,18 @@ impl Member {
         match action {
             // There may be no peers yet.
             ReplicaAction::Publish(bytes) => drop(self.network.publish(&self.topic, bytes).await),
-            ReplicaAction::Request { to, id, bytes } => self.ask(to, id, &bytes),
+            ReplicaAction::Request { to, id, bytes } => self.send_request(to, id, &bytes),
             ReplicaAction::Respond { id, bytes } => {
-                if let Some(reply) = self.asked.remove(&id) {
+                if let Some(reply) = self.pending_requests.remove(&id) {
                     let _ = reply.send(sync::wrap(&bytes));
                 }
             }
-            ReplicaAction::Changed(changes) => return self.claim(&changes),
+            ReplicaAction::Changed(changes) => return self.claim_changed_nars(&changes),
             ReplicaAction::Wake(at) => {
                 let left = Duration::from_millis(at.0.saturating_sub(now().0) + 1);
                 self.wake = Some(Instant::now() + left.min(IDLE));
             }
-            ReplicaAction::Report(verdict) => self.verdict = Some(verdict),
+            ReplicaAction::Report(decision) => self.decision = Some(decision),
             ReplicaAction::Misbehaved { .. }
             | ReplicaAction::Rejected(_)
             | ReplicaAction::Receipt { .. }
@@ -212,7 +217,7 @@ impl Member {
     }
 
     /// Claims to hold the NAR of every changed path.
-    fn claim(&self, changes: &[ViewChange]) -> Option<ReplicaEvent> {
+    fn claim_changed_nars(&self, changes: &[ViewChange]) -> Option<ReplicaEvent> {
         let tags = changes.iter().filter_map(|change| {
             let ViewChange::Path { cache, hash } = change else {
                 return None;
@@ -226,15 +231,15 @@ impl Member {
         (!tags.is_empty()).then(|| ReplicaEvent::Local(vec![Record::Have(tags)]))
     }
 
-    fn ask(&mut self, to: NodeId, id: u64, bytes: &Bytes) {
+    fn send_request(&mut self, to: NodeId, id: u64, bytes: &Bytes) {
         let network = self.network.clone();
-        let answers = self.answers.0.clone();
+        let replies = self.replies.0.clone();
         let query = sync::wrap(bytes);
         tokio::spawn(async move {
-            let answer = network.request(to, SlotPolicy::Any, query).await.ok();
-            let bytes = answer.and_then(|answer| sync::unwrap(&answer));
+            let reply = network.request(to, SlotPolicy::Any, query).await.ok();
+            let bytes = reply.and_then(|reply| sync::unwrap(&reply));
             let from = to;
-            let _ = answers
+            let _ = replies
                 .send(ReplicaEvent::Response { from, id, bytes })
                 .await;
         });
@@ -247,7 +252,7 @@ impl Member {
             return;
         }
         match self.mode {
-            Mode::WrongStore | Mode::EmptyStore => {
+            AdversaryMode::WrongStore | AdversaryMode::EmptyStore => {
                 for peer in others {
                     let changed = Bytes::from_static(&store::CHANGED);
                     let _ = self
@@ -256,12 +261,12 @@ impl Member {
                         .await;
                 }
             }
-            Mode::FloodGossip => {
+            AdversaryMode::FloodGossip => {
                 for bytes in self.forger.flood(FLOOD) {
                     let _ = self.network.publish(&self.topic, bytes).await;
                 }
             }
-            Mode::FloodRequests => {
+            AdversaryMode::FloodRequests => {
                 let query = sync::wrap(&sync::hello());
                 for peer in others {
                     for _ in 0..FLOOD_AT_ONCE {
@@ -278,7 +283,9 @@ impl Member {
                 }
             }
             // Prompts peers to send sync requests.
-            Mode::GarbageSync | Mode::OversizedSync | Mode::ReplaySync => {
+            AdversaryMode::GarbageSync
+            | AdversaryMode::OversizedSync
+            | AdversaryMode::ReplaySync => {
                 for peer in others {
                     let query = sync::wrap(&sync::hello());
                     let network = self.network.clone();
@@ -287,13 +294,13 @@ impl Member {
                     });
                 }
             }
-            Mode::ForgedPath => {
+            AdversaryMode::ForgedPath => {
                 if let Some(record) = self.forger.path(&self.replica) {
                     self.handle(ReplicaEvent::Local(vec![record])).await;
                 }
             }
-            Mode::Chatter => {
-                let records = (0..CHATTER).map(|_| self.forger.holding()).collect();
+            AdversaryMode::Chatter => {
+                let records = (0..CHATTER).map(|_| self.forger.have_record()).collect();
                 self.handle(ReplicaEvent::Local(records)).await;
             }
             mode => {

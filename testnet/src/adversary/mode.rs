@@ -4,7 +4,7 @@ use clap::ValueEnum;
 
 /// A kind of misbehaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Mode {
+pub enum AdversaryMode {
     /// Sends wrong bytes of the right length
     WrongBytes,
     /// Sends frames that are a byte too short
@@ -55,7 +55,7 @@ pub enum Mode {
     NoManifest,
 }
 
-impl Mode {
+impl AdversaryMode {
     /// Its name on the command line.
     pub fn name(self) -> String {
         let value = self.to_possible_value().expect("no mode is skipped");

@@ -11,12 +11,12 @@ pub(super) fn is_request(bytes: &[u8]) -> bool {
 }
 
 /// A well-formed chunk with the wrong contents.
-pub(super) fn lie() -> Bytes {
+pub(super) fn false_reply() -> Bytes {
     let chunk = [0x5a; 1 << 16];
     let frame = FrameEncoder::new().encode(&chunk).expect("a chunk");
     let chunks: [(u32, &[u8]); 1] = [(chunk.len() as u32, &frame)];
-    let answer = (PULL, CHUNKS, &chunks[..]);
-    postcard::to_stdvec(&answer).expect("plain data").into()
+    let reply = (PULL, CHUNKS, &chunks[..]);
+    postcard::to_stdvec(&reply).expect("plain data").into()
 }
 
 /// The enum tag of pull requests and responses.

@@ -20,25 +20,29 @@ use libp2p::multiaddr::Protocol;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::mode::Mode;
+use super::mode::AdversaryMode;
 
 /// Runs `mode` against the first of `addresses` until killed.
 pub(super) async fn run(
-    mode: Mode,
+    mode: AdversaryMode,
     identity: &Identity,
     gate: Arc<dyn AdmissionGate>,
     addresses: &[Multiaddr],
 ) -> Result<(), Box<dyn Error>> {
     let address = addresses.first().ok_or("no address")?;
     // Also hold anonymous half-open connections.
-    let silent = if mode == Mode::SlowLoris { SILENT } else { 0 };
-    let strangers = join_all((0..silent).map(|_| stranger(address.clone())));
+    let silent = if mode == AdversaryMode::SlowLoris {
+        SILENT
+    } else {
+        0
+    };
+    let strangers = join_all((0..silent).map(|_| reconnect_silently(address.clone())));
     let (result, _) = join(attack(mode, identity, gate, address), strangers).await;
     result
 }
 
 async fn attack(
-    mode: Mode,
+    mode: AdversaryMode,
     identity: &Identity,
     gate: Arc<dyn AdmissionGate>,
     address: &Multiaddr,
@@ -47,7 +51,7 @@ async fn attack(
         match timeout(CONNECT_TIME, connect(identity, Arc::clone(&gate), address)).await {
             Ok(Ok(muxer)) => {
                 println!("connected");
-                hold(mode, muxer).await;
+                keep_streams_open(mode, muxer).await;
                 println!("cut off");
             }
             // The node detected the misbehaviour and refused.
@@ -70,11 +74,11 @@ async fn connect(
 }
 
 /// Opens streams and keeps them, until the other side ends the connection.
-async fn hold(mode: Mode, mut muxer: StreamMuxerBox) {
+async fn keep_streams_open(mode: AdversaryMode, mut muxer: StreamMuxerBox) {
     let (count, begin) = match mode {
         // Within the limits, and each with the beginning of a frame of a mebibyte.
-        Mode::SlowLoris => (8, opening(&[0, 0x10, 0, 0, 1, 2, 3])),
-        _ => (STREAMS, opening(&[])),
+        AdversaryMode::SlowLoris => (8, negotiation_bytes(&[0, 0x10, 0, 0, 1, 2, 3])),
+        _ => (STREAMS, negotiation_bytes(&[])),
     };
     let mut streams: Vec<SubstreamBox> = Vec::new();
     let mut drip = Box::pin(sleep(DRIP_EVERY));
@@ -109,13 +113,13 @@ async fn hold(mode: Mode, mut muxer: StreamMuxerBox) {
 }
 
 /// Negotiates the protocol of bulk streams without waiting, and goes on with `then`.
-fn opening(then: &[u8]) -> Vec<u8> {
+fn negotiation_bytes(then: &[u8]) -> Vec<u8> {
     let begin = b"\x13/multistream/1.0.0\n\x13/attic-node/bulk/1\n";
     [&begin[..], then].concat()
 }
 
 /// Keeps reconnecting without sending anything.
-async fn stranger(address: Multiaddr) {
+async fn reconnect_silently(address: Multiaddr) {
     let mut parts = address.iter();
     let (Some(Protocol::Ip4(ip)), Some(Protocol::Tcp(port))) = (parts.next(), parts.next()) else {
         return;

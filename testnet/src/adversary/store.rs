@@ -5,7 +5,7 @@ use attic_p2p::network::Network;
 use attic_p2p::request_queue::SlotPolicy;
 use bytes::Bytes;
 
-use super::mode::Mode;
+use super::mode::AdversaryMode;
 
 /// The query that has a member fetch the sender's filters.
 pub(super) const CHANGED: [u8; 2] = [STORE, 0];
@@ -13,17 +13,17 @@ pub(super) const CHANGED: [u8; 2] = [STORE, 0];
 /// Works in a cluster with two other members: the one that did not send the query is taken for the sharer.
 pub(super) async fn relay(
     network: Network,
-    mode: Mode,
+    mode: AdversaryMode,
     from: NodeId,
     query: Bytes,
 ) -> Option<Bytes> {
     let kind = *query.strip_prefix(&[STORE])?.first()?;
-    if mode == Mode::EmptyStore && kind >= PATH {
+    if mode == AdversaryMode::EmptyStore && kind >= PATH {
         return Some(Bytes::from_static(&[STORE, NOTHING]));
     }
-    let owner = network.peers().into_iter().find(|peer| peer.node != from)?;
+    let sharer = network.peers().into_iter().find(|peer| peer.node != from)?;
     let mut reply = network
-        .request(owner.node, SlotPolicy::Any, query)
+        .request(sharer.node, SlotPolicy::Any, query)
         .await
         .ok()?
         .to_vec();

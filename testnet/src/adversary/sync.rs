@@ -5,7 +5,7 @@ use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::reconcile::{AbbreviatedTip, GROUPS, SyncRequest, SyncResponse};
 use bytes::Bytes;
 
-use super::mode::Mode;
+use super::mode::AdversaryMode;
 
 /// Wraps a sync message in the nodes' message envelope.
 ///
@@ -32,20 +32,27 @@ pub(super) fn hello() -> Bytes {
 }
 
 /// A false response, if `mode` calls for it.
-pub(super) fn lie(mode: Mode, ask: &Bytes, log: &MemoryLog, me: &Identity) -> Option<Bytes> {
-    let ask = SyncRequest::decode(ask).ok()?;
-    match (mode, ask) {
-        (Mode::GarbageSync, _) => Some(Bytes::from(vec![0xa5; 200_000])),
-        (Mode::OversizedSync | Mode::ReplaySync, SyncRequest::Hello { .. }) => Some(differs()),
-        (Mode::OversizedSync | Mode::ReplaySync, SyncRequest::Tips { .. }) => {
+pub(super) fn false_reply(
+    mode: AdversaryMode,
+    request: &Bytes,
+    log: &MemoryLog,
+    me: &Identity,
+) -> Option<Bytes> {
+    let request = SyncRequest::decode(request).ok()?;
+    match (mode, request) {
+        (AdversaryMode::GarbageSync, _) => Some(Bytes::from(vec![0xa5; 200_000])),
+        (AdversaryMode::OversizedSync | AdversaryMode::ReplaySync, SyncRequest::Hello { .. }) => {
+            Some(differs())
+        }
+        (AdversaryMode::OversizedSync | AdversaryMode::ReplaySync, SyncRequest::Tips { .. }) => {
             Some(inflated_tips(log, me))
         }
-        (Mode::OversizedSync, SyncRequest::Pull { .. }) => {
+        (AdversaryMode::OversizedSync, SyncRequest::Pull { .. }) => {
             // An invalid segment of the maximum encodable length.
             let long = Bytes::from(vec![7; usize::from(u16::MAX)]);
             Some(SyncResponse::Segments(vec![long]).encode())
         }
-        (Mode::ReplaySync, SyncRequest::Pull { .. }) => {
+        (AdversaryMode::ReplaySync, SyncRequest::Pull { .. }) => {
             let oldest = log.nodes().into_iter().filter_map(|node| {
                 let (first, _) = log.range(node)?;
                 log.read(node, first).ok().flatten()

@@ -23,7 +23,7 @@ pub enum AtticError {
         /// Status of the answer.
         status: u16,
         /// Its body.
-        refusal: Refusal,
+        refusal: AtticErrorBody,
     },
     /// An error response in another format.
     #[error("HTTP {0}: {1}")]
@@ -47,7 +47,7 @@ pub enum AtticError {
 
 /// Body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Refusal {
+pub struct AtticErrorBody {
     /// The status again.
     pub code: u16,
     /// Kind of the error, in one word.
@@ -106,7 +106,7 @@ pub enum RetentionPeriod {
 
 /// A request to create a cache.
 #[derive(Clone, Debug, Serialize)]
-pub struct CreateCache {
+pub struct CreateCacheRequest {
     /// The key to sign with.
     pub keypair: KeypairConfig,
     /// Whether reading needs no token.
@@ -119,10 +119,10 @@ pub struct CreateCache {
     pub upstream_cache_key_names: Vec<String>,
 }
 
-impl Default for CreateCache {
+impl Default for CreateCacheRequest {
     /// The defaults of `attic cache create`.
-    fn default() -> CreateCache {
-        CreateCache {
+    fn default() -> CreateCacheRequest {
+        CreateCacheRequest {
             keypair: KeypairConfig::Generate,
             is_public: false,
             store_dir: "/nix/store".to_owned(),
@@ -134,7 +134,7 @@ impl Default for CreateCache {
 
 /// Metadata of an uploaded NAR.
 #[derive(Clone, Debug, Serialize)]
-pub struct NarInfo {
+pub struct UploadNarInfo {
     /// The target cache.
     pub cache: String,
     /// Hash part of the store path.
@@ -159,9 +159,9 @@ pub struct NarInfo {
 
 /// The result of an upload.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-pub struct Uploaded {
+pub struct UploadResult {
     /// Whether the NAR was new.
-    pub kind: UploadedKind,
+    pub kind: UploadResultKind,
     /// Stored size of the NAR in bytes.
     pub file_size: Option<u64>,
     /// Fraction of the NAR that was already stored, from 0 to 1.
@@ -170,7 +170,7 @@ pub struct Uploaded {
 
 /// Whether an uploaded NAR was new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub enum UploadedKind {
+pub enum UploadResultKind {
     /// The NAR was stored.
     Uploaded,
     /// The server already had the NAR.
@@ -178,21 +178,21 @@ pub enum UploadedKind {
 }
 
 #[derive(Deserialize)]
-struct MissingPaths {
+struct MissingPathsResponse {
     missing_paths: Vec<StorePathHash>,
 }
 
 /// A server endpoint and its token.
 #[derive(Clone, Debug)]
-pub struct Api {
+pub struct AtticApiClient {
     endpoint: Url,
     token: Option<String>,
 }
 
-impl Api {
+impl AtticApiClient {
     /// The server at this URL.
-    pub fn new(endpoint: &str, token: Option<&str>) -> Result<Api> {
-        Ok(Api {
+    pub fn new(endpoint: &str, token: Option<&str>) -> Result<AtticApiClient> {
+        Ok(AtticApiClient {
             endpoint: Url::parse(endpoint)?,
             token: token.map(str::to_owned),
         })
@@ -224,8 +224,8 @@ impl Api {
     ) -> Result<Vec<StorePathHash>> {
         let body = json!({ "cache": cache, "store_path_hashes": hashes });
         let post = |target: &str| Request::json("POST", target, &body);
-        let answer: MissingPaths = read(&self.send("_api/v1/get-missing-paths", post)?)?;
-        Ok(answer.missing_paths)
+        let response: MissingPathsResponse = read(&self.send("_api/v1/get-missing-paths", post)?)?;
+        Ok(response.missing_paths)
     }
 
     /// Uploads a path. `info` goes in a header, or in the body before `nar` if it is long or
@@ -235,10 +235,10 @@ impl Api {
     /// success, but a server has no reason to omit the result.
     pub fn upload_path(
         &self,
-        info: &NarInfo,
+        info: &UploadNarInfo,
         nar: impl Read,
         force_preamble: bool,
-    ) -> Result<Uploaded> {
+    ) -> Result<UploadResult> {
         let (target, address) = self.locate("_api/v1/upload-path")?;
         let info = serde_json::to_string(info).expect("JSON");
         let request = self.with_headers(Request::new("PUT", &target));
@@ -250,14 +250,14 @@ impl Api {
             (request.header("x-attic-nar-info", &info), String::new())
         };
         let mut body = preamble.as_bytes().chain(nar);
-        let answer = Connection::open(address)?.send_streamed(request, &mut body)?;
-        read(&accept(answer)?)
+        let response = Connection::open(address)?.send_streamed(request, &mut body)?;
+        read(&check_status(response)?)
     }
 
     /// Builds a request for `path` with `make` and sends it.
     fn send(&self, path: &str, make: impl Fn(&str) -> Request) -> Result<Response> {
         let (target, address) = self.locate(path)?;
-        accept(self.with_headers(make(&target)).send(address)?)
+        check_status(self.with_headers(make(&target)).send(address)?)
     }
 
     /// Target and address of a path below the endpoint.
@@ -282,20 +282,20 @@ impl Api {
 }
 
 /// Converts a non-2xx response to an error.
-fn accept(answer: Response) -> Result<Response> {
-    if (200..300).contains(&answer.status) {
-        return Ok(answer);
+fn check_status(response: Response) -> Result<Response> {
+    if (200..300).contains(&response.status) {
+        return Ok(response);
     }
-    let status = answer.status;
-    Err(match serde_json::from_slice(&answer.body) {
+    let status = response.status;
+    Err(match serde_json::from_slice(&response.body) {
         Ok(refusal) => AtticError::Refused { status, refusal },
-        Err(_) => AtticError::Unstructured(status, answer.text()),
+        Err(_) => AtticError::Unstructured(status, response.text()),
     })
 }
 
-fn read<T: DeserializeOwned>(answer: &Response) -> Result<T> {
-    serde_json::from_slice(&answer.body)
-        .map_err(|error| AtticError::Unreadable(answer.text(), error))
+fn read<T: DeserializeOwned>(response: &Response) -> Result<T> {
+    serde_json::from_slice(&response.body)
+        .map_err(|error| AtticError::Unreadable(response.text(), error))
 }
 
 /// JSON of at least this many bytes is sent as a preamble.

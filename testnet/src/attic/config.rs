@@ -10,24 +10,24 @@ use super::api::{AtticError, Result};
 use crate::sys::write_private;
 
 #[derive(Debug, Default, PartialEq, Deserialize, Serialize)]
-pub(super) struct Config {
+pub(super) struct AtticClientConfig {
     #[serde(rename = "default-server")]
     default_server: Option<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    servers: BTreeMap<String, Server>,
+    servers: BTreeMap<String, ServerConfig>,
 }
 
 #[derive(Debug, PartialEq, Deserialize, Serialize)]
-pub(super) struct Server {
+pub(super) struct ServerConfig {
     pub(super) endpoint: String,
     pub(super) token: Option<String>,
 }
 
-impl Config {
+impl AtticClientConfig {
     /// Returns an empty configuration if the file is unreadable.
-    pub(super) fn load(user_config: &Path) -> Result<Config> {
+    pub(super) fn load(user_config: &Path) -> Result<AtticClientConfig> {
         let Ok(text) = fs::read_to_string(file(user_config)) else {
-            return Ok(Config::default());
+            return Ok(AtticClientConfig::default());
         };
         toml::from_str(&text).map_err(|error| AtticError::Config(error.to_string()))
     }
@@ -41,7 +41,7 @@ impl Config {
     /// Adds a server, or changes it. A token that is not given stays as it is.
     pub(super) fn login(&mut self, name: &str, endpoint: &str, token: Option<&str>) {
         let known = self.servers.remove(name).and_then(|server| server.token);
-        let server = Server {
+        let server = ServerConfig {
             endpoint: endpoint.to_owned(),
             token: token.map(str::to_owned).or(known),
         };
@@ -51,12 +51,12 @@ impl Config {
         }
     }
 
-    pub(super) fn server(&self, name: &str) -> Result<&Server> {
+    pub(super) fn server(&self, name: &str) -> Result<&ServerConfig> {
         let server = self.servers.get(name);
         server.ok_or_else(|| AtticError::Config(format!("server {name:?} does not exist")))
     }
 
-    pub(super) fn default_server(&self) -> Result<&Server> {
+    pub(super) fn default_server(&self) -> Result<&ServerConfig> {
         match &self.default_server {
             Some(name) => self.server(name),
             None => Err(AtticError::Config("no servers are available".to_owned())),
@@ -75,15 +75,18 @@ mod tests {
     #[test]
     fn the_file_is_what_attic_writes() {
         let dir = crate::sys::temp_dir();
-        let mut config = Config::load(dir.path()).expect("nothing is configured");
+        let mut config = AtticClientConfig::load(dir.path()).expect("nothing is configured");
         config.login("central", "https://attic.example/", Some("eyJ…"));
         config.login("other", "http://localhost:8080", None);
         config.save(dir.path()).expect("it is written");
         let text = fs::read_to_string(file(dir.path())).expect("a file");
-        let wanted = "default-server = \"central\"\n\n\
+        let expected = "default-server = \"central\"\n\n\
                       [servers.central]\nendpoint = \"https://attic.example/\"\ntoken = \"eyJ…\"\n\n\
                       [servers.other]\nendpoint = \"http://localhost:8080\"\n";
-        assert_eq!(text, wanted);
-        assert_eq!(Config::load(dir.path()).expect("it is read"), config);
+        assert_eq!(text, expected);
+        assert_eq!(
+            AtticClientConfig::load(dir.path()).expect("it is read"),
+            config
+        );
     }
 }

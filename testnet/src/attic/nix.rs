@@ -94,11 +94,11 @@ mod tests {
             read(&dir.path().join("nix/nix.conf"))
         };
         let first = add("http://a.example:8080/foo", "foo:WcnO=", None);
-        let wanted = format!(
+        let expected = format!(
             "substituters = http://a.example:8080/foo {NIXOS_CACHE}\n\
              trusted-public-keys = foo:WcnO= {NIXOS_KEY}"
         );
-        assert_eq!(first, wanted);
+        assert_eq!(first, expected);
         assert!(!dir.path().join("nix/netrc").exists());
 
         add("http://a.example:8080/bar", "bar:6NCH=", Some("one"));
@@ -106,15 +106,15 @@ mod tests {
         let again = add("http://a.example:8080/bar", "bar:6NCH=", Some("three"));
         assert_eq!(again, last);
         let netrc = dir.path().join("nix/netrc");
-        let wanted = format!(
+        let expected = format!(
             "substituters = http://b.example/foo http://a.example:8080/bar \
              http://a.example:8080/foo {NIXOS_CACHE}\n\
              trusted-public-keys = foo:6NCH= bar:6NCH= foo:WcnO= {NIXOS_KEY}\n\
              netrc-file = {}",
             netrc.display()
         );
-        assert_eq!(last, wanted);
-        let wanted = "machine a.example\npassword three\nmachine b.example\npassword two\n";
-        assert_eq!(read(&netrc), wanted);
+        assert_eq!(last, expected);
+        let expected = "machine a.example\npassword three\nmachine b.example\npassword two\n";
+        assert_eq!(read(&netrc), expected);
     }
 }

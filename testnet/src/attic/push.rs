@@ -8,13 +8,13 @@ use std::sync::Mutex;
 use attic_store::{NarHash, StorePathHash};
 use serde::Deserialize;
 
-use super::api::{Api, AtticError, NarInfo, Result, Uploaded};
+use super::api::{AtticApiClient, AtticError, Result, UploadNarInfo, UploadResult};
 use crate::nix::{NixClient, path_infos};
 use crate::sys::{base_name, hash_part, in_parallel};
 
 /// Options of `attic push`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Push {
+pub struct AtticPushOptions {
     /// `--no-closure`: only the paths that are named.
     pub no_closure: bool,
     /// `--ignore-upstream-cache-filter`: also push paths signed upstream.
@@ -25,9 +25,9 @@ pub struct Push {
 
 /// The result of a push.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Pushed {
+pub struct AtticPushSummary {
     /// The result for each uploaded path.
-    pub uploaded: BTreeMap<String, Uploaded>,
+    pub uploaded: BTreeMap<String, UploadResult>,
     /// Number of paths already cached.
     pub already_cached: usize,
     /// Number of paths skipped because a signature names an upstream key.
@@ -37,7 +37,7 @@ pub struct Pushed {
 /// An entry of `nix path-info --json`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct ValidPath {
+struct NixPathInfo {
     path: String,
     nar_hash: NarHash,
     nar_size: u64,
@@ -47,10 +47,15 @@ struct ValidPath {
     ca: Option<String>,
 }
 
-pub(super) fn push(options: &Push, api: Api, cache: &str, paths: &[&str]) -> Result<Pushed> {
+pub(super) fn push(
+    options: &AtticPushOptions,
+    api: AtticApiClient,
+    cache: &str,
+    paths: &[&str],
+) -> Result<AtticPushSummary> {
     let config = api.cache_config(cache)?;
     let api = match &config.api_endpoint {
-        Some(endpoint) => Api::new(endpoint, api.token())?,
+        Some(endpoint) => AtticApiClient::new(endpoint, api.token())?,
         None => api,
     };
     let mut plan = query(paths, !options.no_closure)?;
@@ -64,7 +69,7 @@ pub(super) fn push(options: &Push, api: Api, cache: &str, paths: &[&str]) -> Res
         let missing = api.missing_paths(cache, plan.keys().copied().collect())?;
         plan.retain(|hash, _| missing.contains(hash));
     }
-    let mut pushed = Pushed {
+    let mut pushed = AtticPushSummary {
         uploaded: BTreeMap::new(),
         already_cached: filtered - plan.len(),
         in_upstream: all - filtered,
@@ -88,16 +93,16 @@ pub(super) fn push(options: &Push, api: Api, cache: &str, paths: &[&str]) -> Res
 }
 
 /// Queries the host's Nix for `paths`, optionally with their closure.
-fn query(paths: &[&str], closure: bool) -> Result<BTreeMap<StorePathHash, ValidPath>> {
+fn query(paths: &[&str], closure: bool) -> Result<BTreeMap<StorePathHash, NixPathInfo>> {
     let mut args = vec!["path-info", "--json"];
     if closure {
         args.push("--recursive");
     }
     args.extend(paths);
     let output = NixClient::host().run_ok("nix", &args);
-    let known: Vec<ValidPath> = serde_json::from_value(path_infos(&output).into())
+    let known: Vec<NixPathInfo> = serde_json::from_value(path_infos(&output).into())
         .map_err(|error| AtticError::Unreadable(output.stdout, error))?;
-    let by_hash = |path: ValidPath| {
+    let by_hash = |path: NixPathInfo| {
         let hash = hash_part(&path.path)
             .parse()
             .map_err(|error| AtticError::Config(format!("{}: {error}", path.path)))?;
@@ -106,15 +111,15 @@ fn query(paths: &[&str], closure: bool) -> Result<BTreeMap<StorePathHash, ValidP
     known.into_iter().map(by_hash).collect()
 }
 
-impl ValidPath {
+impl NixPathInfo {
     /// Whether a signature names one of these keys. Signatures are not verified.
     fn is_signed_by(&self, keys: &[String]) -> bool {
         let mut names = self.signatures.iter().filter_map(|sig| sig.split_once(':'));
         names.any(|(name, _)| keys.iter().any(|key| key == name))
     }
 
-    fn nar_info(&self, cache: &str) -> NarInfo {
-        NarInfo {
+    fn nar_info(&self, cache: &str) -> UploadNarInfo {
+        UploadNarInfo {
             cache: cache.to_owned(),
             store_path_hash: hash_part(&self.path).to_owned(),
             store_path: self.path.clone(),
@@ -133,7 +138,12 @@ impl ValidPath {
     }
 }
 
-fn upload(api: &Api, cache: &str, path: &ValidPath, force_preamble: bool) -> Result<Uploaded> {
+fn upload(
+    api: &AtticApiClient,
+    cache: &str,
+    path: &NixPathInfo,
+    force_preamble: bool,
+) -> Result<UploadResult> {
     // Uploads run concurrently and each client writes its configuration, so use a separate client.
     let nix = NixClient::host();
     let mut dump = nix.command("nix-store", &["--dump", &path.path]);

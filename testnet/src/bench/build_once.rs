@@ -1,18 +1,18 @@
 //! Measures the overhead of the build hook on a machine while no other member builds.
 
 use super::hooks::{dir_with_program, graph};
-use super::{Row, medians, progress, timed};
-use crate::cluster::Network;
-use crate::machine::Machine;
-use crate::program::{be_patient, until};
+use super::{ResultRow, medians, progress, timed};
+use crate::cluster::SwitchedNetwork;
+use crate::machine::DebianContainer;
+use crate::program::{until, use_long_timeout};
 use crate::sys::env_number;
 use crate::tools::newer_nix;
 
-pub(super) fn build_once(repeat: u32) -> Vec<Row> {
-    be_patient();
-    let mut network = Network::new();
+pub(super) fn build_once(repeat: u32) -> Vec<ResultRow> {
+    use_long_timeout();
+    let mut network = SwitchedNetwork::new();
     let files = dir_with_program();
-    let [builder, member] = [(); 2].map(|()| Machine::boot(&mut network, files.path()));
+    let [builder, member] = [(); 2].map(|()| DebianContainer::boot(&mut network, files.path()));
     // Otherwise systemd would end the sleep below.
     member.root_ok("mkdir /etc/systemd/system/attic-node.service.d; printf '[Service]\\nWatchdogSec=0\\n' > /etc/systemd/system/attic-node.service.d/sleep.conf");
     builder.root_ok("/mnt/attic-node install --share-builds");
@@ -67,7 +67,7 @@ pub(super) fn build_once(repeat: u32) -> Vec<Row> {
             let [on, off] = medians(&(0..repeat).map(round).collect::<Vec<_>>());
             let what = format!("Nix {nix}: added to each of {count} trivial derivations {case}");
             rows.push(
-                Row::new(what, on - off, "ms")
+                ResultRow::new(what, on - off, "ms")
                     .detail("on", on, "ms")
                     .detail("off", off, "ms")
                     .at_most(10.0),

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use self::case::{Case, Route};
-use self::fetch::{Fetch, Usage};
-use self::origin::Origin;
-use super::{Row, progress};
-use crate::link::Link;
-use crate::nginx::Nginx;
+use self::case::{BenchmarkCase, FetchRoute};
+use self::fetch::{NodeResourceUsage, TimedNixFetch};
+use self::origin::SignedCorpus;
+use super::{ResultRow, progress};
+use crate::link::TwoHostLink;
+use crate::nginx::NginxServer;
 use crate::nix::NixClient;
 use crate::node::TestNode;
 
@@ -23,84 +23,86 @@ pub(super) mod rivals;
 pub(super) mod update;
 
 /// One row for each case that the environment selects.
-pub(super) fn closure(repeat: u32) -> Vec<Row> {
+pub(super) fn closure(repeat: u32) -> Vec<ResultRow> {
     let mut origins = BTreeMap::new();
     let mut rows = Vec::new();
-    for case in Case::selected() {
+    for case in BenchmarkCase::selected() {
         let origin = origins
             .entry(case.corpus.clone())
-            .or_insert_with_key(|corpus| Origin::of(corpus));
+            .or_insert_with_key(|corpus| SignedCorpus::from_corpus(corpus));
         rows.push(measure(&case, origin, repeat));
     }
     rows
 }
 
-enum Baseline {
-    Nginx(Nginx),
+enum BaselineSource {
+    Nginx(NginxServer),
     /// The same nodes on a link that needs no relay.
-    Direct(Link),
+    Direct(TwoHostLink),
 }
 
 /// A fetch for the baseline, and the one by the route that followed it.
-struct Round {
+struct RoundTimings {
     baseline_seconds: f64,
     /// The processor time that Nix takes to fetch from nginx.
     nix_cpu_seconds: Option<f64>,
     seconds: f64,
     /// The receiver's, then the member's and the relay's if there are any.
-    nodes: Vec<Usage>,
+    nodes: Vec<NodeResourceUsage>,
 }
 
-impl Round {
+impl RoundTimings {
     fn ratio(&self) -> f64 {
         self.seconds / self.baseline_seconds
     }
 }
 
 /// All figures are those of the round with the median ratio.
-fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
+fn measure(case: &BenchmarkCase, origin: &SignedCorpus, repeat: u32) -> ResultRow {
     let link = match case.route {
-        Route::Warm | Route::Cache | Route::Store => Link::lan(),
-        Route::Far | Route::Upstream => Link::long(200, case.round_trip),
-        Route::Relayed => Link::through_hub(RELAYED_MBIT, case.round_trip),
+        FetchRoute::Warm | FetchRoute::Cache | FetchRoute::Store => TwoHostLink::lan(),
+        FetchRoute::Far | FetchRoute::Upstream => TwoHostLink::long(200, case.round_trip),
+        FetchRoute::Relayed => TwoHostLink::through_hub(RELAYED_MBIT, case.round_trip),
     };
     let baseline = match case.route {
-        Route::Warm => Baseline::Nginx(link.serve_locally(&origin.static_cache("none"))),
-        Route::Cache | Route::Store => {
-            Baseline::Nginx(link.serve_http(&origin.static_cache("zstd")))
+        FetchRoute::Warm => BaselineSource::Nginx(link.serve_locally(&origin.static_cache("none"))),
+        FetchRoute::Cache | FetchRoute::Store => {
+            BaselineSource::Nginx(link.serve_http(&origin.static_cache("zstd")))
         }
-        Route::Far | Route::Upstream => {
-            Baseline::Nginx(link.serve_https(&origin.static_cache("zstd")))
+        FetchRoute::Far | FetchRoute::Upstream => {
+            BaselineSource::Nginx(link.serve_https(&origin.static_cache("zstd")))
         }
-        Route::Relayed => Baseline::Direct(Link::past_hub(RELAYED_MBIT, case.round_trip)),
+        FetchRoute::Relayed => {
+            BaselineSource::Direct(TwoHostLink::past_hub(RELAYED_MBIT, case.round_trip))
+        }
     };
-    let fetch = Fetch {
+    let fetch = TimedNixFetch {
         nix: case.nix,
         root: &origin.root,
         link: &link,
     };
-    let through_nodes = |link: &Link| {
+    let through_nodes = |link: &TwoHostLink| {
         let client = NixClient::empty();
         let nodes = start_nodes(case.route, origin, link, &baseline, &client);
-        Fetch { link, ..fetch }.through(client, &nodes, &origin.key.public)
+        TimedNixFetch { link, ..fetch }.time_through_nodes(client, &nodes, &origin.key.public)
     };
     let round = |number| {
         let (baseline_seconds, nix_cpu_seconds) = match &baseline {
-            Baseline::Nginx(nginx) => {
+            BaselineSource::Nginx(nginx) => {
                 let client = NixClient::empty()
-                    .at(link.near())
+                    .in_netns(link.near())
                     .substituter(&nginx.url())
                     .trusting(&origin.key.public);
                 let (seconds, cpu_seconds) = fetch.time_and_cpu(&client);
                 (seconds, Some(cpu_seconds))
             }
-            Baseline::Direct(direct) => (through_nodes(direct).0, None),
+            BaselineSource::Direct(direct) => (through_nodes(direct).0, None),
         };
         let (seconds, nodes) = through_nodes(&link);
         let name = case.route.baseline();
         let times = format!("{seconds:.2} s, {name} {baseline_seconds:.2} s");
         progress(&format!("{case}, {number} of {repeat}: {times}"));
-        Round {
+        RoundTimings {
             baseline_seconds,
             nix_cpu_seconds,
             seconds,
@@ -115,20 +117,20 @@ fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
 /// New nodes, the receiver first, ready for Nix to fetch by this route. The receiver shares the
 /// store of `client`.
 fn start_nodes(
-    route: Route,
-    origin: &Origin,
-    link: &Link,
-    baseline: &Baseline,
+    route: FetchRoute,
+    origin: &SignedCorpus,
+    link: &TwoHostLink,
+    baseline: &BaselineSource,
     client: &NixClient,
 ) -> Vec<TestNode> {
     let config = client.sharing_config(&origin.key);
     match route {
-        Route::Warm => {
+        FetchRoute::Warm => {
             let receiver = link.receiver(&config);
             receiver.push(&[&origin.root]).succeeds();
             vec![receiver]
         }
-        Route::Cache | Route::Far => {
+        FetchRoute::Cache | FetchRoute::Far => {
             let member = link.member("");
             member.push(&[&origin.root]).succeeds();
             vec![
@@ -136,12 +138,12 @@ fn start_nodes(
                 member,
             ]
         }
-        Route::Store => link.share_store(&origin.store, &origin.key, &config).into(),
-        Route::Relayed => link
+        FetchRoute::Store => link.share_store(&origin.store, &origin.key, &config).into(),
+        FetchRoute::Relayed => link
             .cache_beyond_hub(&origin.root, origin.path_count, &config)
             .into(),
-        Route::Upstream => {
-            let Baseline::Nginx(nginx) = baseline else {
+        FetchRoute::Upstream => {
+            let BaselineSource::Nginx(nginx) = baseline else {
                 unreachable!("an upstream is its own baseline");
             };
             let url = nginx.url();
@@ -151,8 +153,8 @@ fn start_nodes(
     }
 }
 
-fn row(case: &Case, round: &Round) -> Row {
-    let mut row = Row::new(case.to_string(), round.seconds, "s");
+fn row(case: &BenchmarkCase, round: &RoundTimings) -> ResultRow {
+    let mut row = ResultRow::new(case.to_string(), round.seconds, "s");
     for (name, usage) in ["receiver", "member", "relay"]
         .into_iter()
         .zip(&round.nodes)

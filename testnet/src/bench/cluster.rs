@@ -7,8 +7,8 @@
 use std::fs;
 use std::time::Duration;
 
-use super::{Row, cpu, median, percentile_99, progress, timed};
-use crate::cluster::Cluster;
+use super::{ResultRow, cpu, median, percentile_99, progress, timed};
+use crate::cluster::ProcessCluster;
 use crate::link::GIGABIT;
 use crate::nix::random_path;
 use crate::program::soon;
@@ -18,7 +18,7 @@ pub(super) mod sharing;
 mod speed;
 mod spread;
 
-pub(super) fn cluster(repeat: u32) -> Vec<Row> {
+pub(super) fn cluster(repeat: u32) -> Vec<ResultRow> {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     progress(&format!("load of the machine: {}", load.trim()));
     [
@@ -42,19 +42,19 @@ fn paths(name: &str, count: usize, len: u64) -> Vec<String> {
 }
 
 /// A NAR as a node offers it.
-struct Nar {
+struct ServedNar {
     target: String,
     len: u64,
 }
 
 /// The NAR of a path, once a node knows of it.
 #[track_caller]
-fn nar(cluster: &Cluster, node: usize, path: &str) -> Nar {
+fn nar(cluster: &ProcessCluster, node: usize, path: &str) -> ServedNar {
     let fields = soon("the narinfo", || {
-        let answer = cluster[node].narinfo("main", path);
-        (answer.status == 200).then(|| answer.fields())
+        let response = cluster[node].narinfo("main", path);
+        (response.status == 200).then(|| response.fields())
     });
-    Nar {
+    ServedNar {
         target: format!("/main/{}", fields["URL"]),
         len: fields["FileSize"].parse().expect("a size"),
     }
@@ -62,7 +62,7 @@ fn nar(cluster: &Cluster, node: usize, path: &str) -> Nar {
 
 /// Seconds until a client has read a NAR from a node; `midway` is called when it has half.
 #[track_caller]
-fn download(cluster: &Cluster, node: usize, nar: &Nar, midway: impl FnOnce()) -> f64 {
+fn download(cluster: &ProcessCluster, node: usize, nar: &ServedNar, midway: impl FnOnce()) -> f64 {
     let mut client = cluster[node].connect();
     let len = nar.len as usize;
     timed(|| {
@@ -75,7 +75,7 @@ fn download(cluster: &Cluster, node: usize, nar: &Nar, midway: impl FnOnce()) ->
 
 /// Fetches the NARs to `nodes` and waits until they are stored.
 #[track_caller]
-fn spread_to(cluster: &Cluster, nodes: &[usize], paths: &[String]) {
+fn spread_to(cluster: &ProcessCluster, nodes: &[usize], paths: &[String]) {
     for node in nodes {
         progress(&format!("node {node} fetches {} paths", paths.len()));
         let mut bytes = 0;
@@ -84,7 +84,7 @@ fn spread_to(cluster: &Cluster, nodes: &[usize], paths: &[String]) {
             download(cluster, *node, &nar, || ());
             bytes += nar.len;
         }
-        cluster.wait_held(*node, bytes);
+        cluster.wait_stored_bytes(*node, bytes);
     }
 }
 

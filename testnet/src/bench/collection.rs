@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::{Row, percentile_99, progress, timed};
+use super::{ResultRow, percentile_99, progress, timed};
 use crate::native;
 use crate::node::TestNode;
 use crate::seed::TestRng;
-use crate::upload::Upload;
+use crate::upload::SyntheticUpload;
 
 /// The latencies of pushes and reads, in milliseconds.
 #[derive(Default)]
-pub(super) struct Times {
+pub(super) struct LatencySamples {
     pushes: Vec<f64>,
     reads: Vec<f64>,
 }
 
-impl Times {
+impl LatencySamples {
     /// The p99 of pushes and of substitutions, as multiples of those in `quiet`.
-    pub(super) fn slowdown(self, quiet: Times) -> [(&'static str, f64); 2] {
+    pub(super) fn slowdown(self, quiet: LatencySamples) -> [(&'static str, f64); 2] {
         let ratio = |busy, quiet| percentile_99(busy) / percentile_99(quiet);
         [
             ("pushes", ratio(self.pushes, quiet.pushes)),
@@ -31,7 +31,7 @@ impl Times {
 }
 
 /// Fills a node, removes half, and collects while clients push and read.
-pub(super) fn collection() -> Vec<Row> {
+pub(super) fn collection() -> Vec<ResultRow> {
     let node = &TestNode::start();
     let address = node.address();
     let token = &node.token();
@@ -43,7 +43,7 @@ pub(super) fn collection() -> Vec<Row> {
             progress(&format!("push {} of {} paths", 2 * number, 2 * PAIRS));
         }
         for (name, paths) in [("live", &mut live), ("dead", &mut dead)] {
-            let upload = Upload::random(&mut seed, name, LEN);
+            let upload = SyntheticUpload::random(&mut seed, name, LEN);
             native::push(address, token, &upload).expect("a push");
             paths.push((upload.path(), upload.nar.len()));
         }
@@ -65,19 +65,23 @@ pub(super) fn collection() -> Vec<Row> {
     let row = |what: &str, ours: Vec<f64>, quiet: Vec<f64>| {
         let what = format!("{what} while garbage is collected, p99 of {}", ours.len());
         let baseline = format!("in quiet, of {}", quiet.len());
-        let row = Row::new(what, percentile_99(ours), "ms");
+        let row = ResultRow::new(what, percentile_99(ours), "ms");
         row.against(&baseline, percentile_99(quiet)).at_most(2.0)
     };
     vec![
         row("push of 256 KiB", busy.pushes, quiet.pushes),
         row("substitution of 1 MiB", busy.reads, quiet.reads),
-        Row::new("bytes freed meanwhile", freed, "MB"),
-        Row::new("in", seconds, "s"),
+        ResultRow::new("bytes freed meanwhile", freed, "MB"),
+        ResultRow::new("in", seconds, "s"),
     ]
 }
 
 /// Pushes and reads at a steady pace for as long as `work` takes.
-pub(super) fn load(node: &TestNode, live: &[(String, usize)], work: impl FnOnce()) -> Times {
+pub(super) fn load(
+    node: &TestNode,
+    live: &[(String, usize)],
+    work: impl FnOnce(),
+) -> LatencySamples {
     let is_over = &AtomicBool::new(false);
     let address = node.address();
     let token = &node.token();
@@ -98,19 +102,19 @@ pub(super) fn load(node: &TestNode, live: &[(String, usize)], work: impl FnOnce(
             // Each call pushes new paths.
             let mut seed = TestRng::new(node.usage().caches.iter().map(|cache| cache.paths).sum());
             pace(Box::new(move |_| {
-                let upload = Upload::random(&mut seed, "meanwhile", 256 << 10);
+                let upload = SyntheticUpload::random(&mut seed, "meanwhile", 256 << 10);
                 native::push(address, token, &upload).expect("a push");
             }))
         });
         let reading = scope.spawn(|| {
             pace(Box::new(|number| {
                 let (path, len) = &live[number as usize * 7 % live.len()];
-                assert_eq!(node.read_whole(path).len(), *len);
+                assert_eq!(node.read_complete(path).len(), *len);
             }))
         });
         work();
         is_over.store(true, Ordering::Relaxed);
-        Times {
+        LatencySamples {
             pushes: pushing.join().expect("pushes"),
             reads: reading.join().expect("reads"),
         }

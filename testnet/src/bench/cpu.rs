@@ -11,7 +11,7 @@ pub(super) fn of_children() -> f64 {
 
 /// Includes all threads.
 #[track_caller]
-pub(super) fn of(pid: Pid) -> f64 {
+pub(super) fn of_process(pid: Pid) -> f64 {
     read(&pid.as_raw_nonzero().to_string(), 11)
 }
 

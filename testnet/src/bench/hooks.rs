@@ -5,17 +5,18 @@ use std::os::unix::fs::PermissionsExt;
 
 use tempfile::TempDir;
 
-use super::{Row, medians, progress, timed};
-use crate::cluster::Network;
-use crate::machine::Machine;
-use crate::program::{attic_node, be_patient, until};
+use super::{ResultRow, medians, progress, timed};
+use crate::cluster::SwitchedNetwork;
+use crate::machine::DebianContainer;
+use crate::program::{attic_node, until, use_long_timeout};
 use crate::sys::{env_number, temp_dir};
 
-pub(super) fn hooks(repeat: u32) -> Vec<Row> {
-    be_patient();
-    let mut network = Network::new();
+pub(super) fn hooks(repeat: u32) -> Vec<ResultRow> {
+    use_long_timeout();
+    let mut network = SwitchedNetwork::new();
     let files = dir_with_program();
-    let [server, laptop, bare] = [(); 3].map(|()| Machine::boot(&mut network, files.path()));
+    let [server, laptop, bare] =
+        [(); 3].map(|()| DebianContainer::boot(&mut network, files.path()));
     for machine in [&laptop, &bare] {
         use_no_public_cache(machine);
     }
@@ -39,7 +40,7 @@ pub(super) fn hooks(repeat: u32) -> Vec<Row> {
         }
         let [without, with] = medians(&rounds);
         rows.push(
-            Row::new(what, with, "s")
+            ResultRow::new(what, with, "s")
                 .against("without a node", without)
                 .at_most(goal),
         );
@@ -47,11 +48,11 @@ pub(super) fn hooks(repeat: u32) -> Vec<Row> {
     rows
 }
 
-pub(super) fn use_no_public_cache(machine: &Machine) {
+pub(super) fn use_no_public_cache(machine: &DebianContainer) {
     machine.root_ok("echo 'substituters =' >> /etc/nix/nix.conf; systemctl restart nix-daemon");
 }
 
-pub(super) fn install_recipe(server: &Machine, laptops: &[&Machine]) {
+pub(super) fn install_recipe(server: &DebianContainer, laptops: &[&DebianContainer]) {
     server.root_ok(&format!("/mnt/attic-node install {RECIPE} --copies all"));
     for laptop in laptops {
         let ticket = server.root_ok("attic-node invite --write main").stdout;

@@ -7,7 +7,7 @@ use std::io::Result;
 
 use attic_store::NarHash;
 
-use super::{Row, mib, progress};
+use super::{ResultRow, mib, progress};
 use crate::http::Request;
 use crate::nar::stream_file;
 use crate::node::TestNode;
@@ -15,7 +15,7 @@ use crate::seed::TestRng;
 use crate::sys::env_number;
 
 /// Uploads the NAR as plain Nix would, downloads it, removes its path and collects.
-pub(super) fn huge() -> Vec<Row> {
+pub(super) fn huge() -> Vec<ResultRow> {
     let gib = env_number("ATTIC_NODE_BENCH_GIB", 100);
     let node = TestNode::start();
     progress(&format!("upload a NAR of {gib} GiB"));
@@ -32,10 +32,10 @@ pub(super) fn huge() -> Vec<Row> {
     let seconds = gc["millis"].as_f64().unwrap_or_default() / 1000.0;
     let taking = format!("memory of the node taking a NAR of {gib} GiB");
     vec![
-        Row::new(taking, mib(taken), "MiB").at_most(256.0),
-        Row::new("serving it", mib(served), "MiB").at_most(256.0),
-        Row::new("collecting it, memory", mib(node.rss_peak()), "MiB"),
-        Row::new("collecting it, wall", seconds, "s"),
+        ResultRow::new(taking, mib(taken), "MiB").at_most(256.0),
+        ResultRow::new("serving it", mib(served), "MiB").at_most(256.0),
+        ResultRow::new("collecting it, memory", mib(node.rss_peak()), "MiB"),
+        ResultRow::new("collecting it, wall", seconds, "s"),
     ]
 }
 

@@ -10,7 +10,7 @@ use std::time::Instant;
 use attic_store::BenchmarkLocator;
 use serde::{Deserialize, Serialize};
 
-use super::{Row, mib, progress};
+use super::{ResultRow, mib, progress};
 use crate::program;
 use crate::seed::TestRng;
 use crate::sys::temp_dir;
@@ -21,22 +21,22 @@ const LOOKUPS: u64 = 1_000_000;
 
 /// Measurements from opening and reading a full table.
 #[derive(Debug, Serialize, Deserialize)]
-struct Reading {
+struct ReadMeasurements {
     open_seconds: f64,
     lookups_per_second: f64,
     rss_bytes: u64,
 }
 
 /// Fills a table and reads it.
-pub(super) fn locators() -> Vec<Row> {
+pub(super) fn locators() -> Vec<ResultRow> {
     let dir = temp_dir();
     progress("fill a locator table");
-    child("fill", dir.path());
+    run_child("fill", dir.path());
     progress("read it");
-    let printed = child("read", dir.path());
-    let reading: Reading = serde_json::from_str(&printed).expect("a reading");
+    let printed = run_child("read", dir.path());
+    let reading: ReadMeasurements = serde_json::from_str(&printed).expect("a reading");
     let row = |what: &str, value: f64, unit: &'static str| {
-        Row::new(
+        ResultRow::new(
             format!("chunk locators at 10 M chunks, {what}"),
             value,
             unit,
@@ -49,7 +49,7 @@ pub(super) fn locators() -> Vec<Row> {
     ]
 }
 
-fn child(step: &str, dir: &Path) -> String {
+fn run_child(step: &str, dir: &Path) -> String {
     let exe = env::current_exe().expect("a program knows where it is");
     let mut command = Command::new(exe);
     command.args(["locators", step]).arg(dir);
@@ -63,8 +63,8 @@ pub fn fill(dir: &Path) {
     let table = BenchmarkLocator::open(dir).expect("open");
     for pack in 0..CHUNKS / CHUNKS_PER_PACK {
         let chunks = pack * CHUNKS_PER_PACK..(pack + 1) * CHUNKS_PER_PACK;
-        let entries = chunks.enumerate().map(|(place, chunk)| {
-            let offset = u32::try_from(place << 17).expect("a pack is short");
+        let entries = chunks.enumerate().map(|(index, chunk)| {
+            let offset = u32::try_from(index << 17).expect("a pack is short");
             (id(chunk), [offset, 1 << 17, 1 << 16])
         });
         let name = u128::from(pack).to_be_bytes();
@@ -88,7 +88,7 @@ pub fn read(dir: &Path) -> String {
     }
     let lookups_per_second = LOOKUPS as f64 / started.elapsed().as_secs_f64();
     let rss_bytes = program::rss_peak(rustix::process::getpid()).expect("Linux");
-    let reading = Reading {
+    let reading = ReadMeasurements {
         open_seconds,
         lookups_per_second,
         rss_bytes,

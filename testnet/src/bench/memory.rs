@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{BufWriter, Write};
 
-use super::{Row, mib, progress};
+use super::{ResultRow, mib, progress};
 use crate::nix::NixClient;
 use crate::node::TestNode;
 use crate::seed::TestRng;
@@ -12,7 +12,7 @@ use crate::sys::{in_parallel, temp_dir};
 const CLIENTS: usize = 16;
 
 /// Pushes 4 GiB of random bytes and serves them to 16 clients at once.
-pub(super) fn memory() -> Vec<Row> {
+pub(super) fn memory() -> Vec<ResultRow> {
     progress("make a path of 4 GiB");
     let path = large_path();
     let node = TestNode::start();
@@ -26,7 +26,7 @@ pub(super) fn memory() -> Vec<Row> {
     let target = node.nar_target(&path);
     in_parallel(0..CLIENTS, |_| node.connect().download(&target));
     let served = node.rss_peak();
-    let row = |what: &str, bytes| Row::new(what, mib(bytes), "MiB").at_most(256.0);
+    let row = |what: &str, bytes| ResultRow::new(what, mib(bytes), "MiB").at_most(256.0);
     vec![
         row("memory of the client pushing a NAR of 4 GiB", client_peak),
         row("memory of the node taking it", pushed_peak),

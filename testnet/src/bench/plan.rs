@@ -18,9 +18,9 @@ use attic_p2p::record::Record;
 use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use attic_store::PackId;
 use attic_store::liveness::{GcScope, PathUseGraph};
-use testnet_sim::credentials::Credentials;
+use testnet_sim::credentials::ClusterCredentials;
 
-use super::{Row, mib, progress};
+use super::{ResultRow, mib, progress};
 use crate::program;
 
 const PATHS: usize = 1_000_000;
@@ -31,14 +31,14 @@ const PACKS: u128 = 60_000;
 const RECORDS: usize = 24;
 
 /// Plans expiry and pack deletion for a million paths with twenty million pack references.
-pub(super) fn plan() -> Vec<Row> {
+pub(super) fn plan() -> Vec<ResultRow> {
     progress("make the log of a million paths");
-    let credentials = Credentials::new(6);
+    let credentials = ClusterCredentials::new(6);
     let identity = credentials.identity(1);
     let cluster = credentials.genesis.cluster_id();
     let mut log = MemoryLog::default();
     let mut directory = Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer));
-    let mut place = SegmentPosition {
+    let mut position = SegmentPosition {
         cluster,
         seq: 1,
         prev: SegmentId::before_first(&cluster),
@@ -48,19 +48,19 @@ pub(super) fn plan() -> Vec<Row> {
     let mut append = |records: &[Record]| {
         let encoded = records.iter().map(|record| record.encode().expect("short"));
         let body = encoded.collect::<Vec<_>>().concat();
-        let segment = Segment::append(&identity, place, &body).expect("it fits");
+        let segment = Segment::append(&identity, position, &body).expect("it fits");
         for (index, record) in (0u16..).zip(records) {
             if matches!(record, Record::Path(_)) {
                 dots.push(RecordId {
                     node: identity.node_id(),
-                    seq: place.seq,
+                    seq: position.seq,
                     index,
                 });
             }
         }
-        place.seq += 1;
-        place.prev = segment.id();
-        place.hlc += 1;
+        position.seq += 1;
+        position.prev = segment.id();
+        position.hlc += 1;
         directory
             .add_segment(&segment, &mut log)
             .expect("a segment");
@@ -152,15 +152,15 @@ pub(super) fn plan() -> Vec<Row> {
 }
 
 /// Starts to measure time and added memory. The returned function ends the measurement.
-fn measure(what: &str) -> impl FnOnce() -> [Row; 2] {
+fn measure(what: &str) -> impl FnOnce() -> [ResultRow; 2] {
     // Resets the peak to the current resident size.
     fs::write("/proc/self/clear_refs", "5").expect("Linux");
     let peak = || mib(program::rss_peak(rustix::process::getpid()).expect("Linux"));
     let before = peak();
     let started = Instant::now();
     move || {
-        let time = Row::new(what, started.elapsed().as_secs_f64(), "s");
-        let memory = Row::new("… memory", peak() - before, "MiB");
+        let time = ResultRow::new(what, started.elapsed().as_secs_f64(), "s");
+        let memory = ResultRow::new("… memory", peak() - before, "MiB");
         [time.at_most(60.0), memory.at_most(512.0)]
     }
 }

@@ -9,19 +9,19 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use super::push::nar_bytes;
-use super::{Row, mib, progress, timed};
-use crate::corpus::Closure;
-use crate::garage::Garage;
+use super::{ResultRow, mib, progress, timed};
+use crate::corpus::CorpusClosure;
+use crate::garage::GarageServer;
 use crate::node::TestNode;
 use crate::proxy::FaultProxy;
 use crate::s3::S3Access;
 use crate::seed::TestRng;
 
 /// L1 to the bucket and back to another node.
-pub(super) fn s3() -> Vec<Row> {
-    let garage = Garage::start();
+pub(super) fn s3() -> Vec<ResultRow> {
+    let garage = GarageServer::start();
     let access = garage.access();
-    let closure = Closure::load("L1");
+    let closure = CorpusClosure::load("L1");
     let nar_mib = mib(nar_bytes(&closure));
 
     progress("push L1 until it is durable, then upload as many bytes as plain objects");
@@ -36,16 +36,17 @@ pub(super) fn s3() -> Vec<Row> {
     progress("the same with 30 ms more for every request");
     let proxy = FaultProxy::delaying(access.address(), Duration::from_millis(30));
     let far = cold_read(&access.through(&proxy), &pushed.cluster_key, &closure);
-    let per_gib = |what, requests: u64| Row::new(what, requests as f64 / nar_mib * 1024.0, "");
-    let speed = |what, seconds: f64| Row::new(what, nar_mib / seconds, "MiB/s");
+    let per_gib =
+        |what, requests: u64| ResultRow::new(what, requests as f64 / nar_mib * 1024.0, "");
+    let speed = |what, seconds: f64| ResultRow::new(what, nar_mib / seconds, "MiB/s");
     let puts = "push of L1 until it is durable, PUTs per GiB of NAR";
     let cold = "L1 from the bucket to a node that has nothing, one NAR after the other";
     vec![
         per_gib(puts, pushed.puts).at_most(200.0),
         pushed.time,
         over_uplink.time,
-        Row::new("… memory of the node", mib(pushed.memory), "MiB").at_most(256.0),
-        Row::new("cluster rebuilt from the bucket", near.rebuilt, "s"),
+        ResultRow::new("… memory of the node", mib(pushed.memory), "MiB").at_most(256.0),
+        ResultRow::new("cluster rebuilt from the bucket", near.rebuilt, "s"),
         speed(cold, near.took),
         speed("… with 30 ms more for every request", far.took).at_least(80.0),
         per_gib("… requests that read, per GiB of NAR", far.gets),
@@ -53,7 +54,7 @@ pub(super) fn s3() -> Vec<Row> {
 }
 
 /// Measurements of reading L1 on an empty node.
-struct ColdRead {
+struct ColdReadResult {
     /// Seconds to rebuild the cluster.
     rebuilt: f64,
     /// Seconds to serve all NARs.
@@ -62,7 +63,7 @@ struct ColdRead {
 }
 
 /// Rebuilds the cluster from its bucket and downloads all NARs sequentially.
-fn cold_read(access: &S3Access, key: &str, closure: &Closure) -> ColdRead {
+fn cold_read(access: &S3Access, key: &str, closure: &CorpusClosure) -> ColdReadResult {
     let node = TestNode::with_config(&access.config());
     let rebuilt = timed(|| node.rebuild_cluster(key));
     let mut connection = node.connect();
@@ -70,7 +71,7 @@ fn cold_read(access: &S3Access, key: &str, closure: &Closure) -> ColdRead {
     for path in closure.all() {
         connection.download(&node.nar_target(path));
     }
-    ColdRead {
+    ColdReadResult {
         rebuilt,
         took: started.elapsed().as_secs_f64(),
         gets: node.status().bucket.expect("a bucket").requests.get,
@@ -78,23 +79,24 @@ fn cold_read(access: &S3Access, key: &str, closure: &Closure) -> ColdRead {
 }
 
 /// Measurements of a push to a new cluster until it is durable.
-struct Pushed {
-    time: Row,
+struct DurablePushResult {
+    time: ResultRow,
     puts: u64,
     memory: u64,
     cluster_key: String,
 }
 
-fn push(access: &S3Access, closure: &Closure, what: &str) -> Pushed {
-    let node = TestNode::founding(&access.config());
+fn push(access: &S3Access, closure: &CorpusClosure, what: &str) -> DurablePushResult {
+    let node = TestNode::start_founder(&access.config());
     let durable = timed(|| node.push_durably("main", &closure.root));
     let requests = node.status().bucket.expect("a bucket").requests;
     let memory = node.rss_peak();
     let cluster_key = node.cluster_key();
     drop(node);
     let raw = upload(access, requests.sent_bytes);
-    let time = Row::new(what, durable, "s").against("its bytes as objects, four at a time", raw);
-    Pushed {
+    let time =
+        ResultRow::new(what, durable, "s").against("its bytes as objects, four at a time", raw);
+    DurablePushResult {
         time: time.at_most(1.3),
         puts: requests.put,
         memory,

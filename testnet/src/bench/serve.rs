@@ -4,25 +4,25 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::wrk::Wrk;
-use super::{Row, medians, progress, timed};
-use crate::corpus::Closure;
+use super::wrk::WrkLoadGenerator;
+use super::{ResultRow, medians, progress, timed};
+use crate::corpus::CorpusClosure;
 use crate::http::Connection;
-use crate::nginx::Nginx;
+use crate::nginx::NginxServer;
 use crate::node::TestNode;
 use crate::sys::{hash_part, temp_dir};
 
 /// The largest NAR of L1 from memory: its first byte, and all of it in one stream.
-pub(super) fn warm_nar(repeat: u32) -> Vec<Row> {
+pub(super) fn warm_nar(repeat: u32) -> Vec<ResultRow> {
     progress("push L1");
     let node = TestNode::start();
-    let closure = Closure::load("L1");
+    let closure = CorpusClosure::load("L1");
     node.push(&[&closure.root]).succeeds();
     let (target, len) = largest_nar(&node, &closure);
 
     let root = temp_dir();
     write(root.path(), &target, &node.get(&target).body);
-    let nginx = Nginx::serve(root.path());
+    let nginx = NginxServer::serve(root.path());
 
     progress(&format!("download {len} bytes, in turns"));
     let speed = |address| download_speed(address, &target, len);
@@ -45,7 +45,7 @@ pub(super) fn warm_nar(repeat: u32) -> Vec<Row> {
 }
 
 /// The target and the length of a closure's largest NAR.
-pub(super) fn largest_nar(node: &TestNode, closure: &Closure) -> (String, u64) {
+pub(super) fn largest_nar(node: &TestNode, closure: &CorpusClosure) -> (String, u64) {
     let largest = closure
         .all()
         .max_by_key(|path| node.file_size(path))
@@ -59,24 +59,28 @@ pub(super) fn download_speed(address: SocketAddr, target: &str, len: u64) -> f64
     len as f64 / timed(|| assert_eq!(connection.download(target) as u64, len)) / 1e6
 }
 
-fn against_nginx(what: &str, unit: &'static str, rounds: impl Iterator<Item = [f64; 2]>) -> Row {
+fn against_nginx(
+    what: &str,
+    unit: &'static str,
+    rounds: impl Iterator<Item = [f64; 2]>,
+) -> ResultRow {
     let [ours, theirs] = medians(&rounds.collect::<Vec<_>>());
-    Row::new(what, ours, unit).against("nginx", theirs)
+    ResultRow::new(what, ours, unit).against("nginx", theirs)
 }
 
 /// All narinfos of S, over and over, on 16 connections.
-pub(super) fn narinfo_hits(repeat: u32) -> Vec<Row> {
+pub(super) fn narinfo_hits(repeat: u32) -> Vec<ResultRow> {
     progress("push S");
     let node = TestNode::start();
-    let closure = Closure::load("S");
+    let closure = CorpusClosure::load("S");
     node.push(&[&closure.root]).succeeds();
     let root = temp_dir();
     let targets = narinfo_targets(&closure);
     for target in &targets {
         write(root.path(), target, &node.get(target).body);
     }
-    let nginx = Nginx::serve(root.path());
-    let wrk = Wrk::requesting(&targets);
+    let nginx = NginxServer::serve(root.path());
+    let wrk = WrkLoadGenerator::requesting(&targets);
 
     progress("ask for narinfos, in turns");
     let servers = [node.address(), nginx.address()];
@@ -84,7 +88,7 @@ pub(super) fn narinfo_hits(repeat: u32) -> Vec<Row> {
     vec![against_nginx("narinfo hits, 16 connections", "req/s", rounds).at_least(0.8)]
 }
 
-pub(super) fn narinfo_targets(closure: &Closure) -> Vec<String> {
+pub(super) fn narinfo_targets(closure: &CorpusClosure) -> Vec<String> {
     let target = |path| format!("/main/{}.narinfo", hash_part(path));
     closure.all().map(target).collect()
 }

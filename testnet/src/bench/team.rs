@@ -1,17 +1,17 @@
 //! Measures three laptops that need the same new build at once, with the README's recipe and without nodes.
 
 use super::hooks::{dir_with_program, install_recipe, use_no_public_cache};
-use super::{Row, medians, progress, timed};
-use crate::cluster::Network;
-use crate::machine::Machine;
-use crate::program::{be_patient, until};
+use super::{ResultRow, medians, progress, timed};
+use crate::cluster::SwitchedNetwork;
+use crate::machine::DebianContainer;
+use crate::program::{until, use_long_timeout};
 use crate::sys::in_parallel;
 
-pub(super) fn team(repeat: u32) -> Vec<Row> {
-    be_patient();
-    let mut network = Network::new();
+pub(super) fn team(repeat: u32) -> Vec<ResultRow> {
+    use_long_timeout();
+    let mut network = SwitchedNetwork::new();
     let files = dir_with_program();
-    let mut boot = |()| Machine::boot(&mut network, files.path());
+    let mut boot = |()| DebianContainer::boot(&mut network, files.path());
     let server = boot(());
     let laptops = [(); 3].map(&mut boot);
     let bare = [(); 3].map(&mut boot);
@@ -38,14 +38,15 @@ pub(super) fn team(repeat: u32) -> Vec<Row> {
     }
     let [seconds, builds, bare_seconds, bare_builds] = medians(&rounds);
     vec![
-        Row::new(format!("{what}: time"), seconds, "s").against("without nodes", bare_seconds),
-        Row::new(format!("{what}: builds"), builds, "").against("without nodes", bare_builds),
+        ResultRow::new(format!("{what}: time"), seconds, "s")
+            .against("without nodes", bare_seconds),
+        ResultRow::new(format!("{what}: builds"), builds, "").against("without nodes", bare_builds),
     ]
 }
 
 /// The seconds until the last machine has the program, and the builds of all together. A build
 /// sleeps, since real laptops would not share their processors.
-fn build_on_all(machines: &[Machine], serial: u32) -> (f64, f64) {
+fn build_on_all(machines: &[DebianContainer], serial: u32) -> (f64, f64) {
     let program = format!(
         r#"let build = name: inputs: derivation {{ name = "${{name}}-{serial}"; inherit inputs;
           system = builtins.currentSystem; builder = "/bin/sh";

@@ -8,29 +8,29 @@ use std::path::PathBuf;
 
 use super::push::{nar_bytes, push_cost};
 use super::serve::{download_speed, largest_nar, narinfo_targets};
-use super::wrk::Wrk;
-use super::{Row, median, progress};
-use crate::corpus::Closure;
+use super::wrk::WrkLoadGenerator;
+use super::{ResultRow, median, progress};
+use crate::corpus::CorpusClosure;
 use crate::node::TestNode;
 use crate::program;
 
 /// The figures of `nar`, `narinfo` and `push`, each at most 3 % worse than those of the other build.
-pub(super) fn versions(repeat: u32) -> Vec<Row> {
+pub(super) fn versions(repeat: u32) -> Vec<ResultRow> {
     let other = env::var_os("ATTIC_NODE_BENCH_AGAINST")
         .expect("no build to compare with\nhint: set ATTIC_NODE_BENCH_AGAINST to its program");
     let programs = [program::attic_node(), PathBuf::from(other)];
-    let large = Closure::load("L1");
-    let small = Closure::load("S");
+    let large = CorpusClosure::load("L1");
+    let small = CorpusClosure::load("S");
     let gigabytes_per_path = nar_bytes(&large) as f64 / 1e9 / large.all().count() as f64;
-    let wrk = Wrk::requesting(&narinfo_targets(&small));
-    let mut pushes = Turns(Vec::new());
-    let mut serving = Turns(Vec::new());
+    let wrk = WrkLoadGenerator::requesting(&narinfo_targets(&small));
+    let mut pushes = PairedMeasurements(Vec::new());
+    let mut serving = PairedMeasurements(Vec::new());
     for round in 1..=repeat {
         progress(&format!("both builds in turns, {round} of {repeat}"));
         let mut nodes = programs.each_ref().map(|path| TestNode::of_program(path));
         // Counting from the round, so that each path has both orders.
         for (turn, path) in (round..).zip(large.all()) {
-            pushes.take(turn, &mut nodes, |node| {
+            pushes.measure_turn(turn, &mut nodes, |node| {
                 [push_cost(node, path).1 / gigabytes_per_path]
             });
         }
@@ -38,7 +38,7 @@ pub(super) fn versions(repeat: u32) -> Vec<Row> {
             node.push(&[&small.root]).succeeds();
         }
         for turn in 0..SERVING_TURNS {
-            serving.take(turn, &mut nodes, |node| {
+            serving.measure_turn(turn, &mut nodes, |node| {
                 node.stop();
                 node.start_again();
                 [warm_speed(node, &large), wrk.rate(node.address(), 1)]
@@ -57,7 +57,7 @@ pub(super) fn versions(repeat: u32) -> Vec<Row> {
 
 const SERVING_TURNS: u32 = 20;
 
-fn warm_speed(node: &TestNode, closure: &Closure) -> f64 {
+fn warm_speed(node: &TestNode, closure: &CorpusClosure) -> f64 {
     let (target, len) = largest_nar(node, closure);
     let speed = || download_speed(node.address(), &target, len);
     // The first download only warms the node up.
@@ -66,11 +66,11 @@ fn warm_speed(node: &TestNode, closure: &Closure) -> f64 {
 }
 
 /// For each turn, the figures of this build and those of the other.
-struct Turns<const FIGURES: usize>(Vec<[[f64; FIGURES]; 2]>);
+struct PairedMeasurements<const FIGURES: usize>(Vec<[[f64; FIGURES]; 2]>);
 
-impl<const FIGURES: usize> Turns<FIGURES> {
+impl<const FIGURES: usize> PairedMeasurements<FIGURES> {
     /// Measures both nodes once. This build goes first in even turns.
-    fn take(
+    fn measure_turn(
         &mut self,
         turn: u32,
         nodes: &mut [TestNode; 2],
@@ -85,7 +85,7 @@ impl<const FIGURES: usize> Turns<FIGURES> {
     }
 
     /// The means of one figure, with two standard errors of their ratio.
-    fn row(&self, figure: usize, what: &str, unit: &'static str) -> Row {
+    fn row(&self, figure: usize, what: &str, unit: &'static str) -> ResultRow {
         let count = self.0.len() as f64;
         let mean = |of: &dyn Fn(f64, f64) -> f64| {
             let values = self
@@ -100,6 +100,6 @@ impl<const FIGURES: usize> Turns<FIGURES> {
         let variance = mean(&|ours, theirs| (ours - ratio * theirs).powi(2));
         let margin = 2.0 * (variance / (count - 1.0)).sqrt() / theirs;
         let what = format!("{what}; ratio ± {margin:.3}");
-        Row::new(what, ours, unit).against("other build", theirs)
+        ResultRow::new(what, ours, unit).against("other build", theirs)
     }
 }

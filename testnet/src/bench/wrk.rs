@@ -6,15 +6,15 @@ use std::process::Command;
 
 use tempfile::NamedTempFile;
 
-use crate::program::{self, Outcome};
+use crate::program::{self, ProgramOutcome};
 
 /// Requests a set of targets repeatedly, on 16 connections.
-pub(super) struct Wrk {
+pub(super) struct WrkLoadGenerator {
     script: NamedTempFile,
 }
 
-impl Wrk {
-    pub(super) fn requesting(targets: &[String]) -> Wrk {
+impl WrkLoadGenerator {
+    pub(super) fn requesting(targets: &[String]) -> WrkLoadGenerator {
         let list = targets.join("\",\"");
         let text = format!(
             "local targets = {{\"{list}\"}}\nlocal next = 0\n\
@@ -23,7 +23,7 @@ impl Wrk {
         );
         let script = NamedTempFile::new().expect("make a file");
         fs::write(&script, text).expect("write a script");
-        Wrk { script }
+        WrkLoadGenerator { script }
     }
 
     /// Requests per second. Panics at an answer with an error status.
@@ -41,7 +41,7 @@ impl Wrk {
         figure(&outcome, "Requests/sec:")
     }
 
-    fn run(&self, address: SocketAddr, seconds: u32) -> Outcome {
+    fn run(&self, address: SocketAddr, seconds: u32) -> ProgramOutcome {
         let options = format!("--threads 1 --connections 16 --duration {seconds}s --script");
         let mut command = Command::new("wrk");
         command.args(options.split(' ')).arg(self.script.path());
@@ -49,7 +49,7 @@ impl Wrk {
     }
 }
 
-fn figure(outcome: &Outcome, label: &str) -> f64 {
+fn figure(outcome: &ProgramOutcome, label: &str) -> f64 {
     let line = outcome
         .lines()
         .find_map(|line| line.trim().strip_prefix(label));

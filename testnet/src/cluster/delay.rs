@@ -8,19 +8,19 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::netns::{Namespace, Netns};
+use crate::netns::{NetnsHandle, NetworkNamespace};
 use crate::program;
 use crate::seed::TestRng;
 
 /// What enters one interface leaves the other after a delay, in order. Removed when dropped.
 #[derive(Debug)]
 pub(super) struct DelayLine {
-    namespace: Arc<Namespace>,
+    namespace: Arc<NetworkNamespace>,
     ends: [String; 2],
     threads: Vec<JoinHandle<()>>,
 }
 
-struct Frame {
+struct DelayedFrame {
     due: Instant,
     bytes: Vec<u8>,
 }
@@ -29,7 +29,7 @@ impl DelayLine {
     /// Makes the interfaces `ends` in `namespace`. Each direction loses `loss_percent` of its frames.
     #[track_caller]
     pub(super) fn new(
-        namespace: &Arc<Namespace>,
+        namespace: &Arc<NetworkNamespace>,
         ends: [String; 2],
         delay: Duration,
         loss_percent: u64,
@@ -65,17 +65,17 @@ impl Drop for DelayLine {
     }
 }
 
-fn receive(mut tap: &File, delay: Duration, line: &SyncSender<Frame>) {
+fn receive(mut tap: &File, delay: Duration, line: &SyncSender<DelayedFrame>) {
     let mut buffer = [0; FRAME_LEN_MAX];
     while let Ok(len) = tap.read(&mut buffer) {
         let due = Instant::now() + delay;
         let bytes = buffer[..len].to_vec();
-        let _ = line.try_send(Frame { due, bytes });
+        let _ = line.try_send(DelayedFrame { due, bytes });
     }
 }
 
-fn deliver(line: Receiver<Frame>, mut tap: &File, mut is_lost: impl FnMut() -> bool) {
-    for Frame { due, bytes } in line {
+fn deliver(line: Receiver<DelayedFrame>, mut tap: &File, mut is_lost: impl FnMut() -> bool) {
+    for DelayedFrame { due, bytes } in line {
         if is_lost() {
             continue;
         }
@@ -87,9 +87,9 @@ fn deliver(line: Receiver<Frame>, mut tap: &File, mut is_lost: impl FnMut() -> b
 
 /// A new tap device. Each read or write of the file is one Ethernet frame.
 #[track_caller]
-fn open_tap(namespace: &Arc<Namespace>, name: &str) -> File {
+fn open_tap(namespace: &Arc<NetworkNamespace>, name: &str) -> File {
     let open = || File::options().read(true).write(true).open("/dev/net/tun");
-    let tap = Netns::inside(namespace)
+    let tap = NetnsHandle::inside(namespace)
         .enter(open)
         .expect("open /dev/net/tun");
     let shared = tap.try_clone().expect("duplicate a descriptor");

@@ -8,28 +8,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::delay::DelayLine;
-use crate::netns::{Namespace, Netns, remove_leftovers};
+use crate::netns::{NetnsHandle, NetworkNamespace, remove_leftovers};
 
 /// A switch and its hosts: a namespace each, joined to nothing else. Needs root.
 ///
 /// No packet leaves it, so every network uses the same addresses: host `i`, counted from 0, has
 /// 10.77.0.`i+1` and fd77::`i+1` on its interface `eth0`, and no route to anywhere else.
 #[derive(Debug)]
-pub struct Network {
-    hosts: Vec<Arc<Namespace>>,
+pub struct SwitchedNetwork {
+    hosts: Vec<Arc<NetworkNamespace>>,
     /// Holds the bridges and, for each host, the other end of its cable, `port<i>`.
-    switch: Arc<Namespace>,
+    switch: Arc<NetworkNamespace>,
     bridges: usize,
     lines: Vec<DelayLine>,
 }
 
-impl Network {
+impl SwitchedNetwork {
     /// An empty switch. First removes leftovers of dead processes.
     #[track_caller]
-    pub fn new() -> Network {
+    pub fn new() -> SwitchedNetwork {
         remove_leftovers();
-        let switch = Arc::new(Namespace::new("switch"));
-        let mut network = Network {
+        let switch = Arc::new(NetworkNamespace::new("switch"));
+        let mut network = SwitchedNetwork {
             hosts: Vec::new(),
             switch,
             bridges: 0,
@@ -44,10 +44,10 @@ impl Network {
     pub fn add_host(&mut self) -> usize {
         let number = self.hosts.len();
         assert!(number < HOSTS_MAX, "too many hosts");
-        let host = Arc::new(Namespace::new(&format!("n{number}")));
+        let host = Arc::new(NetworkNamespace::new(&format!("n{number}")));
         if has_ipv6() {
             // Otherwise every plug-in takes a second in which link-local addresses do not work.
-            Netns::inside(&host).sysctl("net/ipv6/conf/default/accept_dad", "0");
+            NetnsHandle::inside(&host).sysctl("net/ipv6/conf/default/accept_dad", "0");
         }
         host.plug_into("eth0", &self.switch, &port(number), COMMON);
         for address in self.addresses(number) {
@@ -69,16 +69,16 @@ impl Network {
     }
 
     /// The network namespace in which a host's programs run.
-    pub fn place(&self, host: usize) -> Netns {
-        Netns::inside(&self.hosts[host])
+    pub fn netns(&self, host: usize) -> NetnsHandle {
+        NetnsHandle::inside(&self.hosts[host])
     }
 
     /// Takes the addresses of one family away from a host.
     #[track_caller]
-    pub fn take_addresses(&self, host: usize, family: Family) {
+    pub fn remove_addresses(&self, host: usize, family: IpFamily) {
         let family = match family {
-            Family::Four => "-4",
-            Family::Six => "-6",
+            IpFamily::Four => "-4",
+            IpFamily::Six => "-6",
         };
         self.hosts[host].ip(&format!("{family} addr flush dev eth0"));
     }
@@ -110,7 +110,7 @@ impl Network {
         self.set_port(host, "down");
     }
 
-    /// Reconnects a host to the hosts outside any [`partition`](Network::partition) group.
+    /// Reconnects a host to the hosts outside any [`partition`](SwitchedNetwork::partition) group.
     #[track_caller]
     pub fn heal(&self, host: usize) {
         self.set_port(host, &format!("master {COMMON} up"));
@@ -132,12 +132,12 @@ impl Network {
     #[track_caller]
     pub fn separate(&self, a: usize, b: usize) {
         for (host, other) in [(a, b), (b, a)] {
-            self.take_addresses(host, Family::Six);
+            self.remove_addresses(host, IpFamily::Six);
             self.hosts[host].ip(&format!("route add blackhole {}", self.address(other)));
         }
     }
 
-    /// Undoes every [`cut`](Network::cut) and [`partition`](Network::partition).
+    /// Undoes every [`cut`](SwitchedNetwork::cut) and [`partition`](SwitchedNetwork::partition).
     #[track_caller]
     pub fn heal_all(&self) {
         (0..self.size()).for_each(|host| self.heal(host));
@@ -150,7 +150,7 @@ impl Network {
         self.switch.limit(&port(host), bytes_per_second);
     }
 
-    /// Like [`limit`](Network::limit), for a host with hundreds of connections. Its own queue is long:
+    /// Like [`limit`](SwitchedNetwork::limit), for a host with hundreds of connections. Its own queue is long:
     /// if that refuses a packet 15 times, Linux ends the connection, and the other side never hears of it.
     pub fn limit_server(&self, host: usize, bytes_per_second: u64) {
         self.hosts[host].limit_with_queue("eth0", Some(bytes_per_second), "5s");
@@ -182,7 +182,7 @@ impl Network {
     /// The bytes of all packets that an interface of a host has sent and received so far.
     pub fn traffic(&self, host: usize, interface: &str) -> (u64, u64) {
         let table = self
-            .place(host)
+            .netns(host)
             .enter(|| fs::read_to_string("/proc/thread-self/net/dev"))
             .expect("read the counters");
         let (_, counters) = table
@@ -192,8 +192,8 @@ impl Network {
         (counters[SENT_BYTES], counters[RECEIVED_BYTES])
     }
 
-    /// Puts a long line between a host and the switch, once. [`heal`](Network::heal) and
-    /// [`partition`](Network::partition) bypass it again. It loses packets in both directions.
+    /// Puts a long line between a host and the switch, once. [`heal`](SwitchedNetwork::heal) and
+    /// [`partition`](SwitchedNetwork::partition) bypass it again. It loses packets in both directions.
     #[track_caller]
     pub fn delay(&mut self, host: usize, round_trip: Duration, loss_percent: u64) {
         let [near, far, bridge] = ["near", "far", "line"].map(|name| format!("{name}{host}"));
@@ -211,8 +211,8 @@ impl Network {
         self.switch.ip(&format!("link set {} {state}", port(host)));
     }
 
-    fn ensure_bridges(&mut self, wanted: usize) {
-        for number in self.bridges..wanted {
+    fn ensure_bridges(&mut self, count: usize) {
+        for number in self.bridges..count {
             self.switch.add_bridge(&format!("lan{number}"));
             self.bridges += 1;
         }
@@ -221,16 +221,16 @@ impl Network {
 
 /// A family of addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Family {
+pub enum IpFamily {
     /// IPv4.
     Four,
     /// IPv6, link-local addresses among them.
     Six,
 }
 
-impl Default for Network {
-    fn default() -> Network {
-        Network::new()
+impl Default for SwitchedNetwork {
+    fn default() -> SwitchedNetwork {
+        SwitchedNetwork::new()
     }
 }
 

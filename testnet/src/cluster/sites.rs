@@ -8,7 +8,7 @@ use std::time::Duration;
 use tempfile::NamedTempFile;
 
 use super::delay::DelayLine;
-use crate::netns::{Namespace, Netns, remove_leftovers};
+use crate::netns::{NetnsHandle, NetworkNamespace, remove_leftovers};
 use crate::program;
 
 /// A small internet, joined to nothing else. Needs root and `nft`.
@@ -17,16 +17,16 @@ use crate::program;
 /// Routers silently drop inbound traffic other than replies, and so does the internet with packets
 /// for private addresses.
 #[derive(Debug)]
-pub struct Sites {
-    hosts: Vec<Host>,
-    routers: Vec<Router>,
+pub struct NatNetwork {
+    hosts: Vec<SiteHost>,
+    routers: Vec<NatRouter>,
     /// Holds all bridges, and the other end of each cable.
-    switch: Arc<Namespace>,
+    switch: Arc<NetworkNamespace>,
 }
 
 /// Where a host is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Site {
+pub enum HostSite {
     /// At an address that all can reach.
     Public,
     /// In the LAN of this router.
@@ -35,7 +35,7 @@ pub enum Site {
 
 /// How a router chooses the outer port of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Nat {
+pub enum NatPortMapping {
     /// The inner port, if it is free. Holes can be punched between two such routers.
     KeepsPorts,
     /// No hole can be punched.
@@ -43,27 +43,27 @@ pub enum Nat {
 }
 
 #[derive(Debug)]
-struct Host {
-    namespace: Arc<Namespace>,
-    site: Site,
+struct SiteHost {
+    namespace: Arc<NetworkNamespace>,
+    site: HostSite,
 }
 
 #[derive(Debug)]
-struct Router {
-    namespace: Arc<Namespace>,
+struct NatRouter {
+    namespace: Arc<NetworkNamespace>,
     _line: DelayLine,
 }
 
-impl Sites {
+impl NatNetwork {
     #[track_caller]
-    pub(super) fn new() -> Sites {
+    pub(super) fn new() -> NatNetwork {
         remove_leftovers();
-        let switch = Arc::new(Namespace::new("internet"));
+        let switch = Arc::new(NetworkNamespace::new("internet"));
         switch.add_bridge(INTERNET);
-        Netns::inside(&switch).sysctl("net/ipv4/ip_forward", "0");
-        let gateway = Site::Public.gateway();
+        NetnsHandle::inside(&switch).sysctl("net/ipv4/ip_forward", "0");
+        let gateway = HostSite::Public.gateway();
         switch.ip(&format!("addr add {gateway}/24 dev {INTERNET}"));
-        Sites {
+        NatNetwork {
             hosts: Vec::new(),
             routers: Vec::new(),
             switch,
@@ -72,11 +72,11 @@ impl Sites {
 
     /// Adds a router with an empty LAN.
     #[track_caller]
-    pub fn add_site(&mut self, nat: Nat) -> Site {
+    pub fn add_site(&mut self, nat: NatPortMapping) -> HostSite {
         let number = u8::try_from(self.routers.len()).expect("few sites");
-        let site = Site::Behind(number);
-        let router = Arc::new(Namespace::new(&format!("r{number}")));
-        Netns::inside(&router).sysctl("net/ipv4/ip_forward", "1");
+        let site = HostSite::Behind(number);
+        let router = Arc::new(NetworkNamespace::new(&format!("r{number}")));
+        NetnsHandle::inside(&router).sysctl("net/ipv4/ip_forward", "1");
         add_rules(&router, &nat.rules());
 
         let [near, far, uplink, wan, lan] =
@@ -87,12 +87,15 @@ impl Sites {
         self.switch.ip(&format!("link set {far} master {INTERNET}"));
         router.plug_into("wan", &self.switch, &wan, &uplink);
         set_address(&router, "wan", router_address(number));
-        router.ip(&format!("route add default via {}", Site::Public.gateway()));
+        router.ip(&format!(
+            "route add default via {}",
+            HostSite::Public.gateway()
+        ));
 
         self.switch.add_bridge(&site.bridge());
         router.plug_into("lan", &self.switch, &lan, &site.bridge());
         set_address(&router, "lan", site.gateway());
-        self.routers.push(Router {
+        self.routers.push(NatRouter {
             namespace: router,
             _line: line,
         });
@@ -101,19 +104,19 @@ impl Sites {
 
     /// Adds a host, and returns the network namespace in which its programs run.
     #[track_caller]
-    pub(super) fn add_host(&mut self, site: Site) -> Netns {
+    pub(super) fn add_host(&mut self, site: HostSite) -> NetnsHandle {
         let number = self.hosts.len();
-        let namespace = Arc::new(Namespace::new(&format!("s{number}")));
+        let namespace = Arc::new(NetworkNamespace::new(&format!("s{number}")));
         namespace.plug_into("eth0", &self.switch, &port(number), &site.bridge());
-        let place = Netns::inside(&namespace);
-        self.hosts.push(Host { namespace, site });
+        let netns = NetnsHandle::inside(&namespace);
+        self.hosts.push(SiteHost { namespace, site });
         self.move_host(number, site);
-        place
+        netns
     }
 
     /// Takes a host's address away, and gives it one at `site`.
     #[track_caller]
-    pub fn move_host(&mut self, host: usize, site: Site) {
+    pub fn move_host(&mut self, host: usize, site: HostSite) {
         self.hosts[host].site = site;
         let namespace = &self.hosts[host].namespace;
         namespace.ip("-4 addr flush dev eth0");
@@ -133,7 +136,7 @@ impl Sites {
     #[track_caller]
     pub fn forward(&self, host: usize) -> Ipv4Addr {
         let site = self.hosts[host].site;
-        let Site::Behind(router) = site else {
+        let HostSite::Behind(router) = site else {
             panic!("host {host} has no router");
         };
         let inner = site.host_address(host);
@@ -144,11 +147,11 @@ impl Sites {
     }
 }
 
-impl Site {
+impl HostSite {
     fn bridge(self) -> String {
         match self {
-            Site::Public => INTERNET.to_owned(),
-            Site::Behind(router) => format!("site{router}"),
+            HostSite::Public => INTERNET.to_owned(),
+            HostSite::Behind(router) => format!("site{router}"),
         }
     }
 
@@ -163,24 +166,24 @@ impl Site {
 
     fn address(self, last: u8) -> Ipv4Addr {
         match self {
-            Site::Public => Ipv4Addr::new(198, 51, 100, last),
-            Site::Behind(router) => Ipv4Addr::new(192, 168, router, last),
+            HostSite::Public => Ipv4Addr::new(198, 51, 100, last),
+            HostSite::Behind(router) => Ipv4Addr::new(192, 168, router, last),
         }
     }
 }
 
-impl Nat {
+impl NatPortMapping {
     fn rules(self) -> String {
         let flags = match self {
-            Nat::KeepsPorts => "",
-            Nat::RandomPorts => "fully-random",
+            NatPortMapping::KeepsPorts => "",
+            NatPortMapping::RandomPorts => "fully-random",
         };
         format!("{CHAINS}add rule ip site leaving oifname wan masquerade {flags}\n")
     }
 }
 
 fn router_address(router: u8) -> Ipv4Addr {
-    Site::Public.address(FIRST_ROUTER + router)
+    HostSite::Public.address(FIRST_ROUTER + router)
 }
 
 fn port(host: usize) -> String {
@@ -188,16 +191,16 @@ fn port(host: usize) -> String {
 }
 
 #[track_caller]
-fn set_address(namespace: &Namespace, interface: &str, address: Ipv4Addr) {
+fn set_address(namespace: &NetworkNamespace, interface: &str, address: Ipv4Addr) {
     namespace.ip(&format!("addr add {address}/24 dev {interface}"));
     namespace.ip(&format!("link set {interface} up"));
 }
 
 #[track_caller]
-fn add_rules(router: &Arc<Namespace>, rules: &str) {
+fn add_rules(router: &Arc<NetworkNamespace>, rules: &str) {
     let mut file = NamedTempFile::new().expect("make a file");
     file.write_all(rules.as_bytes()).expect("write rules");
-    let mut nft = Netns::inside(router).command("nft");
+    let mut nft = NetnsHandle::inside(router).command("nft");
     program::run(nft.arg("-f").arg(file.path())).succeeds();
 }
 

@@ -7,7 +7,7 @@ use testnet::node::{ISOLATED, TestNode};
 /// Regression: each of 16 arenas kept memory for a page cache of the index.
 #[test]
 fn the_threads_of_a_node_share_few_arenas() {
-    let node = TestNode::founding(ISOLATED);
+    let node = TestNode::start_founder(ISOLATED);
     let maps = fs::read_to_string(format!("/proc/{}/maps", node.pid().as_raw_nonzero())).unwrap();
     let arenas = 1 + maps.lines().filter(|line| is_arena_reserve(line)).count();
     assert!(arenas <= 4, "{arenas} arenas:\n{maps}");

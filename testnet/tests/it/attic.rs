@@ -10,37 +10,37 @@ mod tokens;
 use std::fs;
 use std::process::Command;
 
-use testnet::attic::{Attic, AtticError, CreateCache};
+use testnet::attic::{AtticClient, AtticError, CreateCacheRequest};
 use testnet::http::Request;
-use testnet::jwt::{Claims, RsaFile, TokenKey};
+use testnet::jwt::{AtticTokenClaims, RsaKeyFormat, TokenSigningKey};
 use testnet::nix::{NixClient, random_path};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 
 /// A node that accepts tokens, and the key that signs them.
-struct Server {
+struct TokenAcceptingNode {
     node: TestNode,
-    key: TokenKey,
+    key: TokenSigningKey,
 }
 
-impl Server {
+impl TokenAcceptingNode {
     #[track_caller]
-    fn start() -> Server {
-        let key = TokenKey::rs256(RsaFile::Private);
-        let node = TestNode::with_config(&accepting(&[&key]));
-        Server { node, key }
+    fn start() -> TokenAcceptingNode {
+        let key = TokenSigningKey::rs256(RsaKeyFormat::Private);
+        let node = TestNode::with_config(&config_accepting(&[&key]));
+        TokenAcceptingNode { node, key }
     }
 
     /// A user whose token has these claims.
     #[track_caller]
-    fn user(&self, claims: &Claims) -> Attic {
+    fn user(&self, claims: &AtticTokenClaims) -> AtticClient {
         user(&self.node, Some(&self.key.sign(claims)))
     }
 
     /// A user with all permissions.
     #[track_caller]
-    fn root(&self) -> Attic {
-        self.user(&Claims::all("root"))
+    fn root(&self) -> AtticClient {
+        self.user(&AtticTokenClaims::all("root"))
     }
 
     /// Makes private caches.
@@ -48,35 +48,35 @@ impl Server {
     fn create(&self, caches: &[&str]) {
         let root = self.root();
         for cache in caches {
-            let made = root.create(cache, &CreateCache::default());
+            let made = root.create(cache, &CreateCacheRequest::default());
             made.unwrap_or_else(|error| panic!("{cache}: {error}"));
         }
     }
 
     /// The response status for a request whose token has these claims.
     #[track_caller]
-    fn status(&self, request: Request, claims: &Claims) -> u16 {
+    fn status(&self, request: Request, claims: &AtticTokenClaims) -> u16 {
         self.node.send(request.token(&self.key.sign(claims))).status
     }
 }
 
 /// Node configuration that accepts tokens signed with these keys.
-fn accepting(keys: &[&TokenKey]) -> String {
+fn config_accepting(keys: &[&TokenSigningKey]) -> String {
     let files: Vec<String> = keys.iter().map(|key| format!("{:?}", key.file())).collect();
     format!("[auth]\ntoken-keys = [{}]\n", files.join(", "))
 }
 
 /// An attic client logged in to one server.
 #[track_caller]
-fn user(node: &TestNode, token: Option<&str>) -> Attic {
-    let attic = Attic::beside(node);
+fn user(node: &TestNode, token: Option<&str>) -> AtticClient {
+    let attic = AtticClient::on_host_of(node);
     attic.login("server", node, token).expect("logged in");
     attic
 }
 
 /// Asserts a refusal with this status and error name.
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, AtticError>, code: u16, name: &str) {
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, AtticError>, code: u16, name: &str) {
     let Err(AtticError::Refused { status, refusal }) = result else {
         panic!("{result:?}");
     };
@@ -103,7 +103,7 @@ fn path(name: &str) -> String {
 
 /// `attic use`, after presetting a substituter so that attic's client does not add the public default.
 #[track_caller]
-fn use_cache(attic: &Attic, node: &TestNode, cache: &str) {
+fn use_cache(attic: &AtticClient, node: &TestNode, cache: &str) {
     let file = attic.user_config().join("nix/nix.conf");
     fs::create_dir_all(file.parent().expect("a directory")).expect("make a directory");
     let url = node.url("main");
@@ -116,7 +116,11 @@ fn use_cache(attic: &Attic, node: &TestNode, cache: &str) {
 /// Fetches paths into an empty Nix store. Substituters, trusted keys and credentials come only from
 /// the user's files.
 #[track_caller]
-fn realise<P: AsRef<str>>(attic: &Attic, node: &TestNode, paths: &[P]) -> (NixClient, Outcome) {
+fn realise<P: AsRef<str>>(
+    attic: &AtticClient,
+    node: &TestNode,
+    paths: &[P],
+) -> (NixClient, ProgramOutcome) {
     let nix = NixClient::empty()
         .on_host_of(node)
         .unset("substituters")
@@ -131,7 +135,7 @@ fn realise<P: AsRef<str>>(attic: &Attic, node: &TestNode, paths: &[P]) -> (NixCl
 
 /// Asserts that Nix fetches these paths intact.
 #[track_caller]
-fn fetches<P: AsRef<str>>(attic: &Attic, node: &TestNode, paths: &[P]) {
+fn assert_fetches<P: AsRef<str>>(attic: &AtticClient, node: &TestNode, paths: &[P]) {
     let (nix, outcome) = realise(attic, node, paths);
     outcome.succeeds();
     nix.verify_store();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use testnet::netns::{Namespace, Netns};
+use testnet::netns::{NetnsHandle, NetworkNamespace};
 use testnet::sys::temp_dir;
 use testnet::{program, tools};
 
@@ -15,7 +15,7 @@ fn the_guides_trial_fetches_an_evicted_path_through_a_node_without_a_key_with_ga
     let [own, garage] = programs
         .each_ref()
         .map(|file| file.parent().unwrap().display());
-    let machine = Netns::inside(&Arc::new(Namespace::new("bucket")));
+    let machine = NetnsHandle::inside(&Arc::new(NetworkNamespace::new("bucket")));
     let mut shell = machine.command("bash");
     shell
         .env_clear()

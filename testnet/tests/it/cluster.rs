@@ -53,31 +53,31 @@ mod long {
 
 use std::time::{Duration, Instant};
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::until;
 
 use crate::support::{fetch_verified, narinfo_status};
 
-/// Waits until each of `nodes` answers `wanted` for a path.
+/// Waits until each of `nodes` answers `expected` for a path.
 #[track_caller]
-fn all_answer(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u16) {
+fn wait_all_return(cluster: &ProcessCluster, nodes: &[usize], path: &str, expected: u16) {
     for node in nodes {
-        let what = format!("node {node} to answer {wanted} for {path}");
-        until(&what, || narinfo_status(&cluster[*node], path) == wanted);
+        let what = format!("node {node} to answer {expected} for {path}");
+        until(&what, || narinfo_status(&cluster[*node], path) == expected);
     }
 }
 
-/// Asserts that each of `nodes` keeps returning `wanted` for a path for `LASTING`.
+/// Asserts that each of `nodes` keeps returning `expected` for a path for `LASTING`.
 #[track_caller]
-fn all_keep_answering(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u16) {
+fn assert_all_keep_returning(cluster: &ProcessCluster, nodes: &[usize], path: &str, expected: u16) {
     let start = Instant::now();
     while start.elapsed() < LASTING {
         for node in nodes {
             assert_eq!(
                 narinfo_status(&cluster[*node], path),
-                wanted,
+                expected,
                 "node {node}, {path}"
             );
         }
@@ -86,7 +86,7 @@ fn all_keep_answering(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u1
 
 /// Fetches paths from a node into an empty Nix store on its host, and verifies them.
 #[track_caller]
-fn realise(cluster: &Cluster, node: usize, paths: &[&str]) {
+fn realise(cluster: &ProcessCluster, node: usize, paths: &[&str]) {
     let nix = cluster.nix(node, "main");
     fetch_verified(&nix, paths);
     assert!(paths.iter().all(|path| nix.has(path)), "node {node}");
@@ -94,10 +94,16 @@ fn realise(cluster: &Cluster, node: usize, paths: &[&str]) {
 
 /// Pushes a new path of `len` bytes to one node, and waits until each of `others` serves it.
 #[track_caller]
-fn spread(cluster: &Cluster, node: usize, others: &[usize], name: &str, len: usize) -> String {
+fn push_and_spread(
+    cluster: &ProcessCluster,
+    node: usize,
+    others: &[usize],
+    name: &str,
+    len: usize,
+) -> String {
     let path = random_path(name, len);
     cluster[node].push(&[&path]).succeeds();
-    all_answer(cluster, others, &path, 200);
+    wait_all_return(cluster, others, &path, 200);
     path
 }
 
@@ -111,7 +117,7 @@ fn queue_build(node: &TestNode, name: &str) -> String {
 
 /// Chunk bytes that a node sent to and received from peers.
 #[track_caller]
-fn moved(cluster: &Cluster, node: usize) -> (u64, u64) {
+fn chunk_traffic(cluster: &ProcessCluster, node: usize) -> (u64, u64) {
     let bytes = |name| cluster[node].cluster_metric(name) as u64;
     (bytes("bulk_sent_bytes"), bytes("bulk_received_bytes"))
 }

@@ -4,9 +4,9 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
-use testnet::garage::Garage;
+use testnet::garage::GarageServer;
 use testnet::http::serve_http;
-use testnet::netns::Netns;
+use testnet::netns::NetnsHandle;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon, until};
@@ -15,7 +15,7 @@ use testnet::sys::{temp_dir, write_private};
 
 #[test]
 fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
-    let garage = Garage::start();
+    let garage = GarageServer::start();
     let access = garage.access();
     let key = |secret: &str, end: &str| {
         json!({ "AccessKeyId": access.key_id, "SecretAccessKey": secret, "Token": "t", "Expiration": end }).to_string()
@@ -26,7 +26,7 @@ fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
     let url = format!("http://{server}/key");
 
     let config = without_key(access);
-    let node = TestNode::on_host(Netns::machine(), &config, &[(ENDPOINT, &url)]);
+    let node = TestNode::on_host(NetnsHandle::machine(), &config, &[(ENDPOINT, &url)]);
     node.run_ok(&["cluster", "init"]);
     soon("the first key to be refused", || {
         node.status().bucket?.failing_since
@@ -38,7 +38,7 @@ fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
 
 #[test]
 fn a_node_serves_without_its_key_and_uses_the_bucket_once_that_is_back_with_garage() {
-    let garage = Garage::start();
+    let garage = GarageServer::start();
     let S3Access { key_id, secret, .. } = garage.access();
     let dir = temp_dir();
     let text = format!(
@@ -58,7 +58,7 @@ fn a_node_serves_without_its_key_and_uses_the_bucket_once_that_is_back_with_gara
         String::new(),
     ] {
         let config = without_key(garage.access()) + &key_files;
-        let mut node = TestNode::on_host(Netns::machine(), &config, &variables);
+        let mut node = TestNode::on_host(NetnsHandle::machine(), &config, &variables);
         node.run_ok(&["cluster", "init"]);
         node.push_durably("main", &old);
         fs::remove_file(&file).unwrap();
@@ -83,14 +83,14 @@ fn a_node_serves_without_its_key_and_uses_the_bucket_once_that_is_back_with_gara
 
 #[test]
 fn swapped_key_files_show_the_secret_nowhere_with_garage() {
-    let garage = Garage::start();
+    let garage = GarageServer::start();
     let S3Access { key_id, secret, .. } = garage.access();
     let swapped = S3Access {
         key_id: secret.clone(),
         secret: key_id.clone(),
         ..garage.access().clone()
     };
-    let node = TestNode::founding(&(swapped.config() + "[log]\nlevel = \"trace\""));
+    let node = TestNode::start_founder(&(swapped.config() + "[log]\nlevel = \"trace\""));
     let check = node.run(&["s3", "check"]).fails().prints("[redacted]");
     for text in [
         check.to_string(),
@@ -103,7 +103,7 @@ fn swapped_key_files_show_the_secret_nowhere_with_garage() {
 
 #[test]
 fn a_new_key_in_a_profile_or_in_files_is_used_once_the_old_is_refused_with_garage() {
-    let mut garage = Garage::start();
+    let mut garage = GarageServer::start();
     let dir = temp_dir();
     let [profile, id, secret] = ["profile", "id", "secret"].map(|name| dir.path().join(name));
     let write_key = |key_id: &str, key: &str| {
@@ -117,7 +117,7 @@ fn a_new_key_in_a_profile_or_in_files_is_used_once_the_old_is_refused_with_garag
     let config = without_key(garage.access());
     let variable = ("AWS_SHARED_CREDENTIALS_FILE", profile.to_str().unwrap());
     let nodes = [
-        TestNode::on_host(Netns::machine(), &config, &[variable]),
+        TestNode::on_host(NetnsHandle::machine(), &config, &[variable]),
         TestNode::with_config(&format!(
             "{config}access-key-id-file = {id:?}\nsecret-access-key-file = {secret:?}"
         )),
@@ -140,7 +140,7 @@ fn a_new_key_in_a_profile_or_in_files_is_used_once_the_old_is_refused_with_garag
 
 #[test]
 fn a_key_in_variables_or_a_profile_is_used_however_it_was_saved_with_garage() {
-    let garage = Garage::start();
+    let garage = GarageServer::start();
     let S3Access { key_id, secret, .. } = garage.access();
     let dir = temp_dir();
     let profile = dir.path().join("profile");
@@ -161,7 +161,7 @@ fn a_key_in_variables_or_a_profile_is_used_however_it_was_saved_with_garage() {
         ],
     ] {
         let config = without_key(garage.access());
-        let node = TestNode::on_host(Netns::machine(), &config, &variables);
+        let node = TestNode::on_host(NetnsHandle::machine(), &config, &variables);
         node.run_ok(&["cluster", "init"]);
         node.run_ok(&["push", "main", &path, "--wait=durable"]);
     }

@@ -12,31 +12,31 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::{Signal, kill_process};
 use tempfile::TempDir;
 use testnet::http::Request;
-use testnet::mount::Disk;
-use testnet::program::{self, Outcome, Running, until};
+use testnet::mount::MountedFileSystem;
+use testnet::program::{self, ProgramOutcome, RunningProgram, until};
 use testnet::sys::{NOBODY, dir_of_nobody, in_parallel, temp_dir};
 use testnet::tools;
 
-use crate::docs::{Page, repository};
+use crate::docs::{MarkdownPage, repository};
 
 /// An ordinary user, whose `PATH` begins with a folder of its own.
-struct User {
+struct DemoUser {
     bin: TempDir,
     /// Also the temporary folder.
     home: PathBuf,
 }
 
-impl User {
-    fn new() -> User {
+impl DemoUser {
+    fn new() -> DemoUser {
         let bin = temp_dir();
         // Too long for a socket, and no valid part of a URL.
         let home = dir_of_nobody(bin.path(), &"my files ".repeat(15));
         fs::copy(program::attic_node(), bin.path().join("attic-node")).unwrap();
-        User { bin, home }
+        DemoUser { bin, home }
     }
 
-    fn whose_nix_runs(script: &str) -> User {
-        let user = User::new();
+    fn whose_nix_runs(script: &str) -> DemoUser {
+        let user = DemoUser::new();
         let file = user.bin.path().join("nix-store");
         fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
         fs::set_permissions(file, Permissions::from_mode(0o755)).unwrap();
@@ -60,7 +60,7 @@ impl User {
     }
 
     /// Returns the demo once a process of this name runs in its folder.
-    fn start_demo_until(&self, name: &str) -> Running {
+    fn start_demo_until(&self, name: &str) -> RunningProgram {
         let demo = program::start(&mut self.demo());
         until(name, || self.children().contains(name));
         demo
@@ -87,7 +87,7 @@ impl User {
 }
 
 #[track_caller]
-fn assert_nix_fetches(demo: &mut Command) -> Outcome {
+fn assert_nix_fetches(demo: &mut Command) -> ProgramOutcome {
     let outcome = program::run(demo).succeeds();
     assert_eq!(outcome.stderr, "");
     outcome.prints("stored 0 paths").prints("with Nix")
@@ -118,7 +118,7 @@ fn it_needs_no_file_but_the_program_and_its_libraries() {
 
 #[test]
 fn it_prints_the_lines_of_the_readme_and_leaves_nothing() {
-    let user = User::new();
+    let user = DemoUser::new();
     let outcome = assert_nix_fetches(&mut user.demo());
     user.assert_nothing_stays();
 
@@ -126,7 +126,7 @@ fn it_prints_the_lines_of_the_readme_and_leaves_nothing() {
         let text = text.replace("KiB", "").replace("MiB", "");
         text.replace(|letter: char| letter.is_ascii_digit(), "")
     };
-    let readme = Page::read(&repository("README.md"));
+    let readme = MarkdownPage::read(&repository("README.md"));
     let shown = without_figures(readme.blocks("console").next().unwrap());
     for line in outcome.lines() {
         assert!(shown.contains(&without_figures(line)), "{line}");
@@ -135,7 +135,7 @@ fn it_prints_the_lines_of_the_readme_and_leaves_nothing() {
 
 #[test]
 fn two_run_at_once() {
-    let user = User::new();
+    let user = DemoUser::new();
     in_parallel(0..2, |_| assert_nix_fetches(&mut user.demo()));
     user.assert_nothing_stays();
 }
@@ -155,7 +155,7 @@ mod long {
 
 #[test]
 fn it_checks_the_bytes_itself_if_nix_is_missing() {
-    let user = User::new();
+    let user = DemoUser::new();
     let outcome = program::run(user.demo().env("PATH", user.bin.path())).succeeds();
     outcome.prints("without Nix (it is not installed)");
     user.assert_nothing_stays();
@@ -168,7 +168,7 @@ fn it_checks_the_bytes_itself_if_nix_does_not_work() {
         ("exit 0", "it failed"),
         (HANG, "it did not finish"),
     ] {
-        let user = User::whose_nix_runs(script);
+        let user = DemoUser::whose_nix_runs(script);
         let outcome = program::run(&mut user.demo()).succeeds();
         outcome.prints(&format!("without Nix ({reason}"));
         user.assert_nothing_stays();
@@ -177,7 +177,7 @@ fn it_checks_the_bytes_itself_if_nix_does_not_work() {
 
 #[test]
 fn it_fails_if_the_bytes_do_not_arrive() {
-    let user = User::whose_nix_runs("find bob -type f -size +100k -exec shred {} +; exit 1");
+    let user = DemoUser::whose_nix_runs("find bob -type f -size +100k -exec shred {} +; exit 1");
     let outcome = program::run(&mut user.demo()).exits_with(1);
     assert!(!outcome.stdout.contains("Checked"), "{outcome}");
     outcome.prints("error: fetch ");
@@ -186,7 +186,7 @@ fn it_fails_if_the_bytes_do_not_arrive() {
 
 #[test]
 fn it_ignores_settings_and_variables() {
-    let user = User::new();
+    let user = DemoUser::new();
     for file in ["attic-node/config.toml", "nix/nix.conf"] {
         let file = user.home.join(".config").join(file);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
@@ -206,7 +206,7 @@ fn it_ignores_settings_and_variables() {
 
 #[test]
 fn it_works_on_a_disk_too_full_for_copies() {
-    let disk = Disk::tmpfs(640 << 20);
+    let disk = MountedFileSystem::tmpfs(640 << 20);
     let filler = File::create(disk.path().join("filler")).unwrap();
     fallocate(filler, FallocateFlags::empty(), 0, 500 << 20).unwrap();
     let mut demo = Command::new(program::attic_node());
@@ -215,7 +215,7 @@ fn it_works_on_a_disk_too_full_for_copies() {
 
 #[test]
 fn a_closed_pipe_does_not_cut_it_short() {
-    let user = User::whose_nix_runs("touch ../reached");
+    let user = DemoUser::whose_nix_runs("touch ../reached");
     let (_, closed) = io::pipe().unwrap();
     assert!(user.demo().stdout(closed).status().unwrap().success());
     fs::remove_file(user.home.join("reached")).unwrap();
@@ -224,7 +224,7 @@ fn a_closed_pipe_does_not_cut_it_short() {
 
 #[test]
 fn a_signal_leaves_nothing() {
-    let user = User::whose_nix_runs(HANG);
+    let user = DemoUser::whose_nix_runs(HANG);
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         for child in ["attic-node", "tail"] {
             let demo = user.start_demo_until(child);
@@ -237,14 +237,14 @@ fn a_signal_leaves_nothing() {
 
 #[test]
 fn the_nodes_end_with_a_killed_demo() {
-    let user = User::new();
+    let user = DemoUser::new();
     user.start_demo_until("attic-node").kill();
     until("the nodes to end", || user.children().is_empty());
 }
 
 #[test]
 fn on_a_terminal_the_page_stays_until_ctrl_c() {
-    let user = User::new();
+    let user = DemoUser::new();
     let mut script = user.command("script");
     script.args(["-qec", "exec attic-node demo", "/dev/null"]);
     script.stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -7,15 +7,15 @@ pub(crate) fn repository(file: &str) -> PathBuf {
 }
 
 /// A Markdown file, divided into its blocks of code and the rest.
-pub(crate) struct Page {
+pub(crate) struct MarkdownPage {
     pub(crate) file: PathBuf,
     pub(crate) prose: String,
     /// Each with its language.
     blocks: Vec<(String, String)>,
 }
 
-impl Page {
-    pub(crate) fn read(file: &Path) -> Page {
+impl MarkdownPage {
+    pub(crate) fn read(file: &Path) -> MarkdownPage {
         let text = std::fs::read_to_string(file).unwrap();
         let mut prose = String::new();
         let mut blocks = Vec::new();
@@ -27,7 +27,7 @@ impl Page {
                 blocks.push((language.to_owned(), code.to_owned()));
             }
         }
-        Page {
+        MarkdownPage {
             file: file.to_owned(),
             prose,
             blocks,

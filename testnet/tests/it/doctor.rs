@@ -27,7 +27,7 @@ fn write_flake(station: &Workstation, config: &str) {
 }
 
 #[test]
-fn the_verdict_is_what_nix_does_without_building() {
+fn the_diagnosis_is_what_nix_does_without_building() {
     const NO_KEY: &str = "sed -i /extra-trusted-public-keys/d .config/nix/nix.conf";
     const NO_SIGNATURES: &str = "echo require-sigs = false >> .config/nix/nix.conf";
     const TRUSTED: &str = "sed -i '/extra-substituters/s/$/?trusted=1/' .config/nix/nix.conf";
@@ -71,30 +71,30 @@ fn the_verdict_is_what_nix_does_without_building() {
         for change in changes {
             user.run_ok(change);
         }
-        let verdict = user.run(&format!("attic-node doctor ./project#{output}"));
-        let verb = if output.starts_with("devShells") {
+        let diagnosis = user.run(&format!("attic-node doctor ./project#{output}"));
+        let subcommand = if output.starts_with("devShells") {
             "print-dev-env"
         } else {
             "build"
         };
-        let nix = user.run(&format!("nix {verb} --max-jobs 0 ./project#{output}"));
+        let nix = user.run(&format!("nix {subcommand} --max-jobs 0 ./project#{output}"));
         assert_eq!(
-            [verdict.status.success(), nix.status.success()],
+            [diagnosis.status.success(), nix.status.success()],
             [is_fetched; 2],
-            "{output} after {changes:?}\n{verdict}\n{nix}"
+            "{output} after {changes:?}\n{diagnosis}\n{nix}"
         );
     }
 }
 
 #[test]
-fn a_cache_that_nix_asks_before_the_node_is_named_with_its_line() {
+fn a_cache_that_nix_queries_before_the_node_is_named_with_its_line() {
     let node = TestNode::start();
     let dir = temp_dir();
     let file = dir.path().join("nix.conf");
     let own = node.url("main");
     // A dry run asks no substituter.
     let other = "http://cache.invalid";
-    for (urls, remedy) in [
+    for (urls, hint) in [
         (format!("{other} {own}"), None),
         (format!("{own} {other}?priority=30"), None),
         (format!("file:///none?priority=1 {own}"), None),
@@ -109,8 +109,8 @@ fn a_cache_that_nix_asks_before_the_node_is_named_with_its_line() {
                 .env("NIX_USER_CONF_FILES", &file)
                 .env_remove("NIX_CONFIG"),
         );
-        match remedy {
-            Some(remedy) => drop(outcome.prints(&format!("{remedy} in {}:1", file.display()))),
+        match hint {
+            Some(hint) => drop(outcome.prints(&format!("{hint} in {}:1", file.display()))),
             None => assert!(
                 !outcome.to_string().contains("before the node"),
                 "{outcome}"
@@ -187,7 +187,7 @@ fn a_missing_reference_is_named_and_not_remembered() {
 }
 
 #[test]
-fn an_outdated_answer_is_named_with_a_command_that_helps() {
+fn an_outdated_response_is_named_with_a_command_that_helps() {
     let (_node, builder, user) = office();
     let push = || {
         builder.run_ok("rm -f result; nix-store --gc");
@@ -200,11 +200,11 @@ fn an_outdated_answer_is_named_with_a_command_that_helps() {
     builder.run_ok("attic-node rm main result");
     push();
     user.run(&format!("nix-store --realise {path}")).fails();
-    follow_remedy(&user, &path, "outdated answer");
+    follow_hint(&user, &path, "outdated answer");
 }
 
 #[test]
-fn the_remedy_for_a_remembered_miss_works_with_a_reference_from_another_cache() {
+fn the_hint_for_a_cached_miss_works_with_a_reference_from_another_cache() {
     let (_node, builder, user) = office();
     let library = builder.run_ok("echo lib > lib; nix-store --add lib").stdout;
     let library = library.trim();
@@ -220,20 +220,20 @@ fn the_remedy_for_a_remembered_miss_works_with_a_reference_from_another_cache() 
         let path = builder.build(name, &script);
         user.run(&format!("nix-store --realise {path}")).fails();
         builder.run_ok("attic-node push main --no-closure result");
-        follow_remedy(&user, &path, "remembers a miss");
+        follow_hint(&user, &path, "remembers a miss");
     }
 }
 
 #[track_caller]
-fn follow_remedy(user: &Workstation, path: &str, problem: &str) {
+fn follow_hint(user: &Workstation, path: &str, problem: &str) {
     let report = user
         .run(&format!("attic-node doctor {path}"))
         .exits_with(1)
         .prints(problem);
-    let remedy = report
+    let hint = report
         .stdout
         .split('`')
         .find(|span| span.starts_with("nix"));
-    user.run_ok(remedy.unwrap());
+    user.run_ok(hint.unwrap());
     user.run_ok(&format!("test -e {path}"));
 }

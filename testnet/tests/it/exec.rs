@@ -27,7 +27,7 @@ fn the_builds_of_a_command_are_pushed_and_its_code_is_kept() {
     let ran = node
         .run(&["exec", "main", "--", "sh", "-c", &script])
         .exits_with(7);
-    node.read_whole(ran.stdout.trim());
+    node.read_complete(ran.stdout.trim());
     let state = node.cli().home().join(".local/state/attic-node");
     for dir in ["exec", "runs"] {
         assert_eq!(fs::read_dir(state.join(dir)).unwrap().count(), 0, "{dir}");
@@ -86,7 +86,7 @@ fn an_interrupted_push_keeps_its_root_until_a_run_for_the_same_cache_has_pushed(
     assert_eq!(node.narinfo("other", &path).status, 404);
     assert!(roots().contains("attic-node/runs"));
     node.run_ok(&["exec", "main", "--", "true"]);
-    node.read_whole(&path);
+    node.read_complete(&path);
     assert!(!roots().contains("attic-node/runs"));
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program;
@@ -13,7 +13,7 @@ use testnet::program;
 /// replaced too.
 #[test]
 fn a_cache_that_is_in_use_gets_the_keys_of_the_cluster() {
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     let nix_conf = cluster[1].cli().user_config().join("nix/nix.conf");
     cluster[1].run_ok(&["use", "main"]);
     let before = cluster[1].public_key("main");
@@ -28,7 +28,7 @@ fn a_cache_that_is_in_use_gets_the_keys_of_the_cluster() {
 /// The next morning the same command is typed again.
 #[test]
 fn join_starts_a_node_that_is_a_member_already() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = ProcessCluster::new(2);
     let ticket = cluster.invite(0, &[]);
     // The ticket as copied from a quoted email.
     let (begin, end) = ticket.split_at(60);

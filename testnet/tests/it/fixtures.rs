@@ -5,9 +5,9 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::{fs, thread};
 
 use testnet::http::{Request, serve_http};
-use testnet::nar::Node;
+use testnet::nar::NarNode;
 use testnet::nix::dump;
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::proxy::{FaultProxy, ProxyFault};
 use testnet::sys::temp_dir;
 
 /// A server that answers every request with 1,000 bytes, once the request's body has come.
@@ -25,27 +25,28 @@ fn hand_made_nars_are_what_nix_makes() {
     fs::set_permissions(root.join("b"), PermissionsExt::from_mode(0o755)).expect("chmod");
     symlink("nowhere", root.join("c")).expect("link");
     let members = [
-        ("a", Node::file(*b"contents")),
-        ("b", Node::Executable(Vec::new())),
-        ("c", Node::Symlink(b"nowhere".to_vec())),
+        ("a", NarNode::file(*b"contents")),
+        ("b", NarNode::Executable(Vec::new())),
+        ("c", NarNode::Symlink(b"nowhere".to_vec())),
     ];
     let dumped = dump(root.to_str().expect("UTF-8"));
-    assert_eq!(Node::directory(members).to_nar(), dumped);
+    assert_eq!(NarNode::directory(members).to_nar(), dumped);
 }
 
 #[test]
 fn the_proxy_injects_the_configured_faults() {
     let faults = [
-        Fault::None,
-        Fault::Status(503),
-        Fault::Close,
-        Fault::LoseAnswer,
-        Fault::CutAnswer(300),
-        Fault::CutRequest(200),
+        ProxyFault::None,
+        ProxyFault::Status(503),
+        ProxyFault::Close,
+        ProxyFault::LoseAnswer,
+        ProxyFault::CutAnswer(300),
+        ProxyFault::CutRequest(200),
     ];
     let proxy = FaultProxy::new(server(), move |head| faults[head.number]);
-    let answers = faults.map(|_| Request::put("/x/y", vec![1; 500]).send(proxy.address()));
-    let seen = answers.map(|answer| answer.ok().map(|a| (a.status, a.body.len(), a.complete)));
+    let responses = faults.map(|_| Request::put("/x/y", vec![1; 500]).send(proxy.address()));
+    let seen =
+        responses.map(|response| response.ok().map(|a| (a.status, a.body.len(), a.complete)));
     let injected = seen[1].map(|(status, _, complete)| (status, complete));
     assert_eq!(injected, Some((503, true)));
     assert_eq!(seen[0], Some((200, 1000, true)));
@@ -56,9 +57,9 @@ fn the_proxy_injects_the_configured_faults() {
     let log = proxy.log();
     let passed: Vec<_> = log
         .iter()
-        .map(|e| (e.fault, e.request_bytes, e.answer_bytes))
+        .map(|e| (e.fault, e.request_bytes, e.response_bytes))
         .collect();
-    let wanted = [
+    let expected = [
         (faults[0], 500, 1000),
         (faults[1], 0, 0),
         (faults[2], 0, 0),
@@ -66,26 +67,26 @@ fn the_proxy_injects_the_configured_faults() {
         (faults[4], 500, 300),
         (faults[5], 200, 0),
     ];
-    assert_eq!(passed, wanted);
+    assert_eq!(passed, expected);
 }
 
 #[test]
-fn the_proxy_refuses_long_bodies_and_holds_requests() {
+fn the_proxy_refuses_long_bodies_and_stalls_requests() {
     let proxy = FaultProxy::limiting(server(), 100);
     let status = |len: usize| {
-        let answer = Request::put("/", vec![1; len]).send(proxy.address());
-        answer.expect("an answer").status
+        let response = Request::put("/", vec![1; len]).send(proxy.address());
+        response.expect("an answer").status
     };
     assert_eq!((status(100), status(101)), (200, 413));
 
-    let proxy = &FaultProxy::new(server(), |_| Fault::Hold);
+    let proxy = &FaultProxy::new(server(), |_| ProxyFault::Hold);
     thread::scope(|scope| {
-        let held = scope.spawn(|| Request::get("/").send(proxy.address()));
+        let stalled = scope.spawn(|| Request::get("/").send(proxy.address()));
         proxy.wait_for_held_request();
-        assert!(!held.is_finished());
+        assert!(!stalled.is_finished());
         proxy.release();
         assert_eq!(
-            held.join().expect("a thread").expect("an answer").status,
+            stalled.join().expect("a thread").expect("an answer").status,
             200
         );
     });

@@ -1,7 +1,7 @@
 //! Tests the CLI's retries behind an HTTP gateway that fails temporarily.
 
 use testnet::node::TestNode;
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::proxy::{FaultProxy, ProxyFault};
 
 #[test]
 fn a_request_is_repeated_only_if_that_is_safe_and_may_help() {
@@ -19,7 +19,7 @@ fn a_request_is_repeated_only_if_that_is_safe_and_may_help() {
     ] {
         let gateway = FaultProxy::new(node.address(), move |head| {
             let is_hit = head.number % 2 == 0 || !is_repeated;
-            Fault::Status(status).when(is_hit)
+            ProxyFault::Status(status).when(is_hit)
         });
         let line = format!("--endpoint http://{} {command}", gateway.address());
         let outcome = node.run(&line.split(' ').collect::<Vec<_>>());

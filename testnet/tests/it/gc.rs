@@ -7,8 +7,8 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, until};
 use testnet::seed::TestRng;
-use testnet::served::Served;
-use testnet::upload::Upload;
+use testnet::served::NarReadResult;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::assert_serves;
 
@@ -25,14 +25,14 @@ fn only_unshared_chunks_are_reclaimed() {
 fn check_reclaiming(node: &TestNode) {
     let mut seed = TestRng::for_test("collecting");
     let [shared, own, other] = [6 << 20; 3].map(|len| seed.bytes(len));
-    let doomed = Upload::file(&mut seed, "doomed", [shared.as_slice(), &own].concat());
-    let kept = Upload::file(&mut seed, "kept", [shared.as_slice(), &other].concat());
+    let doomed = SyntheticUpload::file(&mut seed, "doomed", [shared.as_slice(), &own].concat());
+    let kept = SyntheticUpload::file(&mut seed, "kept", [shared.as_slice(), &other].concat());
     for upload in [&doomed, &kept] {
         node.publish("main", upload);
     }
     node.run_ok(&["rm", "main", &doomed.path()]);
     let before = node.pack_bytes();
-    assert_eq!(node.read(&doomed.path()), Served::Absent);
+    assert_eq!(node.read(&doomed.path()), NarReadResult::Absent);
 
     let dry = node.cli().json(&["gc", "--full", "--dry-run"]);
     assert_eq!(node.pack_bytes(), before, "a dry run changes nothing");
@@ -62,7 +62,7 @@ fn check_reclaiming(node: &TestNode) {
 fn a_collection_survives_files_that_are_gone() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
     let mut seed = TestRng::for_test("collecting_gone");
-    let uploads = Upload::many(&mut seed, "gone", 30, 400_000);
+    let uploads = SyntheticUpload::many(&mut seed, "gone", 30, 400_000);
     for upload in &uploads {
         node.publish("main", upload);
     }
@@ -70,7 +70,7 @@ fn a_collection_survives_files_that_are_gone() {
     assert!(packs.len() > 5, "{packs:?}");
     std::fs::remove_file(&packs[1]).expect("remove a pack");
     let mut remove = node.cli().command(&["rm", "main"]);
-    program::run(remove.args(uploads.iter().map(Upload::path))).succeeds();
+    program::run(remove.args(uploads.iter().map(SyntheticUpload::path))).succeeds();
     node.run_ok(&["gc", "--full"]);
     let left = node.pack_bytes();
     assert!(left < 64 << 10, "{left} bytes are left");
@@ -91,7 +91,7 @@ fn gc_spares_uploads_in_flight() {
         });
         for _ in 0..30 {
             // Its chunks become garbage, and are wanted again a moment later.
-            let upload = Upload::file(&mut seed, "race", shared.as_slice());
+            let upload = SyntheticUpload::file(&mut seed, "race", shared.as_slice());
             node.publish("main", &upload);
             assert_serves(node, &upload);
             let body = format!("{{\"paths\":[\"{}\"]}}", upload.hash);
@@ -118,19 +118,19 @@ fn a_pin_protects_its_closure_from_removal_and_eviction() {
 
     let removed = cli.run(&["rm", "main", &closure[0]]);
     removed.fails().prints("keep-this");
-    node.read_whole(&closure[0]);
+    node.read_complete(&closure[0]);
 
     let mut seed = TestRng::for_test("pins");
-    for upload in &Upload::many(&mut seed, "filler", 40, 1 << 20) {
+    for upload in &SyntheticUpload::many(&mut seed, "filler", 40, 1 << 20) {
         node.publish("main", upload);
     }
     cli.run_ok(&["gc", "--full"]);
     for path in &closure {
-        node.read_whole(path);
+        node.read_complete(path);
     }
     cli.run_ok(&["pin", "rm", "main", "keep-this"]);
     cli.run_ok(&["rm", "main", &root]);
-    assert_eq!(node.read(&root), Served::Absent);
+    assert_eq!(node.read(&root), NarReadResult::Absent);
 }
 
 /// A path not pushed or read within the retention period expires, unless a pin or a
@@ -156,14 +156,14 @@ fn unused_paths_expire() {
     cli.run_ok(&["pin", "add", "main", "release", &pinned]);
     cli.run_ok(&["gc"]);
     let kept = node.read(&unused);
-    assert!(matches!(kept, Served::Whole(_)), "kept for ever");
+    assert!(matches!(kept, NarReadResult::Complete(_)), "kept for ever");
     let period = ["cache", "configure", "main", "--retention-period", "8s"];
     cli.run_ok(&period).prints("RetentionPeriod: 8 seconds");
     until("time to pass", || {
         let would = cli.json(&["gc", "--dry-run"]);
         would["expired"][0]["paths"] == 4
     });
-    node.read_whole(&read);
+    node.read_complete(&read);
     let mut would = cli.run_ok(&["gc", "--dry-run"]);
     for path in closure_of(&unused) {
         would = would.prints(&format!("  {path}"));
@@ -172,16 +172,16 @@ fn unused_paths_expire() {
         .prints("Would expire: 2 paths of cache main, unused for 8 seconds")
         .prints("dropped: 2 NARs");
     // On a busy machine, the earlier read may be a whole period old by now.
-    node.read_whole(&read);
+    node.read_complete(&read);
     let output = cli.run_ok(&["gc"]);
     output
         .prints("Expired: 2 paths of cache main, unused for 8 seconds")
         .prints("dropped: 2 NARs");
     for path in closure_of(&unused) {
-        assert_eq!(node.read(&path), Served::Absent);
+        assert_eq!(node.read(&path), NarReadResult::Absent);
     }
     for path in [closure_of(&read), closure_of(&pinned)].concat() {
-        node.read_whole(&path);
+        node.read_complete(&path);
     }
     assert_eq!(node.metric("attic_node_gc_expired_paths_total"), Some(2.0));
     let status = cli.run_ok(&["gc", "status"]);
@@ -199,8 +199,8 @@ fn references_expire_independently_if_configured() {
     let node = &TestNode::start();
     let cli = node.cli();
     let mut seed = TestRng::for_test("pinning-alone");
-    let leaf = Upload::random(&mut seed, "leaf", 9000);
-    let mut root = Upload::random(&mut seed, "root", 9000);
+    let leaf = SyntheticUpload::random(&mut seed, "leaf", 9000);
+    let mut root = SyntheticUpload::random(&mut seed, "root", 9000);
     root.references = vec![leaf.base_name()];
     for upload in [&leaf, &root] {
         node.publish("main", upload);
@@ -209,12 +209,12 @@ fn references_expire_independently_if_configured() {
     cli.run_ok(&period).prints("KeepReferences: true");
     let would_expire = || cli.json(&["gc", "--dry-run"])["expired"][0]["paths"].clone();
     until("time to pass", || would_expire() == 2);
-    node.read_whole(&root.path());
+    node.read_complete(&root.path());
     assert_eq!(would_expire(), serde_json::Value::Null);
     cli.run_ok(&["cache", "configure", "main", "--keep-references=false"]);
     cli.run_ok(&["gc"]).prints("Expired: 1 path of cache main");
-    assert_eq!(node.read(&leaf.path()), Served::Absent);
-    node.read_whole(&root.path());
+    assert_eq!(node.read(&leaf.path()), NarReadResult::Absent);
+    node.read_complete(&root.path());
 }
 
 /// GC runs automatically. The default retention period applies unless a cache overrides it.
@@ -225,14 +225,14 @@ fn a_node_collects_by_itself() {
     let cli = node.cli();
     let mut seed = TestRng::for_test("expiry-itself");
     cli.run_ok(&["cache", "create", "kept", "--retention-period", "0s"]);
-    let upload = Upload::random(&mut seed, "expires", 9000);
+    let upload = SyntheticUpload::random(&mut seed, "expires", 9000);
     for cache in ["main", "kept"] {
         node.publish(cache, &upload);
     }
     until("the path to expire", || {
         node.metric("attic_node_gc_expired_paths_total") == Some(1.0)
     });
-    assert_eq!(node.read(&upload.path()), Served::Absent);
+    assert_eq!(node.read(&upload.path()), NarReadResult::Absent);
     assert_eq!(node.narinfo("kept", &upload.path()).status, 200);
 }
 
@@ -241,7 +241,7 @@ fn a_node_collects_by_itself() {
 fn a_pin_keeps_the_configured_number_of_revisions() {
     let node = &TestNode::start();
     let mut seed = TestRng::for_test("revisions");
-    let uploads = Upload::many(&mut seed, "revision", 4, 9000);
+    let uploads = SyntheticUpload::many(&mut seed, "revision", 4, 9000);
     for upload in &uploads {
         node.publish("main", upload);
         node.run_ok(&["pin", "add", "main", "app", &upload.path(), "--keep", "2"]);

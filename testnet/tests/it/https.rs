@@ -5,33 +5,33 @@ use std::process::Command;
 
 use attic_p2p::membership::ticket::Ticket;
 use tempfile::TempDir;
-use testnet::attic::{Attic, AtticError};
-use testnet::cluster::Network;
+use testnet::attic::{AtticClient, AtticError};
+use testnet::cluster::SwitchedNetwork;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::{self, Daemon, Outcome, until};
+use testnet::program::{self, ProgramOutcome, ServerProcess, until};
 use testnet::seed::TestRng;
 use testnet::sys::temp_dir;
 use testnet::tools;
 
 use crate::docs::example;
 
-struct Site {
+struct HttpsFixture {
     url: &'static str,
-    proxy: Option<Daemon>,
+    proxy: Option<ServerProcess>,
     node: TestNode,
     dir: TempDir,
-    _network: Network,
+    _network: SwitchedNetwork,
 }
 
-impl Site {
-    fn new(url: &'static str, config: &str) -> Site {
-        let mut network = Network::new();
+impl HttpsFixture {
+    fn new(url: &'static str, config: &str) -> HttpsFixture {
+        let mut network = SwitchedNetwork::new();
         let dir = temp_dir();
         let host = network.add_host();
         certify(&dir);
-        let node = TestNode::on_host(network.place(host), &localised(config, &dir), &[]);
-        Site {
+        let node = TestNode::on_host(network.netns(host), &localised(config, &dir), &[]);
+        HttpsFixture {
             url,
             proxy: None,
             node,
@@ -40,35 +40,35 @@ impl Site {
         }
     }
 
-    fn without_proxy() -> Site {
-        Site::new(
+    fn without_proxy() -> HttpsFixture {
+        HttpsFixture::new(
             "https://localhost:7747",
             &example("guides/configuration.md", "In the node"),
         )
     }
 
-    fn behind_nginx() -> Site {
-        let site = Site::new(
+    fn behind_nginx() -> HttpsFixture {
+        let site = HttpsFixture::new(
             "https://localhost",
             &example("guides/configuration.md", "Behind a proxy"),
         );
         site.start_nginx(&example("guides/configuration.md", "nginx"))
     }
 
-    fn below_a_path() -> Site {
-        Site::below_a_path_at("https://localhost/nix")
+    fn below_a_path() -> HttpsFixture {
+        HttpsFixture::below_a_path_at("https://localhost/nix")
     }
 
-    fn below_a_path_at(url: &'static str) -> Site {
+    fn below_a_path_at(url: &'static str) -> HttpsFixture {
         let server = example("guides/configuration.md", "nginx")
             .replace("listen 443", "listen 80; listen 443")
             .replace("location / ", "location /nix/ ")
             .replace(":7745;", ":7745/;");
-        Site::new(url, &format!("[http]\npublic-url = '{url}'")).start_nginx(&server)
+        HttpsFixture::new(url, &format!("[http]\npublic-url = '{url}'")).start_nginx(&server)
     }
 
-    fn behind_caddy() -> Site {
-        let site = Site::new(
+    fn behind_caddy() -> HttpsFixture {
+        let site = HttpsFixture::new(
             "https://localhost",
             &example("guides/configuration.md", "Behind a proxy"),
         );
@@ -82,23 +82,23 @@ impl Site {
         )
     }
 
-    fn start_nginx(self, server: &str) -> Site {
+    fn start_nginx(self, server: &str) -> HttpsFixture {
         let config = format!(
             "daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {server} }}"
         );
         self.start_proxy(&config, "exec nginx -p . -e stderr -c proxy.conf")
     }
 
-    fn start_proxy(mut self, config: &str, script: &str) -> Site {
+    fn start_proxy(mut self, config: &str, script: &str) -> HttpsFixture {
         let config = localised(config, &self.dir);
         fs::write(self.dir.path().join("proxy.conf"), config).unwrap();
         let log = self.dir.path().join("proxy.log");
-        self.proxy = Some(Daemon::start(&mut self.shell(script), &log));
+        self.proxy = Some(ServerProcess::start(&mut self.shell(script), &log));
         self
     }
 
     fn shell(&self, script: &str) -> Command {
-        let mut command = self.node.place().command("sh");
+        let mut command = self.node.netns().command("sh");
         command
             .args(["-ec", script])
             .current_dir(&self.dir)
@@ -106,14 +106,14 @@ impl Site {
         command
     }
 
-    fn cli(&self, url: &str, authority: &str, args: &[&str]) -> Outcome {
+    fn cli(&self, url: &str, authority: &str, args: &[&str]) -> ProgramOutcome {
         let mut command = self.node.cli().command(args);
         command.args(["--endpoint", url, "--ca-file"]);
         program::run(command.arg(self.dir.path().join(authority)))
     }
 
     /// Adds a path to the host's store, has `push` send it, and fetches it with Nix.
-    fn round_trip(&self, push: impl FnOnce(&str) -> Outcome) {
+    fn round_trip(&self, push: impl FnOnce(&str) -> ProgramOutcome) {
         let url = self.url;
         until("https to answer", || {
             self.cli(url, "ca.pem", &["du"]).status.success()
@@ -133,8 +133,8 @@ impl Site {
 
     /// Gives the node a certificate that `script` writes to `cert.pem`, and that is its own
     /// authority.
-    fn self_signed(script: &str) -> Site {
-        let site = Site::without_proxy();
+    fn self_signed(script: &str) -> HttpsFixture {
+        let site = HttpsFixture::without_proxy();
         let script = format!("{script}; cp cert.pem ca.pem");
         program::run(&mut site.shell(&script)).succeeds();
         site
@@ -160,7 +160,7 @@ fn certify(dir: &TempDir) {
 
 #[test]
 fn the_node_serves_https_and_follows_a_renewal() {
-    let site = Site::without_proxy();
+    let site = HttpsFixture::without_proxy();
     let url = site.url;
     site.assert_serves_nix_and_the_cli();
     let mut untrusting = site.node.cli().command(&["du", "--endpoint", url]);
@@ -182,7 +182,7 @@ fn the_node_serves_https_and_follows_a_renewal() {
 
 #[test]
 fn a_node_starts_without_its_key_and_serves_https_once_it_has_one() {
-    let mut site = Site::without_proxy();
+    let mut site = HttpsFixture::without_proxy();
     fs::remove_file(site.dir.path().join("key.pem")).unwrap();
     site.node.crash_and_restart();
     site.node
@@ -205,7 +205,7 @@ fn a_node_starts_without_its_key_and_serves_https_once_it_has_one() {
 
 #[test]
 fn a_certificate_that_expires_within_a_week_is_a_warning() {
-    let site = Site::self_signed(&format!("{SELF_SIGNED} -days 6"));
+    let site = HttpsFixture::self_signed(&format!("{SELF_SIGNED} -days 6"));
     for command in [&["status"][..], &["config", "check"]] {
         site.node.run(command).prints("expires within a week");
     }
@@ -213,7 +213,7 @@ fn a_certificate_that_expires_within_a_week_is_a_warning() {
 
 #[test]
 fn a_variable_that_hides_all_trusted_certificates_is_named() {
-    let site = Site::without_proxy();
+    let site = HttpsFixture::without_proxy();
     let mut command = site.node.cli().command(&["du", "--endpoint", site.url]);
     command
         .env("SSL_CERT_FILE", "/no-cert-file.crt")
@@ -225,7 +225,7 @@ fn a_variable_that_hides_all_trusted_certificates_is_named() {
 
 #[test]
 fn clients_work_through_nginx_and_the_public_url_is_named() {
-    let site = Site::behind_nginx();
+    let site = HttpsFixture::behind_nginx();
     site.assert_serves_nix_and_the_cli();
     let cli = site.node.cli();
     let lines = cli.run(&["use", "main", "--print"]).stdout;
@@ -237,12 +237,12 @@ fn clients_work_through_nginx_and_the_public_url_is_named() {
 
 #[test]
 fn clients_work_through_caddy() {
-    Site::behind_caddy().assert_serves_nix_and_the_cli();
+    HttpsFixture::behind_caddy().assert_serves_nix_and_the_cli();
 }
 
 #[test]
 fn clients_work_with_a_node_below_a_path() {
-    let site = Site::below_a_path();
+    let site = HttpsFixture::below_a_path();
     site.assert_serves_nix_and_the_cli();
     let of_cache = site.cli("http://127.0.0.1:7745/main/", "ca.pem", &["du"]);
     of_cache.fails().prints("leave out a cache's name");
@@ -251,8 +251,8 @@ fn clients_work_with_a_node_below_a_path() {
 #[test]
 fn attic_reaches_a_node_below_a_path_only_with_a_final_slash() {
     // The reimplemented client has no TLS.
-    let site = Site::below_a_path_at("http://127.0.0.1/nix");
-    let attic = Attic::beside(&site.node);
+    let site = HttpsFixture::below_a_path_at("http://127.0.0.1/nix");
+    let attic = AtticClient::on_host_of(&site.node);
     let token = site.node.token();
     attic
         .login_at("slash", &format!("{}/", site.url), Some(&token))
@@ -271,10 +271,10 @@ fn attic_reaches_a_node_below_a_path_only_with_a_final_slash() {
 fn every_set_up_takes_a_push_with_attic_client() {
     let attic = tools::attic_client();
     for start in [
-        Site::without_proxy,
-        Site::behind_nginx,
-        Site::behind_caddy,
-        Site::below_a_path,
+        HttpsFixture::without_proxy,
+        HttpsFixture::behind_nginx,
+        HttpsFixture::behind_caddy,
+        HttpsFixture::below_a_path,
     ] {
         let site = start();
         let url = site.url;
@@ -295,7 +295,7 @@ const SELF_SIGNED: &str = "openssl req -x509 -nodes -newkey rsa:2048 -subj /CN=l
 
 #[test]
 fn a_self_signed_certificate_is_accepted_if_trusted_and_for_its_host_only() {
-    let site = Site::self_signed(SELF_SIGNED);
+    let site = HttpsFixture::self_signed(SELF_SIGNED);
     let url = "https://localhost:7747";
     site.cli(url, "ca.pem", &["du"]).succeeds();
     let by_address = site.cli("https://127.0.0.1:7747", "ca.pem", &["du"]);
@@ -306,7 +306,7 @@ fn a_self_signed_certificate_is_accepted_if_trusted_and_for_its_host_only() {
 
 #[test]
 fn certificates_and_keys_may_be_der_and_of_version_1() {
-    let site = Site::self_signed(
+    let site = HttpsFixture::self_signed(
         "openssl req -new -nodes -newkey rsa:2048 -subj /CN=localhost -keyout new.pem -out request
         openssl x509 -req -in request -key new.pem -outform DER -out cert.pem
         openssl pkey -in new.pem -outform DER -out key.pem",
@@ -319,7 +319,7 @@ fn certificates_and_keys_may_be_der_and_of_version_1() {
 
 #[test]
 fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
-    let site = Site::self_signed(SELF_SIGNED);
+    let site = HttpsFixture::self_signed(SELF_SIGNED);
     let url = "https://localhost:7747";
     let path = NixClient::host().add_file("self-signed", b"x");
     site.node.push(&[&path]).succeeds();
@@ -334,7 +334,7 @@ fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
         ("AWS_ACCESS_KEY_ID", "id"),
         ("AWS_SECRET_ACCESS_KEY", "secret"),
     ];
-    let node = TestNode::on_host(site.node.place().clone(), &config, &env);
+    let node = TestNode::on_host(site.node.netns().clone(), &config, &env);
     assert_eq!(node.narinfo("main", &path).status, 200);
     // The server is no bucket, so its refusal shows that the request arrived.
     node.run(&["s3", "check"]).prints("status 40");
@@ -347,7 +347,7 @@ fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
 
 #[test]
 fn use_fails_and_names_the_certificate_if_only_this_program_trusts_it() {
-    let site = Site::without_proxy();
+    let site = HttpsFixture::without_proxy();
     let mut command = site
         .node
         .cli()

@@ -5,17 +5,17 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
-use testnet::moto::Moto;
-use testnet::nix::{KeyPair, NixClient, debians, dump, random_path};
+use testnet::moto::MotoServer;
+use testnet::nix::{NixClient, NixKeyPair, debian_program, dump, random_path};
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::static_cache::StaticCache;
 use testnet::sys::base_name;
-use testnet::tinyproxy::Tinyproxy;
+use testnet::tinyproxy::TinyproxyServer;
 
-use self::server::{AtticServer, Settings, contents};
+use self::server::{AtticCacheRow, FakeAtticServer, contents};
 use crate::support::{fetch_verified, json_lines};
 
 mod server;
@@ -39,8 +39,8 @@ fn noise(name: &str, number: usize, more: &str) -> String {
     format!("(run \"{name}-{number}\" ''{script}'')")
 }
 
-fn settings(public: bool) -> Settings {
-    Settings {
+fn settings(public: bool) -> AtticCacheRow {
+    AtticCacheRow {
         public,
         priority: 41,
         upstream_key_names: "[\"cache.nixos.org-1\"]",
@@ -49,18 +49,18 @@ fn settings(public: bool) -> Settings {
 }
 
 #[track_caller]
-fn import(node: &TestNode, attic: &AtticServer, args: &[&str]) -> Outcome {
+fn import(node: &TestNode, attic: &FakeAtticServer, args: &[&str]) -> ProgramOutcome {
     import_from(node, &attic.file(), &attic.storage(), args)
 }
 
 #[track_caller]
-fn import_from(node: &TestNode, database: &str, storage: &str, args: &[&str]) -> Outcome {
+fn import_from(node: &TestNode, database: &str, storage: &str, args: &[&str]) -> ProgramOutcome {
     let source = ["--database", database, "--storage", storage];
     node.run(&[&["import", "attic"][..], &source, args].concat())
 }
 
 /// The statuses that `import --json` gave to paths, by path.
-fn statuses(outcome: &Outcome) -> BTreeMap<String, String> {
+fn statuses(outcome: &ProgramOutcome) -> BTreeMap<String, String> {
     let events = json_lines(outcome).into_iter();
     let text = |value: &Value| value.as_str().expect("a text").to_owned();
     events
@@ -72,16 +72,16 @@ fn statuses(outcome: &Outcome) -> BTreeMap<String, String> {
 /// Signatures that a node serves for a path.
 #[track_caller]
 fn signatures(node: &TestNode, cache: &str, path: &str) -> Vec<String> {
-    let answer = node.send_as_admin(Request::narinfo(cache, path));
-    assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-    let fields = answer.fields();
+    let response = node.send_as_admin(Request::narinfo(cache, path));
+    assert_eq!(response.status, 200, "{path}: {}", response.text());
+    let fields = response.fields();
     fields["Sig"].split(' ').map(str::to_owned).collect()
 }
 
 /// Asserts that a path has `count` signatures besides the one uploaded to attic, including the one
 /// Nix makes with `key`. Ed25519 is deterministic, so attic's is identical.
 #[track_caller]
-fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: usize) {
+fn check_signed(node: &TestNode, cache: &str, path: &str, key: &NixKeyPair, count: usize) {
     let host = NixClient::host();
     host.sign(path, key);
     // Earlier runs have left signatures of other keys with this name.
@@ -101,14 +101,14 @@ fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: 
 /// missing chunk. Clients that trust attic's key see no difference.
 #[test]
 fn caches_of_attic_are_served_with_the_same_signatures() {
-    let attic = AtticServer::start();
-    let key = KeyPair::generate("migrated");
-    let private_key = KeyPair::generate("migrated-private");
+    let attic = FakeAtticServer::start();
+    let key = NixKeyPair::generate("migrated");
+    let private_key = NixKeyPair::generate("migrated-private");
     let paths = chain("migrated-attic", 6);
     let public = attic.add_cache(
         "migrated",
         &key,
-        &Settings {
+        &AtticCacheRow {
             upstream_key_names: "[\"cache.nixos.org-1\", \"migrated-private\", \"nobody-1\"]",
             retention_period: Some(86_400),
             ..settings(true)
@@ -117,7 +117,7 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
     let private = attic.add_cache("migrated-private", &private_key, &settings(false));
     let gone = attic.add_cache(
         "migrated-gone",
-        &KeyPair::generate("migrated-gone"),
+        &NixKeyPair::generate("migrated-gone"),
         &settings(true),
     );
     let deleted = "UPDATE cache SET deleted_at = created_at WHERE id = ?1";
@@ -126,11 +126,11 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
     attic.add_path(public, &paths[0], "zstd", usize::MAX);
     attic.add_path(public, &paths[1], "br", small);
     attic.add_path(public, &paths[2], "xz", small);
-    let lacking = attic.add_path(public, &paths[3], "zstd", small);
+    let missing = attic.add_path(public, &paths[3], "zstd", small);
     attic.add_path(public, &paths[4], "none", small);
     attic.add_path(private, &paths[5], "br", usize::MAX);
-    let lost = fs::read(&lacking[2]).expect("read a chunk");
-    fs::remove_file(&lacking[2]).expect("lose a chunk");
+    let lost = fs::read(&missing[2]).expect("read a chunk");
+    fs::remove_file(&missing[2]).expect("lose a chunk");
     let before = contents(attic.directory());
 
     let node = TestNode::start();
@@ -154,8 +154,8 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
         .prints("nobody-1");
     let found = statuses(&outcome);
     for (number, path) in paths.iter().enumerate() {
-        let wanted = if number == 3 { "failed" } else { "pushed" };
-        assert_eq!(found[base_name(path)], wanted, "{outcome}");
+        let expected = if number == 3 { "failed" } else { "pushed" };
+        assert_eq!(found[base_name(path)], expected, "{outcome}");
     }
     for path in [0, 1, 2, 4].map(|number| &paths[number]) {
         check_signed(&node, "migrated", path, &key, 1);
@@ -178,13 +178,13 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
     assert_eq!(node.api("caches/migrated-gone", None).status, 404);
 
     // Restore the chunk: only the path that lacked it is imported.
-    fs::write(&lacking[2], lost).expect("write a chunk");
+    fs::write(&missing[2], lost).expect("write a chunk");
     let again = import(&node, &attic, &["--json", "--cache", "migrated"]).succeeds();
     let found = statuses(&again);
     assert_eq!(found.len(), 5, "{again}");
     for (number, path) in paths[..5].iter().enumerate() {
-        let wanted = if number == 3 { "pushed" } else { "cached" };
-        assert_eq!(found[base_name(path)], wanted, "{again}");
+        let expected = if number == 3 { "pushed" } else { "cached" };
+        assert_eq!(found[base_name(path)], expected, "{again}");
     }
     import(&node, &attic, &[])
         .succeeds()
@@ -199,7 +199,7 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
     // SQLite's shared-memory file tracks readers and is not database content.
     let [mut before, mut after] = [before, contents(attic.directory())];
     before.retain(|(file, _)| !file.ends_with("server.db-shm"));
-    after.retain(|(file, _)| !file.ends_with("server.db-shm") && *file != lacking[2]);
+    after.retain(|(file, _)| !file.ends_with("server.db-shm") && *file != missing[2]);
     assert!(before == after, "the import wrote to attic's files");
 }
 
@@ -207,8 +207,8 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
 /// read from the intact copy.
 #[test]
 fn a_stopped_attic_is_read_without_a_trace() {
-    let attic = AtticServer::start();
-    let key = KeyPair::generate("migrated-stopped");
+    let attic = FakeAtticServer::start();
+    let key = NixKeyPair::generate("migrated-stopped");
     let cache = attic.add_cache("migrated-stopped", &key, &settings(true));
     let paths = chain("migrated-stopped", 2);
     // Two clients uploaded the same NAR concurrently; one copy later lost a chunk.
@@ -247,9 +247,9 @@ fn a_stopped_attic_is_read_without_a_trace() {
 /// cache, like a new node's, takes attic's key and settings.
 #[test]
 fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
-    let attic = AtticServer::start();
-    let main_key = KeyPair::generate("main");
-    let used_key = KeyPair::generate("used");
+    let attic = FakeAtticServer::start();
+    let main_key = NixKeyPair::generate("main");
+    let used_key = NixKeyPair::generate("used");
     let paths = chain("migrated-there", 3);
     let main = attic.add_cache("main", &main_key, &settings(true));
     let used = attic.add_cache("used", &used_key, &settings(true));
@@ -274,9 +274,9 @@ fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
 }
 
 /// An attic whose cache `main` has one path.
-fn attic_with_main(public: bool) -> (AtticServer, String) {
-    let attic = AtticServer::start();
-    let cache = attic.add_cache("main", &KeyPair::generate("main"), &settings(public));
+fn attic_with_main(public: bool) -> (FakeAtticServer, String) {
+    let attic = FakeAtticServer::start();
+    let cache = attic.add_cache("main", &NixKeyPair::generate("main"), &settings(public));
     let path = random_path("migrated-main", 1000);
     attic.add_path(cache, &path, "none", usize::MAX);
     (attic, path)
@@ -328,7 +328,7 @@ fn an_import_and_its_dry_run_say_what_changes_for_nix() {
 #[test]
 fn a_cache_with_paths_on_another_member_keeps_its_key_and_settings() {
     let (attic, _) = attic_with_main(true);
-    let nodes = Cluster::with_config(2, "[mesh]\nreplicas = 1\n");
+    let nodes = ProcessCluster::with_config(2, "[mesh]\nreplicas = 1\n");
     nodes.admit(1, &["--write", "main"]);
     nodes.wait_writable(1, "main");
     nodes[1].run_ok(&["push", "main", &random_path("migrated-trial", 1000)]);
@@ -340,10 +340,10 @@ fn a_cache_with_paths_on_another_member_keeps_its_key_and_settings() {
 
 #[test]
 fn a_repeated_import_leaves_removed_paths_out_with_and_without_a_cluster() {
-    let attic = AtticServer::start();
+    let attic = FakeAtticServer::start();
     let cache = attic.add_cache(
         "team",
-        &KeyPair::generate("migrated-again"),
+        &NixKeyPair::generate("migrated-again"),
         &settings(true),
     );
     let paths = chain("migrated-again", 3);
@@ -375,17 +375,17 @@ fn a_repeated_import_leaves_removed_paths_out_with_and_without_a_cluster() {
 /// Large objects are read in parts.
 #[test]
 fn the_bucket_of_an_attic_is_read_in_place_with_moto() {
-    let moto = Moto::start();
-    let attic = AtticServer::start();
-    let key = KeyPair::generate("migrated-bucket");
+    let moto = MotoServer::start();
+    let attic = FakeAtticServer::start();
+    let key = NixKeyPair::generate("migrated-bucket");
     let cache = attic.add_cache("migrated-bucket", &key, &settings(true));
     let large = random_path("migrated-bucket-large", 9_000_000);
     let mut paths = chain("migrated-bucket", 2);
     attic.add_path(cache, &paths[0], "zstd", 20_000);
-    let lacking = attic.add_path(cache, &paths[1], "br", 50_000);
+    let missing = attic.add_path(cache, &paths[1], "br", 50_000);
     attic.add_path(cache, &large, "none", usize::MAX);
     let access = moto.access();
-    attic.move_to_bucket(access, &lacking[1]);
+    attic.move_to_bucket(access, &missing[1]);
     let url = format!(
         "s3://{}?endpoint={}&region={}",
         access.bucket, access.endpoint, access.region
@@ -409,8 +409,8 @@ fn the_bucket_of_an_attic_is_read_in_place_with_moto() {
 /// Tables copied from PostgreSQL through CSV have only text columns.
 #[test]
 fn tables_copied_from_postgres_are_read() {
-    let attic = AtticServer::start();
-    let key = KeyPair::generate("migrated-postgres");
+    let attic = FakeAtticServer::start();
+    let key = NixKeyPair::generate("migrated-postgres");
     let cache = attic.add_cache("migrated-postgres", &key, &settings(false));
     let paths = chain("migrated-postgres", 2);
     // More than ten chunks, so that text order differs from numeric order.
@@ -452,7 +452,7 @@ fn tables_copied_from_postgres_are_read() {
 
 /// Covers every compression format.
 #[test]
-fn a_directory_of_narinfos_is_imported_whole() {
+fn a_directory_of_narinfos_is_imported_completely() {
     let cache = StaticCache::serve("migrated-static-1");
     let paths = chain("migrated-static", 6);
     // Dependencies first, so that each path gets its own compression.
@@ -493,7 +493,7 @@ fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
     let import = |from: &str| node.run(&["import", "nix-cache", from]);
     // Nix 2.8 takes the URL as it is.
     let written = format!("file://{home}/a%20b?compression=none");
-    nix.run_ok(&debians("nix"), &["copy", "--to", &written, &path]);
+    nix.run_ok(&debian_program("nix"), &["copy", "--to", &written, &path]);
     import(&written).succeeds().prints("1 imported");
 
     let cache = format!("{home}/jürgen's cache");
@@ -524,7 +524,7 @@ fn closures_are_imported_from_the_web() {
     let url = format!("http://{}", cache.address());
     let import = |args: &[&str]| node.run(&[&["import", "nix-cache", &url], args].concat());
     import(&[]).exits_with(2).prints("name the paths to import");
-    let stranger = KeyPair::generate("migrated-web-1").public;
+    let stranger = NixKeyPair::generate("migrated-web-1").public;
     let refused = import(&[&paths[2], "--signed-by", &stranger]).exits_with(1);
     refused.prints("no key that was named signed it");
     let trusted = ["--signed-by", &cache.key.public];
@@ -544,7 +544,7 @@ fn an_import_from_the_web_takes_the_proxy_of_upstreams() {
     let cache = StaticCache::serve("migrated-proxy-1");
     let path = random_path("migrated-proxy", 1000);
     cache.add(&[&path], "none");
-    let proxy = Tinyproxy::start(Ipv4Addr::LOCALHOST.into());
+    let proxy = TinyproxyServer::start(Ipv4Addr::LOCALHOST.into());
     let node = TestNode::start();
     let url = format!("http://{}", cache.address());
     let mut import = node.cli().command(&["import", "nix-cache", &url, &path]);

@@ -2,10 +2,10 @@
 
 use attic_node_core::api::inspect::{Lifetimes, PathDetails};
 use serde_json::Value;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, until};
+use testnet::program::{self, ProgramOutcome, until};
 
 /// Returns a library, and an application that refers to it.
 fn library_and_app(name: &str) -> (String, String) {
@@ -20,13 +20,13 @@ fn hash_of(path: &str) -> &str {
     &path["/nix/store/".len()..][..32]
 }
 
-fn on_terminal(node: &TestNode, args: &[&str]) -> Outcome {
+fn on_terminal(node: &TestNode, args: &[&str]) -> ProgramOutcome {
     program::run_on_terminal(&node.cli().command(args))
 }
 
 /// Two members, of which the second stores nothing, and the paths that the first has pushed.
-fn server_and_laptop(name: &str) -> (Cluster, String, String) {
-    let cluster = Cluster::joined_with_config(2, "[mesh]\ncopies = 'own'");
+fn server_and_laptop(name: &str) -> (ProcessCluster, String, String) {
+    let cluster = ProcessCluster::joined_with_config(2, "[mesh]\ncopies = 'own'");
     cluster[0].run_ok(&["cache", "configure", "main", "--retention-period", "30d"]);
     let (library, app) = library_and_app(name);
     cluster[0].push(&[&app]).succeeds();

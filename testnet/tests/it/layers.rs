@@ -3,15 +3,15 @@
 use std::fs;
 use std::process::Command;
 
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::sys::temp_dir;
 
 /// Checks a workspace whose node crate has these files.
-fn check(files: &[(&str, &str)]) -> Outcome {
+fn check(files: &[(&str, &str)]) -> ProgramOutcome {
     check_crate("node/src", files)
 }
 
-fn check_crate(source: &str, files: &[(&str, &str)]) -> Outcome {
+fn check_crate(source: &str, files: &[(&str, &str)]) -> ProgramOutcome {
     let workspace = temp_dir();
     for (name, code) in files {
         let file = workspace.path().join(source).join(name);

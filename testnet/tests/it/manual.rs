@@ -7,14 +7,14 @@ use clap::Command;
 use testnet::program;
 use testnet::sys::temp_dir;
 
-use crate::docs::{Page, recipe, repository};
+use crate::docs::{MarkdownPage, recipe, repository};
 
 mod reference;
 
-fn pages() -> Vec<Page> {
+fn pages() -> Vec<MarkdownPage> {
     let mut files = vec![repository("README.md"), repository("CONTRIBUTING.md")];
     add_pages(&repository("docs"), &mut files);
-    files.iter().map(|file| Page::read(file)).collect()
+    files.iter().map(|file| MarkdownPage::read(file)).collect()
 }
 
 fn add_pages(dir: &Path, files: &mut Vec<PathBuf>) {
@@ -29,7 +29,7 @@ fn add_pages(dir: &Path, files: &mut Vec<PathBuf>) {
 }
 
 /// As GitHub makes them.
-fn anchors(page: &Page) -> Vec<String> {
+fn anchors(page: &MarkdownPage) -> Vec<String> {
     let headings = page.prose.lines().filter(|line| line.starts_with('#'));
     let anchor = |heading: &str| {
         let mut anchor = heading.trim_start_matches('#').trim().to_lowercase();
@@ -55,7 +55,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
                 file => page.file.with_file_name(file),
             };
             let has_anchor = || {
-                anchors(&Page::read(&target))
+                anchors(&MarkdownPage::read(&target))
                     .iter()
                     .any(|known| known == anchor)
             };
@@ -86,8 +86,8 @@ fn unknown_word<'a>(mut command: &Command, line: &'a str) -> Option<&'a str> {
             if argument.is_global_set() && name == option {
                 words.next();
             }
-        } else if let Some(verb) = command.find_subcommand(word) {
-            command = verb;
+        } else if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
         } else if command.has_subcommands() && word.starts_with(|first: char| first.is_lowercase())
         {
             return Some(word);
@@ -100,7 +100,7 @@ fn unknown_word<'a>(mut command: &Command, line: &'a str) -> Option<&'a str> {
 }
 
 #[test]
-fn every_command_has_real_verbs_and_options() {
+fn every_command_has_real_subcommands_and_options() {
     let mut command = attic_node_cli::command();
     command.build();
     assert_eq!(unknown_word(&command, "cache lits"), Some("lits"));

@@ -5,24 +5,24 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use testnet::cluster::{Cluster, Network};
-use testnet::netns::{Namespace, remove_leftovers, start_time};
+use testnet::cluster::{ProcessCluster, SwitchedNetwork};
+use testnet::netns::{NetworkNamespace, remove_leftovers, start_time};
 use testnet::nix::built_path;
-use testnet::program::{self, Running, soon, until};
+use testnet::program::{self, RunningProgram, soon, until};
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::{in_parallel, temp_dir};
 
 /// Web servers that each serve their host's number.
 struct WebServers {
-    servers: Vec<Running>,
-    network: Network,
+    servers: Vec<RunningProgram>,
+    network: SwitchedNetwork,
     dir: tempfile::TempDir,
 }
 
 impl WebServers {
     fn new(hosts: usize) -> WebServers {
-        let mut network = Network::new();
+        let mut network = SwitchedNetwork::new();
         let dir = temp_dir();
         let mut servers = Vec::new();
         for host in 0..hosts {
@@ -30,7 +30,7 @@ impl WebServers {
             let root = dir.path().join(host.to_string());
             fs::create_dir(&root).expect("make a directory");
             fs::write(root.join("number"), host.to_string()).expect("write a file");
-            let mut server = network.place(host).command("python3");
+            let mut server = network.netns(host).command("python3");
             let args = ["-m", "http.server", "80", "--bind", "::", "--directory"];
             servers.push(program::start(server.args(args).arg(&root)));
         }
@@ -55,7 +55,7 @@ impl Drop for WebServers {
 }
 
 /// Whether `from` can read what `to` serves; `None` when that depends on the address.
-fn can(network: &Network, from: usize, to: usize) -> Option<bool> {
+fn can_reach(network: &SwitchedNetwork, from: usize, to: usize) -> Option<bool> {
     let number = to.to_string().into_bytes();
     let reads = |address| get(network, from, address, "number", SHORT).as_ref() == Some(&number);
     let read: Vec<bool> = network.addresses(to).into_iter().map(reads).collect();
@@ -64,7 +64,7 @@ fn can(network: &Network, from: usize, to: usize) -> Option<bool> {
 }
 
 fn get(
-    network: &Network,
+    network: &SwitchedNetwork,
     from: usize,
     address: IpAddr,
     file: &str,
@@ -72,7 +72,7 @@ fn get(
 ) -> Option<Vec<u8>> {
     let host = SocketAddr::new(address, 80);
     let output = network
-        .place(from)
+        .netns(from)
         .command("curl")
         .args(["--silent", "--fail", "--globoff", "--max-time"])
         .arg(max.as_secs_f64().to_string())
@@ -84,14 +84,14 @@ fn get(
 
 /// The pairs of different hosts that reach each other; `None` when that depends on the direction
 /// or the address.
-fn reachable(network: &Network) -> Option<Vec<(usize, usize)>> {
+fn reachable(network: &SwitchedNetwork) -> Option<Vec<(usize, usize)>> {
     let hosts = network.size();
     let pairs: Vec<_> = (0..hosts)
         .flat_map(|a| (a + 1..hosts).map(move |b| (a, b)))
         .collect();
     let probe = |(a, b)| {
-        let there = can(network, a, b)?;
-        (can(network, b, a)? == there).then_some(there.then_some((a, b)))
+        let there = can_reach(network, a, b)?;
+        (can_reach(network, b, a)? == there).then_some(there.then_some((a, b)))
     };
     // Failed probes wait for a timeout, so run them in parallel.
     let probed = in_parallel(0..pairs.len(), |number| probe(pairs[number]));
@@ -101,20 +101,20 @@ fn reachable(network: &Network) -> Option<Vec<(usize, usize)>> {
 
 /// Polls, because the kernel takes up to a second to propagate a link change.
 #[track_caller]
-fn becomes_reachable(network: &Network, pairs: &[(usize, usize)]) {
+fn becomes_reachable(network: &SwitchedNetwork, pairs: &[(usize, usize)]) {
     soon(&format!("only {pairs:?} to be reachable"), || {
         (reachable(network)? == pairs).then_some(())
     });
 }
 
 #[test]
-fn hosts_can_be_cut_parted_and_healed() {
+fn hosts_can_be_unplugged_partitioned_and_healed() {
     let mut web = WebServers::new(4);
     let all = [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)];
     becomes_reachable(&web.network, &all);
 
     web.network.cut(1);
-    let itself = || can(&web.network, 1, 1)?.then_some(());
+    let itself = || can_reach(&web.network, 1, 1)?.then_some(());
     soon("a host that is cut off to reach itself", itself);
     becomes_reachable(&web.network, &[(0, 2), (0, 3), (2, 3)]);
     web.network.heal(1);
@@ -170,8 +170,8 @@ fn a_network_is_isolated() {
     assert_eq!(number(&other), Some("other".into()));
 
     let connect = || TcpStream::connect_timeout(&(address, 80).into(), LONG);
-    web.network.place(0).enter(connect).expect("connect");
-    let mut routes = web.network.place(0).command("ip");
+    web.network.netns(0).enter(connect).expect("connect");
+    let mut routes = web.network.netns(0).command("ip");
     let routes = program::run(routes.args(["-4", "route"])).succeeds();
     assert!(!routes.stdout.contains("default"), "{routes}");
 }
@@ -179,10 +179,10 @@ fn a_network_is_isolated() {
 /// The next test removes the namespaces that a killed test left behind.
 #[test]
 fn namespaces_of_dead_processes_are_removed() {
-    let kept = Namespace::new("kept");
+    let kept = NetworkNamespace::new("kept");
     // The owner lives during the set-up, or a concurrent test would remove the namespace too early.
-    let owner = program::start(Command::new("sleep").arg("300"));
-    let pid = owner.pid().to_string();
+    let creator = program::start(Command::new("sleep").arg("300"));
+    let pid = creator.pid().to_string();
     let dead = format!("attic-{pid}-{}-0-dead", start_time(&pid).expect("it runs"));
     let netns = |args: &[&str]| program::start(Command::new("ip").arg("netns").args(args));
     netns(&["add", &dead]).wait().succeeds();
@@ -191,7 +191,7 @@ fn namespaces_of_dead_processes_are_removed() {
         let pids = netns(&["pids", &dead]).wait().succeeds();
         pids.stdout.contains(&sleeper.pid().to_string())
     });
-    owner.kill();
+    creator.kill();
     // A dead process whose id was reused: our pid with a different start time.
     let reused = format!("attic-{}-1-0-dead", std::process::id());
     netns(&["add", &reused]).wait();
@@ -207,7 +207,7 @@ fn namespaces_of_dead_processes_are_removed() {
 /// A node stays reachable from its own host, even when the host is cut off.
 #[test]
 fn a_node_serves_clients_on_its_host() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = ProcessCluster::new(2);
     assert_ne!(cluster[0].id(), cluster[1].id());
     assert_eq!(cluster[0].address(), cluster[1].address());
     let path = built_path("beside", "echo x > $out");
@@ -220,18 +220,18 @@ fn a_node_serves_clients_on_its_host() {
     let nix = cluster.nix(1, "main");
     nix.realise(&[&path]).fails();
 
-    let answers = |max: &str| {
+    let responds = |max: &str| {
         let url = format!("http://{}/readyz", cluster[0].address());
-        let mut curl = cluster[0].place().command("curl");
+        let mut curl = cluster[0].netns().command("curl");
         curl.args(["--silent", "--fail", "--max-time", max, &url]);
         program::run(&mut curl).status.success()
     };
     cluster[0].freeze();
-    assert!(!answers("1"));
+    assert!(!responds("1"));
     cluster[0].thaw();
-    assert!(answers("60"));
+    assert!(responds("60"));
     cluster[0].crash_and_restart();
-    assert!(cluster[0].read(&path) != Served::Absent);
+    assert!(cluster[0].read(&path) != NarReadResult::Absent);
 }
 
 /// Timeout after which a link counts as down. Probes are retried in case the machine is busy.

@@ -9,7 +9,7 @@ use testnet::node::TestNode;
 use testnet::proxy::FaultProxy;
 use testnet::seed::TestRng;
 
-use crate::support::{NextSubstituter, assert_within, fetch_verified, flip_bits};
+use crate::support::{FallbackSubstituter, assert_within, fetch_verified, flip_bits};
 
 /// A node with a bit flipped in the middle of a 24 MiB path. It stays running, because the startup
 /// scan of open packs would find the damage.
@@ -28,7 +28,7 @@ fn node_with_corrupt(path: &str) -> TestNode {
 fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     let host = NixClient::host();
     let path = host.add_file("fallback-flipped", &TestRng::new(1).bytes(24 << 20));
-    let next = NextSubstituter::holding(&path);
+    let next = FallbackSubstituter::with_paths(&path);
 
     let node = node_with_corrupt(&path);
     let proxy = FaultProxy::clean(node.address());
@@ -40,7 +40,7 @@ fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     let last = requests.last();
     assert_eq!(first.and_then(|e| e.status), Some(200), "{requests:#?}");
     assert!(
-        first.is_some_and(|e| e.answer_bytes < 24 << 20),
+        first.is_some_and(|e| e.response_bytes < 24 << 20),
         "{requests:#?}"
     );
     assert_eq!(last.and_then(|e| e.status), Some(404), "{requests:#?}");

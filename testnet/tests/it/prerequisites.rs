@@ -4,9 +4,9 @@ use std::fs;
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 
-use testnet::cluster::Network;
+use testnet::cluster::SwitchedNetwork;
 use testnet::http::Request;
-use testnet::jwt::{Claims, TokenKey};
+use testnet::jwt::{AtticTokenClaims, TokenSigningKey};
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, until};
 use testnet::seed::TestRng;
@@ -23,24 +23,24 @@ fn assert_reported(node: &TestNode, key: &str, title: &str, is_unmet: bool) {
     assert_eq!(node.metric(&metric), Some(f64::from(u8::from(is_unmet))));
 }
 
-fn node_on_own_host(network: &mut Network, config: &str) -> TestNode {
+fn node_on_own_host(network: &mut SwitchedNetwork, config: &str) -> TestNode {
     let host = network.add_host();
-    TestNode::on_host(network.place(host), config, &[])
+    TestNode::on_host(network.netns(host), config, &[])
 }
 
 fn add_vpn_address(node: &TestNode) {
-    let mut ip = node.place().command("ip");
+    let mut ip = node.netns().command("ip");
     program::run(ip.args(["addr", "add", VPN_ADDRESS, "dev", "eth0"])).succeeds();
 }
 
 fn is_open(node: &TestNode, port: u16) -> bool {
-    node.place()
+    node.netns()
         .enter(|| TcpStream::connect((VPN_ADDRESS, port)).is_ok())
 }
 
 #[test]
 fn a_member_listens_for_others_once_its_address_appears() {
-    let mut network = Network::new();
+    let mut network = SwitchedNetwork::new();
     let mut node = node_on_own_host(&mut network, "");
     node.run_ok(&["cluster", "init"]);
     node.configure(&format!("[mesh]\nlisten = '{VPN_ADDRESS}:7746'"));
@@ -57,7 +57,7 @@ fn a_member_listens_for_others_once_its_address_appears() {
 
 #[test]
 fn status_reaches_a_node_that_waits_for_its_http_address() {
-    let mut network = Network::new();
+    let mut network = SwitchedNetwork::new();
     let mut node = node_on_own_host(&mut network, "");
     node.stop();
     node.configure(&format!("[http]\nlisten = '{VPN_ADDRESS}:7745'"));
@@ -68,7 +68,7 @@ fn status_reaches_a_node_that_waits_for_its_http_address() {
             .contains("lacks the address in `http.listen`")
     });
     assert!(
-        node.place()
+        node.netns()
             .enter(|| TcpStream::connect("127.0.0.1:7745").is_err())
     );
 
@@ -96,8 +96,8 @@ fn tokens_are_refused_until_their_key_can_be_read() {
     let file = dir.path().join("key");
     let node = TestNode::with_config(&format!("[auth]\ntoken-keys = [{file:?}]"));
     node.run_ok(&["cache", "configure", "main", "--private"]);
-    let key = TokenKey::hs256(&mut TestRng::new(1));
-    let token = key.sign(&Claims::all("ci"));
+    let key = TokenSigningKey::hs256(&mut TestRng::new(1));
+    let token = key.sign(&AtticTokenClaims::all("ci"));
     let status = || {
         node.send(Request::get("/main/nix-cache-info").token(&token))
             .status

@@ -2,15 +2,15 @@
 //! `long/machines/advice.rs` tests the hints for the installed service.
 
 use testnet::http::serve_http;
-use testnet::netns::Netns;
+use testnet::netns::NetnsHandle;
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::Outcome;
+use testnet::program::ProgramOutcome;
 
 use crate::workstation::Workstation;
 
 /// The advised command that begins with these arguments.
 #[track_caller]
-fn advised(shown: &Outcome, arguments: &str) -> String {
+fn advised_command(shown: &ProgramOutcome, arguments: &str) -> String {
     let text = format!("{}{}", shown.stdout, shown.stderr);
     let start = text.find(&format!("attic-node {arguments}"));
     let rest = &text[start.unwrap_or_else(|| panic!("no {arguments:?} in {shown}"))..];
@@ -26,14 +26,14 @@ fn hints_and_the_problems_of_the_node_repeat_its_data_directory_or_configuration
         user.run_ok(&format!(
             "ln -s {dir:?} \"it's here\"; echo 'data-dir = {dir:?}' > node.toml"
         ));
-        for (command, remedy) in [
+        for (command, hint) in [
             ("ls absent", "cache list"),
             ("peers", "cluster init"),
             ("status", "cluster backup"),
             ("doctor", "use main"),
         ] {
             let shown = user.run(&format!("attic-node {option} {command}"));
-            user.run_ok(&format!("cd etc; {}", advised(&shown, remedy)));
+            user.run_ok(&format!("cd etc; {}", advised_command(&shown, hint)));
         }
     }
 }
@@ -42,22 +42,22 @@ fn hints_and_the_problems_of_the_node_repeat_its_data_directory_or_configuration
 fn a_stopped_node_is_started_with_its_data_directory() {
     let user = Workstation::new();
     let up = format!("attic-node up --data-dir {}", user.file("node").display());
-    for verb in ["status", "doctor"] {
-        let shown = user.run(&format!("attic-node --data-dir node {verb}"));
-        assert!(advised(&shown, "up").starts_with(&up), "{shown}");
+    for subcommand in ["status", "doctor"] {
+        let shown = user.run(&format!("attic-node --data-dir node {subcommand}"));
+        assert!(advised_command(&shown, "up").starts_with(&up), "{shown}");
         assert!(!shown.stderr.contains("systemctl"), "{shown}");
     }
 }
 
 #[test]
-fn remedies_repeat_an_endpoint_and_name_a_login() {
+fn hints_repeat_an_endpoint_and_name_a_login() {
     let node = TestNode::start();
     let token = node.issue_token("alice", &["--pull", "main"]);
     let user = Workstation::logged_in(&node, &token);
     let by_endpoint = format!("main --endpoint http://{}", node.address());
     for cache in ["work:main", &by_endpoint] {
         let shown = user.run(&format!("attic-node doctor {cache}"));
-        user.run_ok(&advised(&shown.exits_with(1), "use"));
+        user.run_ok(&advised_command(&shown.exits_with(1), "use"));
         user.run_ok(&format!(
             "attic-node doctor {cache}; attic-node unuse {cache}"
         ));
@@ -77,7 +77,7 @@ fn a_failed_flush_names_the_command_that_drops_the_build_and_keeps_its_filter() 
         "attic-node queue flush main --exclude 'sec*' {options}"
     ));
     enqueue(&secret);
-    user.run_ok(&advised(&failed.exits_with(1), "queue flush"));
+    user.run_ok(&advised_command(&failed.exits_with(1), "queue flush"));
     user.run_ok(&format!("attic-node queue list {options}"))
         .prints("Nothing is queued");
     assert_eq!(node.run_ok(&["ls", "main"]).stdout, "");
@@ -106,8 +106,8 @@ fn a_rebuild_that_the_bucket_refuses_advises_to_test_the_bucket() {
     let server = serve_http(|_, _| ("403 Forbidden".into(), Vec::new()));
     let config = format!("{ISOLATED}[s3]\nbucket = \"nix\"\nendpoint = \"http://{server}\"\n");
     let access_key = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "s")];
-    let node = TestNode::on_host(Netns::machine(), &config, &access_key);
-    let founder = TestNode::founding(ISOLATED);
+    let node = TestNode::on_host(NetnsHandle::machine(), &config, &access_key);
+    let founder = TestNode::start_founder(ISOLATED);
     let key = founder.data_dir().join("cluster/cluster.key");
     let key = key.to_str().unwrap();
     let failed = node

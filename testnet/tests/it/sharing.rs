@@ -27,8 +27,8 @@ fn noise(len: usize) -> Vec<u8> {
 }
 
 /// Changes bytes in every piece of a path, since its owner may be asked for any one of them.
-fn damage(sharing: &SharingCluster, owner: usize, path: &str) {
-    let location = sharing.stores[owner].physical(path);
+fn damage(sharing: &SharingCluster, sharer: usize, path: &str) {
+    let location = sharing.stores[sharer].physical_path(path);
     let file = File::options().write(true).open(location).unwrap();
     let last = file.metadata().unwrap().len() - 5;
     for offset in (0..last).step_by(256 << 10).chain([last]) {

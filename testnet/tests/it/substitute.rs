@@ -2,20 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use testnet::corpus::Closure;
+use testnet::corpus::CorpusClosure;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient, built_path, debians, quick_compression};
+use testnet::nix::{NixClient, NixKeyPair, built_path, debian_program, quick_compression};
 use testnet::node::TestNode;
 use testnet::odd_paths;
-use testnet::program::Outcome;
+use testnet::program::ProgramOutcome;
 use testnet::proxy::FaultProxy;
 use testnet::sys::{hash_part, in_parallel, temp_dir};
 
-use crate::support::{NextSubstituter, fetch_verified};
+use crate::support::{FallbackSubstituter, fetch_verified};
 
 /// How paths get into the node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Fill {
+pub(crate) enum FillMethod {
     /// `attic-node push`.
     Push,
     /// `nix copy --to` with this compression.
@@ -23,11 +23,11 @@ pub(crate) enum Fill {
 }
 
 /// A node that holds `roots` with their closures.
-fn filled(fill: Fill, roots: &[&str]) -> TestNode {
+fn filled(fill: FillMethod, roots: &[&str]) -> TestNode {
     let node = TestNode::start();
     match fill {
-        Fill::Push => drop(node.push(roots).succeeds()),
-        Fill::Copy(compression) => {
+        FillMethod::Push => drop(node.push(roots).succeeds()),
+        FillMethod::Copy(compression) => {
             let nix = NixClient::host().authorised(&node);
             let url = format!("{}?{}", node.url("main"), quick_compression(compression));
             nix.copy_to(&url, roots).succeeds();
@@ -37,9 +37,9 @@ fn filled(fill: Fill, roots: &[&str]) -> TestNode {
 }
 
 /// Fills a node, copies everything from it into an empty store, and compares every hash.
-fn check(fill: Fill) {
+fn check(fill: FillMethod) {
     let host = NixClient::host();
-    let closure = Closure::load("S");
+    let closure = CorpusClosure::load("S");
     let odd = odd_paths::add(&host);
     let roots: Vec<_> = odd
         .iter()
@@ -73,22 +73,22 @@ fn look_into(nix: &NixClient, url: &str, roots: &[&str]) {
 
 #[test]
 fn pushed_paths_are_copied_from_the_node() {
-    check(Fill::Push);
+    check(FillMethod::Push);
 }
 
 #[test]
 fn nix_store_realises_from_a_pushed_node() {
-    realise(Fill::Push);
+    realise(FillMethod::Push);
 }
 
 #[test]
 fn nix_store_realises_from_an_uploaded_node() {
-    realise(Fill::Copy("zstd"));
+    realise(FillMethod::Copy("zstd"));
 }
 
 /// The node as a substituter, as a build sees it.
-fn realise(fill: Fill) {
-    let closure = Closure::load("S");
+fn realise(fill: FillMethod) {
+    let closure = CorpusClosure::load("S");
     let odd = odd_paths::add(&NixClient::host());
     let roots: Vec<_> = odd
         .iter()
@@ -98,36 +98,40 @@ fn realise(fill: Fill) {
     let node = filled(fill, &roots);
     let nix = NixClient::fresh(&node, "main");
     fetch_verified(&nix, &roots);
-    assert!(closure.all().all(|path| nix.physical(path).exists()));
+    assert!(closure.all().all(|path| nix.physical_path(path).exists()));
 }
 
 /// `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
 #[test]
 fn nix_looks_into_the_node_without_downloading_all_of_it() {
-    let closure = Closure::load("S");
-    let node = filled(Fill::Push, &[&closure.root]);
+    let closure = CorpusClosure::load("S");
+    let node = filled(FillMethod::Push, &[&closure.root]);
     let nix = NixClient::fresh(&node, "main");
     inspect(&node, &closure, |args| nix.run("nix", args));
 }
 
 /// Runs the commands of `nix` that look into a store, on a node that holds `closure`.
-pub(crate) fn inspect(node: &TestNode, closure: &Closure, nix: impl Fn(&[&str]) -> Outcome) {
+pub(crate) fn inspect(
+    node: &TestNode,
+    closure: &CorpusClosure,
+    nix: impl Fn(&[&str]) -> ProgramOutcome,
+) {
     let url = node.url("main");
     let root = &closure.root;
-    let ask = |words: &[&str], path: &str| nix(&[words, &["--store", &url, path]].concat());
+    let query = |words: &[&str], path: &str| nix(&[words, &["--store", &url, path]].concat());
 
-    let listed = ask(&["path-info", "--recursive"], root).succeeds();
+    let listed = query(&["path-info", "--recursive"], root).succeeds();
     assert_eq!(listed.lines().count(), closure.all().count());
     let absent = "/nix/store/00000000000000000000000000000000-absent";
-    ask(&["path-info"], absent)
+    query(&["path-info"], absent)
         .fails()
         .prints_any(&["is not valid", "does not exist in the store"]);
-    ask(&["store", "verify", "--recursive"], root).succeeds();
+    query(&["store", "verify", "--recursive"], root).succeeds();
 
-    let listing = ask(&["store", "ls", "--json", "--recursive"], root).succeeds();
+    let listing = query(&["store", "ls", "--json", "--recursive"], root).succeeds();
     assert_eq!(listing.json()["entries"]["manifest"]["type"], "regular");
     let manifest = format!("{root}/manifest");
-    let shown = ask(&["store", "cat"], &manifest).succeeds();
+    let shown = query(&["store", "cat"], &manifest).succeeds();
     assert_eq!(shown.stdout.as_bytes(), NixClient::host().read(&manifest));
 }
 
@@ -177,14 +181,17 @@ fn logs_listings_and_debug_info_come_back() {
 fn a_listing_is_what_nix_writes() {
     let node = TestNode::start();
     let host = NixClient::host();
-    let closure = Closure::load("S");
+    let closure = CorpusClosure::load("S");
     node.push(&[&closure.root]).succeeds();
     let dir = temp_dir();
     let to = format!(
         "file://{}?compression=none&write-nar-listing=1",
         dir.path().display()
     );
-    host.run_ok(&debians("nix"), &["copy", "--to", &to, &closure.root]);
+    host.run_ok(
+        &debian_program("nix"),
+        &["copy", "--to", &to, &closure.root],
+    );
     for path in closure.all() {
         let name = format!("{}.ls", hash_part(path));
         let by_nix = std::fs::read_to_string(dir.path().join(&name)).expect("Nix wrote a listing");
@@ -197,7 +204,7 @@ fn a_listing_is_what_nix_writes() {
 #[test]
 fn upstream_signatures_are_kept() {
     let node = TestNode::start();
-    let upstream = KeyPair::generate("upstream-1");
+    let upstream = NixKeyPair::generate("upstream-1");
     let host = NixClient::host();
     let path = host
         .build("run \"metadata-signed\" ''echo x > $out''")
@@ -215,8 +222,8 @@ fn upstream_signatures_are_kept() {
 #[test]
 fn a_client_that_trusts_another_key_takes_nothing() {
     let path = built_path("untrusted", "echo x > $out");
-    let node = filled(Fill::Push, &[&path]);
-    let other = KeyPair::generate("main-1");
+    let node = filled(FillMethod::Push, &[&path]);
+    let other = NixKeyPair::generate("main-1");
     for nix in [
         NixClient::fresh(&node, "main").trusting(""),
         NixClient::fresh(&node, "main").trusting(&other.public),
@@ -236,7 +243,7 @@ fn a_client_that_trusts_another_key_takes_nothing() {
 #[test]
 fn content_addressed_paths_need_no_key() {
     let path = NixClient::host().add_file("content-addressed", b"x");
-    for fill in [Fill::Push, Fill::Copy("xz")] {
+    for fill in [FillMethod::Push, FillMethod::Copy("xz")] {
         let node = filled(fill, &[&path]);
         let nix = NixClient::fresh(&node, "main").trusting("");
         nix.realise(&[&path]).succeeds();
@@ -249,18 +256,21 @@ fn content_addressed_paths_need_no_key() {
 #[test]
 fn a_build_goes_on_with_the_next_substituter() {
     let path = built_path("fallback-next", "echo x > $out");
-    let next = NextSubstituter::holding(&path);
-    let asked = |node: &TestNode| {
+    let next = FallbackSubstituter::with_paths(&path);
+    let request_count = |node: &TestNode| {
         let status = node.status();
         status.narinfo_hits + status.narinfo_misses
     };
     let mut node = TestNode::start();
     let realise = |node: &TestNode, what: &str| {
-        let asked_before = asked(node);
+        let requests_before = request_count(node);
         let nix = next.behind(&node.url("main"), &node.public_key("main"));
         nix.realise(&[&path]).succeeds();
         assert!(nix.has(&path), "{what}");
-        assert!(asked(node) > asked_before, "the node was not asked: {what}");
+        assert!(
+            request_count(node) > requests_before,
+            "the node was not asked: {what}"
+        );
     };
     realise(&node, "the node has nothing");
     node.push(&[&path]).succeeds();
@@ -280,7 +290,7 @@ fn many_clients_substitute_at_once() {
         "builtins.genList (n: run \"many-${toString n}\" ''head -c 300000 /dev/urandom > $out'') 8",
     );
     let roots: Vec<&str> = paths.iter().map(String::as_str).collect();
-    let node = filled(Fill::Push, &roots);
+    let node = filled(FillMethod::Push, &roots);
     let shared = NixClient::fresh(&node, "main");
     // Nix cannot create one store from several processes at once.
     shared.run_ok("nix-store", &["--init"]);
@@ -298,8 +308,8 @@ fn many_clients_substitute_at_once() {
 /// Reading a closure changes nothing: only GET and HEAD are ever sent, and no retries are needed.
 #[test]
 fn reading_uses_only_get_and_head() {
-    let closure = Closure::load("S");
-    let node = filled(Fill::Push, &[&closure.root]);
+    let closure = CorpusClosure::load("S");
+    let node = filled(FillMethod::Push, &[&closure.root]);
     let proxy = FaultProxy::clean(node.address());
     let nix = NixClient::fresh(&node, "main").substituter(&proxy.url("main"));
     nix.copy_from(&proxy.url("main"), &[&closure.root])
@@ -312,30 +322,30 @@ fn reading_uses_only_get_and_head() {
 }
 
 mod long {
-    use super::{Fill, check};
+    use super::{FillMethod, check};
 
     #[test]
     fn paths_uploaded_as_zstd_are_copied_from_the_node() {
-        check(Fill::Copy("zstd"));
+        check(FillMethod::Copy("zstd"));
     }
 
     #[test]
     fn paths_uploaded_as_xz_are_copied_from_the_node() {
-        check(Fill::Copy("xz"));
+        check(FillMethod::Copy("xz"));
     }
 
     #[test]
     fn paths_uploaded_as_bzip2_are_copied_from_the_node() {
-        check(Fill::Copy("bzip2"));
+        check(FillMethod::Copy("bzip2"));
     }
 
     #[test]
     fn paths_uploaded_as_gzip_are_copied_from_the_node() {
-        check(Fill::Copy("gzip"));
+        check(FillMethod::Copy("gzip"));
     }
 
     #[test]
     fn paths_uploaded_uncompressed_are_copied_from_the_node() {
-        check(Fill::Copy("none"));
+        check(FillMethod::Copy("none"));
     }
 }

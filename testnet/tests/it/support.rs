@@ -9,10 +9,10 @@ use serde_json::Value;
 use testnet::http::Response;
 use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
-use testnet::program::Outcome;
+use testnet::program::ProgramOutcome;
 use testnet::static_cache::StaticCache;
 use testnet::sys::unix_time;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 /// The status of the narinfo of a path in `main`.
 #[track_caller]
@@ -21,7 +21,7 @@ pub(crate) fn narinfo_status(node: &TestNode, path: &str) -> u16 {
 }
 
 /// Tries to publish and returns whether the node had room. Refusals must be 507.
-pub(crate) fn offer(node: &TestNode, upload: &Upload) -> bool {
+pub(crate) fn try_publish(node: &TestNode, upload: &SyntheticUpload) -> bool {
     upload.requests("main").into_iter().all(|request| {
         let response = node.send_as_admin(request);
         assert!(matches!(response.status, 201 | 507), "{response:?}");
@@ -30,9 +30,12 @@ pub(crate) fn offer(node: &TestNode, upload: &Upload) -> bool {
 }
 
 #[track_caller]
-pub(crate) fn assert_serves(node: &TestNode, upload: &Upload) {
+pub(crate) fn assert_serves(node: &TestNode, upload: &SyntheticUpload) {
     let path = upload.path();
-    assert!(node.read_whole(&path) == upload.nar, "wrong bytes: {path}");
+    assert!(
+        node.read_complete(&path) == upload.nar,
+        "wrong bytes: {path}"
+    );
 }
 
 #[track_caller]
@@ -48,12 +51,12 @@ pub(crate) fn assert_within(started: Instant, limit: Duration, what: &str) {
 }
 
 /// The response without its `Date` header, to be compared with another.
-pub(crate) fn undated(mut response: Response) -> Response {
+pub(crate) fn without_date(mut response: Response) -> Response {
     response.headers.retain(|(name, _)| name != "date");
     response
 }
 
-pub(crate) fn json_lines(outcome: &Outcome) -> Vec<Value> {
+pub(crate) fn json_lines(outcome: &ProgramOutcome) -> Vec<Value> {
     let parse = |line| serde_json::from_str(line).expect(line);
     outcome.lines().map(parse).collect()
 }
@@ -93,20 +96,20 @@ pub(crate) fn root_and_leaf(name: &str) -> (String, String) {
 #[track_caller]
 pub(crate) fn chroot_store_with(roots: &[&str]) -> NixClient {
     let nix = NixClient::empty();
-    let to = format!("local?root={}", nix.physical("/").display());
+    let to = format!("local?root={}", nix.physical_path("/").display());
     let args = [&["copy", "--no-check-sigs", "--to", &to], roots].concat();
     NixClient::host().run_ok("nix", &args);
     nix
 }
 
 /// A `file://` cache that Nix falls back to.
-pub(crate) struct NextSubstituter(StaticCache);
+pub(crate) struct FallbackSubstituter(StaticCache);
 
-impl NextSubstituter {
-    pub(crate) fn holding(path: &str) -> NextSubstituter {
+impl FallbackSubstituter {
+    pub(crate) fn with_paths(path: &str) -> FallbackSubstituter {
         let cache = StaticCache::serve("next-1");
         cache.add(&[path], "none");
-        NextSubstituter(cache)
+        FallbackSubstituter(cache)
     }
 
     /// A Nix with an empty store that tries `url` first, and trusts `key` as well.

@@ -9,8 +9,8 @@ fn a_run_leaves_no_files_and_no_roots_of_its_own() {
     let temp = temp_dir();
     let nix = NixClient::empty();
     let path = nix.add_file("file", b"x");
-    let state = nix.physical("/nix/var/nix");
-    let others = nix.physical("/result").display().to_string();
+    let state = nix.physical_path("/nix/var/nix");
+    let others = nix.physical_path("/result").display().to_string();
     nix.run_ok("nix-store", &["--realise", &path, "--add-root", &others]);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/with-temp-dir.sh");
     let run = format!("nix-store --realise {path} --add-root $TMPDIR/result && exit 3");

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use testnet::cluster::Cluster;
-use testnet::nginx::Nginx;
+use testnet::cluster::ProcessCluster;
+use testnet::nginx::NginxServer;
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::proxy::FaultProxy;
@@ -83,7 +83,7 @@ fn two_tenants_take_the_steps_of_attics_tutorial() {
 
 #[test]
 fn the_token_of_nix_may_only_pull_and_ends_with_the_login_on_all_members() {
-    let cluster = Cluster::on_loopback(2, "").join_all();
+    let cluster = ProcessCluster::on_loopback(2, "").join_all();
     for cache in ["alice-a", "alice-b"] {
         cluster[0].run_ok(&["cache", "create", cache, "--private"]);
         cluster.wait_writable(1, cache);
@@ -110,7 +110,7 @@ fn the_token_of_nix_may_only_pull_and_ends_with_the_login_on_all_members() {
 }
 
 #[test]
-fn doctor_judges_a_path_by_the_token_that_nix_has() {
+fn doctor_checks_a_path_with_the_token_that_nix_has() {
     let node = TestNode::start();
     let token = token_of(&node, "alice");
     let alice = Workstation::logged_in(&node, &token);
@@ -217,7 +217,7 @@ fn use_warns_before_it_replaces_the_token_of_another_login() {
 
 #[test]
 fn the_team_is_not_advised_to_use_a_tenants_cache_and_is_told_if_it_does() {
-    let cluster = Cluster::on_loopback(2, "").join_all();
+    let cluster = ProcessCluster::on_loopback(2, "").join_all();
     let node = &cluster[0];
     let alice = Workstation::logged_in(node, &token_of(node, "alice"));
     let first = alice.run_ok("attic-node doctor work:").prints("no cache");
@@ -258,8 +258,8 @@ fn a_path_that_this_machine_has_pushed_to_a_tenants_cache_stays_private_on_it() 
 }
 
 #[test]
-fn a_tenant_is_told_what_only_the_owner_may_do_and_no_members_name() {
-    let cluster = Cluster::on_loopback(2, "[mesh]\nname = \"kellerrechner\"\n").join_all();
+fn a_tenant_is_told_what_only_the_operator_may_do_and_no_members_name() {
+    let cluster = ProcessCluster::on_loopback(2, "[mesh]\nname = \"kellerrechner\"\n").join_all();
     let alice = Workstation::logged_in(&cluster[0], &token_of(&cluster[0], "alice"));
     alice.run_ok("attic-node login work --set-default; attic-node cache create alice-app");
     for command in ["du", "key rotate alice-app --no-confirm"] {
@@ -313,8 +313,9 @@ fn a_token_follows_no_redirect_to_another_origin() {
     let token = token_of(&node, "alice");
     let other = FaultProxy::clean(node.address());
     let root = temp_dir();
-    let nginx =
-        |directives: String| Nginx::start([127, 0, 0, 1].into(), root.path(), None, &directives);
+    let nginx = |directives: String| {
+        NginxServer::start([127, 0, 0, 1].into(), root.path(), None, &directives)
+    };
     let target = format!("http://{}", other.address());
     let away = nginx(format!("return 307 {target}$request_uri;"));
     let alice = Workstation::new();
@@ -350,7 +351,7 @@ fn a_token_follows_no_redirect_to_another_origin() {
 
 #[test]
 fn a_push_through_a_balancer_that_changes_nodes_names_it() {
-    let cluster = Cluster::on_loopback(2, "").join_all();
+    let cluster = ProcessCluster::on_loopback(2, "").join_all();
     let token = cluster[0].issue_token("ci", &["--push", "main"]);
     let root = temp_dir();
     let [one, other] = [0, 1].map(|node| cluster[node].address());
@@ -359,7 +360,7 @@ fn a_push_through_a_balancer_that_changes_nodes_names_it() {
          location = /_node/v1/push {{ proxy_pass http://{one}; }} \
          location /_ {{ proxy_pass http://{one}; }}"
     );
-    let balancer = Nginx::start([127, 0, 0, 1].into(), root.path(), None, &directives);
+    let balancer = NginxServer::start([127, 0, 0, 1].into(), root.path(), None, &directives);
     let job = Workstation::new();
     job.build("hello", "echo hello > $out");
     job.run(&format!(
@@ -375,12 +376,12 @@ fn a_running_watch_store_takes_up_a_new_login() {
     let node = TestNode::start();
     let alice = Workstation::logged_in(&node, &node.issue_token("old", &["--push=main"]));
     let next = node.issue_token("new", &["--push=main"]);
-    let owner = format!("attic-node --data-dir {}", node.data_dir().display());
+    let operator = format!("attic-node --data-dir {}", node.data_dir().display());
     alice.build("first", "echo > $out");
     alice.run_ok(&format!(
         "mkfifo log; attic-node watch-store work:main 2> log & exec 3< log; read started <&3
          attic-node login work http://{} {next}
-         {owner} token revoke --sub old --no-confirm
+         {operator} token revoke --sub old --no-confirm
          nix-build --no-substitute -E '{}'
          kill $!; wait $!",
         node.address(),
@@ -390,7 +391,7 @@ fn a_running_watch_store_takes_up_a_new_login() {
 }
 
 #[test]
-fn a_tenant_who_sets_a_quota_is_sent_to_the_owner() {
+fn a_tenant_who_sets_a_quota_is_sent_to_the_operator() {
     let node = TestNode::start();
     Workstation::logged_in(&node, &token_of(&node, "alice"))
         .run("attic-node cache create work:alice-app --quota 1GiB")

@@ -5,19 +5,19 @@ use std::net::TcpListener;
 use std::os::unix::fs::chown;
 use std::sync::Arc;
 
-use testnet::netns::{Namespace, Netns};
+use testnet::netns::{NetnsHandle, NetworkNamespace};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::sys::{NOBODY, dir_of_nobody, temp_dir};
 
 use crate::docs::example;
 
 /// A machine on which the default ports are free.
-fn machine() -> Netns {
-    Netns::inside(&Arc::new(Namespace::new("trial")))
+fn machine() -> NetnsHandle {
+    NetnsHandle::inside(&Arc::new(NetworkNamespace::new("trial")))
 }
 
-fn take_port(machine: &Netns, port: u16) -> TcpListener {
+fn take_port(machine: &NetnsHandle, port: u16) -> TcpListener {
     machine.enter(|| TcpListener::bind(("0.0.0.0", port)).unwrap())
 }
 
@@ -29,7 +29,7 @@ fn port_for_members(node: &TestNode) -> u16 {
 }
 
 /// Pastes the trial on a terminal, as a user whom Nix does not trust. `folder` has the program.
-fn run_trial(machine: &Netns, folder: &str) -> Outcome {
+fn run_trial(machine: &NetnsHandle, folder: &str) -> ProgramOutcome {
     let dir = temp_dir();
     let home = dir_of_nobody(dir.path(), "home");
     let clone = dir.path().join("clone");

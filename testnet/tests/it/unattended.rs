@@ -18,7 +18,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
 use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
@@ -59,7 +59,7 @@ fn a_fetch_saves_the_time_of_its_build_once() {
     node.push(&[&untimed]).succeeds();
     let savings = |node: &TestNode| node.status().savings.expect("a current node");
 
-    node.read_whole(&slow);
+    node.read_complete(&slow);
     let tail = Request::get(&node.nar_target(&slow))
         .header("user-agent", "curl/8 Nix/2.24")
         .header("range", "bytes=10-");
@@ -239,10 +239,10 @@ fn a_build_machine_joins_builds_pushes_and_leaves() {
     let (invite, _) = invite.split_once('`').expect("an end");
     let invite: Vec<&str> = invite.split_whitespace().collect();
 
-    let mut cluster = Cluster::new(1);
+    let mut cluster = ProcessCluster::new(1);
     let network = cluster.network();
     let host = network.add_host();
-    let nix = NixClient::host().at(network.place(host));
+    let nix = NixClient::host().in_netns(network.netns(host));
     let nix = nix.unset("substituters").unset("trusted-public-keys");
     let flake = temp_dir();
     let now = unix_time().as_nanos();
@@ -266,7 +266,7 @@ fn a_build_machine_joins_builds_pushes_and_leaves() {
     let result = fs::read_link(flake.path().join("result")).expect("it was built");
     let result = result.display().to_string();
     let node = &cluster[0];
-    node.read_whole(&result);
+    node.read_complete(&result);
     until("the machine to be gone", || cluster.connected(0).is_empty());
 }
 
@@ -323,7 +323,7 @@ fn the_hook_is_not_led_astray_by_links() {
 fn add_build(nix: &NixClient, name: &str) -> String {
     let host = NixClient::host();
     let path = fresh_path(&host, name);
-    let to = format!("local?root={}", nix.physical("/").display());
+    let to = format!("local?root={}", nix.physical_path("/").display());
     host.run_ok("nix", &["copy", "--no-check-sigs", "--to", &to, &path]);
     path
 }
@@ -333,7 +333,7 @@ fn new_store_paths_are_pushed_automatically() {
     let node = TestNode::start();
     let nix = NixClient::empty();
     nix.add_file("watching-before", b"before");
-    let root = nix.physical("/").display().to_string();
+    let root = nix.physical_path("/").display().to_string();
     let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
     watch.wait_for_stderr("Pushing new store paths");
     let path = add_build(&nix, "watching-new");
@@ -346,7 +346,7 @@ fn a_stopped_watcher_pushes_the_last_paths_or_fails_and_names_them() {
     let mut node = TestNode::start();
     let nix = NixClient::empty();
     nix.add_file("before", b"before");
-    let root = nix.physical("/").display().to_string();
+    let root = nix.physical_path("/").display().to_string();
     let watch = |node: &TestNode| {
         let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
         watch.wait_for_stderr("Pushing new store paths");
@@ -369,7 +369,7 @@ fn a_second_signal_stops_a_watcher_at_once() {
     let node = TestNode::start();
     let nix = NixClient::empty();
     nix.add_file("before", b"before");
-    let root = nix.physical("/").display().to_string();
+    let root = nix.physical_path("/").display().to_string();
     let watcher = node.cli().start(&["watch-store", "main", "--store", &root]);
     watcher.wait_for_stderr("Pushing new store paths");
     node.freeze();
@@ -388,7 +388,7 @@ fn a_watcher_reports_liveness_and_backlog() {
     nix.add_file("watching-earlier", b"earlier");
     let dir = temp_dir();
     let file = dir.path().join("watcher.prom");
-    let [root, metrics] = [&nix.physical("/"), &file].map(|path| path.display().to_string());
+    let [root, metrics] = [&nix.physical_path("/"), &file].map(|path| path.display().to_string());
     let watch = node.cli().start(&[
         "watch-store",
         "main",
@@ -397,7 +397,7 @@ fn a_watcher_reports_liveness_and_backlog() {
         "--metrics-file",
         &metrics,
     ]);
-    let wait = |what: &str, wanted: &dyn Fn([u64; 3]) -> bool| {
+    let wait = |what: &str, is_expected: &dyn Fn([u64; 3]) -> bool| {
         eventually(what, Duration::from_secs(120), || {
             let text = fs::read_to_string(&file).ok()?;
             let gauge = |name: &str| {
@@ -408,7 +408,7 @@ fn a_watcher_reports_liveness_and_backlog() {
             };
             let seen = gauge("last_seen_timestamp_seconds");
             let pushed_until = gauge("pushed_until_timestamp_seconds");
-            wanted([seen, pushed_until, gauge("waiting_paths")]).then_some(seen)
+            is_expected([seen, pushed_until, gauge("waiting_paths")]).then_some(seen)
         })
     };
     let start = wait("nothing to wait", &|[seen, pushed_until, waiting]| {

@@ -5,16 +5,16 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient, random_path};
+use testnet::nix::{NixClient, NixKeyPair, random_path};
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::proxy::{Fault, FaultProxy, Head};
+use testnet::proxy::{FaultProxy, ProxyFault, RequestHead};
 use testnet::static_cache::StaticCache;
 use testnet::sys::hash_part;
 
-use crate::support::{NextSubstituter, fetch_verified, narinfo_status};
+use crate::support::{FallbackSubstituter, fetch_verified, narinfo_status};
 
 mod fetch_ahead;
 pub(crate) mod long;
@@ -66,7 +66,7 @@ fn assert_downloads(proxy: &FaultProxy, count: usize) {
     assert_eq!(proxy.requests("/nar/").len(), count, "{:#?}", proxy.log());
 }
 
-fn is_nar(head: &Head) -> bool {
+fn is_nar(head: &RequestHead) -> bool {
     head.target.contains("/nar/")
 }
 
@@ -110,7 +110,7 @@ fn paths_of_two_upstreams_come_through_the_node_once() {
 #[test]
 fn a_path_signed_with_an_unknown_key_is_refused() {
     let (upstream, path) = upstream_with("mirror-unknown-key", 1 << 20, "xz");
-    let other = KeyPair::generate("upstream-1");
+    let other = NixKeyPair::generate("upstream-1");
     let proxy = FaultProxy::clean(upstream.address());
     let node = TestNode::with_config(&config(&[(&proxy, &*other.public)]));
     assert_eq!(narinfo_status(&node, &path), 404);
@@ -138,7 +138,7 @@ fn status_counts_upstream_hits() {
 /// and the log report it.
 #[test]
 fn an_upstream_for_a_missing_cache_is_reported() {
-    let key = KeyPair::generate("upstream-1").public;
+    let key = NixKeyPair::generate("upstream-1").public;
     let node = TestNode::with_config(&format!(
         "[[upstream]]\nurl = \"http://127.0.0.1:9\"\npublic-keys = [\"{key}\"]\n\
          caches = [\"mian\", \"main\"]\n"
@@ -162,9 +162,9 @@ fn an_upstream_for_a_missing_cache_is_reported() {
 }
 
 /// Two nodes, of which the first has fetched `path` from `upstream`, and the second knows that.
-fn after_first_fetch(upstream: &StaticCache, proxy: &FaultProxy, path: &str) -> Cluster {
+fn after_first_fetch(upstream: &StaticCache, proxy: &FaultProxy, path: &str) -> ProcessCluster {
     let config = config(&[(proxy, &*upstream.key.public)]);
-    let cluster = Cluster::on_loopback(2, &config).join_all();
+    let cluster = ProcessCluster::on_loopback(2, &config).join_all();
     nix(&cluster[0], &[upstream]).realise(&[path]).succeeds();
     assert_downloads(proxy, 1);
     // Until the announcement arrives, the second node would use the upstream too.
@@ -177,11 +177,11 @@ fn after_first_fetch(upstream: &StaticCache, proxy: &FaultProxy, path: &str) -> 
 }
 
 #[test]
-fn the_second_node_of_a_cluster_asks_the_upstream_for_no_compressed_nar() {
+fn the_second_node_of_a_cluster_requests_no_compressed_nar_from_the_upstream() {
     let (upstream, path) = upstream_with("mirror-second-node", 5 << 20, "xz");
     let proxy = FaultProxy::clean(upstream.address());
     let cluster = after_first_fetch(&upstream, &proxy, &path);
-    cluster[1].read_whole(&path);
+    cluster[1].read_complete(&path);
     assert_downloads(&proxy, 1);
 }
 
@@ -191,7 +191,7 @@ fn the_nix_of_the_second_node_needs_no_byte_from_the_upstream() {
     let (upstream, path) = upstream_with("mirror-second-nix", 5 << 20, "xz");
     let has_sent = AtomicBool::new(false);
     let proxy = FaultProxy::new(upstream.address(), move |head| {
-        Fault::Hold.when(is_nar(head) && has_sent.swap(true, Ordering::Relaxed))
+        ProxyFault::Hold.when(is_nar(head) && has_sent.swap(true, Ordering::Relaxed))
     });
     let cluster = after_first_fetch(&upstream, &proxy, &path);
     fetch_verified(&nix(&cluster[1], &[&upstream]), &[&path]);
@@ -272,9 +272,9 @@ fn an_upstream_rebuild_does_not_change_an_old_url() {
 
 /// A dead upstream gets one request, however many paths are looked up.
 #[test]
-fn a_dead_upstream_is_asked_once() {
+fn a_dead_upstream_is_queried_once() {
     let upstream = StaticCache::serve("upstream-1");
-    let dead = FaultProxy::new(upstream.address(), |_| Fault::Hold);
+    let dead = FaultProxy::new(upstream.address(), |_| ProxyFault::Hold);
     let config = config(&[(&dead, &*upstream.key.public)]);
     let node = TestNode::with_config(&config);
     for number in 0..20 {
@@ -292,8 +292,8 @@ fn a_dead_upstream_is_asked_once() {
 #[test]
 fn a_late_look_up_is_not_waited_for_again() {
     let upstream = StaticCache::serve("upstream-1");
-    let dead = FaultProxy::new(upstream.address(), |_| Fault::Hold);
-    let measure = FaultProxy::new(upstream.address(), |_| Fault::Hold);
+    let dead = FaultProxy::new(upstream.address(), |_| ProxyFault::Hold);
+    let measure = FaultProxy::new(upstream.address(), |_| ProxyFault::Hold);
     let key = &upstream.key.public;
     let table = |proxy: &FaultProxy, cache: &str| {
         let address = proxy.address();
@@ -334,9 +334,9 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
     let [moving, hanging] = ["stop-moving", "stop-hanging"].map(|name| random_path(name, LEN));
     upstream.add(&[&moving, &hanging], "none");
     let file = upstream.nar_file(&hanging);
-    let held = file.file_name().expect("a file").display().to_string();
+    let stalled = file.file_name().expect("a file").display().to_string();
     let proxy = FaultProxy::new(upstream.address(), move |head| {
-        Fault::Hold.when(head.target.contains(&held))
+        ProxyFault::Hold.when(head.target.contains(&stalled))
     });
     let config = config(&[(&proxy, &*upstream.key.public)]).replace("\"3s\"", "\"10m\"");
     let config = format!("[http]\nshutdown-timeout = \"10m\"\n{config}");
@@ -357,8 +357,8 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
             reading.read_to_end(&mut rest).map(|_| rest.len())
         });
         assert!(node.stop().success());
-        let answer = waiting.join().expect("no panic").expect("an answer");
-        assert_eq!(answer.status, 404);
+        let response = waiting.join().expect("no panic").expect("an answer");
+        assert_eq!(response.status, 404);
         let read = reading.join().expect("no panic").expect("read the rest");
         assert!(some.len() + read > LEN, "{read} bytes");
     });
@@ -375,8 +375,8 @@ fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
     rebuilt("mirror-bad-download", 2 << 20);
     good.add(&[&path], "none");
     let file = bad.nar_file(&path);
-    let whole = fs::read(&file).expect("read a NAR");
-    let mut flipped = whole.clone();
+    let intact = fs::read(&file).expect("read a NAR");
+    let mut flipped = intact.clone();
     flipped[1 << 20] ^= 16;
     let [first, second] = [&bad, &good].map(|upstream| FaultProxy::clean(upstream.address()));
     for gives in [Some(flipped), None] {
@@ -396,7 +396,7 @@ fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
         let alone = TestNode::with_config(&format!("{forgets}{}", config(&both[..1])));
         let unlucky = nix(&alone, &[&bad]);
         unlucky.realise(&[&path]).fails();
-        fs::write(&file, &whole).expect("write a NAR");
+        fs::write(&file, &intact).expect("write a NAR");
         until("the upstream to be used again", || {
             narinfo_status(&alone, &path) == 200
         });
@@ -409,7 +409,9 @@ fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
 #[test]
 fn many_clients_at_once_are_one_download() {
     let (upstream, path) = upstream_with("clients-one-download", 8 << 20, "none");
-    let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
+    let proxy = FaultProxy::new(upstream.address(), |head| {
+        ProxyFault::Hold.when(is_nar(head))
+    });
     let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
     assert_eq!(narinfo_status(&node, &path), 200);
     let target = node.nar_target(&path);
@@ -429,9 +431,9 @@ fn many_clients_at_once_are_one_download() {
         leaving.read_exact(&mut some).expect("read something");
         drop(leaving);
         for client in clients {
-            let answer = client.join().expect("no panic").expect("an answer");
-            assert!(answer.status == 200 && answer.complete);
-            assert!(answer.body.len() > 8 << 20);
+            let response = client.join().expect("no panic").expect("an answer");
+            assert!(response.status == 200 && response.complete);
+            assert!(response.body.len() > 8 << 20);
         }
     });
     assert_downloads(&proxy, 1);
@@ -441,22 +443,22 @@ fn many_clients_at_once_are_one_download() {
 /// fallback.
 #[test]
 fn no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
-    type Decide = fn(&Head) -> Fault;
-    let rows: [(&str, Decide); 9] = [
-        ("500", |_| Fault::Status(500)),
-        ("503", |_| Fault::Status(503)),
-        ("429", |_| Fault::Status(429)),
-        ("closed", |_| Fault::Close),
-        ("hanging", |_| Fault::Hold),
-        ("nar 404", |head| Fault::Status(404).when(is_nar(head))),
-        ("nar 500", |head| Fault::Status(500).when(is_nar(head))),
-        ("nar hanging", |head| Fault::Hold.when(is_nar(head))),
+    type FaultChooser = fn(&RequestHead) -> ProxyFault;
+    let rows: [(&str, FaultChooser); 9] = [
+        ("500", |_| ProxyFault::Status(500)),
+        ("503", |_| ProxyFault::Status(503)),
+        ("429", |_| ProxyFault::Status(429)),
+        ("closed", |_| ProxyFault::Close),
+        ("hanging", |_| ProxyFault::Hold),
+        ("nar 404", |head| ProxyFault::Status(404).when(is_nar(head))),
+        ("nar 500", |head| ProxyFault::Status(500).when(is_nar(head))),
+        ("nar hanging", |head| ProxyFault::Hold.when(is_nar(head))),
         ("nar always cut", |head| {
-            Fault::CutAnswer(70_000).when(is_nar(head))
+            ProxyFault::CutAnswer(70_000).when(is_nar(head))
         }),
     ];
     let (upstream, path) = upstream_with("fallback-upstream-faults", 3 << 20, "xz");
-    let next = NextSubstituter::holding(&path);
+    let next = FallbackSubstituter::with_paths(&path);
     for (name, decide) in rows {
         let proxy = FaultProxy::new(upstream.address(), decide);
         let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
@@ -478,7 +480,7 @@ fn a_cut_download_is_resumed_and_the_build_does_not_see_it() {
         let (upstream, path) = upstream_with("fallback-resumed", 6 << 20, compression);
         let proxy = FaultProxy::new(upstream.address(), |head| {
             let cuts = is_nar(head) && head.number < 4;
-            Fault::CutAnswer(1 << 20).when(cuts)
+            ProxyFault::CutAnswer(1 << 20).when(cuts)
         });
         let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
         let nix = nix(&node, &[&upstream]);
@@ -498,7 +500,7 @@ fn a_cut_download_is_resumed_and_the_build_does_not_see_it() {
 fn a_corrupt_or_changed_nar_never_gets_into_a_store() {
     for compression in ["none", "xz", "zstd"] {
         let (upstream, path) = upstream_with("fallback-corrupt", 4 << 20, compression);
-        let next = NextSubstituter::holding(&path);
+        let next = FallbackSubstituter::with_paths(&path);
         let file = upstream.nar_file(&path);
         let mut bytes = fs::read(&file).expect("read a NAR");
         let middle = bytes.len() / 2;

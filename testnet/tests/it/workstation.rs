@@ -6,7 +6,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::sys::temp_dir;
 
 pub(crate) struct Workstation(TempDir);
@@ -37,7 +37,7 @@ impl Workstation {
 
     /// Runs a shell script in the home, with a `/nix` of its own.
     #[track_caller]
-    pub(crate) fn run(&self, script: &str) -> Outcome {
+    pub(crate) fn run(&self, script: &str) -> ProgramOutcome {
         let path = format!(
             "{}:{}",
             program::attic_node().with_file_name("").display(),
@@ -61,7 +61,7 @@ impl Workstation {
     }
 
     #[track_caller]
-    pub(crate) fn run_ok(&self, script: &str) -> Outcome {
+    pub(crate) fn run_ok(&self, script: &str) -> ProgramOutcome {
         self.run(script).succeeds()
     }
 

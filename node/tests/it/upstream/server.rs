@@ -13,11 +13,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::harness::{Sample, signed};
+use crate::harness::{SamplePath, signed};
 
 /// How the server handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Behaviour {
+pub(crate) enum ResponseBehaviour {
     Serve,
     Status(u16),
     /// Answers 429 with this `Retry-After`.
@@ -25,7 +25,7 @@ pub(crate) enum Behaviour {
     Hang,
     /// Closes the connection after this many body bytes.
     CutAfter(usize),
-    /// Sends this many bytes, then trickles the rest until [`Server::open`].
+    /// Sends this many bytes, then trickles the rest until [`FakeUpstream::open`].
     DripAfter(usize),
     /// The file is sent whole whatever range is asked for.
     IgnoreRange,
@@ -34,20 +34,20 @@ pub(crate) enum Behaviour {
 }
 
 /// A running upstream, ended when dropped.
-pub(crate) struct Server {
+pub(crate) struct FakeUpstream {
     address: SocketAddr,
     key: SecretKey,
-    shared: Arc<Shared>,
+    shared: Arc<UpstreamState>,
     task: JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct UpstreamState {
     files: Mutex<BTreeMap<String, Vec<u8>>>,
     /// `Content-CompressionFormat` by file.
     codings: Mutex<BTreeMap<String, String>>,
     /// Scripted behaviour by target substring, one entry per request. The last entry repeats.
-    behaviour: Mutex<HashMap<&'static str, Vec<Behaviour>>>,
+    behaviour: Mutex<HashMap<&'static str, Vec<ResponseBehaviour>>>,
     log: Mutex<Vec<LoggedRequest>>,
     open: watch::Sender<bool>,
 }
@@ -59,20 +59,20 @@ pub(crate) struct LoggedRequest {
     pub(crate) range: Option<String>,
 }
 
-impl Drop for Server {
+impl Drop for FakeUpstream {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Server {
+impl FakeUpstream {
     /// An empty cache that signs with a key of this name.
-    pub(crate) async fn start(key: &str) -> Server {
+    pub(crate) async fn start(key: &str) -> FakeUpstream {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(UpstreamState::default());
         let task = tokio::spawn(accept(listener, Arc::clone(&shared)));
-        Server {
+        FakeUpstream {
             address,
             key: SecretKey::generate(key, *blake3::hash(key.as_bytes()).as_bytes()).unwrap(),
             shared,
@@ -95,12 +95,12 @@ impl Server {
         format!("http://{}/c/", self.address)
     }
 
-    pub(crate) fn add(&self, sample: &Sample, compression: Compression) {
+    pub(crate) fn add(&self, sample: &SamplePath, compression: Compression) {
         self.add_as(sample, &sample.nar, compression);
     }
 
     /// Adds a path but serves `nar` in place of its real NAR.
-    pub(crate) fn add_as(&self, sample: &Sample, nar: &[u8], compression: Compression) {
+    pub(crate) fn add_as(&self, sample: &SamplePath, nar: &[u8], compression: Compression) {
         let file = compress(nar, compression);
         let narinfo = self.narinfo(sample, &file, compression);
         self.put(&narinfo.url, file);
@@ -111,7 +111,7 @@ impl Server {
     /// The signed narinfo for a path.
     pub(crate) fn narinfo(
         &self,
-        sample: &Sample,
+        sample: &SamplePath,
         file: &[u8],
         compression: Compression,
     ) -> NarInfo {
@@ -133,7 +133,7 @@ impl Server {
     }
 
     /// Scripts successive requests whose target contains `text`.
-    pub(crate) fn behaviour(&self, text: &'static str, behaviour: &[Behaviour]) {
+    pub(crate) fn behaviour(&self, text: &'static str, behaviour: &[ResponseBehaviour]) {
         let mut all = self.shared.behaviour.lock().unwrap();
         all.insert(text, behaviour.iter().rev().copied().collect());
     }
@@ -146,21 +146,21 @@ impl Server {
     /// The requests so far whose target contains a text.
     pub(crate) fn requests(&self, text: &str) -> Vec<LoggedRequest> {
         let log = self.shared.log.lock().unwrap();
-        let of = log.iter().filter(|asked| asked.target.contains(text));
+        let of = log.iter().filter(|request| request.target.contains(text));
         of.cloned().collect()
     }
 }
 
-async fn accept(listener: TcpListener, shared: Arc<Shared>) {
+async fn accept(listener: TcpListener, shared: Arc<UpstreamState>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let shared = Arc::clone(&shared);
         // An error means the client disconnected.
-        tokio::spawn(async move { drop(answer(stream, &shared).await) });
+        tokio::spawn(async move { drop(respond(stream, &shared).await) });
     }
 }
 
-async fn answer(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
+async fn respond(mut stream: TcpStream, shared: &UpstreamState) -> std::io::Result<()> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await?);
@@ -180,50 +180,52 @@ async fn answer(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
     let behaviour = shared.next_behaviour(&target);
     let name = target.split('?').next().unwrap();
     let file = shared.files.lock().unwrap().get(name).cloned();
-    let (status, whole) = match (behaviour, file) {
-        (Behaviour::Redirect, _) => (302, Vec::new()),
-        (Behaviour::Hang, _) => std::future::pending().await,
-        (Behaviour::Status(status), _) => (status, Vec::new()),
-        (Behaviour::Throttle(_), _) => (429, Vec::new()),
+    let (status, contents) = match (behaviour, file) {
+        (ResponseBehaviour::Redirect, _) => (302, Vec::new()),
+        (ResponseBehaviour::Hang, _) => std::future::pending().await,
+        (ResponseBehaviour::Status(status), _) => (status, Vec::new()),
+        (ResponseBehaviour::Throttle(_), _) => (429, Vec::new()),
         (_, Some(file)) => (200, file),
         (_, None) => (404, Vec::new()),
     };
-    let etag = format!("\"{}\"", blake3::hash(&whole).to_hex());
+    let etag = format!("\"{}\"", blake3::hash(&contents).to_hex());
     let begin: Option<usize> = range
-        .filter(|_| behaviour != Behaviour::IgnoreRange)
+        .filter(|_| behaviour != ResponseBehaviour::IgnoreRange)
         .filter(|_| header("if-range").is_none_or(|tag| tag == etag))
         .map(|range| range["bytes=".len()..range.len() - 1].parse().unwrap());
     let (status, mut extra) = match begin {
         Some(begin) => {
-            let range = format!("{begin}-{}/{}", whole.len() - 1, whole.len());
+            let range = format!("{begin}-{}/{}", contents.len() - 1, contents.len());
             (206, format!("Content-Range: bytes {range}\r\n"))
         }
-        None if behaviour == Behaviour::Redirect => {
+        None if behaviour == ResponseBehaviour::Redirect => {
             (status, format!("Location: {target}?moved\r\n"))
         }
         None => (status, String::new()),
     };
-    if let Behaviour::Throttle(seconds) = behaviour {
+    if let ResponseBehaviour::Throttle(seconds) = behaviour {
         extra += &format!("Retry-After: {seconds}\r\n");
     }
     if let Some(coding) = shared.codings.lock().unwrap().get(name) {
         extra += &format!("Content-Encoding: {coding}\r\n");
     }
-    let body = &whole[begin.unwrap_or(0)..];
+    let body = &contents[begin.unwrap_or(0)..];
     let len = body.len();
     let head = format!(
         "HTTP/1.1 {status} x\r\nContent-Length: {len}\r\nETag: {etag}\r\nConnection: close\r\n{extra}\r\n"
     );
     stream.write_all(head.as_bytes()).await?;
     match behaviour {
-        Behaviour::CutAfter(bytes) => stream.write_all(&body[..bytes.min(len)]).await?,
-        Behaviour::DripAfter(bytes) => drip(&mut stream, body, bytes, &shared.open).await?,
+        ResponseBehaviour::CutAfter(bytes) => stream.write_all(&body[..bytes.min(len)]).await?,
+        ResponseBehaviour::DripAfter(bytes) => {
+            trickle(&mut stream, body, bytes, &shared.open).await?
+        }
         _ => stream.write_all(body).await?,
     }
     stream.shutdown().await
 }
 
-async fn drip(
+async fn trickle(
     stream: &mut TcpStream,
     body: &[u8],
     at: usize,
@@ -244,13 +246,13 @@ async fn drip(
     stream.write_all(&left).await
 }
 
-impl Shared {
-    fn next_behaviour(&self, target: &str) -> Behaviour {
+impl UpstreamState {
+    fn next_behaviour(&self, target: &str) -> ResponseBehaviour {
         let mut all = self.behaviour.lock().unwrap();
         match all.iter_mut().find(|(text, _)| target.contains(**text)) {
             Some((_, left)) if left.len() > 1 => left.pop().unwrap(),
             Some((_, left)) => left[0],
-            None => Behaviour::Serve,
+            None => ResponseBehaviour::Serve,
         }
     }
 }

@@ -3,12 +3,12 @@
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{Attachment, Record};
 
-use super::Author;
+use super::CacheWriter;
 use crate::cluster::{del, path_hash};
 
 #[test]
 fn a_checkpoint_keeps_the_newest_attachments_of_live_paths() {
-    for mut author in Author::public_and_private() {
+    for mut author in CacheWriter::public_and_private() {
         let cache = author.cluster.cache();
         author.append(Record::Path(author.cluster.path(7)));
         let removed = author.writer.next_dot();
@@ -28,7 +28,7 @@ fn a_checkpoint_keeps_the_newest_attachments_of_live_paths() {
 
 #[test]
 fn an_attachment_of_a_reader_does_not_count() {
-    let [mut author, _] = Author::public_and_private();
+    let [mut author, _] = CacheWriter::public_and_private();
     author.append(Record::Path(author.cluster.path(7)));
     let (mut directory, mut log) = author.compacted();
     let segment = author.cluster.newcomer(2).append(&[
@@ -40,7 +40,7 @@ fn an_attachment_of_a_reader_does_not_count() {
     assert_eq!(found.unwrap(), []);
 }
 
-fn build_log(author: &Author, path: u32, text: &str) -> Attachment {
+fn build_log(author: &CacheWriter, path: u32, text: &str) -> Attachment {
     Attachment {
         cache: author.cluster.cache(),
         path: path_hash(path),

@@ -16,8 +16,8 @@ use attic_p2p::signed::Signed;
 use attic_store::NarHash;
 
 use super::jobs::{day, presence};
-use super::{CLUSTER, Fold, fold, touch};
-use crate::cluster::{Writer, del, node, path_hash};
+use super::{CLUSTER, DirectoryFixture, fold, touch};
+use crate::cluster::{TestLogWriter, del, node, path_hash};
 
 #[test]
 fn live_records_outlast_their_job_with_their_times() {
@@ -43,15 +43,15 @@ fn live_records_outlast_their_job_with_their_times() {
     let job = job(&records);
     let mut admin = admin();
     let mut fold = fold(&[&admin, &member, &job]);
-    assert!(inherit(&mut fold, &mut admin));
+    assert!(write_repeats(&mut fold, &mut admin));
     fold.append(&mut admin, forget(&CLUSTER.key));
 
     assert_eq!(fold.log.range(job.node()), None);
     assert!(matches!(
-        fold.take(&job.segments[0]),
+        fold.apply(&job.segments[0]),
         Err(Rejection::Revoked)
     ));
-    let Fold { directory, log } = &fold;
+    let DirectoryFixture { directory, log } = &fold;
     let (_, path) = directory.path(log, cache, path_hash(7)).unwrap().unwrap();
     assert_eq!(
         (path.origin, path.used_at),
@@ -115,7 +115,7 @@ fn a_record_that_cannot_be_repeated_keeps_the_log() {
         admin.append(of_admin.as_slice());
         let mut fold = fold(&[&admin, &job(&[of_job])]);
         let end = admin.next_dot();
-        assert!(!inherit(&mut fold, &mut admin), "{case}");
+        assert!(!write_repeats(&mut fold, &mut admin), "{case}");
         assert_eq!(admin.next_dot(), end, "{case}");
     }
 }
@@ -135,7 +135,7 @@ fn records_that_a_job_had_no_right_to_write_are_not_repeated() {
     ]);
     let mut fold = fold(&[&admin, &job]);
     let end = admin.next_dot();
-    assert!(inherit(&mut fold, &mut admin));
+    assert!(write_repeats(&mut fold, &mut admin));
     assert_eq!(admin.next_dot(), end);
 }
 
@@ -145,9 +145,9 @@ fn a_durable_path_keeps_its_job_until_the_repeat_is_durable() {
     admin.append(&[Record::Durable(vec![first_of_job()])]);
     let mut fold = fold(&[&admin, &job(&[push(7)])]);
     let repeat = admin.next_dot();
-    assert!(!inherit(&mut fold, &mut admin));
+    assert!(!write_repeats(&mut fold, &mut admin));
     fold.append(&mut admin, Record::Durable(vec![repeat]));
-    assert!(inherit(&mut fold, &mut admin));
+    assert!(write_repeats(&mut fold, &mut admin));
     fold.append(&mut admin, forget(&CLUSTER.key));
     let liveness = |dot| fold.directory.liveness(&fold.log, dot).unwrap();
     assert_eq!(
@@ -160,11 +160,11 @@ fn a_durable_path_keeps_its_job_until_the_repeat_is_durable() {
 fn a_removal_that_missed_the_repeat_ends_it() {
     let mut admin = admin();
     let mut fold = fold(&[&admin, &job(&[push(7)])]);
-    assert!(inherit(&mut fold, &mut admin));
+    assert!(write_repeats(&mut fold, &mut admin));
     fold.append(&mut admin, forget(&CLUSTER.key));
     let mut sleeper = CLUSTER.writer(3);
     sleeper.append(&[tombstone(7), del(vec![first_of_job()])]);
-    fold.take_all(sleeper.segments.iter());
+    fold.apply_all(sleeper.segments.iter());
     assert!(!fold.has(7));
 }
 
@@ -194,7 +194,7 @@ fn a_restart_or_a_journal_brings_back_neither_a_job_nor_its_removed_path() {
     let mut admin = admin();
     admin.append(&[del(vec![first_of_job()])]);
     admin.append(&[forget(&CLUSTER.key)]);
-    let Fold { directory, mut log } = fold(&[&admin, &job]);
+    let DirectoryFixture { directory, mut log } = fold(&[&admin, &job]);
     assert_eq!(CLUSTER.load(&mut log).digest(), directory.digest());
     for segment in &job.segments {
         log.append(job.node(), segment.head().seq, segment.bytes().clone())
@@ -223,12 +223,12 @@ fn a_checkpoint_omits_a_removal_only_if_it_waits_for_the_end_of_the_job() {
             .collect();
         entries.extend(all.live(writer.node()));
         writer.checkpoint(&entries);
-        all.take_all(writer.segments.iter());
+        all.apply_all(writer.segments.iter());
     }
     assert_eq!(all.live(member.node()), []);
     let mut sleeper = fold(&[&self::admin(), &job, &member]);
     assert!(!sleeper.has(7));
-    sleeper.take_all(admin.segments.iter());
+    sleeper.apply_all(admin.segments.iter());
     assert_eq!(sleeper.directory.digest(), all.directory.digest());
 }
 
@@ -254,7 +254,7 @@ fn a_job_ends_after_its_certificate_and_the_last_older_member() {
 }
 
 #[test]
-fn a_killed_job_ends_when_every_member_was_heard_since() {
+fn a_killed_job_ends_once_every_member_has_sent_a_later_heartbeat() {
     let mut sleeper = CLUSTER.writer(3);
     sleeper.append(&[presence(0, false)]);
     let mut fold = fold(&[&admin(), &sleeper, &job(&[])]);
@@ -264,8 +264,8 @@ fn a_killed_job_ends_when_every_member_was_heard_since() {
 }
 
 /// Writes the repeats, and returns whether the job can go then.
-fn inherit(fold: &mut Fold, admin: &mut Writer) -> bool {
-    let review = |fold: &Fold, repeats: &mut RecordsToRepeat| {
+fn write_repeats(fold: &mut DirectoryFixture, admin: &mut TestLogWriter) -> bool {
+    let review = |fold: &DirectoryFixture, repeats: &mut RecordsToRepeat| {
         fold.directory
             .collect_repeats(&fold.log, node(1), node(JOB), repeats)
             .unwrap()
@@ -289,7 +289,7 @@ fn inherit(fold: &mut Fold, admin: &mut Writer) -> bool {
     review(fold, &mut RecordsToRepeat::default())
 }
 
-fn admin() -> Writer {
+fn admin() -> TestLogWriter {
     let mut admin = CLUSTER.newcomer(1);
     admin.append(&[
         Record::Member(CLUSTER.certificate_as(Role::Keeper, 1, Scopes::all())),
@@ -299,7 +299,7 @@ fn admin() -> Writer {
     admin
 }
 
-fn job(records: &[Record]) -> Writer {
+fn job(records: &[Record]) -> TestLogWriter {
     let mut job = CLUSTER.writer(JOB);
     job.append(&[presence(0, true)]);
     for record in records.chunks(1) {

@@ -7,7 +7,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{DepartureRecord, Pin, Record};
 use attic_p2p::signed::Signed;
 
-use super::{CLUSTER, Fold, fold};
+use super::{CLUSTER, DirectoryFixture, fold};
 use crate::cluster::{del, node};
 
 #[test]
@@ -57,13 +57,13 @@ fn a_checkpoint_drops_a_certificate_that_allowed_no_more() {
     let mut member = CLUSTER.writer(1);
     let renewed = later_certificate(Scopes::all());
     member.append(&[Record::Member(renewed.clone())]);
-    let Fold { directory, log } = fold(&[&member]);
+    let DirectoryFixture { directory, log } = fold(&[&member]);
     let live = directory.live_records(node(1), &log).unwrap();
     assert_eq!(live.preamble(&renewed), [Record::Member(renewed)]);
 }
 
 #[track_caller]
-fn assert_work_without_rights(fold: &Fold) {
+fn assert_work_without_rights(fold: &DirectoryFixture) {
     let directory = &fold.directory;
     assert!(directory.cache_by_name(&"main".parse().unwrap()).is_some());
     assert_eq!([fold.has(7), fold.has(8)], [true, false]);

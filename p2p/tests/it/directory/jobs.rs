@@ -44,7 +44,7 @@ fn a_log_is_taken_after_more_than_65_536_nodes() {
 }
 
 #[test]
-fn grants_to_many_jobs_crowd_out_no_other_record() {
+fn grants_to_many_jobs_displace_no_other_record() {
     let mut owner = CLUSTER.writer(1);
     let grants = vec![CLUSTER.read_grant(2, 1, CLUSTER.owner()); 100];
     for _ in 0..42 {

@@ -13,21 +13,21 @@ use attic_p2p::record::{
     Abilities, CopyPolicy, MemberPresence, PathOrigin, PromiseRecord, Record, VersionTag,
 };
 
-use super::{CLUSTER, Fold, fold};
-use crate::cluster::{Writer, node, path_hash, tag};
+use super::{CLUSTER, DirectoryFixture, fold};
+use crate::cluster::{TestLogWriter, node, path_hash, tag};
 
 #[test]
 fn the_pushes_of_one_day_go_to_one_member() {
-    let mut office = Office::new();
-    let asked: BTreeSet<NodeId> = (0..24)
+    let mut office = PlacementFixture::new();
+    let requested: BTreeSet<NodeId> = (0..24)
         .flat_map(|hour| office.push(hour, SearchGoal::Repair).next_members())
         .collect();
-    assert_eq!(asked.len(), 1);
+    assert_eq!(requested.len(), 1);
 }
 
 #[test]
 fn the_load_evens_out_over_weeks() {
-    let mut office = Office::new();
+    let mut office = PlacementFixture::new();
     let mut days = BTreeMap::<NodeId, u32>::new();
     for day in 0..84 {
         for member in office.push(24 * day, SearchGoal::Repair).next_members() {
@@ -42,12 +42,15 @@ fn the_load_evens_out_over_weeks() {
 }
 
 #[test]
-fn a_member_that_keeps_all_is_asked_first_and_its_copy_counts() {
-    let mut office = Office::new();
+fn a_member_that_keeps_all_is_chosen_first_and_its_copy_counts() {
+    let mut office = PlacementFixture::new();
     office.admit(9, Scopes::all(), CopyPolicy::All);
     for day in 0..10 {
         let mut search = office.push(24 * day, SearchGoal::Repair);
-        assert_eq!(ask_all(&mut search, KeepReply::Promised), [node(9)]);
+        assert_eq!(
+            request_from_all(&mut search, KeepReply::Promised),
+            [node(9)]
+        );
         assert!(search.is_complete());
         for goal in [SearchGoal::Evict, SearchGoal::Leave] {
             assert_eq!(office.push(24 * day, goal).next_members(), [node(9)]);
@@ -56,50 +59,50 @@ fn a_member_that_keeps_all_is_asked_first_and_its_copy_counts() {
 }
 
 #[test]
-fn a_member_that_keeps_its_own_is_never_asked() {
-    let mut office = Office::new();
+fn a_member_that_keeps_its_own_is_never_chosen() {
+    let mut office = PlacementFixture::new();
     office.admit(9, Scopes::all(), CopyPolicy::Own);
     for goal in [SearchGoal::Repair, SearchGoal::Evict, SearchGoal::Leave] {
-        let asked = ask_all(&mut office.push(0, goal), KeepReply::NoCapacity);
-        assert_eq!(asked.len(), 4);
-        assert!(!asked.contains(&node(9)), "{goal:?}");
+        let requested = request_from_all(&mut office.push(0, goal), KeepReply::NoCapacity);
+        assert_eq!(requested.len(), 4);
+        assert!(!requested.contains(&node(9)), "{goal:?}");
     }
 }
 
 #[test]
 fn a_writer_does_not_evict_on_the_word_of_a_reader_that_keeps_all() {
-    let mut office = Office::new();
+    let mut office = PlacementFixture::new();
     office.admit(9, Scopes::read_all(), CopyPolicy::All);
-    for (writers_answer, may_evict) in [(KeepReply::Promised, true), (KeepReply::NoCapacity, false)]
+    for (writers_reply, may_evict) in [(KeepReply::Promised, true), (KeepReply::NoCapacity, false)]
     {
         let mut search = office.push(0, SearchGoal::Evict);
         assert_eq!(search.next_members(), [node(9)]);
         search.record_reply(node(9), KeepReply::Promised);
-        ask_all(&mut search, writers_answer);
+        request_from_all(&mut search, writers_reply);
         assert_eq!(search.successor().is_some(), may_evict);
         assert_eq!(search.is_missing_writer(), !may_evict);
     }
 }
 
 #[test]
-fn a_pusher_asks_near_members_first_after_those_that_keep_all() {
-    let mut office = Office::new();
+fn a_pusher_prefers_near_members_after_those_that_keep_all() {
+    let mut office = PlacementFixture::new();
     office.admit(9, Scopes::all(), CopyPolicy::All);
     office.tiers = [2, 3, 9].map(|far| (node(far), Tier::Wan)).into();
     office.tiers.insert(node(4), Tier::Site);
     for day in 0..10 {
-        let asked = ask_all(
+        let requested = request_from_all(
             &mut office.push(24 * day, SearchGoal::Repair),
             KeepReply::NoCapacity,
         );
-        assert_eq!(asked[..3], [9, 5, 4].map(node));
+        assert_eq!(requested[..3], [9, 5, 4].map(node));
     }
 }
 
 #[test]
 fn a_later_repair_ignores_distances() {
-    let mut one_site = Office::new();
-    let mut two_sites = Office::new();
+    let mut one_site = PlacementFixture::new();
+    let mut two_sites = PlacementFixture::new();
     two_sites.tiers = [2, 3, 4].map(|far| (node(far), Tier::Site)).into();
     two_sites.delay = 3600;
     for day in 0..10 {
@@ -111,20 +114,20 @@ fn a_later_repair_ignores_distances() {
 }
 
 #[test]
-fn a_paused_member_is_asked_last_unless_it_keeps_all() {
-    let mut office = Office::new();
+fn a_paused_member_is_chosen_last_unless_it_keeps_all() {
+    let mut office = PlacementFixture::new();
     office.admit_with_pause(8, Scopes::all(), CopyPolicy::All, true);
     office.admit_with_pause(9, Scopes::all(), CopyPolicy::Some, true);
     office.tiers.insert(node(2), Tier::Wan);
     for goal in [SearchGoal::Repair, SearchGoal::Evict, SearchGoal::Leave] {
-        let asked = ask_all(&mut office.push(0, goal), KeepReply::NoCapacity);
-        assert_eq!([asked[0], asked[5]], [8, 9].map(node), "{goal:?}");
+        let requested = request_from_all(&mut office.push(0, goal), KeepReply::NoCapacity);
+        assert_eq!([requested[0], requested[5]], [8, 9].map(node), "{goal:?}");
     }
 }
 
 #[test]
-fn a_member_with_room_keeps_its_copy_until_the_others_have_all() {
-    let mut office = Office::new();
+fn a_member_with_capacity_keeps_its_copy_until_the_others_have_all() {
+    let mut office = PlacementFixture::new();
     for (goal, copies, may_withdraw) in [
         (SearchGoal::Evict, 1, true),
         (SearchGoal::Yield, 1, false),
@@ -134,7 +137,7 @@ fn a_member_with_room_keeps_its_copy_until_the_others_have_all() {
         for _ in 0..copies {
             search.record_reply(search.next_members()[0], KeepReply::Promised);
         }
-        ask_all(&mut search, KeepReply::NoCapacity);
+        request_from_all(&mut search, KeepReply::NoCapacity);
         let successor = search.successor_of_handover();
         assert_eq!(successor.is_some(), may_withdraw, "{goal:?}, {copies}");
     }
@@ -145,7 +148,7 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
     use CopyStatus::{NotOnServer, OnlyHere, WithTeam};
     let elsewhere = Scopes::new(vec!["other".parse().unwrap()], Vec::new()).unwrap();
     // This node's policy, the rights of a member that keeps all, and who has promised the path.
-    for (policy, server, promiser, wanted) in [
+    for (policy, server, promiser, expected) in [
         (CopyPolicy::Some, Scopes::all(), 1, OnlyHere),
         (CopyPolicy::Some, Scopes::all(), 7, NotOnServer),
         (CopyPolicy::Some, Scopes::all(), 9, WithTeam),
@@ -155,7 +158,7 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
         (CopyPolicy::All, Scopes::all(), 1, OnlyHere),
         (CopyPolicy::All, Scopes::all(), 7, WithTeam),
     ] {
-        let mut office = Office::new();
+        let mut office = PlacementFixture::new();
         office.push(0, SearchGoal::Repair);
         let cache = CLUSTER.cache();
         let hash = path_hash(1);
@@ -167,7 +170,7 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
             if number == promiser {
                 let versions = vec![VersionTag::new(&hash, tag(1))];
                 let promise = Record::Promise(PromiseRecord { cache, versions });
-                office.fold.take(&member.append(&[promise])).unwrap();
+                office.fold.apply(&member.append(&[promise])).unwrap();
             }
         }
         let viewpoint = LocalNodeState {
@@ -181,14 +184,14 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
         };
         let directory = &office.fold.directory;
         let found = CacheMembers::new(directory, cache, viewpoint).copy_status(directory, hash);
-        assert_eq!(found, wanted, "{policy:?}, promised by {promiser}");
+        assert_eq!(found, expected, "{policy:?}, promised by {promiser}");
     }
 }
 
 /// A pusher and four more writers, all connected.
-struct Office {
-    fold: Fold,
-    pusher: Writer,
+struct PlacementFixture {
+    fold: DirectoryFixture,
+    pusher: TestLogWriter,
     others: Vec<NodeId>,
     tiers: BTreeMap<NodeId, Tier>,
     /// Seconds between a push and its search.
@@ -196,11 +199,11 @@ struct Office {
     paths: u32,
 }
 
-impl Office {
-    fn new() -> Office {
+impl PlacementFixture {
+    fn new() -> PlacementFixture {
         let mut pusher = CLUSTER.writer(1);
         pusher.append(&[CLUSTER.config(1)]);
-        let mut office = Office {
+        let mut office = PlacementFixture {
             fold: fold(&[&pusher]),
             pusher,
             others: Vec::new(),
@@ -224,7 +227,7 @@ impl Office {
         scopes: Scopes,
         policy: CopyPolicy,
         is_paused: bool,
-    ) -> Writer {
+    ) -> TestLogWriter {
         let presence = MemberPresence {
             at: MIDNIGHT,
             is_temporary: false,
@@ -239,7 +242,7 @@ impl Office {
             Record::Presence(presence),
         ];
         let mut member = CLUSTER.newcomer(number);
-        self.fold.take(&member.append(&records)).unwrap();
+        self.fold.apply(&member.append(&records)).unwrap();
         self.others.push(node(number));
         member
     }
@@ -258,7 +261,7 @@ impl Office {
             Record::Path(record),
             Record::Promise(PromiseRecord { cache, versions }),
         ];
-        self.fold.take(&self.pusher.append(&records)).unwrap();
+        self.fold.apply(&self.pusher.append(&records)).unwrap();
 
         let viewpoint = LocalNodeState {
             me: node(1),
@@ -269,7 +272,7 @@ impl Office {
             has_bucket: false,
             now: UnixTime(now.0 + self.delay),
         };
-        let Fold { directory, log } = &self.fold;
+        let DirectoryFixture { directory, log } = &self.fold;
         let cache_members = CacheMembers::new(directory, cache, viewpoint);
         let copies = cache_members.copies(directory, &hash, nar, &[]);
         cache_members.start_search(directory, log, &copies, goal)
@@ -277,13 +280,13 @@ impl Office {
 }
 
 /// Ends a search in which all give the same answer, and returns those who were asked.
-fn ask_all(search: &mut PromiseSearch, answer: KeepReply) -> Vec<NodeId> {
-    let mut asked = Vec::new();
+fn request_from_all(search: &mut PromiseSearch, reply: KeepReply) -> Vec<NodeId> {
+    let mut requested = Vec::new();
     while let Some(&member) = search.next_members().first() {
-        search.record_reply(member, answer);
-        asked.push(member);
+        search.record_reply(member, reply);
+        requested.push(member);
     }
-    asked
+    requested
 }
 
 const MIDNIGHT: UnixTime = UnixTime(20_834 * 86_400);

@@ -14,12 +14,12 @@ const PUSH: PathOrigin = PathOrigin::Push(UnixTime(100));
 const REPEAT: PathOrigin = PathOrigin::Repeat(UnixTime(100));
 
 /// An author, the origin of its record, and the pushers that it names, each with its witnesses.
-type Statement<'a> = (u8, PathOrigin, &'a [(u8, &'a [u8])]);
+type PusherStatement<'a> = (u8, PathOrigin, &'a [(u8, &'a [u8])]);
 
 #[test]
-fn only_the_word_of_others_clears_a_member() {
+fn only_the_records_of_others_clear_a_suspect_member() {
     use PushInvolvement::{None, Shared, Sole, Unconfirmed, Unknown};
-    let cases: [(&[Statement], PushInvolvement); 11] = [
+    let cases: [(&[PusherStatement], PushInvolvement); 11] = [
         (&[(THIEF, PUSH, &[(THIEF, &[])])], Sole),
         // An older version.
         (&[(THIEF, PUSH, &[])], Sole),
@@ -39,11 +39,11 @@ fn only_the_word_of_others_clears_a_member() {
         (&[(THIEF, PathOrigin::Unstated, &[])], Unknown),
     ];
     for (statements, expected) in cases {
-        assert_eq!(part_of_thief(statements), expected, "{statements:?}");
+        assert_eq!(thief_involvement(statements), expected, "{statements:?}");
     }
 }
 
-fn part_of_thief(statements: &[Statement]) -> PushInvolvement {
+fn thief_involvement(statements: &[PusherStatement]) -> PushInvolvement {
     let id = |number: u8| *CLUSTER.writer(number).node().as_bytes();
     let mut founder = CLUSTER.writer(1);
     founder.append(&[CLUSTER.config(1)]);

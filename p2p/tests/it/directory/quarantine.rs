@@ -104,13 +104,13 @@ fn check(
     ] {
         let fold = fold(&logs);
         assert_eq!(fold.has(7), stays, "{case}");
-        let standing = fold.directory.status(
+        let status = fold.directory.status(
             &fold.log,
             (cache, hash),
             &record.info.nar_hash,
             record.pushed_at(),
         );
-        assert_eq!(standing.unwrap() != PathStatus::Removed, stays, "{case}");
+        assert_eq!(status.unwrap() != PathStatus::Removed, stays, "{case}");
         assert!(
             stays || !fold.directory.may_serve_peer_record(&record),
             "{case}"
@@ -119,7 +119,7 @@ fn check(
 }
 
 #[test]
-fn the_builds_of_a_quarantine_outlast_a_checkpoint_and_change_no_other_field() {
+fn the_versions_of_a_quarantine_outlast_a_checkpoint_and_change_no_other_field() {
     let nar = NarTag::of(&CLUSTER.path(7).info.nar_hash);
     let quarantine = |versions| {
         Record::Tombstones(TombstoneRecord {

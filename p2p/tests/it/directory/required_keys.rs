@@ -5,16 +5,16 @@ use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
 use super::fold;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterFixture;
 
-fn config(cluster: &Cluster, version: u64) -> CacheConfig {
+fn config(cluster: &ClusterFixture, version: u64) -> CacheConfig {
     let Record::Cache(signed) = cluster.config(version) else {
         panic!("not a configuration");
     };
     signed.value().clone()
 }
 
-fn requiring(cluster: &Cluster, version: u64, keys: &[SecretKey]) -> CacheConfig {
+fn requiring(cluster: &ClusterFixture, version: u64, keys: &[SecretKey]) -> CacheConfig {
     let mut config = config(cluster, version);
     config.require_signed_by(keys.iter().map(SecretKey::public).collect());
     config
@@ -22,7 +22,7 @@ fn requiring(cluster: &Cluster, version: u64, keys: &[SecretKey]) -> CacheConfig
 
 #[test]
 fn the_required_keys_follow_all_that_an_older_version_reads() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let encode = |config| Signed::new(config, cluster.owner()).encode();
     let older = encode(config(&cluster, 7));
     let lifted = requiring(&cluster, 7, &[]);
@@ -36,7 +36,7 @@ fn the_required_keys_follow_all_that_an_older_version_reads() {
 
 #[test]
 fn only_a_later_change_of_the_required_keys_replaces_them_even_after_a_checkpoint() {
-    let cluster = Cluster::new();
+    let cluster = ClusterFixture::new();
     let record = |config| Record::Cache(Signed::new(config, cluster.owner()));
     let key = [SecretKey::generate("release-1", [1; 32]).unwrap()];
     let limit = requiring(&cluster, 2, &key);

@@ -13,11 +13,11 @@ use attic_p2p::segment::{Segment, SegmentKind};
 use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 
-use crate::cluster::{Cluster, node};
+use crate::cluster::{ClusterFixture, node};
 
 #[test]
 fn checkpoints_of_many_parts_keep_every_path() {
-    let mut author = Author::new();
+    let mut author = CheckpointingReplica::new();
     // The second checkpoint takes half of its paths from the first.
     for paths in [PATHS, PATHS / 2] {
         let first_part = author.push_until_amid_checkpoint(paths);
@@ -32,7 +32,7 @@ fn checkpoints_of_many_parts_keep_every_path() {
 
 #[test]
 fn damage_amid_a_checkpoint_ends_it_and_loses_no_path() {
-    let mut author = Author::new();
+    let mut author = CheckpointingReplica::new();
     let damaged = author.push_until_amid_checkpoint(PATHS) - 1;
     let log = author.replica.log_mut();
     let intact = log.read(node(1), damaged).unwrap().unwrap();
@@ -57,17 +57,17 @@ fn damage_amid_a_checkpoint_ends_it_and_loses_no_path() {
     author.assert_log_has_all_paths();
 }
 
-struct Author {
-    cluster: Cluster,
+struct CheckpointingReplica {
+    cluster: ClusterFixture,
     replica: Replica<StallingLog>,
     now: UnixMillis,
 }
 
-impl Author {
-    fn new() -> Author {
-        let cluster = Cluster::new();
+impl CheckpointingReplica {
+    fn new() -> CheckpointingReplica {
+        let cluster = ClusterFixture::new();
         let mut replica = Replica::new(ReplicaSetup {
-            identity: Cluster::identity(1),
+            identity: ClusterFixture::identity(1),
             genesis: cluster.genesis.clone(),
             certificate: cluster.certificate(1, Scopes::all()),
             unseal: Arc::new(KeylessUnsealer),
@@ -79,7 +79,7 @@ impl Author {
         replica.start_first_log();
         let now = UnixMillis(1_800_000_000_000);
         replica.handle(now, ReplicaEvent::Local(vec![cluster.config(1)]));
-        Author {
+        CheckpointingReplica {
             cluster,
             replica,
             now,

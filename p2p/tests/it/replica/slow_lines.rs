@@ -2,21 +2,21 @@
 
 use attic_p2p::log::MemoryLog;
 
-use super::{World, log_bytes};
+use super::{ReplicaNetwork, log_bytes};
 use crate::cluster::{del, node, path_hash};
 
 /// Bytes a second.
 const RATE: u64 = 32_000;
 
 /// Three members with a cache.
-fn office() -> World {
-    let mut world = World::new(3, 0, 1);
+fn office() -> ReplicaNetwork {
+    let mut world = ReplicaNetwork::new(3, 0, 1);
     world.publish(1, vec![world.cluster.config(1)]);
     world.run(5_000);
     world
 }
 
-fn slow_down(world: &mut World) {
+fn slow_down(world: &mut ReplicaNetwork) {
     world.run(60_000);
     world.rates.extend([1, 2, 3].map(|number| (number, RATE)));
     world.bytes_on_wire = 0;
@@ -24,7 +24,7 @@ fn slow_down(world: &mut World) {
 
 /// A fourth node needs at most 1.15 of the logs' bytes, and of their time on the line.
 #[track_caller]
-fn check_catching_up(mut world: World) {
+fn check_catching_up(mut world: ReplicaNetwork) {
     slow_down(&mut world);
     let allowed = log_bytes(&world, 1) * 115 / 100;
     world.boot(4, MemoryLog::default());

@@ -18,7 +18,7 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 /// The model's bounds.
 #[derive(Clone, Copy)]
-struct Size {
+struct ModelBounds {
     writers: usize,
     collectors: usize,
     packs: u8,
@@ -79,94 +79,94 @@ enum Mutant {
     NoSeekInstead,
 }
 
-struct Bucket {
-    size: Size,
+struct BucketModel {
+    size: ModelBounds,
     mutant: Option<Mutant>,
     collectors: Vec<NodeId>,
-    keys: BTreeMap<Version, String>,
+    keys: BTreeMap<VersionName, String>,
 }
 
 /// Small numbers as a set.
-type Set = u8;
+type BitSet = u8;
 /// A version's keeper, number and random suffix.
-type Version = (u8, u64, u8);
+type VersionName = (u8, u64, u8);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct State {
+struct ModelState {
     /// The packs that are there.
-    packs: Set,
+    packs: BitSet,
     /// Packs that ever existed.
-    shown: Set,
+    shown: BitSet,
     /// Names of packs that were used.
     names: u8,
     /// References in journals: a record, and the packs it needs.
-    entries: BTreeSet<(u8, Set)>,
+    entries: BTreeSet<(u8, BitSet)>,
     /// The number of references written.
     references: u8,
     /// Records that there ever were.
     records: u8,
     /// Dead records.
-    dead: Set,
+    dead: BitSet,
     /// Live records that were declared durable.
-    durable: Set,
-    versions: BTreeMap<Version, Condemnations>,
+    durable: BitSet,
+    versions: BTreeMap<VersionName, Condemnations>,
     /// Requests in flight.
-    late: BTreeSet<Request>,
-    writers: Vec<Option<Writing>>,
-    collectors: Vec<Collecting>,
+    late: BTreeSet<BucketRequest>,
+    writers: Vec<Option<ModelledWriter>>,
+    collectors: Vec<ModelledCollector>,
     /// Packs that were deleted, or are about to be.
-    deleted: Set,
+    deleted: BitSet,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-enum Request {
+enum BucketRequest {
     PutPack(u8),
-    PutEntry(u8, Set),
-    PutVersion(Version, (Set, Set)),
+    PutEntry(u8, BitSet),
+    PutVersion(VersionName, (BitSet, BitSet)),
     Delete(u8),
 }
 
 /// An active writer and its driver's state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Writing {
+struct ModelledWriter {
     machine: DurabilityWriter,
-    entry: (u8, Set),
-    asked: Set,
-    there: Set,
+    entry: (u8, BitSet),
+    checked: BitSet,
+    existing: BitSet,
 }
 
 /// A snapshot of references and versions.
-type Seen = (BTreeSet<(u8, Set)>, BTreeMap<Version, Condemnations>);
+type BucketSnapshot = (BTreeSet<(u8, BitSet)>, BTreeMap<VersionName, Condemnations>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Collecting {
+struct ModelledCollector {
     /// `None` after a crash.
     machine: Option<Collector>,
     /// The version on its way.
-    sent: Option<Request>,
+    sent: Option<BucketRequest>,
     /// The snapshot of a mutant that reads too early.
-    early: Option<Seen>,
+    early: Option<BucketSnapshot>,
     /// The packs checked in this round, and the subset that existed.
-    asked: Set,
-    there: Set,
+    checked: BitSet,
+    existing: BitSet,
     collections: u8,
     crashes: u8,
     attempts: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Action {
+enum ModelAction {
     /// A writer writes a new pack; answered or not.
     Upload {
         name: u8,
-        answered: bool,
+        is_acknowledged: bool,
     },
     /// A writer, a record, and the packs that it chooses for the record.
-    Refer(usize, u8, Set),
+    Refer(usize, u8, BitSet),
     Writer(usize),
     GiveUp(usize),
     /// A collector condemns these packs.
-    Condemn(usize, Set),
+    Condemn(usize, BitSet),
     Collector(usize),
     Crash(usize),
     Start(usize),
@@ -174,7 +174,7 @@ enum Action {
     Die(u8),
     /// A request takes effect, and once more later.
     Land {
-        request: Request,
+        request: BucketRequest,
         again: bool,
     },
 }
@@ -186,27 +186,27 @@ fn pack(n: u8) -> PackId {
     PackId::from_bytes([n; 16])
 }
 
-fn ids(set: Set) -> BTreeSet<PackId> {
+fn ids(set: BitSet) -> BTreeSet<PackId> {
     members(set).map(pack).collect()
 }
 
-fn set<'a>(packs: impl IntoIterator<Item = &'a PackId>) -> Set {
+fn set<'a>(packs: impl IntoIterator<Item = &'a PackId>) -> BitSet {
     packs
         .into_iter()
         .fold(0, |set, pack| set | 1 << pack.as_bytes()[0])
 }
 
 /// The set of the first `number` elements.
-fn all(number: u8) -> Set {
-    Set::MAX >> (Set::BITS - u32::from(number))
+fn all(number: u8) -> BitSet {
+    BitSet::MAX >> (BitSet::BITS - u32::from(number))
 }
 
 /// All non-empty subsets of the first `number` elements.
-fn subsets(number: u8) -> impl Iterator<Item = Set> {
+fn subsets(number: u8) -> impl Iterator<Item = BitSet> {
     1..=all(number)
 }
 
-fn members(set: Set) -> impl Iterator<Item = u8> {
+fn members(set: BitSet) -> impl Iterator<Item = u8> {
     (0..8).filter(move |n| set >> n & 1 == 1)
 }
 
@@ -218,14 +218,14 @@ fn dot(record: u8) -> RecordId {
     }
 }
 
-fn reference((record, packs): (u8, Set)) -> PackReference {
+fn reference((record, packs): (u8, BitSet)) -> PackReference {
     PackReference {
         dot: dot(record),
         packs: members(packs).map(|n| (pack(n), 1)).collect(),
     }
 }
 
-impl State {
+impl ModelState {
     fn is_dead(&self, record: u8) -> bool {
         self.dead >> record & 1 == 1
     }
@@ -239,12 +239,12 @@ impl State {
     }
 
     /// Whether all packs of a reference are there, and stay.
-    fn is_whole(&self, packs: Set) -> bool {
+    fn is_complete(&self, packs: BitSet) -> bool {
         let deletions = self.late.iter().map(|request| match request {
-            Request::Delete(name) => 1 << name,
+            BucketRequest::Delete(name) => 1 << name,
             _ => 0,
         });
-        let going = deletions.fold(0, |all: Set, one| all | one);
+        let going = deletions.fold(0, |all: BitSet, one| all | one);
         packs & (!self.packs | going) == 0
     }
 
@@ -252,39 +252,39 @@ impl State {
     fn is_safe(&self) -> bool {
         members(self.durable).all(|record| {
             let mut entries = self.entries.iter();
-            entries.any(|(whose, packs)| *whose == record && self.is_whole(*packs))
+            entries.any(|(whose, packs)| *whose == record && self.is_complete(*packs))
         })
     }
 
     /// Marks a record as durable, unless it is dead.
-    fn call_durable(&mut self, record: u8) {
+    fn mark_durable(&mut self, record: u8) {
         if !self.is_dead(record) {
             self.durable |= 1 << record;
         }
     }
 
-    fn land(&mut self, request: &Request) {
+    fn apply_request(&mut self, request: &BucketRequest) {
         match request {
-            Request::PutPack(name) => {
+            BucketRequest::PutPack(name) => {
                 self.packs |= 1 << name;
                 self.shown |= 1 << name;
             }
-            Request::PutEntry(record, packs) => {
+            BucketRequest::PutEntry(record, packs) => {
                 self.entries.insert((*record, *packs));
             }
-            Request::PutVersion(key, (condemned, doomed)) => {
+            BucketRequest::PutVersion(key, (condemned, doomed)) => {
                 let sets = Condemnations {
                     condemned: ids(*condemned),
                     doomed: ids(*doomed),
                 };
                 self.versions.insert(*key, sets);
             }
-            Request::Delete(name) => self.packs &= !(1 << name),
+            BucketRequest::Delete(name) => self.packs &= !(1 << name),
         }
     }
 }
 
-fn references(entries: &BTreeSet<(u8, Set)>) -> ReferenceIndex {
+fn references(entries: &BTreeSet<(u8, BitSet)>) -> ReferenceIndex {
     let mut references = ReferenceIndex::default();
     for entry in entries {
         references.add(&reference(*entry)).unwrap();
@@ -292,8 +292,8 @@ fn references(entries: &BTreeSet<(u8, Set)>) -> ReferenceIndex {
     references
 }
 
-impl Bucket {
-    fn new(size: Size, mutant: Option<Mutant>) -> Bucket {
+impl BucketModel {
+    fn new(size: ModelBounds, mutant: Option<Mutant>) -> BucketModel {
         let collectors = (0..size.collectors as u8).map(|n| Identity::from_seed([n + 1; 32]));
         let collectors: Vec<NodeId> = collectors.map(|identity| identity.node_id()).collect();
         let mut keys = BTreeMap::new();
@@ -305,7 +305,7 @@ impl Bucket {
                 keys.insert((number as u8, version, random), key);
             }
         }
-        Bucket {
+        BucketModel {
             size,
             mutant,
             collectors,
@@ -313,12 +313,12 @@ impl Bucket {
         }
     }
 
-    fn is(&self, mutant: Mutant) -> bool {
+    fn has_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 
     /// Maps bucket keys to model versions.
-    fn keys(&self, versions: &BTreeMap<Version, Condemnations>) -> BTreeMap<&str, Version> {
+    fn keys(&self, versions: &BTreeMap<VersionName, Condemnations>) -> BTreeMap<&str, VersionName> {
         let keys = versions.keys();
         keys.map(|version| (self.keys[version].as_str(), *version))
             .collect()
@@ -327,34 +327,46 @@ impl Bucket {
     /// Runs a writer's next step. `None` while its request is in flight.
     ///
     /// Reads have no effect and objects are immutable, so listing and reading are one step.
-    fn step_writer(&self, state: &mut State, number: usize) -> Option<()> {
+    fn step_writer(&self, state: &mut ModelState, number: usize) -> Option<()> {
         let mut writing = state.writers[number].take()?;
         let (record, packs) = writing.entry;
-        let is_written = !state.late.contains(&Request::PutEntry(record, packs));
+        let is_written = !state.late.contains(&BucketRequest::PutEntry(record, packs));
         let mut machine = match writing.machine {
-            DurabilityWriter::WriteReferences(_) if !is_written && !self.is(Mutant::NoAnswer) => {
+            DurabilityWriter::WriteReferences(_)
+                if !is_written && !self.has_mutant(Mutant::NoAnswer) =>
+            {
                 return None;
             }
-            DurabilityWriter::WriteReferences(_) if self.is(Mutant::NoLook) => {
-                state.call_durable(record);
+            DurabilityWriter::WriteReferences(_) if self.has_mutant(Mutant::NoLook) => {
+                state.mark_durable(record);
                 return Some(());
             }
             DurabilityWriter::WriteReferences(refer) => refer.written(),
             DurabilityWriter::List(list) => {
-                let left = packs & !writing.asked;
+                let left = packs & !writing.checked;
                 let keys = self.keys(&state.versions);
-                if self.is(Mutant::SeekBeforeList) && left != 0 {
-                    ask(state.packs, &mut writing.asked, &mut writing.there, left);
+                if self.has_mutant(Mutant::SeekBeforeList) && left != 0 {
+                    check_one_pack(
+                        state.packs,
+                        &mut writing.checked,
+                        &mut writing.existing,
+                        left,
+                    );
                     DurabilityWriter::List(list)
-                } else if self.is(Mutant::NoList) {
+                } else if self.has_mutant(Mutant::NoList) {
                     list.listed([]).unwrap()
                 } else {
                     list.listed(keys.keys().copied()).unwrap()
                 }
             }
             DurabilityWriter::CheckPacks(seek) => {
-                let left = set(seek.packs()) & !writing.asked;
-                ask(state.packs, &mut writing.asked, &mut writing.there, left);
+                let left = set(seek.packs()) & !writing.checked;
+                check_one_pack(
+                    state.packs,
+                    &mut writing.checked,
+                    &mut writing.existing,
+                    left,
+                );
                 DurabilityWriter::CheckPacks(seek)
             }
             DurabilityWriter::Read(_) | DurabilityWriter::Done(_) => {
@@ -366,12 +378,12 @@ impl Bucket {
             machine = read.read(&state.versions[&key]);
         }
         if let DurabilityWriter::CheckPacks(seek) = machine {
-            let present = if self.is(Mutant::NoSeek) {
+            let present = if self.has_mutant(Mutant::NoSeek) {
                 seek.packs().clone()
             } else {
-                ids(writing.there)
+                ids(writing.existing)
             };
-            let is_sought = present == *seek.packs() || set(seek.packs()) & !writing.asked == 0;
+            let is_sought = present == *seek.packs() || set(seek.packs()) & !writing.checked == 0;
             machine = if is_sought {
                 seek.checked(&present)
             } else {
@@ -380,23 +392,23 @@ impl Bucket {
         }
         if let DurabilityWriter::Done(done) = machine {
             if !done.durable.is_empty() {
-                state.call_durable(record);
+                state.mark_durable(record);
             }
             return Some(());
         }
-        state.writers[number] = Some(Writing { machine, ..writing });
+        state.writers[number] = Some(ModelledWriter { machine, ..writing });
         Some(())
     }
 
     /// Runs a collector's next step. `None` while it is idle or its request is in flight.
-    fn step_collector(&self, state: &mut State, number: usize) -> Option<()> {
+    fn step_collector(&self, state: &mut ModelState, number: usize) -> Option<()> {
         let machine = match state.collectors[number].machine.take()? {
             Collector::Idle(_) => return None,
             Collector::Write(write) => {
                 if state.late.contains(state.collectors[number].sent.as_ref()?) {
                     return None;
                 }
-                self.clear_away(state, number);
+                self.delete_obsolete_versions(state, number);
                 write.written()
             }
             Collector::ReadJournals(look) => {
@@ -405,8 +417,10 @@ impl Bucket {
                     (Some(Mutant::LookBeforeCondemn), Some((entries, _))) => entries.clone(),
                     _ => state.entries.clone(),
                 };
-                if self.is(Mutant::CompareBeforeLook) && state.collectors[number].early.is_none() {
-                    self.note_early(state, number);
+                if self.has_mutant(Mutant::CompareBeforeLook)
+                    && state.collectors[number].early.is_none()
+                {
+                    self.snapshot_early(state, number);
                     Collector::ReadJournals(look)
                 } else {
                     look.read(&references(&entries), |dot| state.liveness(dot))
@@ -416,9 +430,9 @@ impl Bucket {
                 let collecting = &mut state.collectors[number];
                 let is_early = match self.mutant {
                     Some(Mutant::CompareBeforeCondemn | Mutant::CompareBeforeLook) => true,
-                    Some(Mutant::SeekBeforeCompare) if collecting.asked == 0 => {
-                        collecting.asked = Set::MAX;
-                        collecting.there = state.packs;
+                    Some(Mutant::SeekBeforeCompare) if collecting.checked == 0 => {
+                        collecting.checked = BitSet::MAX;
+                        collecting.existing = state.packs;
                         collecting.machine = Some(Collector::List(list));
                         return Some(());
                     }
@@ -429,7 +443,7 @@ impl Bucket {
                     _ => state.versions.clone(),
                 };
                 let keys = self.keys(&versions);
-                let mut machine = if self.is(Mutant::NoCompare) {
+                let mut machine = if self.has_mutant(Mutant::NoCompare) {
                     list.listed([])
                 } else {
                     list.listed(keys.keys().copied())
@@ -443,26 +457,28 @@ impl Bucket {
             }
             Collector::Read(_) => unreachable!("it does not stay there"),
             Collector::CheckPacks(seek) => {
-                let wanted = set(seek.packs());
-                let Collecting { asked, there, .. } = &mut state.collectors[number];
-                ask(state.packs, asked, there, wanted & !*asked);
-                let there = if self.is(Mutant::NoSeekInstead) {
-                    wanted
+                let requested = set(seek.packs());
+                let ModelledCollector {
+                    checked, existing, ..
+                } = &mut state.collectors[number];
+                check_one_pack(state.packs, checked, existing, requested & !*checked);
+                let existing = if self.has_mutant(Mutant::NoSeekInstead) {
+                    requested
                 } else {
-                    *there
+                    *existing
                 };
-                match wanted & !*asked {
-                    0 => seek.checked(&ids(wanted & there)),
+                match requested & !*checked {
+                    0 => seek.checked(&ids(requested & existing)),
                     _ => Collector::CheckPacks(seek),
                 }
             }
             Collector::Delete(delete) => {
-                let there = if self.is(Mutant::ForgetBeforeGone) {
+                let existing = if self.has_mutant(Mutant::ForgetBeforeGone) {
                     BTreeSet::new()
                 } else {
                     ids(state.packs)
                 };
-                delete.checked(|pack| there.contains(pack))
+                delete.checked(|pack| existing.contains(pack))
             }
         };
         self.send(state, number, machine);
@@ -470,14 +486,14 @@ impl Bucket {
     }
 
     /// Issues a collector's write or deletions, which take effect later.
-    fn send(&self, state: &mut State, number: usize, machine: Collector) {
+    fn send(&self, state: &mut ModelState, number: usize, machine: Collector) {
         let collecting = &mut state.collectors[number];
         collecting.sent = None;
         match &machine {
             Collector::Write(write) => {
-                collecting.asked = 0;
-                collecting.there = 0;
-                let random = if self.is(Mutant::ReuseVersion) {
+                collecting.checked = 0;
+                collecting.existing = 0;
+                let random = if self.has_mutant(Mutant::ReuseVersion) {
                     0
                 } else {
                     collecting.attempts
@@ -486,13 +502,13 @@ impl Bucket {
                 let key = (number as u8, write.version(), random);
                 let sets = write.condemnations();
                 let sets = (set(&sets.condemned), set(&sets.doomed));
-                let request = Request::PutVersion(key, sets);
+                let request = BucketRequest::PutVersion(key, sets);
                 state.late.insert(request.clone());
                 collecting.sent = Some(request);
             }
             Collector::Delete(delete) => {
                 let left = set(delete.left());
-                state.late.extend(members(left).map(Request::Delete));
+                state.late.extend(members(left).map(BucketRequest::Delete));
                 state.deleted |= left;
             }
             _ => {}
@@ -501,12 +517,12 @@ impl Bucket {
     }
 
     /// Takes a snapshot for a mutant that reads too early.
-    fn note_early(&self, state: &mut State, number: usize) {
+    fn snapshot_early(&self, state: &mut ModelState, number: usize) {
         state.collectors[number].early = Some((state.entries.clone(), state.versions.clone()));
     }
 
     /// Deletes obsolete versions.
-    fn clear_away(&self, state: &mut State, number: usize) {
+    fn delete_obsolete_versions(&self, state: &mut ModelState, number: usize) {
         let keys = self.keys(&state.versions);
         let all: Vec<&str> = keys.keys().copied().collect();
         for key in outdated_keys(&self.collectors[number], &all) {
@@ -515,7 +531,7 @@ impl Bucket {
     }
 
     /// A collector's highest version in the bucket, and all objects with that number.
-    fn newest(&self, state: &State, number: usize) -> (u64, Vec<Condemnations>) {
+    fn newest(&self, state: &ModelState, number: usize) -> (u64, Vec<Condemnations>) {
         let keys = self.keys(&state.versions);
         let mut all = newest_condemnations(keys.keys().copied());
         let newest = all.remove(&self.collectors[number]).unwrap_or_default();
@@ -524,42 +540,44 @@ impl Bucket {
     }
 
     /// Restarts a collector from the bucket's state.
-    fn start(&self, state: &State, number: usize) -> Collector {
+    fn start(&self, state: &ModelState, number: usize) -> Collector {
         let (version, mut found) = self.newest(state, number);
-        if self.is(Mutant::Undoom) {
+        if self.has_mutant(Mutant::Undoom) {
             for sets in &mut found {
                 sets.condemned.append(&mut sets.doomed);
             }
         }
         match Collector::resume(version, &found) {
-            Collector::Write(write) if self.is(Mutant::NoRestatement) => match write.written() {
-                Collector::Write(write) => write.written(),
-                other => other,
-            },
+            Collector::Write(write) if self.has_mutant(Mutant::NoRestatement) => {
+                match write.written() {
+                    Collector::Write(write) => write.written(),
+                    other => other,
+                }
+            }
             collector => collector,
         }
     }
 }
 
 /// Looks for one pack.
-fn ask(packs: Set, asked: &mut Set, there: &mut Set, left: Set) {
+fn check_one_pack(packs: BitSet, checked: &mut BitSet, existing: &mut BitSet, left: BitSet) {
     let one = left & left.wrapping_neg();
-    *asked |= one;
-    *there |= packs & one;
+    *checked |= one;
+    *existing |= packs & one;
 }
 
-impl Model for Bucket {
-    type State = State;
-    type Action = Action;
+impl Model for BucketModel {
+    type State = ModelState;
+    type Action = ModelAction;
 
     /// One durable record with its packs, and no active keeper.
-    fn init_states(&self) -> Vec<State> {
-        let collecting = Collecting {
+    fn init_states(&self) -> Vec<ModelState> {
+        let collecting = ModelledCollector {
             machine: Some(Collector::resume(0, [])),
-            ..Collecting::default()
+            ..ModelledCollector::default()
         };
         let packs = all(self.size.first);
-        vec![State {
+        vec![ModelState {
             packs,
             shown: packs,
             names: self.size.first,
@@ -569,25 +587,28 @@ impl Model for Bucket {
             durable: 1,
             writers: vec![None; self.size.writers],
             collectors: vec![collecting; self.size.collectors],
-            ..State::default()
+            ..ModelState::default()
         }]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+    fn actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
         if state.references < self.size.references {
-            let reuses = self.is(Mutant::ReusePackName);
+            let reuses = self.has_mutant(Mutant::ReusePackName);
             let first = if reuses { 0 } else { state.names };
             for name in (first..=state.names).filter(|name| *name < self.size.packs) {
-                actions.extend([true, false].map(|answered| Action::Upload { name, answered }));
+                actions.extend([true, false].map(|is_acknowledged| ModelAction::Upload {
+                    name,
+                    is_acknowledged,
+                }));
             }
         }
         for (number, writing) in state.writers.iter().enumerate() {
             match writing {
                 Some(writing) => {
-                    actions.push(Action::Writer(number));
+                    actions.push(ModelAction::Writer(number));
                     // Aborting later is equivalent, since the remaining steps only read.
                     if matches!(writing.machine, DurabilityWriter::WriteReferences(_)) {
-                        actions.push(Action::GiveUp(number));
+                        actions.push(ModelAction::GiveUp(number));
                     }
                 }
                 None if state.references < self.size.references => {
@@ -595,7 +616,7 @@ impl Model for Bucket {
                     for packs in subsets(state.names).filter(|set| set.count_ones() <= 2) {
                         let records = 0..(state.records + 1).min(self.size.records);
                         for record in records.filter(|record| !state.is_dead(*record)) {
-                            actions.push(Action::Refer(number, record, packs));
+                            actions.push(ModelAction::Refer(number, record, packs));
                         }
                     }
                     // Idle writers are interchangeable.
@@ -606,85 +627,90 @@ impl Model for Bucket {
         }
         for (number, collecting) in state.collectors.iter().enumerate() {
             match &collecting.machine {
-                None => actions.push(Action::Start(number)),
+                None => actions.push(ModelAction::Start(number)),
                 Some(Collector::Idle(_)) => {
                     // A collection starts with a listing, which shows late versions.
                     if collecting.machine.as_ref() != Some(&self.start(state, number)) {
-                        actions.push(Action::Start(number));
+                        actions.push(ModelAction::Start(number));
                     }
                     if collecting.collections < self.size.collections {
-                        let shown = if self.is(Mutant::CondemnUnseen) {
-                            Set::MAX
+                        let shown = if self.has_mutant(Mutant::CondemnUnseen) {
+                            BitSet::MAX
                         } else {
                             state.shown
                         };
                         let all = subsets(state.names).filter(|packs| packs & !shown == 0);
-                        actions.extend(all.map(|packs| Action::Condemn(number, packs)));
+                        actions.extend(all.map(|packs| ModelAction::Condemn(number, packs)));
                     }
                 }
                 Some(machine) => {
-                    actions.push(Action::Collector(number));
+                    actions.push(ModelAction::Collector(number));
                     // A crash while reading is equivalent to a crash just before.
                     let only_reads = matches!(
                         machine,
                         Collector::ReadJournals(_) | Collector::List(_) | Collector::CheckPacks(_)
                     );
                     if !only_reads && collecting.crashes < self.size.crashes {
-                        actions.push(Action::Crash(number));
+                        actions.push(ModelAction::Crash(number));
                     }
                 }
             }
         }
         let living = (0..state.records).filter(|record| !state.is_dead(*record));
-        actions.extend(living.map(Action::Die));
+        actions.extend(living.map(ModelAction::Die));
         for request in &state.late {
-            let land = |again| Action::Land {
+            let land = |again| ModelAction::Land {
                 request: request.clone(),
                 again,
             };
-            if matches!(request, Request::Delete(name) if state.packs >> name & 1 == 1) {
+            if matches!(request, BucketRequest::Delete(name) if state.packs >> name & 1 == 1) {
                 actions.push(land(true));
             }
             actions.push(land(false));
         }
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+    fn next_state(&self, last: &ModelState, action: ModelAction) -> Option<ModelState> {
         let mut state = last.clone();
         match action {
-            Action::Upload { name, answered } => {
+            ModelAction::Upload {
+                name,
+                is_acknowledged,
+            } => {
                 state.names = state.names.max(name + 1);
-                if answered {
-                    state.land(&Request::PutPack(name));
+                if is_acknowledged {
+                    state.apply_request(&BucketRequest::PutPack(name));
                 }
-                if !answered || self.is(Mutant::RetryUpload) {
-                    state.late.insert(Request::PutPack(name));
+                if !is_acknowledged || self.has_mutant(Mutant::RetryUpload) {
+                    state.late.insert(BucketRequest::PutPack(name));
                 }
             }
-            Action::Refer(_, record, _)
-                if self.is(Mutant::TrustReference)
+            ModelAction::Refer(_, record, _)
+                if self.has_mutant(Mutant::TrustReference)
                     && state.entries.iter().any(|(whose, _)| *whose == record) =>
             {
                 state.references += 1;
-                state.call_durable(record);
+                state.mark_durable(record);
             }
-            Action::Refer(writer, record, packs) => {
+            ModelAction::Refer(writer, record, packs) => {
                 state.references += 1;
                 state.records = state.records.max(record + 1);
                 let entry = (record, packs);
-                state.late.insert(Request::PutEntry(record, packs));
-                state.writers[writer] = Some(Writing {
+                state.late.insert(BucketRequest::PutEntry(record, packs));
+                state.writers[writer] = Some(ModelledWriter {
                     machine: DurabilityWriter::new(vec![reference(entry)]),
                     entry,
-                    asked: 0,
-                    there: 0,
+                    checked: 0,
+                    existing: 0,
                 });
             }
-            Action::Writer(number) => self.step_writer(&mut state, number)?,
-            Action::GiveUp(number) => state.writers[number] = None,
-            Action::Condemn(number, packs) => {
-                if self.is(Mutant::LookBeforeCondemn) || self.is(Mutant::CompareBeforeCondemn) {
-                    self.note_early(&mut state, number);
+            ModelAction::Writer(number) => self.step_writer(&mut state, number)?,
+            ModelAction::GiveUp(number) => state.writers[number] = None,
+            ModelAction::Condemn(number, packs) => {
+                if self.has_mutant(Mutant::LookBeforeCondemn)
+                    || self.has_mutant(Mutant::CompareBeforeCondemn)
+                {
+                    self.snapshot_early(&mut state, number);
                 }
                 state.collectors[number].collections += 1;
                 let Some(Collector::Idle(idle)) = state.collectors[number].machine.take() else {
@@ -692,26 +718,26 @@ impl Model for Bucket {
                 };
                 self.send(&mut state, number, idle.condemn(ids(packs)));
             }
-            Action::Collector(number) => self.step_collector(&mut state, number)?,
-            Action::Crash(number) => {
+            ModelAction::Collector(number) => self.step_collector(&mut state, number)?,
+            ModelAction::Crash(number) => {
                 let collecting = &mut state.collectors[number];
                 collecting.machine = None;
                 collecting.sent = None;
                 collecting.early = None;
-                collecting.asked = 0;
-                collecting.there = 0;
+                collecting.checked = 0;
+                collecting.existing = 0;
                 collecting.crashes += 1;
             }
-            Action::Start(number) => {
+            ModelAction::Start(number) => {
                 let machine = self.start(&state, number);
                 self.send(&mut state, number, machine);
             }
-            Action::Die(record) => {
+            ModelAction::Die(record) => {
                 state.dead |= 1 << record;
                 state.durable &= !(1 << record);
             }
-            Action::Land { request, again } => {
-                state.land(&request);
+            ModelAction::Land { request, again } => {
+                state.apply_request(&request);
                 if !again {
                     state.late.remove(&request);
                 }
@@ -726,14 +752,14 @@ impl Model for Bucket {
 
     fn properties(&self) -> Vec<Property<Self>> {
         let mut properties = vec![
-            Property::always(SAFE, |_, state: &State| state.is_safe()),
-            Property::always(CLEAN, |model: &Bucket, state: &State| {
+            Property::always(SAFE, |_, state: &ModelState| state.is_safe()),
+            Property::always(CLEAN, |model: &BucketModel, state: &ModelState| {
                 !model.is_over(state) || model.is_clean(state)
             }),
-            Property::sometimes(RECLAIMED, |_, state: &State| {
+            Property::sometimes(RECLAIMED, |_, state: &ModelState| {
                 state.deleted & !state.packs != 0
             }),
-            Property::sometimes(SAVED, |_, state: &State| {
+            Property::sometimes(SAVED, |_, state: &ModelState| {
                 let machines = state.collectors.iter().flat_map(|one| &one.machine);
                 machines.into_iter().any(|machine| match machine {
                     Collector::ReadJournals(look) => {
@@ -746,12 +772,12 @@ impl Model for Bucket {
                     _ => false,
                 })
             }),
-            Property::sometimes(REPLACED, |model: &Bucket, state: &State| {
+            Property::sometimes(REPLACED, |model: &BucketModel, state: &ModelState| {
                 state.durable & !state.packs & 1 == 1 && model.is_over(state)
             }),
         ];
         if self.size.writers > 0 {
-            properties.push(Property::sometimes(REFUSED, |_, state: &State| {
+            properties.push(Property::sometimes(REFUSED, |_, state: &ModelState| {
                 let mut writers = state.writers.iter().flatten();
                 writers.any(|writing| match &writing.machine {
                     DurabilityWriter::CheckPacks(seek) => set(seek.packs()) != writing.entry.1,
@@ -763,33 +789,33 @@ impl Model for Bucket {
     }
 }
 
-impl Bucket {
+impl BucketModel {
     /// Whether record deaths are the only remaining actions.
-    fn is_over(&self, state: &State) -> bool {
+    fn is_over(&self, state: &ModelState) -> bool {
         state.late.is_empty()
             && state.writers.iter().all(Option::is_none)
             && only_deaths(&self.possible(state))
     }
 
-    fn possible(&self, state: &State) -> Vec<Action> {
+    fn possible(&self, state: &ModelState) -> Vec<ModelAction> {
         let mut actions = Vec::new();
         self.actions(state, &mut actions);
         actions
     }
 
     /// Whether everything that was deleted is gone, and nothing is named any more.
-    fn is_clean(&self, state: &State) -> bool {
+    fn is_clean(&self, state: &ModelState) -> bool {
         let mut named = (0..self.size.collectors).flat_map(|number| self.newest(state, number).1);
         state.deleted & state.packs == 0 && named.all(|sets| sets == Condemnations::default())
     }
 }
 
-fn only_deaths(actions: &[Action]) -> bool {
-    actions.iter().all(|one| matches!(one, Action::Die(_)))
+fn only_deaths(actions: &[ModelAction]) -> bool {
+    actions.iter().all(|one| matches!(one, ModelAction::Die(_)))
 }
 
 /// A sort key for writers.
-fn key(writing: &Writing) -> (u8, Set, u8, Set, Set) {
+fn key(writing: &ModelledWriter) -> (u8, BitSet, u8, BitSet, BitSet) {
     let step = match &writing.machine {
         DurabilityWriter::WriteReferences(_) => 0,
         DurabilityWriter::List(_) => 1,
@@ -798,7 +824,7 @@ fn key(writing: &Writing) -> (u8, Set, u8, Set, Set) {
         DurabilityWriter::Done(_) => 4,
     };
     let (record, packs) = writing.entry;
-    (record, packs, step, writing.asked, writing.there)
+    (record, packs, step, writing.checked, writing.existing)
 }
 
 const SAFE: &str = "the packs of a durable record exist";
@@ -809,7 +835,7 @@ const REPLACED: &str = "a record goes on without its first pack";
 const REFUSED: &str = "a writer is refused";
 
 /// One writer, one collector that crashes once: 83,821 states.
-const SMALL: Size = Size {
+const SMALL: ModelBounds = ModelBounds {
     writers: 1,
     collectors: 1,
     packs: 2,
@@ -822,26 +848,26 @@ const SMALL: Size = Size {
 };
 
 /// A collector that crashes twice: 791,407 states.
-const DEEP: Size = Size {
+const DEEP: ModelBounds = ModelBounds {
     crashes: 2,
     ..SMALL
 };
 
 /// A collector that collects twice: 644,256 states.
-const LONG: Size = Size {
+const LONG: ModelBounds = ModelBounds {
     collections: 2,
     ..SMALL
 };
 
 /// Two collectors: 370,363 states.
-const MANY_COLLECTORS: Size = Size {
+const MANY_COLLECTORS: ModelBounds = ModelBounds {
     collectors: 2,
     crashes: 0,
     ..SMALL
 };
 
 /// Two writers: 194,259 states.
-const MANY_WRITERS: Size = Size {
+const MANY_WRITERS: ModelBounds = ModelBounds {
     writers: 2,
     references: 3,
     crashes: 0,
@@ -849,7 +875,7 @@ const MANY_WRITERS: Size = Size {
 };
 
 /// Two collectors, one record with two copies, and no writers.
-const REPLACING: Size = Size {
+const REPLACING: ModelBounds = ModelBounds {
     collectors: 2,
     writers: 0,
     first: 2,
@@ -859,7 +885,7 @@ const REPLACING: Size = Size {
 };
 
 /// Like `REPLACING`, but one copy is not referenced yet.
-const REFERRING: Size = Size {
+const REFERRING: ModelBounds = ModelBounds {
     writers: 1,
     copies: 1,
     records: 1,
@@ -868,9 +894,9 @@ const REFERRING: Size = Size {
 
 /// Explores everything; returns the number of states.
 #[track_caller]
-fn explore(size: Size) -> usize {
+fn explore(size: ModelBounds) -> usize {
     // Depth first takes less memory.
-    let checker = Bucket::new(size, None).checker();
+    let checker = BucketModel::new(size, None).checker();
     let checker = checker.threads(2).spawn_dfs().join();
     checker.assert_properties();
     checker.unique_state_count()
@@ -891,7 +917,9 @@ fn two_collectors_leave_one_of_two_copies() {
 
 /// Larger models, for `testnet/scripts/deep-tests.sh`.
 mod deep {
-    use super::{DEEP, LONG, MANY_COLLECTORS, MANY_WRITERS, REFERRING, REPLACING, Size, explore};
+    use super::{
+        DEEP, LONG, MANY_COLLECTORS, MANY_WRITERS, ModelBounds, REFERRING, REPLACING, explore,
+    };
 
     macro_rules! larger {
         ($($name:ident: $size:expr;)*) => {
@@ -908,19 +936,19 @@ mod deep {
         nothing_is_lost_when_a_collector_collects_twice: LONG;
         nothing_is_lost_with_two_collectors: MANY_COLLECTORS;
         nothing_is_lost_with_two_writers: MANY_WRITERS;
-        nothing_is_lost_with_two_of_each: Size { collectors: 2, ..MANY_WRITERS };
+        nothing_is_lost_with_two_of_each: ModelBounds { collectors: 2, ..MANY_WRITERS };
         a_copy_is_left_while_another_is_referred_to: REFERRING;
-        a_copy_is_left_when_two_collectors_collect_twice: Size { collections: 2, ..REPLACING };
-        a_copy_is_left_when_two_collectors_crash: Size { crashes: 1, ..REPLACING };
-        one_of_three_copies_is_left: Size { first: 3, copies: 3, references: 3, ..REPLACING };
-        a_copy_is_left_by_three_collectors: Size {
+        a_copy_is_left_when_two_collectors_collect_twice: ModelBounds { collections: 2, ..REPLACING };
+        a_copy_is_left_when_two_collectors_crash: ModelBounds { crashes: 1, ..REPLACING };
+        one_of_three_copies_is_left: ModelBounds { first: 3, copies: 3, references: 3, ..REPLACING };
+        a_copy_is_left_by_three_collectors: ModelBounds {
             collectors: 3,
             first: 3,
             copies: 3,
             references: 3,
             ..REPLACING
         };
-        a_copy_is_left_beside_a_writer: Size {
+        a_copy_is_left_beside_a_writer: ModelBounds {
             writers: 1,
             packs: 3,
             references: 3,
@@ -931,9 +959,9 @@ mod deep {
 
 /// Asserts that the mutant is caught, and prints the counterexample.
 #[track_caller]
-fn is_caught(mutant: Mutant, size: Size) {
+fn assert_caught(mutant: Mutant, size: ModelBounds) {
     let finish = HasDiscoveries::AnyOf([SAFE].into());
-    let checker = Bucket::new(size, Some(mutant)).checker();
+    let checker = BucketModel::new(size, Some(mutant)).checker();
     let checker = checker.threads(2).finish_when(finish).spawn_bfs().join();
     let states = checker.unique_state_count();
     let Some(path) = checker.discovery(SAFE) else {
@@ -947,7 +975,7 @@ macro_rules! mutants {
         $(#[test]
         #[ignore = "long"]
         fn $name() {
-            is_caught(Mutant::$mutant, $size);
+            assert_caught(Mutant::$mutant, $size);
         })*
     };
 }
@@ -958,13 +986,13 @@ mutants! {
     a_writer_must_look_for_packs: NoSeek, SMALL;
     a_writer_must_look_before_it_calls_anything_durable: NoLook, SMALL;
     a_writer_must_wait_until_its_reference_is_written: NoAnswer, SMALL;
-    a_reference_alone_makes_nothing_durable: TrustReference, Size { references: 3, ..SMALL };
+    a_reference_alone_makes_nothing_durable: TrustReference, ModelBounds { references: 3, ..SMALL };
     a_collector_must_condemn_before_it_looks: LookBeforeCondemn, SMALL;
     a_collector_must_save_referenced_packs: IgnoreReferences, SMALL;
     a_collector_must_see_packs_gone: ForgetBeforeGone, SMALL;
     doomed_packs_must_stay_doomed: Undoom, SMALL;
-    a_collector_must_restate_its_condemnations: NoRestatement, Size { crashes: 2, ..SMALL };
-    names_of_versions_must_differ: ReuseVersion, Size { collections: 2, ..SMALL };
+    a_collector_must_restate_its_condemnations: NoRestatement, ModelBounds { crashes: 2, ..SMALL };
+    names_of_versions_must_differ: ReuseVersion, ModelBounds { collections: 2, ..SMALL };
     names_of_packs_must_differ: ReusePackName, SMALL;
     uploads_must_not_be_repeated: RetryUpload, SMALL;
     condemned_packs_must_have_been_listed: CondemnUnseen, SMALL;
@@ -986,8 +1014,8 @@ mod walks {
 
     use super::*;
 
-    /// The largest model that fits a `Set`.
-    const LARGE: Size = Size {
+    /// The largest model that fits a `BitSet`.
+    const LARGE: ModelBounds = ModelBounds {
         writers: 3,
         collectors: 2,
         packs: 8,
@@ -1012,11 +1040,11 @@ mod walks {
     }
 
     /// Random numbers from a seed.
-    struct Xorshift(u64);
+    struct XorshiftRng(u64);
 
-    impl Xorshift {
-        fn of(seed: u64) -> Xorshift {
-            Xorshift(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    impl XorshiftRng {
+        fn of(seed: u64) -> XorshiftRng {
+            XorshiftRng(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
         }
 
         fn below(&mut self, bound: u64) -> u64 {
@@ -1028,19 +1056,19 @@ mod walks {
     }
 
     /// An action's relative frequency.
-    fn weight(action: &Action) -> u64 {
+    fn weight(action: &ModelAction) -> u64 {
         match action {
-            Action::Die(_) => 1,
-            Action::Crash(_) | Action::GiveUp(_) => 2,
-            Action::Upload { .. } => 4,
-            Action::Refer { .. } | Action::Condemn(..) | Action::Start(_) => 8,
-            Action::Writer(_) | Action::Collector(_) | Action::Land { .. } => 24,
+            ModelAction::Die(_) => 1,
+            ModelAction::Crash(_) | ModelAction::GiveUp(_) => 2,
+            ModelAction::Upload { .. } => 4,
+            ModelAction::Refer { .. } | ModelAction::Condemn(..) | ModelAction::Start(_) => 8,
+            ModelAction::Writer(_) | ModelAction::Collector(_) | ModelAction::Land { .. } => 24,
         }
     }
 
     /// Chooses a kind first: there are many ways to condemn something, and one to go on.
-    fn choose(mut actions: Vec<Action>, random: &mut Xorshift) -> Option<Action> {
-        let mut kinds: Vec<(std::mem::Discriminant<Action>, u64)> = Vec::new();
+    fn choose(mut actions: Vec<ModelAction>, random: &mut XorshiftRng) -> Option<ModelAction> {
+        let mut kinds: Vec<(std::mem::Discriminant<ModelAction>, u64)> = Vec::new();
         for action in &actions {
             let kind = std::mem::discriminant(action);
             if kinds.iter().all(|(known, _)| *known != kind) {
@@ -1059,10 +1087,10 @@ mod walks {
         Some(actions.swap_remove(at as usize))
     }
 
-    impl Bucket {
+    impl BucketModel {
         /// Walks randomly, then runs until quiescent. Returns any violation as an error.
         fn walk(&self, seed: u64, steps: usize) -> Result<WalkStats, String> {
-            let mut random = Xorshift::of(seed);
+            let mut random = XorshiftRng::of(seed);
             let mut walked = WalkStats::default();
             let mut state = self.init_states().remove(0);
             while walked.steps < steps {
@@ -1075,9 +1103,9 @@ mod walks {
                 };
                 state = self.take(state, action, &mut walked)?;
             }
-            state = self.rest(state, &mut walked)?;
-            self.check_rest(&state)?;
-            let is_replaced = |(record, packs): &(u8, Set)| {
+            state = self.run_until_quiescent(state, &mut walked)?;
+            self.check_quiescent(&state)?;
+            let is_replaced = |(record, packs): &(u8, BitSet)| {
                 state.durable >> record & 1 == 1 && packs & !state.packs & state.deleted != 0
             };
             walked.replaced = state.entries.iter().any(is_replaced);
@@ -1091,10 +1119,10 @@ mod walks {
         /// One step, after which nothing may be lost.
         fn take(
             &self,
-            state: State,
-            action: Action,
+            state: ModelState,
+            action: ModelAction,
             walked: &mut WalkStats,
-        ) -> Result<State, String> {
+        ) -> Result<ModelState, String> {
             walked.steps += 1;
             let next = self.next_state(&state, action.clone());
             let next = next.unwrap_or(state);
@@ -1110,15 +1138,20 @@ mod walks {
 
         /// Runs until quiescent: all requests complete, nothing crashes, and collectors follow
         /// their plans until these are empty.
-        fn rest(&self, mut state: State, walked: &mut WalkStats) -> Result<State, String> {
+        fn run_until_quiescent(
+            &self,
+            mut state: ModelState,
+            walked: &mut WalkStats,
+        ) -> Result<ModelState, String> {
             for _ in 0..REST_STEPS_MAX {
                 let actions = self.possible(&state);
-                let arrives =
-                    |action: &&Action| matches!(action, Action::Land { again: false, .. });
-                let goes_on = |action: &&Action| {
+                let arrives = |action: &&ModelAction| {
+                    matches!(action, ModelAction::Land { again: false, .. })
+                };
+                let goes_on = |action: &&ModelAction| {
                     matches!(
                         action,
-                        Action::Writer(_) | Action::Collector(_) | Action::Start(_)
+                        ModelAction::Writer(_) | ModelAction::Collector(_) | ModelAction::Start(_)
                     )
                 };
                 let next = actions.iter().find(arrives);
@@ -1126,7 +1159,7 @@ mod walks {
                 let condemns = || {
                     (0..self.size.collectors).find_map(|number| {
                         let going = self.plan(&state, number);
-                        (going != 0).then_some(Action::Condemn(number, going))
+                        (going != 0).then_some(ModelAction::Condemn(number, going))
                     })
                 };
                 let Some(action) = next.cloned().or_else(condemns) else {
@@ -1138,7 +1171,7 @@ mod walks {
         }
 
         /// The packs that a collector's plan would condemn.
-        fn plan(&self, state: &State, number: usize) -> Set {
+        fn plan(&self, state: &ModelState, number: usize) -> BitSet {
             let packs = members(state.packs).map(|name| ListedPack {
                 pack: pack(name),
                 len: 16 << 20,
@@ -1179,21 +1212,21 @@ mod walks {
 
         /// Checks that no condemnations remain and that one reference per record accounts for all
         /// packs.
-        fn check_rest(&self, state: &State) -> Result<(), String> {
+        fn check_quiescent(&self, state: &ModelState) -> Result<(), String> {
             if !self.is_clean(state) {
                 return Err(format!("something is named for ever: {state:#?}"));
             }
             let living = (0..state.records).filter(|record| !state.is_dead(*record));
             let choices = living.map(|record| {
                 let entries = state.entries.iter().filter(|(whose, _)| *whose == record);
-                let all: Vec<Set> = entries.map(|(_, packs)| *packs).collect();
-                let whole: Vec<Set> = { all.iter().copied() }
+                let all: Vec<BitSet> = entries.map(|(_, packs)| *packs).collect();
+                let complete: Vec<BitSet> = { all.iter().copied() }
                     .filter(|packs| packs & !state.packs == 0)
                     .collect();
-                if whole.is_empty() {
+                if complete.is_empty() {
                     vec![all.iter().fold(0, |all, one| all | one) & state.packs]
                 } else {
-                    whole
+                    complete
                 }
             });
             if is_all_needed(state.packs, &choices.collect::<Vec<_>>()) {
@@ -1205,7 +1238,7 @@ mod walks {
     }
 
     /// Whether one set from each choice can cover `left`.
-    fn is_all_needed(left: Set, choices: &[Vec<Set>]) -> bool {
+    fn is_all_needed(left: BitSet, choices: &[Vec<BitSet>]) -> bool {
         match choices.split_first() {
             None => left == 0,
             Some((first, rest)) => first
@@ -1216,7 +1249,7 @@ mod walks {
 
     #[track_caller]
     fn walk_all(seeds: u64, steps: usize) {
-        let bucket = Bucket::new(LARGE, None);
+        let bucket = BucketModel::new(LARGE, None);
         let mut deleted = 0;
         let mut replaced = 0;
         let mut living = 0;
@@ -1247,7 +1280,7 @@ mod walks {
             Mutant::NoCompare,
             Mutant::NoSeekInstead,
         ] {
-            let bucket = Bucket::new(LARGE, Some(mutant));
+            let bucket = BucketModel::new(LARGE, Some(mutant));
             let found = (0..1_000).find(|seed| bucket.walk(*seed, 300).is_err());
             assert!(found.is_some(), "{mutant:?} is not found");
             println!("{mutant:?} is found by seed {found:?}");

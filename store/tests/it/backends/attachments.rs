@@ -3,7 +3,7 @@
 use attic_store::Store;
 use attic_store::liveness::GcScope;
 
-use super::{Fixture, cache, nar_of, path};
+use super::{StoreFixture, cache, nar_of, path};
 
 #[test]
 fn a_shared_log_is_removed_with_its_last_path_also_for_a_rebuilt_index() {
@@ -41,8 +41,8 @@ fn a_later_output_shares_the_log_of_its_deriver() {
     assert_log_belongs_to(&fixture, &[0, 1, 2]);
 }
 
-fn two_outputs() -> Fixture {
-    let fixture = Fixture::new();
+fn two_outputs() -> StoreFixture {
+    let fixture = StoreFixture::new();
     fixture.publish_noise(2, 1, 100);
     let store = fixture.store();
     store.put_blob(&cache(), LOG, TEXT).expect("stores");
@@ -54,14 +54,14 @@ fn two_outputs() -> Fixture {
     fixture
 }
 
-fn rebuild_index(fixture: &mut Fixture) {
+fn rebuild_index(fixture: &mut StoreFixture) {
     fixture.store = None;
     Store::forget_index(fixture.dir.path()).expect("forgets");
     fixture.reopen();
 }
 
 #[track_caller]
-fn assert_log_belongs_to(fixture: &Fixture, paths: &[u8]) {
+fn assert_log_belongs_to(fixture: &StoreFixture, paths: &[u8]) {
     let store = fixture.store();
     let tied = store.paths_with_attachments(&cache()).expect("lists");
     assert_eq!(

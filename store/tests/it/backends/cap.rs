@@ -5,7 +5,11 @@ use attic_store::{CollectionOptions, ImportError, StoreError};
 use super::*;
 
 /// Pushes a closure under one lease like the node: holds existing paths and imports the rest.
-fn push(fixture: &Fixture, closure: &[(u8, &[u8], &[u8])], time: u64) -> Result<(), ImportError> {
+fn push(
+    fixture: &StoreFixture,
+    closure: &[(u8, &[u8], &[u8])],
+    time: u64,
+) -> Result<(), ImportError> {
     let store = fixture.store();
     let lease = store.lease();
     store.retain_nars(&lease, closure.iter().map(|(_, nar, _)| hash_of(nar)));
@@ -30,7 +34,7 @@ fn push(fixture: &Fixture, closure: &[(u8, &[u8], &[u8])], time: u64) -> Result<
 #[test]
 fn closures_that_fit_in_turn_are_pushed_in_turn() {
     for pack_len_target in [256 << 10, 1 << 20, 64 << 20] {
-        let fixture = Fixture::with_packs(pack_len_target, Some(12 << 20));
+        let fixture = StoreFixture::with_packs(pack_len_target, Some(12 << 20));
         let large = nar_of(&noise(400, 8 << 20));
         let leaf = nar_of(&noise(401, 3 << 20));
         let root = nar_of(&noise(402, 5 << 20));
@@ -52,8 +56,8 @@ fn closures_that_fit_in_turn_are_pushed_in_turn() {
 
 /// Many small closures that share packs, in turn and under one lease each.
 #[test]
-fn small_closures_push_out_no_more_than_they_need() {
-    let fixture = Fixture::with_packs(64 << 20, Some(8 << 20));
+fn small_closures_evict_no_more_than_they_need() {
+    let fixture = StoreFixture::with_packs(64 << 20, Some(8 << 20));
     let nars: Vec<Vec<u8>> = (0..120).map(|n| nar_of(&noise(500 + n, 200_000))).collect();
     for (turn, nar) in nars.iter().enumerate() {
         let index = turn as u8;
@@ -65,15 +69,19 @@ fn small_closures_push_out_no_more_than_they_need() {
 }
 
 /// A store near its cap whose oldest path is the largest.
-fn nearly_full() -> (Fixture, Vec<u8>) {
-    let fixture = Fixture::with_packs(1 << 20, Some(8 << 20));
+fn nearly_full() -> (StoreFixture, Vec<u8>) {
+    let fixture = StoreFixture::with_packs(1 << 20, Some(8 << 20));
     let oldest = nar_of(&noise(800, 3 << 20));
     push(&fixture, &[(0, &oldest, &[])], 1_000).expect("fits");
     (fixture, oldest)
 }
 
 /// Pushes path after path of 100 kB until `is_enough`.
-fn fill(fixture: &Fixture, indices: &mut std::ops::Range<u8>, is_enough: impl Fn(u64) -> bool) {
+fn fill(
+    fixture: &StoreFixture,
+    indices: &mut std::ops::Range<u8>,
+    is_enough: impl Fn(u64) -> bool,
+) {
     while !is_enough(fixture.store().evicted_paths()) {
         let index = indices.next().expect("enough before this many");
         let nar = nar_of(&noise(800 + u64::from(index), 100_000));
@@ -84,7 +92,7 @@ fn fill(fixture: &Fixture, indices: &mut std::ops::Range<u8>, is_enough: impl Fn
 
 /// A NAR evicted during a read is freed when the read ends; nothing is evicted in its place.
 #[test]
-fn garbage_held_by_a_reader_causes_no_extra_eviction() {
+fn garbage_retained_by_a_reader_causes_no_extra_eviction() {
     let (fixture, oldest) = nearly_full();
     let reader = fixture.store().open_nar(&hash_of(&oldest)).expect("opens");
     let indices = &mut (1..250);
@@ -120,7 +128,7 @@ fn a_reader_does_not_block_writes_at_the_cap() {
 /// written before the cap.
 #[test]
 fn a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
-    let mut fixture = Fixture::with_packs(64 << 20, None);
+    let mut fixture = StoreFixture::with_packs(64 << 20, None);
     let nars: Vec<Vec<u8>> = (0..20).map(|n| nar_of(&noise(700 + n, 1 << 20))).collect();
     for (index, nar) in (0..).zip(&nars) {
         let references = (index % 10 > 0).then(|| index - 1);
@@ -149,7 +157,7 @@ fn a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
 /// With a pin as well.
 #[test]
 fn a_cap_below_what_is_stored_is_reached_around_a_pin() {
-    let mut fixture = Fixture::with_packs(64 << 20, None);
+    let mut fixture = StoreFixture::with_packs(64 << 20, None);
     let kept = nar_of(&noise(800, 8 << 20));
     let other = nar_of(&noise(801, 8 << 20));
     push(&fixture, &[(0, &kept, &[]), (1, &other, &[])], 10_000).expect("no cap");
@@ -185,8 +193,8 @@ fn path_with_an_evicted_reference_is_rejected() {
 }
 
 /// Path 0 was evicted; `oldest` is its NAR.
-fn assert_missed_until_it_is_back(fixture: &Fixture, oldest: &[u8]) {
-    let publish = |fixture: &Fixture, references: &[u8], elsewhere: &[u8]| {
+fn assert_missed_until_it_is_back(fixture: &StoreFixture, oldest: &[u8]) {
+    let publish = |fixture: &StoreFixture, references: &[u8], elsewhere: &[u8]| {
         let store = fixture.store();
         let lease = store.lease();
         let imported = fixture.import(&lease, &nar_of(b"refers"));

@@ -14,7 +14,7 @@ const FULL_DRY_RUN: CollectionOptions = CollectionOptions {
 
 #[test]
 fn removing_a_path_frees_only_what_it_did_not_share() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let shared = noise(50, 1_500_000);
     let first = nar_of(&[&shared[..], &noise(51, 1_500_000)].concat());
     let second = nar_of(&[&shared[..], &noise(52, 1_500_000)].concat());
@@ -46,7 +46,7 @@ fn removing_a_path_frees_only_what_it_did_not_share() {
 
 #[test]
 fn nothing_is_left_when_everything_is_removed() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     fixture.publish_noise(5, 60, 400_000);
     fixture.store().purge_cache(&cache()).expect("purges");
     fixture.collect();
@@ -57,7 +57,7 @@ fn nothing_is_left_when_everything_is_removed() {
 /// Regression: packs with both old rows and tombstones kept each other's tombstones alive.
 #[test]
 fn one_full_collection_takes_removal_records_along() {
-    let mut fixture = Fixture::with_packs(64 << 10, None);
+    let mut fixture = StoreFixture::with_packs(64 << 10, None);
     for index in 0..60 {
         fixture.publish(index, &nar_of(&noise(900 + u64::from(index), 20_000)), &[]);
         if index % 2 == 1 {
@@ -77,7 +77,7 @@ fn one_full_collection_takes_removal_records_along() {
 
 #[test]
 fn a_lease_keeps_chunks_that_no_path_needs() {
-    let fixture = Fixture::with(StoreOptions {
+    let fixture = StoreFixture::with(StoreOptions {
         pack_len_target: 64 << 10,
         upload_grace: std::time::Duration::ZERO,
         ..StoreOptions::default()
@@ -100,7 +100,7 @@ fn a_lease_keeps_chunks_that_no_path_needs() {
 
 #[test]
 fn an_upload_stays_during_its_grace() {
-    let keep = Fixture::with_packs(1 << 20, None);
+    let keep = StoreFixture::with_packs(1 << 20, None);
     let nar = nar_of(&noise(54, 100_000));
     let imported = keep.import(&keep.store().lease(), &nar);
     keep.store().collect(&FULL).expect("collects");
@@ -109,7 +109,7 @@ fn an_upload_stays_during_its_grace() {
 
 #[test]
 fn a_reader_finishes_although_its_path_is_collected() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let nar = nar_of(&noise(55, 3_000_000));
     let row = fixture.publish(1, &nar, &[]);
     let reader = open_nar(fixture.store(), &row.info.nar_hash);
@@ -124,7 +124,7 @@ fn a_reader_finishes_although_its_path_is_collected() {
 #[test]
 fn the_size_cap_evicts_the_least_recently_used() {
     let cap = 6 << 20;
-    let fixture = Fixture::with_packs(256 << 10, Some(cap));
+    let fixture = StoreFixture::with_packs(256 << 10, Some(cap));
     let pin = pin_of("keep", 1, 1, 0);
     fixture.publish(0, &nar_of(&noise(70, 300_000)), &[]);
     fixture.publish(1, &nar_of(&noise(71, 300_000)), &[0]);
@@ -156,7 +156,7 @@ fn the_size_cap_evicts_the_least_recently_used() {
 #[test]
 fn ties_are_evicted_in_publish_order() {
     for hash_of_turn in [|turn: u8| turn, |turn: u8| 39 - turn] {
-        let fixture = Fixture::with_packs(256 << 10, Some(6 << 20));
+        let fixture = StoreFixture::with_packs(256 << 10, Some(6 << 20));
         let store = fixture.store();
         for turn in 0..40u8 {
             let lease = store.lease();
@@ -175,7 +175,7 @@ fn ties_are_evicted_in_publish_order() {
 /// A dry run also predicts evictions.
 #[test]
 fn a_dry_run_predicts_evictions() {
-    let mut fixture = Fixture::new();
+    let mut fixture = StoreFixture::new();
     fixture.publish_noise(20, 170, 300_000);
     fixture.options.size_cap = Some((4 << 20) + derived_allowance());
     fixture.reopen();
@@ -200,7 +200,7 @@ fn a_dry_run_predicts_evictions() {
 /// A recently used path and its closure are kept, however old they are.
 #[test]
 fn a_path_in_use_outlives_younger_ones() {
-    let mut fixture = Fixture::with_packs(256 << 10, None);
+    let mut fixture = StoreFixture::with_packs(256 << 10, None);
     for index in 0..20u8 {
         // Path 2 refers to path 1.
         let references: &[u8] = if index == 2 { &[1] } else { &[] };
@@ -220,7 +220,7 @@ fn a_path_in_use_outlives_younger_ones() {
 /// With everything pinned the cap refuses instead of evicting.
 #[test]
 fn a_full_store_refuses_and_goes_on_serving() {
-    let fixture = Fixture::with_packs(256 << 10, Some(1 << 20));
+    let fixture = StoreFixture::with_packs(256 << 10, Some(1 << 20));
     let nar = nar_of(&noise(80, 900_000));
     fixture.publish(1, &nar, &[]);
     let pin = pin_of("keep", 1, 1, 0);
@@ -238,7 +238,7 @@ fn a_full_store_refuses_and_goes_on_serving() {
 /// Paths published by a push in flight are kept while leased: evicting them would free nothing.
 #[test]
 fn paths_of_a_push_in_flight_are_not_evicted() {
-    let fixture = Fixture::with_packs(256 << 10, Some(6 << 20));
+    let fixture = StoreFixture::with_packs(256 << 10, Some(6 << 20));
     let lease = fixture.store().lease();
     let mut published = Vec::new();
     for index in 0..40u8 {
@@ -261,7 +261,7 @@ fn paths_of_a_push_in_flight_are_not_evicted() {
 }
 
 /// Interleaves the chunks of two NARs in the same packs, then imports both.
-fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [ImportedNar; 2] {
+fn import_mixed(fixture: &StoreFixture, lease: &Lease, nars: [&[u8]; 2]) -> [ImportedNar; 2] {
     let chunks = nars.map(chunks_of);
     for turn in 0..chunks[0].len().max(chunks[1].len()) {
         for chunk in chunks.iter().filter_map(|chunks| chunks.get(turn)) {
@@ -274,11 +274,14 @@ fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [Imported
 /// A lease holds individual chunks, so the garbage between them is freed.
 #[test]
 fn garbage_between_leased_chunks_is_freed() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let gone = nar_of(&noise(700, 2 << 20));
-    let wanted = nar_of(&noise(701, 2 << 20));
-    import_mixed(&fixture, &fixture.store().lease(), [&gone, &wanted]);
-    let ids: Vec<ChunkId> = chunks_of(&wanted).iter().map(|c| ChunkId::of(c)).collect();
+    let expected = nar_of(&noise(701, 2 << 20));
+    import_mixed(&fixture, &fixture.store().lease(), [&gone, &expected]);
+    let ids: Vec<ChunkId> = chunks_of(&expected)
+        .iter()
+        .map(|c| ChunkId::of(c))
+        .collect();
     let lease = fixture.store().lease();
     let missing = fixture.store().missing(&lease, &ids).expect("looks");
     assert!(!missing.contains(&true));
@@ -292,12 +295,12 @@ fn garbage_between_leased_chunks_is_freed() {
     let imported = assemble(fixture.store(), &lease, &ids);
     publish(fixture.store(), 1, &imported, 0);
     drop(lease);
-    fixture.assert_reads_back(&wanted);
+    fixture.assert_reads_back(&expected);
     fixture.verify_is_clean();
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum StoreOperation {
     Publish(u8, u8),
     Remove(u8),
     Collect(bool),
@@ -310,21 +313,21 @@ enum Step {
 }
 
 /// An upload that has checked which chunks are missing.
-struct Upload {
+struct PendingUpload {
     lease: Lease,
     content: u8,
     found: Vec<ChunkId>,
 }
 
-impl Upload {
-    fn new(fixture: &Fixture, content: u8) -> Upload {
+impl PendingUpload {
+    fn new(fixture: &StoreFixture, content: u8) -> PendingUpload {
         let lease = fixture.store().lease();
         let chunks = chunks_of(&nar_of(&contents(content)));
         let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
         let missing = fixture.store().missing(&lease, &ids).expect("looks");
         let found = ids.into_iter().zip(missing).filter(|(_, missing)| !missing);
         let found = found.map(|(id, _)| id).collect();
-        Upload {
+        PendingUpload {
             lease,
             content,
             found,
@@ -332,7 +335,7 @@ impl Upload {
     }
 
     /// Sends the missing chunks and publishes. The chunks found earlier must still exist.
-    fn finish(self, fixture: &Fixture, index: u8) {
+    fn finish(self, fixture: &StoreFixture, index: u8) {
         let chunks = chunks_of(&nar_of(&contents(self.content)));
         for chunk in &chunks {
             if !self.found.contains(&ChunkId::of(chunk)) {
@@ -345,15 +348,15 @@ impl Upload {
     }
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = StoreOperation> {
     prop_oneof![
-        5 => (0u8..6, 0u8..8).prop_map(|(path, content)| Step::Publish(path, content)),
-        3 => (0u8..6).prop_map(Step::Remove),
-        3 => any::<bool>().prop_map(Step::Collect),
-        3 => (0u8..8).prop_map(Step::Find),
-        3 => (0u8..6).prop_map(Step::Finish),
-        1 => Just(Step::Crash),
-        1 => Just(Step::Forget),
+        5 => (0u8..6, 0u8..8).prop_map(|(path, content)| StoreOperation::Publish(path, content)),
+        3 => (0u8..6).prop_map(StoreOperation::Remove),
+        3 => any::<bool>().prop_map(StoreOperation::Collect),
+        3 => (0u8..8).prop_map(StoreOperation::Find),
+        3 => (0u8..6).prop_map(StoreOperation::Finish),
+        1 => Just(StoreOperation::Crash),
+        1 => Just(StoreOperation::Forget),
     ]
 }
 
@@ -369,35 +372,35 @@ proptest! {
     /// survive until it ends, and removing everything leaves nothing.
     #[test]
     fn any_history_keeps_live_data_and_leaks_nothing(steps in proptest::collection::vec(step(), 1..25)) {
-        let mut fixture = Fixture::new();
+        let mut fixture = StoreFixture::new();
         let mut model: BTreeMap<u8, u8> = BTreeMap::new();
         let mut upload = None;
         for step in steps {
             match step {
-                Step::Publish(index, content) => {
+                StoreOperation::Publish(index, content) => {
                     fixture.publish(index, &nar_of(&contents(content)), &[]);
                     model.insert(index, content);
                 }
-                Step::Remove(index) => {
+                StoreOperation::Remove(index) => {
                     let count = fixture.store().remove(&cache(), &[*path(index).hash()]).expect("removes");
                     prop_assert_eq!(count, usize::from(model.remove(&index).is_some()));
                 }
-                Step::Collect(full) => {
+                StoreOperation::Collect(full) => {
                     let options = CollectionOptions { dry_run: false, full };
                     fixture.store().collect(&options).expect("collects");
                 }
-                Step::Find(content) => upload = Some(Upload::new(&fixture, content)),
-                Step::Finish(index) => {
+                StoreOperation::Find(content) => upload = Some(PendingUpload::new(&fixture, content)),
+                StoreOperation::Finish(index) => {
                     if let Some(upload) = upload.take() {
                         model.insert(index, upload.content);
                         upload.finish(&fixture, index);
                     }
                 }
-                Step::Crash => {
+                StoreOperation::Crash => {
                     upload = None;
                     fixture.crash();
                 }
-                Step::Forget => {
+                StoreOperation::Forget => {
                     upload = None;
                     fixture.store = None;
                     Store::forget_index(fixture.dir.path()).expect("forgets");

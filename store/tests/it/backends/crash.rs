@@ -6,7 +6,7 @@ use super::*;
 /// path has its NAR and the store keeps working.
 #[test]
 fn a_torn_tail_loses_only_what_was_last() {
-    let fixture = Fixture::with_packs(64 << 20, None);
+    let fixture = StoreFixture::with_packs(64 << 20, None);
     let nars = fixture.publish_noise(4, 40, 60_000);
     let pack = fixture.packs().remove(0);
     let relative = pack.strip_prefix(fixture.dir.path()).expect("below");
@@ -39,7 +39,7 @@ fn a_torn_tail_loses_only_what_was_last() {
 /// path that was acknowledged before.
 #[test]
 fn an_image_taken_at_any_moment_has_all_that_was_acknowledged() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let store = fixture.store();
     let acknowledged = std::sync::Mutex::new(Vec::new());
     std::thread::scope(|scope| {
@@ -60,14 +60,14 @@ fn an_image_taken_at_any_moment_has_all_that_was_acknowledged() {
         let mut images = 0;
         while !writer.is_finished() || images == 0 {
             images += 1;
-            image_holds(&fixture, &acknowledged);
+            check_disk_image(&fixture, &acknowledged);
         }
     });
 }
 
 /// Copies packs while they are written. The copy is not atomic, so an image is skipped if a pack
 /// was collected meanwhile.
-fn image_holds(fixture: &Fixture, acknowledged: &std::sync::Mutex<Vec<NarHash>>) {
+fn check_disk_image(fixture: &StoreFixture, acknowledged: &std::sync::Mutex<Vec<NarHash>>) {
     let image = tempfile::tempdir().expect("temporary folder");
     // Read the acknowledged NARs first, so the listing includes their packs.
     let promised = acknowledged.lock().expect("lock").clone();

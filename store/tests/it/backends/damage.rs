@@ -18,7 +18,7 @@ fn a_flipped_bit_is_never_served_and_a_re_push_heals() {
     let contents = noise(20, 1_200_000);
     let nar = nar_of(&contents);
     for step in 0..24u64 {
-        let mut fixture = Fixture::new();
+        let mut fixture = StoreFixture::new();
         fixture.publish(1, &nar, &[]);
         // Half of the runs leave the pack without a footer.
         if step % 2 == 0 {
@@ -43,7 +43,7 @@ fn a_flipped_bit_is_never_served_and_a_re_push_heals() {
 /// A damaged NAR disappears from its cache until it is healed.
 #[test]
 fn verify_finds_damage_and_repair_hides_it() {
-    let mut fixture = Fixture::new();
+    let mut fixture = StoreFixture::new();
     let nar = nar_of(&noise(21, 300_000));
     fixture.publish(1, &nar, &[]);
     fixture.publish(2, &nar_of(b"sound"), &[]);
@@ -72,7 +72,7 @@ fn verify_finds_damage_and_repair_hides_it() {
 /// Packs are the only source of truth.
 #[test]
 fn everything_is_rebuilt_from_packs() {
-    let mut fixture = Fixture::new();
+    let mut fixture = StoreFixture::new();
     let nars = fixture.publish_noise(6, 30, 150_000);
     fixture.remove(3);
     fixture
@@ -99,7 +99,7 @@ fn everything_is_rebuilt_from_packs() {
 /// A damaged header in a pack without a footer hides its own record, not those after it.
 #[test]
 fn records_after_a_damaged_header_are_found() {
-    let mut fixture = Fixture::with_packs(64 << 20, None);
+    let mut fixture = StoreFixture::with_packs(64 << 20, None);
     let nars = fixture.publish_noise(3, 35, 60_000);
     fixture.store = None;
     // The first record starts after the 32-byte head.
@@ -113,7 +113,7 @@ fn records_after_a_damaged_header_are_found() {
 
 #[test]
 fn a_broken_index_is_rebuilt_at_open() {
-    let mut fixture = Fixture::new();
+    let mut fixture = StoreFixture::new();
     let nar = nar_of(&noise(22, 100_000));
     let row = fixture.publish(1, &nar, &[]);
     fixture.store = None;
@@ -127,7 +127,7 @@ fn a_broken_index_is_rebuilt_at_open() {
 
 #[test]
 fn a_second_process_and_a_foreign_format_are_refused() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let again = Store::open(fixture.dir.path(), StoreOptions::default());
     assert!(matches!(again.err(), Some(StoreError::Locked(_))));
     let other = tempfile::tempdir().expect("temporary folder");
@@ -139,7 +139,7 @@ fn a_second_process_and_a_foreign_format_are_refused() {
 /// A damaged locator run is rebuilt from the packs without losing a chunk.
 #[test]
 fn a_damaged_locator_run_is_rebuilt_from_the_packs() {
-    let mut fixture = Fixture::new();
+    let mut fixture = StoreFixture::new();
     let nars = fixture.publish_noise(4, 90, 600_000);
     fixture.store().close().expect("closes");
     fixture.store = None;

@@ -31,7 +31,7 @@ fn upload() -> UploadName {
 }
 
 /// Every kind of record and of change.
-fn fill(fixture: &Fixture) {
+fn fill(fixture: &StoreFixture) {
     let [first, second, third] = nars();
     fixture.publish(1, &first, &[]);
     fixture.publish(2, &second, &[1, 2]);
@@ -51,7 +51,7 @@ fn fill(fixture: &Fixture) {
     store.purge_cache(&other).expect("purges");
 }
 
-fn assert_holds_all(fixture: &Fixture) {
+fn assert_contains_all(fixture: &StoreFixture) {
     for nar in nars() {
         fixture.assert_reads_back(&nar);
     }
@@ -92,24 +92,24 @@ fn packs_of_version_1_read_back() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/pack-v1");
     let dir = tempfile::tempdir().expect("temporary folder");
     copy_dir(&golden, dir.path());
-    let options = Fixture::new().options;
-    let mut fixture = Fixture {
+    let options = StoreFixture::new().options;
+    let mut fixture = StoreFixture {
         store: Some(Store::open(dir.path(), options.clone()).expect("opens")),
         dir,
         options,
     };
     assert_eq!(fixture.packs().len(), 1);
-    assert_holds_all(&fixture);
+    assert_contains_all(&fixture);
     fixture.reopen();
-    assert_holds_all(&fixture);
+    assert_contains_all(&fixture);
 }
 
 /// `fill` reproduces the golden contents, so it can generate the files for the next version.
 #[test]
-fn a_store_filled_alike_holds_the_same() {
-    let mut fixture = Fixture::new();
+fn a_store_filled_alike_has_the_same_contents() {
+    let mut fixture = StoreFixture::new();
     fill(&fixture);
     fixture.store().close().expect("closes");
     fixture.reopen();
-    assert_holds_all(&fixture);
+    assert_contains_all(&fixture);
 }

@@ -29,14 +29,14 @@ fn foreign_frame(chunk: &[u8], window_log: u8) -> Vec<u8> {
 }
 
 /// A stream that runs a callback midway, then continues or fails.
-struct Interrupted<'a> {
+struct InterruptedReader<'a> {
     bytes: &'a [u8],
     at: usize,
     act: Option<Box<dyn FnOnce() + 'a>>,
     breaks: bool,
 }
 
-impl Read for Interrupted<'_> {
+impl Read for InterruptedReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
         if self.at == 0
             && let Some(act) = self.act.take()
@@ -59,7 +59,7 @@ impl Read for Interrupted<'_> {
 /// remove nothing.
 #[test]
 fn records_inside_an_upload_are_not_taken_for_records() {
-    let mut fixture = Fixture::with(one_large_pack());
+    let mut fixture = StoreFixture::with(one_large_pack());
     let row = fixture.publish(1, &nar_of(&noise(200, 50_000)), &[]);
     let mut forged_row = row;
     forged_row.info.path = path(9);
@@ -91,7 +91,7 @@ fn records_inside_an_upload_are_not_taken_for_records() {
 /// A tombstone is kept while any pack, including an open one, has an older row.
 #[test]
 fn a_removed_path_stays_removed_over_collection_and_crash() {
-    let mut fixture = Fixture::with(one_large_pack());
+    let mut fixture = StoreFixture::with(one_large_pack());
     fixture.publish(1, &nar_of(&noise(203, 50_000)), &[]);
     let slow = nar_of(&noise(204, 4_000_000));
     {
@@ -102,7 +102,7 @@ fn a_removed_path_stays_removed_over_collection_and_crash() {
             store.collect(&FULL).expect("collects");
             store.collect(&FULL).expect("collects");
         });
-        let mut nar = Interrupted {
+        let mut nar = InterruptedReader {
             bytes: &slow,
             at: 3_500_000,
             act: Some(act),
@@ -117,8 +117,8 @@ fn a_removed_path_stays_removed_over_collection_and_crash() {
 
 /// A kill right after a collection: the index must not lag behind the deleted packs.
 #[test]
-fn a_publish_after_collection_and_kill_holds() {
-    let fixture = Fixture::with(one_large_pack());
+fn a_publish_survives_collection_and_kill() {
+    let fixture = StoreFixture::with(one_large_pack());
     let nar = nar_of(&noise(205, 50_000));
     for _ in 0..5 {
         fixture.publish(1, &nar, &[]);
@@ -141,8 +141,8 @@ fn a_publish_after_collection_and_kill_holds() {
 /// The stored and served bytes do not depend on how an uploader framed a chunk.
 #[test]
 fn foreign_frames_are_reencoded() {
-    let theirs = Fixture::with(one_large_pack());
-    let ours = Fixture::with(one_large_pack());
+    let theirs = StoreFixture::with(one_large_pack());
+    let ours = StoreFixture::with(one_large_pack());
     let nar = nar_of(&noise(206, 2_300_000));
     let chunks = chunks_of(&nar);
     let store = theirs.store();
@@ -156,7 +156,7 @@ fn foreign_frames_are_reencoded() {
     // One frame has an absurd window and precedes the import; another races with it.
     put(&chunks[0], 31);
     let act = Box::new(|| put(&chunks[1], 20));
-    let mut racing = Interrupted {
+    let mut racing = InterruptedReader {
         bytes: &nar,
         at: 2_200_000,
         act: Some(act),
@@ -175,7 +175,7 @@ fn foreign_frames_are_reencoded() {
 /// A download that began before the damage was healed does not hide the healed NAR.
 #[test]
 fn a_slow_reader_does_not_hide_a_healed_nar() {
-    let mut fixture = Fixture::with(StoreOptions {
+    let mut fixture = StoreFixture::with(StoreOptions {
         pack_len_target: 512 << 10,
         ..one_large_pack()
     });
@@ -215,9 +215,9 @@ fn a_slow_reader_does_not_hide_a_healed_nar() {
 #[test]
 fn a_store_can_be_opened_again_right_after_a_broken_import() {
     for seed in 0..10 {
-        let mut fixture = Fixture::with(one_large_pack());
+        let mut fixture = StoreFixture::with(one_large_pack());
         let nar = nar_of(&noise(210 + seed, 1_500_000));
-        let mut broken = Interrupted {
+        let mut broken = InterruptedReader {
             bytes: &nar,
             at: 1_200_000,
             act: Some(Box::new(|| ())),

@@ -3,17 +3,17 @@
 use super::*;
 
 /// A copy of a store and its expected contents.
-struct Copied {
+struct StoreCopy {
     dir: TempDir,
     rows: Vec<PathRow>,
     nar: Vec<u8>,
     options: StoreOptions,
 }
 
-impl Copied {
+impl StoreCopy {
     /// Copies a store that was restarted several times and then closed or killed.
-    fn new(is_closed: bool) -> Copied {
-        let mut fixture = Fixture::new();
+    fn new(is_closed: bool) -> StoreCopy {
+        let mut fixture = StoreFixture::new();
         let nar = nar_of(&noise(70, 50_000));
         for index in 0..12 {
             fixture.publish(index, &nar, &[]);
@@ -35,7 +35,7 @@ impl Copied {
         }
         let dir = tempfile::tempdir().expect("a folder");
         copy_dir(fixture.dir.path(), dir.path());
-        Copied {
+        StoreCopy {
             dir,
             rows,
             nar,
@@ -79,7 +79,7 @@ fn change(index: &Path, name: &str, seed: u64) {
 
 #[test]
 fn corrupt_closed_index_is_rebuilt() {
-    let copied = Copied::new(true);
+    let copied = StoreCopy::new(true);
     for seed in 0..TRIES {
         copied.check(|index| change(index, "db", seed));
     }
@@ -91,7 +91,7 @@ fn corrupt_closed_index_is_rebuilt() {
 /// After a power cut there is no seal, so sled must detect the damage.
 #[test]
 fn corrupt_index_of_a_killed_node_is_rebuilt() {
-    let copied = Copied::new(false);
+    let copied = StoreCopy::new(false);
     for seed in 0..TRIES {
         copied.check(|index| change(index, "db", seed));
     }
@@ -102,7 +102,7 @@ fn corrupt_index_of_a_killed_node_is_rebuilt() {
 
 #[test]
 fn truncated_or_incomplete_index_is_rebuilt() {
-    let copied = Copied::new(true);
+    let copied = StoreCopy::new(true);
     copied.check(|index| fs::remove_file(index.join("db")).expect("removes"));
     copied.check(|index| fs::remove_dir_all(index).expect("removes"));
     copied.check(|index| truncate(&index.join("db"), 10_000));

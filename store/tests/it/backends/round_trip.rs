@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn imported_nars_read_back_in_both_forms() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let mixed = [noise(1, 700_000), vec![b'x'; 2_000_000], noise(2, 10)].concat();
     for contents in [Vec::new(), b"hello".to_vec(), mixed] {
         let nar = nar_of(&contents);
@@ -31,7 +31,7 @@ fn imported_nars_read_back_in_both_forms() {
 
 #[test]
 fn a_truncated_stream_stores_no_nar() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let store = fixture.store();
     let lease = fixture.store().lease();
     let nar = nar_of(&noise(6, 5_000_000));
@@ -41,8 +41,8 @@ fn a_truncated_stream_stores_no_nar() {
 
 /// Every range of both forms is the same bytes as in the whole.
 #[test]
-fn ranges_are_slices_of_the_whole() {
-    let fixture = Fixture::new();
+fn ranges_are_slices_of_the_complete_nar() {
+    let fixture = StoreFixture::new();
     let nar = nar_of(&noise(3, 3_000_000));
     let row = fixture.publish(1, &nar, &[]);
     let (frames, plain) = fixture.read(&row.info.nar_hash).expect("here");
@@ -70,7 +70,7 @@ fn ranges_are_slices_of_the_whole() {
 
 #[test]
 fn the_second_import_stores_nothing_new() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let nar = nar_of(&noise(4, 2_000_000));
     let lease = fixture.store().lease();
     let first = fixture.import(&lease, &nar);
@@ -86,7 +86,7 @@ fn the_second_import_stores_nothing_new() {
 /// An edit in the middle costs the chunks around it.
 #[test]
 fn versions_share_chunks() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let lease = fixture.store().lease();
     let mut contents = noise(5, 8_000_000);
     fixture.import(&lease, &nar_of(&contents));
@@ -97,9 +97,9 @@ fn versions_share_chunks() {
 
 /// A store filled chunk by chunk serves the same bytes as one filled by stream.
 #[test]
-fn both_ways_in_give_the_same_frames() {
-    let streamed = Fixture::new();
-    let assembled = Fixture::new();
+fn import_and_assemble_give_the_same_frames() {
+    let streamed = StoreFixture::new();
+    let assembled = StoreFixture::new();
     let nar = nar_of(&[noise(6, 900_000), vec![0; 900_000]].concat());
     let expected = streamed.import(&streamed.store().lease(), &nar);
     let store = assembled.store();
@@ -128,7 +128,7 @@ fn both_ways_in_give_the_same_frames() {
 
 #[test]
 fn assemble_names_what_is_missing_and_stores_nothing() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let store = fixture.store();
     let lease = store.lease();
     let ids = [ChunkId::of(b"a"), put_chunk(store, &lease, b"b")];
@@ -141,7 +141,7 @@ fn assemble_names_what_is_missing_and_stores_nothing() {
 
 #[test]
 fn bad_uploads_are_refused_and_invisible() {
-    let fixture = Fixture::with(StoreOptions {
+    let fixture = StoreFixture::with(StoreOptions {
         nar_size_max: 1_000_000,
         ..StoreOptions::default()
     });
@@ -176,7 +176,7 @@ fn bad_uploads_are_refused_and_invisible() {
 
 #[test]
 fn rows_survive_a_restart() {
-    let mut fixture = Fixture::new();
+    let mut fixture = StoreFixture::new();
     let nar = nar_of(b"row");
     let row = fixture.publish(1, &nar, &[1, 2]);
     fixture
@@ -188,7 +188,7 @@ fn rows_survive_a_restart() {
     fixture.publish(2, &nar_of(b"gone"), &[]);
     let gone = [*path(2).hash(), *path(3).hash()];
     assert_eq!(fixture.store().remove(&cache(), &gone).expect("removes"), 1);
-    for restart in [Fixture::crash, Fixture::reopen] {
+    for restart in [StoreFixture::crash, StoreFixture::reopen] {
         restart(&mut fixture);
         let store = fixture.store();
         assert_eq!(fixture.paths(), std::slice::from_ref(&row));
@@ -209,7 +209,7 @@ fn rows_survive_a_restart() {
 
 #[test]
 fn a_pin_keeps_the_requested_number_of_generations() {
-    let fixture = Fixture::new();
+    let fixture = StoreFixture::new();
     let pin = |index: u8, keep: u32| {
         // Equal timestamps: pins are ordered by insertion, not by the clock.
         let created_at = 7;
@@ -230,7 +230,7 @@ fn a_pin_keeps_the_requested_number_of_generations() {
 
 #[test]
 fn a_purged_cache_can_be_filled_again() {
-    let mut fixture = Fixture::new();
+    let mut fixture = StoreFixture::new();
     fixture.publish(1, &nar_of(b"one"), &[]);
     fixture.store().purge_cache(&cache()).expect("purges");
     assert!(fixture.paths().is_empty());
@@ -241,8 +241,8 @@ fn a_purged_cache_can_be_filled_again() {
 
 /// Each concurrent publish is durable when it returns.
 #[test]
-fn five_hundred_concurrent_publishes_all_hold() {
-    let mut fixture = Fixture::new();
+fn five_hundred_concurrent_publishes_all_persist() {
+    let mut fixture = StoreFixture::new();
     let store = fixture.store();
     std::thread::scope(|scope| {
         for worker in 0u64..20 {

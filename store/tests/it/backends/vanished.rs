@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use super::{Fixture, hash_of, path, verify, visible};
+use super::{StoreFixture, hash_of, path, verify, visible};
 
 #[test]
-fn the_paths_that_needed_a_vanished_pack_are_hidden_and_the_others_are_whole() {
-    for end in [End::Close, End::Crash] {
-        for loss in [Loss::One, Loss::All] {
-            let (mut fixture, nars) = after(end, loss);
+fn the_paths_that_needed_a_vanished_pack_are_hidden_and_the_others_are_intact() {
+    for end in [ShutdownKind::Close, ShutdownKind::Crash] {
+        for loss in [PackLoss::One, PackLoss::All] {
+            let (mut fixture, nars) = reopen_after_loss(end, loss);
             let usage = fixture.store().usage();
             assert!(usage.lost_packs > 0, "{end:?}, {loss:?}");
             let lost = hidden(&fixture);
             assert_eq!(usage.damaged_nars, lost.len() as u64);
             assert_eq!(
                 lost.len() == nars.len(),
-                loss == Loss::All,
+                loss == PackLoss::All,
                 "{end:?}: {lost:?}"
             );
             assert!(lost.contains(&2));
@@ -33,8 +33,8 @@ fn the_paths_that_needed_a_vanished_pack_are_hidden_and_the_others_are_whole() {
 
 #[test]
 fn verify_names_the_lost_paths_and_an_import_heals_them() {
-    for loss in [Loss::One, Loss::All] {
-        let (mut fixture, nars) = after(End::Close, loss);
+    for loss in [PackLoss::One, PackLoss::All] {
+        let (mut fixture, nars) = reopen_after_loss(ShutdownKind::Close, loss);
         let lost = hidden(&fixture);
         let report = verify(fixture.store(), false);
         let named: BTreeSet<_> = report
@@ -60,7 +60,7 @@ fn verify_names_the_lost_paths_and_an_import_heals_them() {
 
 #[test]
 fn a_collection_clears_the_mark_once_the_path_is_removed() {
-    let (fixture, nars) = after(End::Close, Loss::All);
+    let (fixture, nars) = reopen_after_loss(ShutdownKind::Close, PackLoss::All);
     for (index, nar) in (0..).zip(&nars) {
         assert!(fixture.store().is_damaged(&hash_of(nar)));
         fixture.remove(index);
@@ -72,7 +72,7 @@ fn a_collection_clears_the_mark_once_the_path_is_removed() {
 
 #[test]
 fn a_collected_pack_is_no_loss() {
-    let mut fixture = Fixture::new();
+    let mut fixture = StoreFixture::new();
     fixture.publish_noise(PATHS, 1, LEN);
     fixture.remove(0);
     fixture.collect();
@@ -82,27 +82,27 @@ fn a_collected_pack_is_no_loss() {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
+enum ShutdownKind {
     Close,
     Crash,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Loss {
+enum PackLoss {
     One,
     All,
 }
 
 /// A store that was opened after the loss, and the NARs that it had.
-fn after(end: End, loss: Loss) -> (Fixture, Vec<Vec<u8>>) {
-    let mut fixture = Fixture::new();
+fn reopen_after_loss(end: ShutdownKind, loss: PackLoss) -> (StoreFixture, Vec<Vec<u8>>) {
+    let mut fixture = StoreFixture::new();
     let nars = fixture.publish_noise(PATHS, 1, LEN);
-    if end == End::Close {
+    if end == ShutdownKind::Close {
         fixture.store().close().expect("closes");
     }
     fixture.store = None;
     let mut packs = fixture.packs();
-    if loss == Loss::One {
+    if loss == PackLoss::One {
         // Noise is stored as it is.
         let middle = &nars[2][LEN / 2..][..16];
         packs.retain(|pack| {
@@ -120,7 +120,7 @@ fn after(end: End, loss: Loss) -> (Fixture, Vec<Vec<u8>>) {
     (fixture, nars)
 }
 
-fn hidden(fixture: &Fixture) -> Vec<u8> {
+fn hidden(fixture: &StoreFixture) -> Vec<u8> {
     (0..PATHS)
         .filter(|index| !visible(fixture.store(), *index))
         .collect()

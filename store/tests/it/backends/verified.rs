@@ -9,14 +9,14 @@ use attic_store::nar::{NarLimits, NarParser};
 use attic_store::{ImportError, ImportedNar};
 use bytes::Bytes;
 
-use super::{Fixture, nar_of, noise};
+use super::{StoreFixture, nar_of, noise};
 
 #[test]
 fn the_copy_has_the_manifest_of_its_source_and_only_new_chunks_are_stored() {
     let shared = noise(1, 1 << 20);
     let nar = nar_of(&[&shared[..], &noise(2, 1 << 20), &vec![0; 2 << 20]].concat());
     let (manifest, frames) = frames_of(&nar);
-    let target = Fixture::new();
+    let target = StoreFixture::new();
     target.publish(0, &nar_of(&shared), &[]);
     let imported = import(&target, &nar, &manifest, &frames).unwrap();
     assert!((1 << 20..2 << 20).contains(&imported.new_bytes));
@@ -34,7 +34,7 @@ fn no_frame_is_stored_if_one_is_not_the_signed_one() {
     let nar = nar_of(&noise(1, 2 << 20));
     let (manifest, mut frames) = frames_of(&nar);
     *frames.last_mut().unwrap() = frames[0].clone();
-    let target = Fixture::new();
+    let target = StoreFixture::new();
     let refused = import(&target, &nar, &manifest, &frames);
     assert!(matches!(refused, Err(ImportError::FrameMismatch)));
     for entry in manifest.chunks() {
@@ -59,7 +59,7 @@ fn stored_frames_state_their_length_and_a_stream_does_not() {
 }
 
 fn frames_of(nar: &[u8]) -> (Manifest, Vec<Bytes>) {
-    let source = Fixture::new();
+    let source = StoreFixture::new();
     let hash = source.publish(0, nar, &[]).info.nar_hash;
     let manifest = source.store().manifest(&hash).unwrap().unwrap();
     let frames = manifest
@@ -71,7 +71,7 @@ fn frames_of(nar: &[u8]) -> (Manifest, Vec<Bytes>) {
 }
 
 fn import(
-    target: &Fixture,
+    target: &StoreFixture,
     nar: &[u8],
     manifest: &Manifest,
     frames: &[Bytes],

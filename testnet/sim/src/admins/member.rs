@@ -6,25 +6,25 @@ use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
 
-use crate::credentials::Credentials;
-use crate::logs::Logs;
+use crate::credentials::ClusterCredentials;
+use crate::logs::MemberLogs;
 
-pub(super) struct Member {
+pub(super) struct SimulatedMember {
     pub(super) id: NodeId,
-    pub(super) logs: Logs,
+    pub(super) logs: MemberLogs,
     pub(super) has_key: bool,
 }
 
-impl Member {
+impl SimulatedMember {
     /// Members with even numbers may write.
-    pub(super) fn new(credentials: &Credentials, number: usize) -> Member {
+    pub(super) fn new(credentials: &ClusterCredentials, number: usize) -> SimulatedMember {
         let scopes = if number.is_multiple_of(2) {
             Scopes::all()
         } else {
             Scopes::read_all()
         };
-        let logs = Logs::new(credentials, number, scopes, UnixTime(0));
-        Member {
+        let logs = MemberLogs::new(credentials, number, scopes, UnixTime(0));
+        SimulatedMember {
             id: logs.id,
             logs,
             has_key: false,
@@ -45,12 +45,12 @@ impl Member {
         admins.map(|certificate| certificate.node).collect()
     }
 
-    pub(super) fn issues(&self) -> bool {
+    pub(super) fn is_issuer(&self) -> bool {
         self.has_key && self.rights(self.id).is_none_or(|own| own.admin)
     }
 
     pub(super) fn is_admin(&self) -> bool {
-        self.issues() && self.may_write()
+        self.is_issuer() && self.may_write()
     }
 
     pub(super) fn may_write(&self) -> bool {

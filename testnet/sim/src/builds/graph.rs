@@ -6,15 +6,15 @@ use attic_p2p::ids::BuildId;
 
 use crate::seed::TestRng;
 
-pub(super) struct Graph(Vec<Derivation>);
+pub(super) struct DerivationGraph(Vec<Derivation>);
 
 struct Derivation {
     inputs: Vec<usize>,
     time: Duration,
 }
 
-impl Graph {
-    pub(super) fn random(random: &mut TestRng) -> Graph {
+impl DerivationGraph {
+    pub(super) fn random(random: &mut TestRng) -> DerivationGraph {
         let count = 20 + random.below(12) as usize;
         let derivation = |number: usize| Derivation {
             inputs: (0..number)
@@ -22,7 +22,7 @@ impl Graph {
                 .collect(),
             time: Duration::from_millis(2000 + random.below(6000)),
         };
-        Graph((0..count).map(derivation).collect())
+        DerivationGraph((0..count).map(derivation).collect())
     }
 
     pub(super) fn len(&self) -> usize {
@@ -42,7 +42,7 @@ impl Graph {
     }
 
     /// The time that one machine takes, which gives each derivation in turn its first free slot.
-    pub(super) fn time_with(&self, slots: usize) -> Duration {
+    pub(super) fn time_with_slots(&self, slots: usize) -> Duration {
         let mut free_at = vec![Duration::ZERO; slots];
         let mut ends = Vec::new();
         for derivation in &self.0 {

@@ -8,7 +8,7 @@ use attic_p2p::builds::waiter::{BuildDecision, BuildWaiter};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::time::UnixMillis;
 
-use crate::builds::graph::Graph;
+use crate::builds::graph::DerivationGraph;
 use crate::seed::TestRng;
 
 /// A deliberate bug, which some seed must expose.
@@ -26,7 +26,7 @@ pub enum Mutant {
 pub const WAIT_MAX: Duration = Duration::from_secs(30);
 pub(super) const CACHE: CacheId = CacheId::from_bytes([1; 16]);
 
-pub(super) struct Machine {
+pub(super) struct BuildMachine {
     pub(super) id: NodeId,
     pub(super) claims: ClaimTable,
     pub(super) slots: usize,
@@ -49,16 +49,16 @@ pub(super) struct Machine {
     proposal: Option<(usize, u64, UnixMillis)>,
 }
 
-impl Machine {
+impl BuildMachine {
     /// Half of them start at the same moment.
-    pub(super) fn new(random: &mut TestRng, mutant: Option<Mutant>) -> Machine {
+    pub(super) fn new(random: &mut TestRng, mutant: Option<Mutant>) -> BuildMachine {
         let id = NodeId::from_bytes(random.bytes(32).try_into().expect("32 bytes"));
         let start = UnixMillis(if random.chance(0.5) {
             0
         } else {
             random.below(3000)
         });
-        Machine {
+        BuildMachine {
             claims: ClaimTable::new(id, UnixMillis(0)),
             slots: 1 + random.below(2) as usize,
             builds: 0,
@@ -96,7 +96,12 @@ impl Machine {
             .collect()
     }
 
-    pub(super) fn end_fetch(&mut self, graph: &Graph, derivation: usize, has_arrived: bool) {
+    pub(super) fn end_fetch(
+        &mut self,
+        graph: &DerivationGraph,
+        derivation: usize,
+        has_arrived: bool,
+    ) {
         self.fetching.remove(&derivation);
         if has_arrived {
             self.valid.insert(derivation);
@@ -105,7 +110,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn step(&mut self, graph: &Graph, audience: &[NodeId], now: UnixMillis) {
+    pub(super) fn step(&mut self, graph: &DerivationGraph, audience: &[NodeId], now: UnixMillis) {
         let ended: Vec<_> = self
             .running
             .iter()
@@ -121,8 +126,8 @@ impl Machine {
         }
         if let Some((derivation, version, at)) = self.proposal {
             let is_late = now.since(at) >= OBJECTION_TIME;
-            let is_heard = self.claims.is_acknowledged(version, audience, now);
-            if !is_late && !is_heard && self.mutant != Some(Mutant::SkipsObjections) {
+            let is_acknowledged = self.claims.is_acknowledged(version, audience, now);
+            if !is_late && !is_acknowledged && self.mutant != Some(Mutant::SkipsObjections) {
                 return;
             }
             self.slow_proposals += usize::from(is_late);
@@ -147,7 +152,7 @@ impl Machine {
         }
     }
 
-    fn poll(&mut self, graph: &Graph, now: UnixMillis) {
+    fn poll(&mut self, graph: &DerivationGraph, now: UnixMillis) {
         self.next_poll = now.plus(POLL_INTERVAL);
         let is_ready = |derivation: &usize| {
             graph
@@ -163,7 +168,7 @@ impl Machine {
         }
     }
 
-    fn decide(&mut self, graph: &Graph, derivation: usize, now: UnixMillis) {
+    fn decide(&mut self, graph: &DerivationGraph, derivation: usize, now: UnixMillis) {
         if self.must_wait(graph, derivation, now) {
             self.claims.release(graph.id(derivation));
         } else {
@@ -175,7 +180,7 @@ impl Machine {
         }
     }
 
-    fn must_wait(&mut self, graph: &Graph, derivation: usize, now: UnixMillis) -> bool {
+    fn must_wait(&mut self, graph: &DerivationGraph, derivation: usize, now: UnixMillis) -> bool {
         if self.fetching.contains_key(&derivation) {
             return true;
         }

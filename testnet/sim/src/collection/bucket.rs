@@ -8,29 +8,29 @@ use attic_p2p::journal::{Condemnations, JournalEntry};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::PackId;
 
-use crate::collection::content::Chunk;
+use crate::collection::content::ChunkNumber;
 
 #[derive(Clone, Debug)]
-pub(super) enum Object {
-    Pack(Arc<BTreeSet<Chunk>>),
+pub(super) enum SimulatedObject {
+    Pack(Arc<BTreeSet<ChunkNumber>>),
     Entry(Arc<JournalEntry>),
     Condemnations(Arc<Condemnations>),
 }
 
 /// Objects by key, with their modification times in Unix seconds.
 #[derive(Debug, Default)]
-pub(super) struct Bucket {
-    pub(super) objects: BTreeMap<String, (Object, u64)>,
+pub(super) struct SimulatedBucket {
+    pub(super) objects: BTreeMap<String, (SimulatedObject, u64)>,
 }
 
 /// A mutating request.
 #[derive(Clone, Debug)]
-pub(super) enum Request {
-    Put(String, Object),
+pub(super) enum BucketMutation {
+    Put(String, SimulatedObject),
     Delete(String),
 }
 
-impl Bucket {
+impl SimulatedBucket {
     pub(super) fn keys(&self, prefix: &str) -> Vec<String> {
         let from = self.objects.range(prefix.to_owned()..);
         let keys = from.map(|(key, _)| key);
@@ -40,42 +40,42 @@ impl Bucket {
 
     pub(super) fn entry(&self, key: &str) -> Option<Arc<JournalEntry>> {
         match self.objects.get(key)? {
-            (Object::Entry(entry), _) => Some(Arc::clone(entry)),
+            (SimulatedObject::Entry(entry), _) => Some(Arc::clone(entry)),
             _ => None,
         }
     }
 
     pub(super) fn condemnations(&self, key: &str) -> Option<Arc<Condemnations>> {
         match self.objects.get(key)? {
-            (Object::Condemnations(sets), _) => Some(Arc::clone(sets)),
+            (SimulatedObject::Condemnations(sets), _) => Some(Arc::clone(sets)),
             _ => None,
         }
     }
 
     /// The chunks of a pack, if it is there.
-    pub(super) fn pack(&self, pack: &PackId) -> Option<Arc<BTreeSet<Chunk>>> {
+    pub(super) fn pack(&self, pack: &PackId) -> Option<Arc<BTreeSet<ChunkNumber>>> {
         match self.objects.get(&pack.object_key())? {
-            (Object::Pack(chunks), _) => Some(Arc::clone(chunks)),
+            (SimulatedObject::Pack(chunks), _) => Some(Arc::clone(chunks)),
             _ => None,
         }
     }
 
-    pub(super) fn existing(&self, packs: &BTreeSet<PackId>) -> BTreeSet<PackId> {
+    pub(super) fn existing_packs(&self, packs: &BTreeSet<PackId>) -> BTreeSet<PackId> {
         let exists = |pack: &PackId| self.pack(pack).is_some();
         packs.iter().copied().filter(exists).collect()
     }
 
     /// All packs, with their chunks.
-    pub(super) fn packs(&self) -> impl Iterator<Item = (PackId, &BTreeSet<Chunk>, u64)> {
+    pub(super) fn packs(&self) -> impl Iterator<Item = (PackId, &BTreeSet<ChunkNumber>, u64)> {
         self.objects.iter().filter_map(|(key, (object, modified))| {
-            let Object::Pack(chunks) = object else {
+            let SimulatedObject::Pack(chunks) = object else {
                 return None;
             };
             Some((PackId::from_object_key(key)?, &**chunks, *modified))
         })
     }
 
-    pub(super) fn listed(&self) -> Vec<ListedPack> {
+    pub(super) fn list_packs(&self) -> Vec<ListedPack> {
         let packs = self.packs();
         let listed = packs.map(|(pack, chunks, modified)| ListedPack {
             pack,

@@ -6,12 +6,12 @@ use attic_p2p::ids::RecordId;
 use attic_p2p::log::LogStore;
 use attic_store::PackId;
 
-use crate::collection::World;
-use crate::collection::content::{Chunk, NarIndex};
-use crate::collection::member::{KeeperState, Member, live_records, load};
+use crate::collection::CollectionSimulation;
+use crate::collection::content::{ChunkNumber, NarIndex};
+use crate::collection::member::{MemberPowerState, SimulatedMember, live_records, load};
 use crate::collection::oracle::Violation;
 
-impl World {
+impl CollectionSimulation {
     /// The path that a record announces.
     pub(super) fn nar_of(&self, dot: &RecordId) -> Option<NarIndex> {
         self.oracle.nars.get(dot).copied()
@@ -23,8 +23,8 @@ impl World {
         let (gone, left): (Vec<_>, Vec<_>) = self
             .members
             .iter()
-            .partition(|member| member.state == KeeperState::Dead);
-        for &Member { node, .. } in gone {
+            .partition(|member| member.state == MemberPowerState::Dead);
+        for &SimulatedMember { node, .. } in gone {
             let seqs = left.iter().map(|other| other.directory.seq(node));
             let forgotten = self.oracle.log.forget_after(node, seqs.max().unwrap_or(0));
             forgotten.expect("memory does not fail");
@@ -42,15 +42,15 @@ impl World {
                 continue;
             };
             let chunks = &self.nars[nar].chunks;
-            let is_whole = |packs: &Vec<PackId>| {
+            let is_complete = |packs: &Vec<PackId>| {
                 let there: Vec<_> = packs
                     .iter()
                     .filter_map(|pack| self.bucket.pack(pack))
                     .collect();
-                let has = |chunk: &Chunk| there.iter().any(|pack| pack.contains(chunk));
+                let has = |chunk: &ChunkNumber| there.iter().any(|pack| pack.contains(chunk));
                 there.len() == packs.len() && chunks.iter().all(has)
             };
-            if !self.oracle.references_of(&dot).any(is_whole) {
+            if !self.oracle.references_of(&dot).any(is_complete) {
                 let at = self.events.now();
                 let lost = format!("record {dot:?} of path {nar}, when {why} at {at:?}");
                 self.oracle.violations.push(Violation::Lost(lost));
@@ -78,8 +78,8 @@ impl World {
             self.oracle.violations.push(Violation::Leaked(packs));
         }
         let available: BTreeSet<NarIndex> = { self.members.iter() }
-            .filter(|member| member.state != KeeperState::Dead)
-            .flat_map(|member| member.holds.iter().copied())
+            .filter(|member| member.state != MemberPowerState::Dead)
+            .flat_map(|member| member.stored_nars.iter().copied())
             .collect();
         for (dot, is_durable) in live {
             let nar = self.nar_of(&dot);

@@ -16,19 +16,19 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::segment::Segment;
 use attic_store::PackId;
 
-use crate::collection::bucket::{Object, Request};
-use crate::collection::member::{Keeper, Member, live_records};
+use crate::collection::bucket::{BucketMutation, SimulatedObject};
+use crate::collection::member::{KeeperDriver, SimulatedMember, live_records};
 use crate::collection::setting::Mutant;
-use crate::collection::steps::{Collecting, Drive, Others};
-use crate::collection::{COLLECT_EVERY, Index, World, WorldEvent};
+use crate::collection::steps::{CollectionPhase, ForeignCondemnedPacks, PackWorklist};
+use crate::collection::{COLLECT_EVERY, CollectionEvent, CollectionSimulation, MemberIndex};
 
-impl World {
-    pub(super) fn continue_collecting(&mut self, who: Index) {
+impl CollectionSimulation {
+    pub(super) fn continue_collecting(&mut self, who: MemberIndex) {
         let Some(mut keeper) = self.members[who].keeper.take() else {
             return;
         };
         keeper.collecting = match keeper.collecting.take() {
-            None if self.is(Mutant::CollectsNothing) => None,
+            None if self.has_mutant(Mutant::CollectsNothing) => None,
             None => self.begin_collecting(who),
             Some(collecting) => self.step_collecting(who, &mut keeper, collecting),
         };
@@ -36,17 +36,17 @@ impl World {
         self.members[who].keeper = Some(keeper);
         let pause = match (is_over, self.is_quiet) {
             (true, true) => Duration::from_secs(3 * 60 * 60),
-            (true, false) => self.between(Duration::from_secs(1), 2 * COLLECT_EVERY),
+            (true, false) => self.random_duration(Duration::from_secs(1), 2 * COLLECT_EVERY),
             (false, _) => self.request_time(),
         };
         let incarnation = self.members[who].incarnation;
         self.events
-            .after(pause, WorldEvent::Collect { who, incarnation });
-        self.may_crash(who);
+            .after(pause, CollectionEvent::Collect { who, incarnation });
+        self.maybe_crash(who);
     }
 
     /// Reads all condemnations.
-    fn begin_collecting(&mut self, who: Index) -> Option<Collecting> {
+    fn begin_collecting(&mut self, who: MemberIndex) -> Option<CollectionPhase> {
         self.reach_bucket()?;
         let member = &self.members[who];
         let keys = self.bucket.keys(CONDEMNATIONS);
@@ -56,7 +56,7 @@ impl World {
             let read = |key: &&str| self.bucket.condemnations(key).map(Arc::unwrap_or_clone);
             let sets: Vec<_> = newest.keys.iter().map(read).collect::<Option<_>>()?;
             if keeper == member.node {
-                own = if self.is(Mutant::ForgetsCondemnations) {
+                own = if self.has_mutant(Mutant::ForgetsCondemnations) {
                     Collector::resume(newest.version, [])
                 } else {
                     Collector::resume(newest.version, &sets)
@@ -65,48 +65,50 @@ impl World {
                 others.extend(sets.iter().flat_map(Condemnations::packs));
             }
         }
-        Some(Collecting::Journals(others, own))
+        Some(CollectionPhase::Journals(others, own))
     }
 
     /// Makes the next request; `None` when the run is over, or given up.
     fn step_collecting(
         &mut self,
-        who: Index,
-        keeper: &mut Keeper,
-        collecting: Collecting,
-    ) -> Option<Collecting> {
+        who: MemberIndex,
+        keeper: &mut KeeperDriver,
+        collecting: CollectionPhase,
+    ) -> Option<CollectionPhase> {
         self.reach_bucket()?;
         match collecting {
-            Collecting::Journals(others, own) => {
+            CollectionPhase::Journals(others, own) => {
                 self.read_journals(who, keeper)?;
-                Some(Collecting::Plan(others, own))
+                Some(CollectionPhase::Plan(others, own))
             }
-            Collecting::Plan(others, own) => {
+            CollectionPhase::Plan(others, own) => {
                 let planned = self.plan(who, keeper, &others);
-                Some(Collecting::Carry(planned, own))
+                Some(CollectionPhase::Carry(planned, own))
             }
-            Collecting::Carry(drive, own) => {
+            CollectionPhase::Carry(drive, own) => {
                 self.write_entry(who, keeper, Vec::new())?;
-                Some(Collecting::Drive(drive, own))
+                Some(CollectionPhase::Drive(drive, own))
             }
-            Collecting::Drive(drive, collector) => self.drive(who, keeper, drive, collector),
-            Collecting::CarryRecheck(drive, look, live) => {
+            CollectionPhase::Drive(drive, collector) => {
+                self.step_collector(who, keeper, drive, collector)
+            }
+            CollectionPhase::CarryRecheck(drive, look, live) => {
                 self.write_entry(who, keeper, Vec::new())?;
-                let references = &keeper.known.references;
+                let references = &keeper.journal_contents.references;
                 let collector = look.read(references, |dot| self.liveness(who, &live, dot));
-                Some(Collecting::Drive(drive, collector))
+                Some(CollectionPhase::Drive(drive, collector))
             }
-            Collecting::Rewrite(writing) => {
+            CollectionPhase::Rewrite(writing) => {
                 let writing = self.step_writing(who, keeper, writing)?;
-                Some(Collecting::Rewrite(writing))
+                Some(CollectionPhase::Rewrite(writing))
             }
         }
     }
 
     /// Reads new journal entries and applies their log segments. `None` if the member cannot catch
     /// up with the journals.
-    fn read_journals(&mut self, who: Index, keeper: &mut Keeper) -> Option<()> {
-        let known = &mut keeper.known;
+    fn read_journals(&mut self, who: MemberIndex, keeper: &mut KeeperDriver) -> Option<()> {
+        let known = &mut keeper.journal_contents;
         for key in self.bucket.keys(JOURNALS) {
             if known.read.contains(&key) {
                 continue;
@@ -126,20 +128,29 @@ impl World {
             }
             known.read.insert(key);
         }
-        if self.is(Mutant::TakesUnknownForDead) {
+        if self.has_mutant(Mutant::TakesUnknownForDead) {
             return Some(());
         }
         let member = &mut self.members[who];
-        let is_news = |member: &Member, segment: &Segment| {
+        let is_unapplied = |member: &SimulatedMember, segment: &Segment| {
             member.directory.seq(segment.head().node) < segment.head().seq
         };
-        known.unfolded.retain(|segment| is_news(member, segment));
-        member.take(&known.unfolded);
-        known.unfolded.retain(|segment| is_news(member, segment));
+        known
+            .unfolded
+            .retain(|segment| is_unapplied(member, segment));
+        member.apply_segments(&known.unfolded);
+        known
+            .unfolded
+            .retain(|segment| is_unapplied(member, segment));
         known.unfolded.is_empty().then_some(())
     }
 
-    fn liveness(&self, who: Index, live: &BTreeMap<RecordId, bool>, dot: &RecordId) -> Liveness {
+    fn liveness(
+        &self,
+        who: MemberIndex,
+        live: &BTreeMap<RecordId, bool>,
+        dot: &RecordId,
+    ) -> Liveness {
         let member = &self.members[who];
         let liveness = match live.get(dot) {
             Some(true) => Liveness::Durable,
@@ -150,17 +161,22 @@ impl World {
             }
         };
         match liveness {
-            Liveness::Unknown if self.is(Mutant::TakesUnknownForDead) => Liveness::Dead,
+            Liveness::Unknown if self.has_mutant(Mutant::TakesUnknownForDead) => Liveness::Dead,
             other => other,
         }
     }
 
-    fn plan(&mut self, who: Index, keeper: &mut Keeper, others: &Others) -> Drive {
+    fn plan(
+        &mut self,
+        who: MemberIndex,
+        keeper: &mut KeeperDriver,
+        others: &ForeignCondemnedPacks,
+    ) -> PackWorklist {
         let live = live_records(&self.members[who].directory);
-        let listed = self.bucket.listed();
+        let listed = self.bucket.list_packs();
         let input = PlanInput {
             listed: &listed,
-            references: &keeper.known.references,
+            references: &keeper.journal_contents.references,
             damaged: &[],
             damaged_packs: &[],
             condemned: others,
@@ -179,7 +195,7 @@ impl World {
         let grace = self.setting.grace.as_secs();
         let since = |pack| keeper.dead.get(&pack).map_or(now, |since| now.min(*since));
         keeper.dead = plan.garbage().map(|pack| (pack, since(pack))).collect();
-        let mut drive = Drive::default();
+        let mut drive = PackWorklist::default();
         if plan.abort_reasons.is_empty() {
             let is_ripe = |pack: &PackId| now - keeper.dead[pack] >= grace;
             drive.garbage.extend(plan.garbage().filter(is_ripe));
@@ -191,13 +207,13 @@ impl World {
         drive
     }
 
-    fn drive(
+    fn step_collector(
         &mut self,
-        who: Index,
-        keeper: &mut Keeper,
-        mut drive: Drive,
+        who: MemberIndex,
+        keeper: &mut KeeperDriver,
+        mut drive: PackWorklist,
         collector: Collector,
-    ) -> Option<Collecting> {
+    ) -> Option<CollectionPhase> {
         let collector = match collector {
             Collector::Idle(idle) => {
                 if drive.garbage.is_empty() {
@@ -211,19 +227,21 @@ impl World {
                 let sets = write.condemnations().clone();
                 let rechecked = std::mem::take(&mut drive.rechecked);
                 self.counts.saved += rechecked.difference(&sets.doomed).count() as u64;
-                let object = Object::Condemnations(Arc::new(sets));
-                self.send(Request::Put(key, object))?;
+                let object = SimulatedObject::Condemnations(Arc::new(sets));
+                self.send(BucketMutation::Put(key, object))?;
                 write.written()
             }
             Collector::ReadJournals(look) => {
-                if !self.is(Mutant::LooksOnlyOnce) {
+                if !self.has_mutant(Mutant::LooksOnlyOnce) {
                     self.read_journals(who, keeper)?;
                 }
                 drive.rechecked.clone_from(look.condemned());
                 let live = live_records(&self.members[who].directory);
-                return Some(Collecting::CarryRecheck(drive, look, live));
+                return Some(CollectionPhase::CarryRecheck(drive, look, live));
             }
-            Collector::List(list) if self.is(Mutant::TrustsOtherReferences) => list.listed([]),
+            Collector::List(list) if self.has_mutant(Mutant::TrustsOtherReferences) => {
+                list.listed([])
+            }
             Collector::List(list) => {
                 list.listed(self.bucket.keys(CONDEMNATIONS).iter().map(String::as_str))
             }
@@ -232,36 +250,36 @@ impl World {
                 read.read(&sets)
             }
             Collector::CheckPacks(check) => {
-                let there = if self.is(Mutant::TrustsOtherReferences) {
+                let there = if self.has_mutant(Mutant::TrustsOtherReferences) {
                     check.packs().clone()
                 } else {
-                    self.bucket.existing(check.packs())
+                    self.bucket.existing_packs(check.packs())
                 };
                 check.checked(&there)
             }
             Collector::Delete(delete) => {
                 for pack in delete.left() {
-                    self.send(Request::Delete(pack.object_key()))?;
+                    self.send(BucketMutation::Delete(pack.object_key()))?;
                 }
                 delete.checked(|pack| self.bucket.pack(pack).is_some())
             }
         };
-        Some(Collecting::Drive(drive, collector))
+        Some(CollectionPhase::Drive(drive, collector))
     }
 
     /// Deletes outdated condemnation versions and starts rewriting sparse packs.
     fn end_collecting(
         &mut self,
-        who: Index,
-        keeper: &Keeper,
+        who: MemberIndex,
+        keeper: &KeeperDriver,
         sparse: &BTreeSet<PackId>,
-    ) -> Option<Collecting> {
+    ) -> Option<CollectionPhase> {
         let keys = self.bucket.keys(CONDEMNATIONS);
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
         for key in outdated_keys(&self.members[who].node, &keys) {
-            self.send(Request::Delete(key.to_owned()));
+            self.send(BucketMutation::Delete(key.to_owned()));
         }
-        let dots = keeper.known.references.records_of(sparse);
+        let dots = keeper.journal_contents.references.records_of(sparse);
         let live = live_records(&self.members[who].directory);
         let items = dots.into_iter().filter_map(|dot| {
             let liveness = self.liveness(who, &live, &dot);
@@ -269,10 +287,10 @@ impl World {
             matches!(liveness, Liveness::Live | Liveness::Durable).then_some((dot, nar))
         });
         let items: Vec<_> = items
-            .filter(|(_, nar)| self.members[who].holds.contains(nar))
+            .filter(|(_, nar)| self.members[who].stored_nars.contains(nar))
             .collect();
         self.counts.rewritten += items.len() as u64;
         let writing = self.write_batch(keeper, items, sparse)?;
-        Some(Collecting::Rewrite(writing))
+        Some(CollectionPhase::Rewrite(writing))
     }
 }

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 pub(super) type NarIndex = usize;
 
 /// A chunk, by its number.
-pub(super) type Chunk = u32;
+pub(super) type ChunkNumber = u32;
 
 /// A path and the chunks that its NAR is cut into.
-pub(super) struct Nar {
+pub(super) struct ChunkedNar {
     pub(super) record: attic_p2p::record::PathRecord,
-    pub(super) chunks: BTreeSet<Chunk>,
+    pub(super) chunks: BTreeSet<ChunkNumber>,
 }

@@ -17,13 +17,13 @@ use attic_p2p::segment::{Segment, SegmentPosition};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
 
-use crate::collection::content::{Chunk, NarIndex};
-use crate::collection::setting::Setting;
-use crate::collection::steps::{Collecting, Writing};
-use crate::credentials::Credentials;
+use crate::collection::content::{ChunkNumber, NarIndex};
+use crate::collection::setting::FaultProfile;
+use crate::collection::steps::{BatchWritePhase, CollectionPhase};
+use crate::credentials::ClusterCredentials;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeeperState {
+pub(super) enum MemberPowerState {
     Up,
     /// Suspended, with its pending work intact.
     Asleep,
@@ -33,11 +33,11 @@ pub(super) enum KeeperState {
     Dead,
 }
 
-pub(super) struct Member {
+pub(super) struct SimulatedMember {
     pub(super) identity: Identity,
     pub(super) node: NodeId,
     pub(super) certificate: Signed<Certificate>,
-    pub(super) state: KeeperState,
+    pub(super) state: MemberPowerState,
     /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
     pub(super) incarnation: u64,
     pub(super) skew_seconds: i64,
@@ -48,52 +48,57 @@ pub(super) struct Member {
     pub(super) log: MemoryLog,
     pub(super) directory: Directory,
     /// Paths whose data the member holds.
-    pub(super) holds: BTreeSet<NarIndex>,
-    pub(super) keeper: Option<Keeper>,
+    pub(super) stored_nars: BTreeSet<NarIndex>,
+    pub(super) keeper: Option<KeeperDriver>,
 }
 
 /// Keeper-specific state.
 #[derive(Default)]
-pub(super) struct Keeper {
+pub(super) struct KeeperDriver {
     /// The pack of each chunk; rebuilt from a listing when lost.
-    pub(super) index: BTreeMap<Chunk, PackId>,
+    pub(super) index: BTreeMap<ChunkNumber, PackId>,
     pub(super) has_listed: bool,
     /// Contents of the journal entries read so far.
-    pub(super) known: Known,
+    pub(super) journal_contents: JournalContents,
     /// The last segment of each log in this keeper's journal.
-    pub(super) carried: BTreeMap<NodeId, u64>,
+    pub(super) journalled_tips: BTreeMap<NodeId, u64>,
     pub(super) entries: u64,
     /// The time each pack was first seen dead. Survives crashes.
     pub(super) dead: BTreeMap<PackId, u64>,
-    pub(super) writing: Option<Writing>,
-    pub(super) collecting: Option<Collecting>,
+    pub(super) writing: Option<BatchWritePhase>,
+    pub(super) collecting: Option<CollectionPhase>,
 }
 
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct JournalContents {
     pub(super) references: ReferenceIndex,
     pub(super) read: HashSet<String>,
     /// Journalled segments that are not folded yet.
     pub(super) unfolded: Vec<Segment>,
 }
 
-impl Keeper {
+impl KeeperDriver {
     /// Discards in-memory state.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear_memory(&mut self) {
         let dead = std::mem::take(&mut self.dead);
-        *self = Keeper {
+        *self = KeeperDriver {
             dead,
-            ..Keeper::default()
+            ..KeeperDriver::default()
         };
     }
 }
 
-impl Member {
+impl SimulatedMember {
     /// Keepers have the lowest numbers and misbehaving members the highest.
-    pub(super) fn new(credentials: &Credentials, setting: &Setting, number: usize) -> Member {
+    pub(super) fn new(
+        credentials: &ClusterCredentials,
+        setting: &FaultProfile,
+        number: usize,
+    ) -> SimulatedMember {
         let from_end = setting.keepers + setting.members - 1 - number;
         let is_liar = setting.has_liar && from_end == 0;
-        let mut member = Member::made(credentials, number, number < setting.keepers, is_liar);
+        let mut member =
+            SimulatedMember::with_number(credentials, number, number < setting.keepers, is_liar);
         member.withholds = setting.has_withholder && from_end == 1;
         member.pretends = setting.has_pretender && from_end == 2;
         member
@@ -101,11 +106,11 @@ impl Member {
 
     /// A keeper restored from journalled segments alone.
     pub(super) fn restored(
-        credentials: &Credentials,
+        credentials: &ClusterCredentials,
         number: usize,
         segments: impl IntoIterator<Item = Vec<u8>>,
-    ) -> Member {
-        let mut member = Member::made(credentials, number, true, false);
+    ) -> SimulatedMember {
+        let mut member = SimulatedMember::with_number(credentials, number, true, false);
         let mut restore = LogRestorer::new(credentials.genesis.cluster_id());
         for segment in segments {
             restore.add(segment.into());
@@ -116,7 +121,12 @@ impl Member {
         member
     }
 
-    fn made(credentials: &Credentials, number: usize, is_keeper: bool, is_liar: bool) -> Member {
+    fn with_number(
+        credentials: &ClusterCredentials,
+        number: usize,
+        is_keeper: bool,
+        is_liar: bool,
+    ) -> SimulatedMember {
         let identity = credentials.identity(number);
         let scopes = if is_liar {
             Scopes::read_all()
@@ -128,11 +138,11 @@ impl Member {
         } else {
             Role::Member
         };
-        Member {
+        SimulatedMember {
             node: identity.node_id(),
             certificate: credentials.certificate_as(&identity, scopes, role),
             identity,
-            state: KeeperState::Up,
+            state: MemberPowerState::Up,
             incarnation: 0,
             skew_seconds: 0,
             is_liar,
@@ -140,22 +150,22 @@ impl Member {
             pretends: false,
             log: MemoryLog::default(),
             directory: Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer)),
-            holds: BTreeSet::new(),
-            keeper: is_keeper.then(Keeper::default),
+            stored_nars: BTreeSet::new(),
+            keeper: is_keeper.then(KeeperDriver::default),
         }
     }
 
     /// Appends a record to the member's own log.
     pub(super) fn write(&mut self, clock: u64, record: &Record) -> Segment {
         let tip = self.directory.tip(self.node);
-        let place = SegmentPosition {
+        let position = SegmentPosition {
             cluster: self.directory.cluster(),
             seq: tip.seq + 1,
             prev: tip.id,
             hlc: clock.max(self.directory.hlc(self.node) + 1),
         };
         let body = record.encode().expect("a short record");
-        let segment = Segment::append(&self.identity, place, &body).expect("a body");
+        let segment = Segment::append(&self.identity, position, &body).expect("a body");
         let taken = self.directory.add_segment(&segment, &mut self.log);
         taken.expect("own segments have no missing dependencies");
         segment
@@ -174,7 +184,7 @@ impl Member {
     }
 
     /// Applies segments. Segments with missing dependencies are offered again later.
-    pub(super) fn take(&mut self, segments: &[Segment]) {
+    pub(super) fn apply_segments(&mut self, segments: &[Segment]) {
         for _ in 0..ROUNDS {
             for segment in segments {
                 // Already known, or missing a dependency.
@@ -184,7 +194,7 @@ impl Member {
     }
 }
 
-pub(super) fn load(credentials: &Credentials, log: &mut MemoryLog) -> Directory {
+pub(super) fn load(credentials: &ClusterCredentials, log: &mut MemoryLog) -> Directory {
     Directory::load(credentials.genesis.clone(), Arc::new(KeylessUnsealer), log)
         .expect("memory does not fail")
 }

@@ -10,8 +10,8 @@ use attic_p2p::log::MemoryLog;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collection::content::{Chunk, NarIndex};
-use crate::credentials::Credentials;
+use crate::collection::content::{ChunkNumber, NarIndex};
+use crate::credentials::ClusterCredentials;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -28,20 +28,20 @@ pub enum Violation {
 }
 
 /// The oracle's global view, which no member has.
-pub(super) struct Oracle {
+pub(super) struct CollectionOracle {
     pub(super) directory: Directory,
     pub(super) log: MemoryLog,
     pub(super) nars: BTreeMap<RecordId, NarIndex>,
     /// Every reference ever journalled.
     references: BTreeMap<RecordId, BTreeSet<Vec<PackId>>>,
     /// Number of chunks created.
-    pub(super) chunks: Chunk,
+    pub(super) chunks: ChunkNumber,
     pub(super) violations: Vec<Violation>,
 }
 
-impl Oracle {
-    pub(super) fn new(credentials: &Credentials) -> Oracle {
-        Oracle {
+impl CollectionOracle {
+    pub(super) fn new(credentials: &ClusterCredentials) -> CollectionOracle {
+        CollectionOracle {
             directory: Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer)),
             log: MemoryLog::default(),
             nars: BTreeMap::new(),
@@ -51,7 +51,7 @@ impl Oracle {
         }
     }
 
-    pub(super) fn refer(&mut self, references: &[PackReference]) {
+    pub(super) fn record_reference(&mut self, references: &[PackReference]) {
         for reference in references {
             let packs = reference.packs.iter().map(|(pack, _)| *pack).collect();
             let of_record = self.references.entry(reference.dot).or_default();

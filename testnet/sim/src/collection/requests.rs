@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use crate::collection::bucket::{Object, Request};
-use crate::collection::{World, WorldEvent};
+use crate::collection::bucket::{BucketMutation, SimulatedObject};
+use crate::collection::{CollectionEvent, CollectionSimulation};
 
-impl World {
+impl CollectionSimulation {
     /// Sends a request. `None` if no response arrives: it may have taken effect, or may later.
-    pub(super) fn send(&mut self, request: Request) -> Option<()> {
+    pub(super) fn send(&mut self, request: BucketMutation) -> Option<()> {
         self.reach_bucket()?;
         if !self.is_quiet && self.random.chance(self.setting.lost) {
             self.counts.lost += 1;
             match self.random.below(3) {
                 0 => self.apply(request),
                 1 => {
-                    let late = self.between(Duration::from_millis(1), LATE_MAX);
-                    self.events.after(late, WorldEvent::Apply(request));
+                    let late = self.random_duration(Duration::from_millis(1), LATE_MAX);
+                    self.events.after(late, CollectionEvent::Apply(request));
                 }
                 _ => {}
             }
@@ -31,18 +31,18 @@ impl World {
         (self.is_quiet || !(is_out || self.random.chance(self.setting.refused))).then_some(())
     }
 
-    pub(super) fn apply(&mut self, request: Request) {
+    pub(super) fn apply(&mut self, request: BucketMutation) {
         let now = self.server_time();
         match request {
-            Request::Put(key, object) => {
-                if let Object::Entry(entry) = &object {
-                    self.oracle.refer(&entry.references);
+            BucketMutation::Put(key, object) => {
+                if let SimulatedObject::Entry(entry) = &object {
+                    self.oracle.record_reference(&entry.references);
                 }
                 self.bucket.objects.insert(key, (object, now));
             }
-            Request::Delete(key) => {
+            BucketMutation::Delete(key) => {
                 let gone = self.bucket.objects.remove(&key);
-                if let Some((Object::Pack(_), _)) = gone {
+                if let Some((SimulatedObject::Pack(_), _)) = gone {
                     self.counts.deleted += 1;
                     self.check_losses("a pack was deleted");
                 }

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 
 /// The members and faults of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Setting {
+pub struct FaultProfile {
     /// The setting's name.
     pub name: &'static str,
     /// Keepers of the bucket.
@@ -42,7 +42,7 @@ pub struct Setting {
     /// A member sends logs to only one peer.
     pub(super) has_withholder: bool,
     /// Probability that an action pushes an existing path again.
-    pub(super) again: f64,
+    pub(super) repushes: f64,
     /// Probability that an action removes a path.
     pub(super) removals: f64,
     /// Probability that a chunk is shared with another path.
@@ -50,7 +50,7 @@ pub struct Setting {
 }
 
 /// No faults.
-const CALM: Setting = Setting {
+const CALM: FaultProfile = FaultProfile {
     name: "calm",
     keepers: 2,
     members: 2,
@@ -68,81 +68,81 @@ const CALM: Setting = Setting {
     has_liar: false,
     has_pretender: false,
     has_withholder: false,
-    again: 0.25,
+    repushes: 0.25,
     removals: 0.35,
     shared: 0.4,
 };
 
 /// All settings. Each schedule is a few hundred requests.
-pub const SETTINGS: [Setting; 16] = [
+pub const SETTINGS: [FaultProfile; 16] = [
     CALM,
-    Setting {
+    FaultProfile {
         name: "upload-against-delete",
         grace: Duration::ZERO,
-        again: 0.5,
+        repushes: 0.5,
         removals: 0.45,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "dedup-of-what-is-condemned",
         grace: Duration::ZERO,
-        again: 0.1,
+        repushes: 0.1,
         removals: 0.45,
         shared: 0.85,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "partitions",
         partitions: true,
         grace: Duration::from_secs(10),
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "laptops-that-sleep",
         sleeps: true,
         grace: Duration::from_secs(20),
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "members-that-are-gone",
         keepers: 3,
         deaths: true,
         crashes: 0.001,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "clocks-five-minutes-off",
         skew: Duration::from_secs(5 * 60),
         partitions: true,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "clocks-a-day-off",
         skew: Duration::from_secs(24 * 60 * 60),
         crashes: 0.005,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "crashes",
         crashes: 0.03,
         grace: Duration::ZERO,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "lost-answers",
         lost: 0.06,
         refused: 0.03,
         grace: Duration::ZERO,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "liar-and-withholder",
         members: 4,
         has_liar: true,
         has_withholder: true,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "false-references",
         members: 4,
         has_pretender: true,
@@ -150,21 +150,21 @@ pub const SETTINGS: [Setting; 16] = [
         grace: Duration::ZERO,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "an-hour-without-the-bucket",
         outage: Duration::from_secs(60 * 60),
         crashes: 0.005,
         grace: Duration::from_secs(10),
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "no-exchange-at-all",
         exchange_every: None,
         grace: Duration::ZERO,
         crashes: 0.005,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "keepers-restored-from-the-bucket",
         keepers: 3,
         exchange_every: Some(Duration::from_secs(5)),
@@ -173,7 +173,7 @@ pub const SETTINGS: [Setting; 16] = [
         grace: Duration::ZERO,
         ..CALM
     },
-    Setting {
+    FaultProfile {
         name: "everything",
         keepers: 3,
         members: 4,
@@ -195,9 +195,9 @@ pub const SETTINGS: [Setting; 16] = [
     },
 ];
 
-impl Setting {
+impl FaultProfile {
     /// Looks up a setting by name.
-    pub fn named(name: &str) -> Option<Setting> {
+    pub fn named(name: &str) -> Option<FaultProfile> {
         SETTINGS.into_iter().find(|setting| setting.name == name)
     }
 }

@@ -6,45 +6,45 @@ use attic_p2p::collector::{Collector, DurabilityWriter, ReadJournalsStep};
 use attic_p2p::ids::RecordId;
 use attic_store::PackId;
 
-use crate::collection::content::{Chunk, NarIndex};
+use crate::collection::content::{ChunkNumber, NarIndex};
 
 /// State of a batch between two requests.
-pub(super) enum Writing {
+pub(super) enum BatchWritePhase {
     /// Upload the packs.
-    Upload(Batch, Vec<(PackId, BTreeSet<Chunk>)>),
+    Upload(WriteBatch, Vec<(PackId, BTreeSet<ChunkNumber>)>),
     /// Write the journal entry.
-    WriteEntry(Batch),
+    WriteEntry(WriteBatch),
     /// Run the remaining steps of the writer state machine.
     Machine(DurabilityWriter),
 }
 
 /// Records, and the pack of each chunk that they need.
-pub(super) struct Batch {
+pub(super) struct WriteBatch {
     pub(super) items: Vec<(RecordId, NarIndex)>,
-    pub(super) packs: BTreeMap<Chunk, PackId>,
+    pub(super) packs: BTreeMap<ChunkNumber, PackId>,
 }
 
 /// State of a collection between two requests.
-pub(super) enum Collecting {
+pub(super) enum CollectionPhase {
     /// Read the journals.
-    Journals(Others, Collector),
+    Journals(ForeignCondemnedPacks, Collector),
     /// Compute the plan.
-    Plan(Others, Collector),
+    Plan(ForeignCondemnedPacks, Collector),
     /// Journal the log segments that the plan is based on.
-    Carry(Drive, Collector),
-    Drive(Drive, Collector),
+    Carry(PackWorklist, Collector),
+    Drive(PackWorklist, Collector),
     /// Journal the log segments that the recheck of condemned packs is based on.
-    CarryRecheck(Drive, ReadJournalsStep, BTreeMap<RecordId, bool>),
+    CarryRecheck(PackWorklist, ReadJournalsStep, BTreeMap<RecordId, bool>),
     /// Rewrite sparse packs.
-    Rewrite(Writing),
+    Rewrite(BatchWritePhase),
 }
 
 /// Packs condemned by other keepers.
-pub(super) type Others = Vec<PackId>;
+pub(super) type ForeignCondemnedPacks = Vec<PackId>;
 
 /// The packs still to condemn, and then to rewrite.
 #[derive(Default)]
-pub(super) struct Drive {
+pub(super) struct PackWorklist {
     pub(super) garbage: BTreeSet<PackId>,
     pub(super) sparse: BTreeSet<PackId>,
     /// Packs being rechecked, until the result is written.

@@ -10,15 +10,15 @@ use attic_p2p::journal::{CONDEMNATIONS, JournalEntry, PackReference, entry_key};
 use attic_p2p::record::Record;
 use attic_store::PackId;
 
-use crate::collection::bucket::{CHUNK_LEN, Object, Request};
-use crate::collection::content::{Chunk, NarIndex};
-use crate::collection::member::Keeper;
+use crate::collection::bucket::{BucketMutation, CHUNK_LEN, SimulatedObject};
+use crate::collection::content::{ChunkNumber, NarIndex};
+use crate::collection::member::KeeperDriver;
 use crate::collection::setting::Mutant;
-use crate::collection::steps::{Batch, Writing};
-use crate::collection::{Index, World, WorldEvent};
+use crate::collection::steps::{BatchWritePhase, WriteBatch};
+use crate::collection::{CollectionEvent, CollectionSimulation, MemberIndex};
 
-impl World {
-    pub(super) fn continue_writing(&mut self, who: Index) {
+impl CollectionSimulation {
+    pub(super) fn continue_writing(&mut self, who: MemberIndex) {
         let Some(mut keeper) = self.members[who].keeper.take() else {
             return;
         };
@@ -30,13 +30,13 @@ impl World {
         self.members[who].keeper = Some(keeper);
         let pause = match (is_idle, self.is_quiet) {
             (true, true) => Duration::from_secs(20 * 60),
-            (true, false) => self.between(Duration::from_secs(1), Duration::from_secs(6)),
+            (true, false) => self.random_duration(Duration::from_secs(1), Duration::from_secs(6)),
             (false, _) => self.request_time(),
         };
         let incarnation = self.members[who].incarnation;
         self.events
-            .after(pause, WorldEvent::Write { who, incarnation });
-        self.may_crash(who);
+            .after(pause, CollectionEvent::Write { who, incarnation });
+        self.maybe_crash(who);
     }
 
     /// A random delay until the next request; occasionally very long.
@@ -46,16 +46,20 @@ impl World {
         } else {
             Duration::from_millis(400)
         };
-        self.between(Duration::from_millis(2), most)
+        self.random_duration(Duration::from_millis(2), most)
     }
 
-    pub(super) fn may_crash(&mut self, who: Index) {
+    pub(super) fn maybe_crash(&mut self, who: MemberIndex) {
         if !self.is_quiet && self.random.chance(self.setting.crashes) {
             self.crash(who);
         }
     }
 
-    fn begin_writing(&mut self, who: Index, keeper: &mut Keeper) -> Option<Writing> {
+    fn begin_writing(
+        &mut self,
+        who: MemberIndex,
+        keeper: &mut KeeperDriver,
+    ) -> Option<BatchWritePhase> {
         if !keeper.has_listed {
             self.reach_bucket()?;
             let packs = self.bucket.packs();
@@ -72,7 +76,7 @@ impl World {
         let dots = waiting.into_iter().flat_map(|(_, dots)| dots);
         let items = dots.filter_map(|dot| {
             let nar = self.nar_of(&dot)?;
-            member.holds.contains(&nar).then_some((dot, nar))
+            member.stored_nars.contains(&nar).then_some((dot, nar))
         });
         let items: Vec<_> = items.take(BATCH_MAX).collect();
         self.write_batch(keeper, items, &BTreeSet::new())
@@ -81,14 +85,14 @@ impl World {
     /// Starts writing records, avoiding the packs in `without`.
     pub(super) fn write_batch(
         &mut self,
-        keeper: &Keeper,
+        keeper: &KeeperDriver,
         items: Vec<(RecordId, NarIndex)>,
         without: &BTreeSet<PackId>,
-    ) -> Option<Writing> {
+    ) -> Option<BatchWritePhase> {
         if items.is_empty() {
             return None;
         }
-        let needed: BTreeSet<Chunk> = items
+        let needed: BTreeSet<ChunkNumber> = items
             .iter()
             .flat_map(|(_, nar)| &self.nars[*nar].chunks)
             .copied()
@@ -107,53 +111,59 @@ impl World {
             packs.extend(chunks.iter().map(|chunk| (*chunk, pack)));
             uploads.push((pack, chunks.iter().copied().collect()));
         }
-        Some(Writing::Upload(Batch { items, packs }, uploads))
+        Some(BatchWritePhase::Upload(
+            WriteBatch { items, packs },
+            uploads,
+        ))
     }
 
     /// Makes the next request; `None` when the batch is through, or given up.
     pub(super) fn step_writing(
         &mut self,
-        who: Index,
-        keeper: &mut Keeper,
-        writing: Writing,
-    ) -> Option<Writing> {
+        who: MemberIndex,
+        keeper: &mut KeeperDriver,
+        writing: BatchWritePhase,
+    ) -> Option<BatchWritePhase> {
         match writing {
-            Writing::Upload(batch, mut left) => {
+            BatchWritePhase::Upload(batch, mut left) => {
                 let Some((pack, chunks)) = left.pop() else {
-                    return Some(Writing::WriteEntry(batch));
+                    return Some(BatchWritePhase::WriteEntry(batch));
                 };
-                let object = Object::Pack(Arc::new(chunks.clone()));
-                if self.send(Request::Put(pack.object_key(), object)).is_none() {
+                let object = SimulatedObject::Pack(Arc::new(chunks.clone()));
+                if self
+                    .send(BucketMutation::Put(pack.object_key(), object))
+                    .is_none()
+                {
                     keeper.has_listed = false;
                     return None;
                 }
                 let known = chunks.into_iter().map(|chunk| (chunk, pack));
                 keeper.index.extend(known);
-                Some(Writing::Upload(batch, left))
+                Some(BatchWritePhase::Upload(batch, left))
             }
-            Writing::WriteEntry(batch) => {
+            BatchWritePhase::WriteEntry(batch) => {
                 let references = self.references(&batch);
                 self.write_entry(who, keeper, references.clone())?;
-                if self.is(Mutant::TrustsItsIndex) {
+                if self.has_mutant(Mutant::TrustsItsIndex) {
                     let dots = references.iter().map(|reference| reference.dot);
                     self.declare_durable(who, dots.collect());
                     return None;
                 }
                 match DurabilityWriter::new(references) {
                     DurabilityWriter::WriteReferences(refer) => {
-                        Some(Writing::Machine(refer.written()))
+                        Some(BatchWritePhase::Machine(refer.written()))
                     }
                     _ => None,
                 }
             }
-            Writing::Machine(machine) => {
-                let machine = self.step_machine(who, keeper, machine)?;
-                Some(Writing::Machine(machine))
+            BatchWritePhase::Machine(machine) => {
+                let machine = self.step_writer(who, keeper, machine)?;
+                Some(BatchWritePhase::Machine(machine))
             }
         }
     }
 
-    fn references(&self, batch: &Batch) -> Vec<PackReference> {
+    fn references(&self, batch: &WriteBatch) -> Vec<PackReference> {
         let of = |(dot, nar): &(RecordId, NarIndex)| {
             let mut packs = BTreeMap::new();
             for chunk in &self.nars[*nar].chunks {
@@ -169,14 +179,14 @@ impl World {
     /// it was acknowledged.
     pub(super) fn write_entry(
         &mut self,
-        who: Index,
-        keeper: &mut Keeper,
+        who: MemberIndex,
+        keeper: &mut KeeperDriver,
         references: Vec<PackReference>,
     ) -> Option<()> {
         let member = &self.members[who];
         let node = member.node;
         let unwritten =
-            member.segments_after(|node| keeper.carried.get(&node).copied().unwrap_or(0));
+            member.segments_after(|node| keeper.journalled_tips.get(&node).copied().unwrap_or(0));
         if unwritten.is_empty() && references.is_empty() {
             return Some(());
         }
@@ -190,17 +200,20 @@ impl World {
         let random = self.random.bits() as u32;
         let key = entry_key(&node, keeper.entries, random);
         keeper.entries += 1;
-        self.send(Request::Put(key, Object::Entry(Arc::new(entry))))?;
+        self.send(BucketMutation::Put(
+            key,
+            SimulatedObject::Entry(Arc::new(entry)),
+        ))?;
         for head in unwritten.iter().map(|segment| segment.head()) {
-            keeper.carried.insert(head.node, head.seq);
+            keeper.journalled_tips.insert(head.node, head.seq);
         }
         Some(())
     }
 
-    fn step_machine(
+    fn step_writer(
         &mut self,
-        who: Index,
-        keeper: &mut Keeper,
+        who: MemberIndex,
+        keeper: &mut KeeperDriver,
         machine: DurabilityWriter,
     ) -> Option<DurabilityWriter> {
         self.reach_bucket()?;
@@ -215,7 +228,7 @@ impl World {
                 Some(read.read(&sets))
             }
             DurabilityWriter::CheckPacks(check) => {
-                let there = self.bucket.existing(check.packs());
+                let there = self.bucket.existing_packs(check.packs());
                 Some(check.checked(&there))
             }
             DurabilityWriter::Done(done) => {
@@ -227,7 +240,7 @@ impl World {
         }
     }
 
-    fn declare_durable(&mut self, who: Index, dots: Vec<RecordId>) {
+    fn declare_durable(&mut self, who: MemberIndex, dots: Vec<RecordId>) {
         if dots.is_empty() {
             return;
         }

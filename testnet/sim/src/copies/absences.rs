@@ -4,37 +4,37 @@ use attic_p2p::copies::{LogSyncState, SweepDepth};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{DepartureRecord, Record};
 
-use crate::copies::member::MemberState;
-use crate::copies::path::Path;
-use crate::copies::{Checked, MEMBERS, OWNER, World};
+use crate::copies::member::MemberRunState;
+use crate::copies::path::SimulatedPath;
+use crate::copies::{CopySimulation, InvariantResult, MEMBERS, OWNER};
 
-impl World {
-    pub(super) fn come_or_go(&mut self, peer: usize) {
+impl CopySimulation {
+    pub(super) fn start_or_stop_member(&mut self, peer: usize) {
         let at = self.choose_other_than_owner();
         let member = &self.members[at];
-        let may_leave = member.duties.is_none() && self.running().len() > 3;
+        let may_leave = member.paths_to_hand_over.is_none() && self.running().len() > 3;
         match member.state {
-            MemberState::Running if may_leave && self.random.chance(0.5) => {
-                self.tell(format!("{at} begins to leave"));
+            MemberRunState::Running if may_leave && self.random.chance(0.5) => {
+                self.log_step(format!("{at} begins to leave"));
                 self.begin_leaving(at);
             }
-            MemberState::Running => self.stop(at, MemberState::Off),
-            MemberState::Off => self.start(at),
-            MemberState::Left => self.rejoin(at, peer),
-            MemberState::Lost => self.replace(at),
+            MemberRunState::Running => self.stop(at, MemberRunState::Off),
+            MemberRunState::Off => self.start(at),
+            MemberRunState::Left => self.rejoin(at, peer),
+            MemberRunState::Lost => self.replace(at),
         }
     }
 
     /// Several members go off together.
-    pub(super) fn evening(&mut self) {
+    pub(super) fn stop_several(&mut self) {
         for at in self.running() {
             if at != OWNER && self.random.chance(0.6) {
-                self.stop(at, MemberState::Off);
+                self.stop(at, MemberRunState::Off);
             }
         }
     }
 
-    pub(super) fn blackout(&mut self) -> Checked {
+    pub(super) fn cut_power(&mut self) -> InvariantResult {
         for at in self.running() {
             self.lose_power(at)?;
         }
@@ -42,12 +42,12 @@ impl World {
     }
 
     /// A member loses unsynced segments, and starts again.
-    pub(super) fn lose_power(&mut self, at: usize) -> Checked {
+    pub(super) fn lose_power(&mut self, at: usize) -> InvariantResult {
         if self.members[at].is_older {
             return Ok(());
         }
-        self.tell(format!("{at} loses power"));
-        self.stop(at, MemberState::Off);
+        self.log_step(format!("{at} loses power"));
+        self.stop(at, MemberRunState::Off);
         self.members[at]
             .logs
             .lose_power(&self.credentials, &mut self.random);
@@ -59,14 +59,14 @@ impl World {
     /// Leaves only the reserve for the member's own log. An older member would drop the segments of others.
     pub(super) fn fill_disk(&mut self, at: usize) {
         if at != OWNER && !self.members[at].is_older {
-            self.tell(format!("the disk of {at} is full"));
+            self.log_step(format!("the disk of {at} is full"));
             self.members[at].logs.log.disk.is_at_reserve = true;
         }
     }
 
     pub(super) fn free_disk(&mut self, at: usize) {
         if self.members[at].has_full_disk() {
-            self.tell(format!("the disk of {at} has room again"));
+            self.log_step(format!("the disk of {at} has room again"));
             self.members[at].logs.log.disk.is_at_reserve = false;
         }
     }
@@ -74,37 +74,37 @@ impl World {
     /// A member stays if a path has found no successor.
     pub(super) fn end_leaving(&mut self, at: usize) {
         if self.members[at]
-            .duties
+            .paths_to_hand_over
             .take()
             .is_some_and(|duties| duties.is_empty())
         {
             self.fetch_logs(at, OWNER);
             self.members[at].append(vec![Record::Left(DepartureRecord { at: self.now })]);
             self.fetch_logs(OWNER, at);
-            self.stop(at, MemberState::Left);
+            self.stop(at, MemberRunState::Left);
         }
     }
 
-    fn stop(&mut self, at: usize, state: MemberState) {
-        self.tell(format!("{at} is {state:?}"));
-        self.errands.retain(|errand| errand.at != at);
+    fn stop(&mut self, at: usize, state: MemberRunState) {
+        self.log_step(format!("{at} is {state:?}"));
+        self.searches.retain(|errand| errand.at != at);
         let member = &mut self.members[at];
         if member.logs.log.has_unwritten() {
             member.logs.reload(&self.credentials);
         }
         member.state = state;
-        member.duties = None;
+        member.paths_to_hand_over = None;
         member.handovers.clear();
         member.fetching.clear();
         member.confirmed.clear();
         member.queue.clear();
         member.expected.clear();
-        member.knowledge = LogSyncState::Unconfirmed;
+        member.sync_state = LogSyncState::Unconfirmed;
     }
 
     pub(super) fn start(&mut self, at: usize) {
-        self.tell(format!("{at} starts"));
-        self.members[at].state = MemberState::Running;
+        self.log_step(format!("{at} starts"));
+        self.members[at].state = MemberRunState::Running;
         self.sweep_store(at, SweepDepth::Store);
     }
 
@@ -116,19 +116,19 @@ impl World {
         } else {
             ("writer", Scopes::all())
         };
-        self.tell(format!("{at} rejoins through {from} as a {role}"));
+        self.log_step(format!("{at} rejoins through {from} as a {role}"));
         let logs = &mut self.members[at].logs;
         let mut holder = logs.certificate.value().subject();
         holder.scopes = scopes;
         logs.renew(holder, &self.credentials);
         self.fetch_logs(at, from);
-        self.members[at].state = MemberState::Running;
+        self.members[at].state = MemberRunState::Running;
         self.reconcile(at);
     }
 
     /// Revokes a lost member, and has a new one of its kind join.
     pub(super) fn replace(&mut self, at: usize) {
-        self.tell(format!("{at} is revoked and replaced"));
+        self.log_step(format!("{at} is revoked and replaced"));
         let lost = self.members[at].logs.id;
         let revocation = self
             .credentials
@@ -138,22 +138,22 @@ impl World {
         member.cap = self.members[at].cap;
         member.is_older = self.members[at].is_older;
         member.policy = self.members[at].policy;
-        member.give_sign_of_life(self.policy(at));
+        member.send_heartbeat(self.policy(at));
         self.members[at] = member;
         self.fetch_logs(at, OWNER);
     }
 
     /// Loses a member, or damages all that it stores.
-    pub(super) fn fail(&mut self) -> Checked {
+    pub(super) fn fail_member(&mut self) -> InvariantResult {
         let at = self.choose_other_than_owner();
-        if self.members[at].state != MemberState::Running {
+        if self.members[at].state != MemberRunState::Running {
             return Ok(());
         }
         // Nothing makes an older member check a path before it confirms it.
         if self.members[at].is_older || self.random.chance(0.5) {
-            self.lose(at)?;
+            self.lose_member(at)?;
         } else {
-            self.tell(format!("the store of {at} is damaged"));
+            self.log_step(format!("the store of {at} is damaged"));
             for row in self.members[at].rows.values_mut() {
                 row.is_damaged = true;
             }
@@ -162,13 +162,13 @@ impl World {
     }
 
     /// A member is lost just after a push, whose copy is made before gossip has spread its record.
-    fn lose(&mut self, at: usize) -> Checked {
-        let path = Path::new(&self.credentials, self.caches[0], self.paths.len());
+    fn lose_member(&mut self, at: usize) -> InvariantResult {
+        let path = SimulatedPath::new(&self.credentials, self.caches[0], self.paths.len());
         self.paths.push(path);
         self.push(at, path);
         self.repair(at);
         self.finish_work()?;
-        self.stop(at, MemberState::Lost);
+        self.stop(at, MemberRunState::Lost);
         self.members[at].rows.clear();
         // Only a writer can give the cluster the record again.
         if !self
@@ -179,7 +179,7 @@ impl World {
             self.history.alive.remove(&path);
         }
         // A member looks for missing records when it starts.
-        self.blackout()?;
+        self.cut_power()?;
         for at in self.running() {
             self.fetch_logs(at, OWNER);
             self.fetch_logs(OWNER, at);

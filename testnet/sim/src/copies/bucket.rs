@@ -2,17 +2,17 @@
 
 use attic_p2p::record::Record;
 
-use crate::copies::member::MemberState;
-use crate::copies::path::Build;
-use crate::copies::{Mutant, OWNER, World};
+use crate::copies::member::MemberRunState;
+use crate::copies::path::SimulatedVersion;
+use crate::copies::{CopySimulation, Mutant, OWNER};
 
-impl World {
+impl CopySimulation {
     /// The keeper writes the announced builds that the bucket lacks, and calls them durable.
     pub(super) fn write_to_bucket(&mut self) {
         if self.is_bucket_gone {
             return;
         }
-        self.tell("the keeper writes to the bucket".to_owned());
+        self.log_step("the keeper writes to the bucket".to_owned());
         let mut dots = Vec::new();
         for path in self.paths.clone() {
             let directory = self.members[OWNER].directory();
@@ -45,22 +45,24 @@ impl World {
         }
     }
 
-    fn lose_object(&mut self, build: Build) {
-        self.tell(format!("the bucket loses {build}"));
+    fn lose_object(&mut self, build: SimulatedVersion) {
+        self.log_step(format!("the bucket loses {build}"));
         self.bucket.remove(&build);
         // Members may have evicted the build while the bucket had it.
         let mut members = self.members.iter();
-        if !members.any(|member| member.state != MemberState::Left && member.keeps_build(build)) {
+        if !members
+            .any(|member| member.state != MemberRunState::Left && member.keeps_version(build))
+        {
             self.history.alive.remove(&build.path);
         }
     }
 
     /// Whether a member that is about to evict a durable build finds it in the bucket.
-    pub(super) fn finds_in_bucket(&self, at: usize, build: Build) -> bool {
-        let Build { path, nar } = build;
+    pub(super) fn finds_in_bucket(&self, at: usize, build: SimulatedVersion) -> bool {
+        let SimulatedVersion { path, nar } = build;
         let directory = self.members[at].directory();
         let dots = directory.dots_of_version(path.cache, path.hash, nar);
         dots.into_iter().any(|dot| directory.is_durable(dot))
-            && (self.bucket.contains(&build) || self.is(Mutant::TrustsDurable))
+            && (self.bucket.contains(&build) || self.has_mutant(Mutant::TrustsDurable))
     }
 }

@@ -8,21 +8,21 @@ use attic_p2p::record::{
 use attic_store::NarHash;
 use attic_store::pusher::PathPusher;
 
-use crate::copies::member::{IN_MEMORY, Member, Row};
-use crate::copies::path::{Build, Path};
-use crate::copies::{Checked, LEN, Mutant, OWNER, World};
+use crate::copies::member::{IN_MEMORY, SimulatedMember, StoredPathRow};
+use crate::copies::path::{SimulatedPath, SimulatedVersion};
+use crate::copies::{CopySimulation, InvariantResult, LEN, Mutant, OWNER};
 
 /// The origin of the contents that are pushed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Contents {
+enum PushOrigin {
     Fresh,
     OfJob,
     Earlier(NarHash),
 }
 
-impl World {
+impl CopySimulation {
     /// Pushes the first paths of a cache, each of which refers to those before it.
-    pub(super) fn push_closure(&mut self, at: usize, root: Path) -> Vec<Path> {
+    pub(super) fn push_closure(&mut self, at: usize, root: SimulatedPath) -> Vec<SimulatedPath> {
         let mut closure = self.paths.clone();
         closure.retain(|path| path.cache == root.cache && path.number <= root.number);
         for path in &closure {
@@ -32,19 +32,19 @@ impl World {
     }
 
     /// Builds a path, and pushes it.
-    pub(super) fn push(&mut self, at: usize, path: Path) {
-        if let Some(nar) = self.publish(at, path, Contents::Fresh) {
+    pub(super) fn push(&mut self, at: usize, path: SimulatedPath) {
+        if let Some(nar) = self.publish(at, path, PushOrigin::Fresh) {
             self.members[at].nix_store.insert(path, (nar, self.now));
         }
     }
 
     /// The queue pushes an earlier build of the machine, since a new one refers to it.
-    pub(super) fn push_dependency(&mut self, at: usize, path: Path) -> Checked {
+    pub(super) fn push_dependency(&mut self, at: usize, path: SimulatedPath) -> InvariantResult {
         let member = &self.members[at];
         let Some(&(nar, built_at)) = member.nix_store.get(&path) else {
             return Ok(());
         };
-        let build = Build {
+        let build = SimulatedVersion {
             path,
             nar: NarTag::of(&nar),
         };
@@ -53,38 +53,41 @@ impl World {
         }
         let directory = member.directory();
         let mut quarantine = directory.quarantine_of_version(path.cache, path.hash, build.nar);
-        if self.is(Mutant::RebuildLiftsAll) && !member.announced(path).is_empty() {
+        if self.has_mutant(Mutant::RebuildLiftsAll) && !member.announced(path).is_empty() {
             quarantine = None;
         }
         if quarantine.is_none_or(|at| at < built_at) {
             self.check_unattended(at, build, built_at)?;
-            self.publish(at, path, Contents::Earlier(nar));
+            self.publish(at, path, PushOrigin::Earlier(nar));
         }
         Ok(())
     }
 
     /// A member signs and announces the push of a CI job.
-    pub(super) fn sign_for_job(&mut self, at: usize, path: Path) {
+    pub(super) fn sign_for_job(&mut self, at: usize, path: SimulatedPath) {
         if !self.has_older() && !self.members[at].own_paths.contains(&path) {
-            self.publish(at, path, Contents::OfJob);
+            self.publish(at, path, PushOrigin::OfJob);
             self.members[at].own_paths.remove(&path);
             self.members[at].signed_paths.insert(path);
         }
     }
 
     /// Returns the NAR, if the push was taken.
-    fn publish(&mut self, at: usize, path: Path, contents: Contents) -> Option<NarHash> {
+    fn publish(&mut self, at: usize, path: SimulatedPath, contents: PushOrigin) -> Option<NarHash> {
         let member = &self.members[at];
-        if !member.may_write() || member.duties.is_some() || !self.make_room(at, path) {
+        if !member.may_write()
+            || member.paths_to_hand_over.is_some()
+            || !self.evict_until_fits(at, path)
+        {
             return None;
         }
         let mut record = self.record_of_push(at, path, contents);
-        if contents == Contents::OfJob {
+        if contents == PushOrigin::OfJob {
             record.pushers.add_latest(PathPusher::default());
         }
         let nar = record.info.nar_hash;
-        let build = path.build(&record);
-        self.tell(format!("{at} pushes {build}"));
+        let build = path.version(&record);
+        self.log_step(format!("{at} pushes {build}"));
         let member = &mut self.members[at];
         if member
             .directory()
@@ -96,21 +99,26 @@ impl World {
         if let Some(handover) = member.handovers.get_mut(&path) {
             handover.cancel();
         }
-        let replaced = member.build(path).filter(|other| *other != build);
-        member.rows.insert(path, Row::of(record.clone()));
+        let replaced = member.stored_version(path).filter(|other| *other != build);
+        member.rows.insert(path, StoredPathRow::of(record.clone()));
         member.announce(path, record);
-        self.history.pushed(build, member);
+        self.history.record_push(build, member);
         if let Some(replaced) = replaced {
             member.release(replaced);
         }
         Some(nar)
     }
 
-    fn record_of_push(&mut self, at: usize, path: Path, contents: Contents) -> PathRecord {
+    fn record_of_push(
+        &mut self,
+        at: usize,
+        path: SimulatedPath,
+        contents: PushOrigin,
+    ) -> PathRecord {
         let mut record = self.credentials.path(path.number, LEN);
         record.cache = path.cache;
         record.used_at = self.now;
-        if let Contents::Earlier(nar) = contents {
+        if let PushOrigin::Earlier(nar) = contents {
             record.info.nar_hash = nar;
         } else if !self.has_older() && self.random.chance(0.3) {
             // The build is not reproducible.
@@ -120,7 +128,7 @@ impl World {
         if !member.is_older {
             let directory = member.directory();
             record.origin = PathOrigin::Push(directory.push_time(path.cache, path.hash, self.now));
-            record.seen_quarantine = Some(if self.is(Mutant::PushLiftsUnseen) {
+            record.seen_quarantine = Some(if self.has_mutant(Mutant::PushLiftsUnseen) {
                 self.now
             } else {
                 directory.seen_quarantine(path.cache, path.hash)
@@ -130,7 +138,7 @@ impl World {
         record
     }
 
-    pub(super) fn remove(&mut self, at: usize, path: Path, reason: RemovalReason) {
+    pub(super) fn remove(&mut self, at: usize, path: SimulatedPath, reason: RemovalReason) {
         let is_older = self.members[at].is_older;
         if is_older {
             self.fetch_logs(at, OWNER);
@@ -138,8 +146,8 @@ impl World {
         if !self.members[at].may_write() || self.members[at].find(path).is_none() {
             return;
         }
-        self.tell(format!("{at} removes {path}: {reason:?}"));
-        let leaves_tombstone = !self.is(Mutant::NoTombstones);
+        self.log_step(format!("{at} removes {path}: {reason:?}"));
+        let leaves_tombstone = !self.has_mutant(Mutant::NoTombstones);
         let member = &mut self.members[at];
         let due =
             member
@@ -161,64 +169,69 @@ impl World {
             reason,
         }));
         member.append(records);
-        self.history.removed(path, reason, member);
+        self.history.record_removal(path, reason, member);
         if is_older {
             self.fetch_logs(OWNER, at);
         }
     }
 
     /// A client reads a path that `at` lacks. If the directory lacks it too, `peer` is asked.
-    pub(super) fn read(&mut self, at: usize, peer: usize, path: Path) -> Checked {
+    pub(super) fn read(&mut self, at: usize, peer: usize, path: SimulatedPath) -> InvariantResult {
         let member = &self.members[at];
         if member.rows.contains_key(&path) {
-            self.note_read(at, path);
+            self.record_read(at, path);
             return Ok(());
         }
         let Some(record) = member
             .find(path)
-            .or_else(|| self.ask_for_record(at, peer, path))
+            .or_else(|| self.request_record(at, peer, path))
         else {
             return Ok(());
         };
-        self.tell(format!("{at} reads {path}, and may ask {peer}"));
+        self.log_step(format!("{at} reads {path}, and may ask {peer}"));
         if !self.members[at].is_older {
-            self.check_may_serve(at, path.build(&record))?;
+            self.check_may_serve(at, path.version(&record))?;
         }
         self.download(at, path, record);
-        self.note_read(at, path);
+        self.record_read(at, path);
         Ok(())
     }
 
-    fn note_read(&mut self, at: usize, path: Path) {
+    fn record_read(&mut self, at: usize, path: SimulatedPath) {
         if let Some(row) = self.members[at].rows.get_mut(&path) {
             row.record.used_at = self.now;
         }
     }
 
-    pub(super) fn ask_for_record(&self, at: usize, peer: usize, path: Path) -> Option<PathRecord> {
-        let record = self.members[peer].repeat(path)?;
+    pub(super) fn request_record(
+        &self,
+        at: usize,
+        peer: usize,
+        path: SimulatedPath,
+    ) -> Option<PathRecord> {
+        let record = self.members[peer].repeat_record(path)?;
         let member = &self.members[at];
         if !member.is_signed(path, &record) {
             return None;
         }
-        if !self.is(Mutant::AcceptsAnyAnswer) && !member.accepts(path, &record) {
+        if !self.has_mutant(Mutant::AcceptsAnyAnswer) && !member.accepts(path, &record) {
             return None;
         }
         Some(record)
     }
 }
 
-impl Member {
+impl SimulatedMember {
     /// Whether a record that the directory may lack can be served and stored.
-    pub(super) fn accepts(&self, path: Path, record: &PathRecord) -> bool {
+    pub(super) fn accepts(&self, path: SimulatedPath, record: &PathRecord) -> bool {
         if self.is_older {
-            return self.is_announced(path.build(record)) || !self.has_heard_of(path);
+            return self.is_announced(path.version(record)) || !self.has_any_record(path);
         }
         self.directory().may_serve_peer_record(record)
     }
 
-    pub(super) fn announce(&mut self, path: Path, record: PathRecord) {
-        let build = path.build(&record);
+    pub(super) fn announce(&mut self, path: SimulatedPath, record: PathRecord) {
+        let build = path.version(&record);
         self.own_paths.insert(path);
         self.append(vec![
             Record::Have(vec![build.nar]),
@@ -228,7 +241,7 @@ impl Member {
     }
 
     /// The record that repeats the push of a stored path.
-    pub(super) fn repeat(&self, path: Path) -> Option<PathRecord> {
+    pub(super) fn repeat_record(&self, path: SimulatedPath) -> Option<PathRecord> {
         let row = self.rows.get(&path)?;
         let mut record = row.record.clone();
         record.renews.clear();
@@ -239,7 +252,7 @@ impl Member {
             let quarantine = self.directory().quarantined_at(path.cache, path.hash);
             record.origin = PathOrigin::Repeat(row.pushed_at);
             record.seen_quarantine = Some(match quarantine {
-                Some(at) if self.standing(path) != PathStatus::Removed => at,
+                Some(at) if self.status(path) != PathStatus::Removed => at,
                 Some(_) | None => UnixTime(0),
             });
         }
@@ -247,7 +260,7 @@ impl Member {
     }
 
     /// Whether any log has a record of the path, removed or not.
-    pub(super) fn has_heard_of(&self, path: Path) -> bool {
+    pub(super) fn has_any_record(&self, path: SimulatedPath) -> bool {
         let directory = self.directory();
         directory.tips().iter().any(|tip| {
             directory

@@ -6,22 +6,22 @@ use attic_p2p::copies::{LogSyncState, PlanTrigger, SweepDepth};
 use attic_p2p::directory::{PathStatus, ViewChange};
 use attic_p2p::record::{PathOrigin, Record, RemovalRecord};
 
-use crate::copies::member::{IN_MEMORY, Member, MemberState};
-use crate::copies::path::Path;
-use crate::copies::{Mutant, OWNER, World};
+use crate::copies::member::{IN_MEMORY, MemberRunState, SimulatedMember};
+use crate::copies::path::SimulatedPath;
+use crate::copies::{CopySimulation, Mutant, OWNER};
 
-impl World {
+impl CopySimulation {
     /// `at` fetches all logs of `from`, who learns nothing.
     pub(super) fn fetch_logs(&mut self, at: usize, from: usize) {
         let segments = self.members[from].logs.segments_for(&self.members[at].logs);
-        self.members[at].logs.take(&segments);
-        let is_first = at != from && self.members[at].knowledge != LogSyncState::CaughtUp;
+        self.members[at].logs.apply_segments(&segments);
+        let is_first = at != from && self.members[at].sync_state != LogSyncState::CaughtUp;
         if is_first {
-            self.members[at].knowledge = LogSyncState::CaughtUp;
+            self.members[at].sync_state = LogSyncState::CaughtUp;
         }
         self.apply_changes(at);
         if is_first {
-            self.work_off_queue(at);
+            self.drain_queue(at);
         }
     }
 
@@ -31,9 +31,9 @@ impl World {
         let author = self.members[from].logs.id;
         segments.retain(|segment| segment.head().node == author);
         segments.truncate(1 + self.random.below(8) as usize);
-        self.members[at].logs.take(&segments);
-        if at != from && self.members[at].knowledge == LogSyncState::Unconfirmed {
-            self.members[at].knowledge = LogSyncState::CatchingUp;
+        self.members[at].logs.apply_segments(&segments);
+        if at != from && self.members[at].sync_state == LogSyncState::Unconfirmed {
+            self.members[at].sync_state = LogSyncState::CatchingUp;
         }
         self.apply_changes(at);
     }
@@ -86,17 +86,17 @@ impl World {
 
     /// Plans all stored paths of a member that has joined again.
     pub(super) fn reconcile(&mut self, at: usize) {
-        let pushes = self.is(Mutant::RejoinPushes);
+        let pushes = self.has_mutant(Mutant::RejoinPushes);
         for build in self.members[at].stored() {
             let path = build.path;
             let member = &mut self.members[at];
             // The older member and the mutant go by no plan.
             let is_taken_for_new = if member.is_older {
-                !member.has_heard_of(path)
+                !member.has_any_record(path)
             } else {
                 pushes && !member.is_announced(build)
             };
-            match member.repeat(path) {
+            match member.repeat_record(path) {
                 Some(mut record)
                     if is_taken_for_new
                         && member.may_write()
@@ -108,30 +108,30 @@ impl World {
                     member.announce(path, record);
                 }
                 _ if member.is_older => member.delete_unannounced(path),
-                _ => self.follow(at, path, PlanTrigger::Rejoin),
+                _ => self.plan_changed_path(at, path, PlanTrigger::Rejoin),
             }
         }
     }
 
     fn everything_changed(&mut self, at: usize) {
         for path in self.paths.clone() {
-            self.members[at].note_change(path);
+            self.members[at].queue_change(path);
         }
-        if self.members[at].state != MemberState::Left {
+        if self.members[at].state != MemberRunState::Left {
             self.sweep_store(at, SweepDepth::Records);
         }
     }
 
-    fn path_changed(&mut self, at: usize, path: Path) {
-        self.members[at].note_change(path);
-        if self.members[at].state != MemberState::Left {
-            self.follow(at, path, PlanTrigger::Change);
+    fn path_changed(&mut self, at: usize, path: SimulatedPath) {
+        self.members[at].queue_change(path);
+        if self.members[at].state != MemberRunState::Left {
+            self.plan_changed_path(at, path, PlanTrigger::Change);
         }
     }
 }
 
-impl Member {
-    pub(super) fn standing(&self, path: Path) -> PathStatus {
+impl SimulatedMember {
+    pub(super) fn status(&self, path: SimulatedPath) -> PathStatus {
         let row = &self.rows[&path];
         let nar = &row.record.info.nar_hash;
         self.directory()
@@ -139,26 +139,26 @@ impl Member {
             .expect(IN_MEMORY)
     }
 
-    fn note_change(&mut self, path: Path) {
+    fn queue_change(&mut self, path: SimulatedPath) {
         self.confirmed.remove(&path);
         self.expected.remove(&path);
         if !self.is_older {
             self.follow_removal(path);
-        } else if self.state != MemberState::Left {
+        } else if self.state != MemberRunState::Left {
             self.delete_unannounced(path);
         }
     }
 
-    fn delete_unannounced(&mut self, path: Path) {
+    fn delete_unannounced(&mut self, path: SimulatedPath) {
         if self
-            .build(path)
+            .stored_version(path)
             .is_some_and(|build| !self.is_announced(build))
         {
             self.delete(path);
         }
     }
 
-    fn follow_removal(&mut self, path: Path) {
+    fn follow_removal(&mut self, path: SimulatedPath) {
         let log = &self.logs.log;
         let mut records = Vec::new();
         let stale = self.directory().stale_renewals(log, path.cache, path.hash);

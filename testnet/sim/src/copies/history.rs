@@ -6,28 +6,28 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{LogFrontier, RemovalReason};
 
-use crate::copies::member::Member;
-use crate::copies::path::{Build, Path};
-use crate::logs::Logs;
+use crate::copies::member::SimulatedMember;
+use crate::copies::path::{SimulatedPath, SimulatedVersion};
+use crate::logs::MemberLogs;
 
 #[derive(Default)]
-pub(super) struct History {
-    pushes: BTreeMap<Path, Vec<Push>>,
+pub(super) struct AcknowledgedHistory {
+    pushes: BTreeMap<SimulatedPath, Vec<AcknowledgedPush>>,
     /// The quarantines of each path, the latest last.
-    quarantines: BTreeMap<Path, Vec<(LogFrontier, UnixTime)>>,
+    quarantines: BTreeMap<SimulatedPath, Vec<(LogFrontier, UnixTime)>>,
     /// The paths that were pushed after their last removal. One whose remover had not seen an
     /// earlier push may stay or go.
-    pub(super) alive: BTreeSet<Path>,
-    pub(super) ever_removed: BTreeSet<Path>,
-    pub(super) ever_expired: BTreeSet<Path>,
+    pub(super) alive: BTreeSet<SimulatedPath>,
+    pub(super) ever_removed: BTreeSet<SimulatedPath>,
+    pub(super) ever_expired: BTreeSet<SimulatedPath>,
     /// The pins that are set, with their authors.
-    pub(super) pins: BTreeSet<(NodeId, Path)>,
+    pub(super) pins: BTreeSet<(NodeId, SimulatedPath)>,
     /// For each member, the segments with the records of the paths that it has taken over.
     pub(super) taken_over: BTreeMap<NodeId, Vec<LogFrontier>>,
 }
 
-struct Push {
-    build: Build,
+struct AcknowledgedPush {
+    build: SimulatedVersion,
     segment: LogFrontier,
     /// An older member's push states no time, so a quarantine is a removal like any other.
     is_older: bool,
@@ -37,14 +37,14 @@ struct Push {
     quarantines: Vec<LogFrontier>,
 }
 
-impl Push {
-    fn has_ended_for(&self, logs: &Logs) -> bool {
+impl AcknowledgedPush {
+    fn has_ended_for(&self, logs: &MemberLogs) -> bool {
         has_seen_any(logs, &self.removals) || has_seen_any(logs, &self.quarantines)
     }
 }
 
-impl History {
-    pub(super) fn pushed(&mut self, build: Build, by: &Member) {
+impl AcknowledgedHistory {
+    pub(super) fn record_push(&mut self, build: SimulatedVersion, by: &SimulatedMember) {
         // A push that lifts a quarantine lifts the earlier ones too.
         let latest_first = self
             .quarantines
@@ -59,16 +59,24 @@ impl History {
         if quarantines.is_empty() {
             self.alive.insert(build.path);
         }
-        self.pushes.entry(build.path).or_default().push(Push {
-            build,
-            segment: tip(&by.logs),
-            is_older: by.is_older,
-            removals: Vec::new(),
-            quarantines,
-        });
+        self.pushes
+            .entry(build.path)
+            .or_default()
+            .push(AcknowledgedPush {
+                build,
+                segment: tip(&by.logs),
+                is_older: by.is_older,
+                removals: Vec::new(),
+                quarantines,
+            });
     }
 
-    pub(super) fn removed(&mut self, path: Path, reason: RemovalReason, by: &Member) {
+    pub(super) fn record_removal(
+        &mut self,
+        path: SimulatedPath,
+        reason: RemovalReason,
+        by: &SimulatedMember,
+    ) {
         let logs = &by.logs;
         // An older member leaves no tombstone.
         let is_quarantine = reason == RemovalReason::Quarantine && !by.is_older;
@@ -95,46 +103,51 @@ impl History {
         self.ever_removed.insert(path);
     }
 
-    pub(super) fn expired(&mut self, path: Path) {
+    pub(super) fn record_expiry(&mut self, path: SimulatedPath) {
         self.alive.remove(&path);
         self.ever_expired.insert(path);
     }
 
     /// Whether a member has seen the end of all pushes of a path.
-    pub(super) fn is_removed_for(&self, path: Path, logs: &Logs) -> bool {
+    pub(super) fn is_removed_for(&self, path: SimulatedPath, logs: &MemberLogs) -> bool {
         self.pushes_of(path).all(|push| push.has_ended_for(logs))
     }
 
     /// Whether a member has seen a quarantine that no push of this build has lifted.
-    pub(super) fn is_quarantined_for(&self, build: Build, logs: &Logs) -> bool {
+    pub(super) fn is_quarantined_for(&self, build: SimulatedVersion, logs: &MemberLogs) -> bool {
         self.pushes_of(build.path)
             .filter(|push| push.build == build)
             .all(|push| has_seen_any(logs, &push.quarantines))
     }
 
     /// Whether a member has seen a quarantine of the path from after `time`.
-    pub(super) fn has_quarantine_since(&self, path: Path, time: UnixTime, logs: &Logs) -> bool {
+    pub(super) fn has_quarantine_since(
+        &self,
+        path: SimulatedPath,
+        time: UnixTime,
+        logs: &MemberLogs,
+    ) -> bool {
         let mut quarantines = self.quarantines.get(&path).into_iter().flatten();
         quarantines.any(|(segment, at)| *at > time && has_seen(logs, *segment))
     }
 
-    fn pushes_of(&self, path: Path) -> impl Iterator<Item = &Push> {
+    fn pushes_of(&self, path: SimulatedPath) -> impl Iterator<Item = &AcknowledgedPush> {
         self.pushes.get(&path).into_iter().flatten()
     }
 }
 
 /// The last segment that a member has written.
-fn tip(logs: &Logs) -> LogFrontier {
+fn tip(logs: &MemberLogs) -> LogFrontier {
     LogFrontier {
         node: logs.id,
         seq: logs.directory.seq(logs.id),
     }
 }
 
-pub(super) fn has_seen(logs: &Logs, segment: LogFrontier) -> bool {
+pub(super) fn has_seen(logs: &MemberLogs, segment: LogFrontier) -> bool {
     logs.directory.seq(segment.node) >= segment.seq
 }
 
-fn has_seen_any(logs: &Logs, segments: &[LogFrontier]) -> bool {
+fn has_seen_any(logs: &MemberLogs, segments: &[LogFrontier]) -> bool {
     segments.iter().any(|segment| has_seen(logs, *segment))
 }

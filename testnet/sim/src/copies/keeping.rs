@@ -15,12 +15,12 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::record::Record;
 
-use crate::copies::member::MemberState;
-use crate::copies::path::{Build, Path};
-use crate::copies::{Errand, LEN, Mutant, REPLICAS, World};
+use crate::copies::member::MemberRunState;
+use crate::copies::path::{SimulatedPath, SimulatedVersion};
+use crate::copies::{CopySimulation, LEN, Mutant, PendingSearch, REPLICAS};
 
-impl World {
-    pub(super) fn shortfalls(&self, at: usize, path: Path) -> Vec<CopyShortfall> {
+impl CopySimulation {
+    pub(super) fn shortfalls(&self, at: usize, path: SimulatedPath) -> Vec<CopyShortfall> {
         let member = &self.members[at];
         member
             .announced(path)
@@ -39,7 +39,7 @@ impl World {
         }
         let mut builds = self.members[at].stored();
         builds.retain(|build| self.members[at].is_promised(*build));
-        for _ in 0..self.room(at).excess_bytes(0).div_ceil(LEN) {
+        for _ in 0..self.capacity(at).excess_bytes(0).div_ceil(LEN) {
             if builds.is_empty() {
                 return;
             }
@@ -48,10 +48,10 @@ impl World {
         }
     }
 
-    pub(super) fn begin_handover(&mut self, at: usize, build: Build, goal: SearchGoal) {
+    pub(super) fn begin_handover(&mut self, at: usize, build: SimulatedVersion, goal: SearchGoal) {
         if let Entry::Vacant(entry) = self.members[at].handovers.entry(build.path) {
             entry.insert(PathHandover::restored(true)).begin_request();
-            self.begin(at, build, goal);
+            self.begin_search(at, build, goal);
         }
     }
 
@@ -69,7 +69,7 @@ impl World {
                 path.hash,
                 stored.nar,
             );
-            let build = Build { path, nar };
+            let build = SimulatedVersion { path, nar };
             let (_, copies) = self.count_copies(at, build);
             let is_sole = !copies
                 .promised_by
@@ -82,28 +82,28 @@ impl World {
                 }
             } else if is_sole || self.must_keep(at, stored) {
                 duties.insert(path);
-                self.begin(at, build, SearchGoal::Leave);
+                self.begin_search(at, build, SearchGoal::Leave);
             }
         }
-        self.members[at].duties = Some(duties);
+        self.members[at].paths_to_hand_over = Some(duties);
     }
 
     /// Takes one step of a search: a member replies, the reply arrives, or the search ends.
-    pub(super) fn advance(&mut self, place: usize) {
-        let mut errand = self.errands.swap_remove(place);
-        if let Some((node, answer)) = errand.answer.take() {
-            errand.search.record_reply(node, answer);
-        } else if let Some(node) = errand.search.next_members().first() {
-            errand.answer = Some((*node, self.ask(&errand, *node)));
+    pub(super) fn advance_search(&mut self, index: usize) {
+        let mut pending = self.searches.swap_remove(index);
+        if let Some((node, reply)) = pending.reply.take() {
+            pending.search.record_reply(node, reply);
+        } else if let Some(node) = pending.search.next_members().first() {
+            pending.reply = Some((*node, self.request_promise(&pending, *node)));
         } else {
-            self.end(&errand);
+            self.end_search(&pending);
             return;
         }
-        self.errands.push(errand);
+        self.searches.push(pending);
     }
 
     /// Evicts until the path fits. Returns whether it does.
-    pub(super) fn make_room(&mut self, at: usize, path: Path) -> bool {
+    pub(super) fn evict_until_fits(&mut self, at: usize, path: SimulatedPath) -> bool {
         let member = &self.members[at];
         if member.has_full_disk() {
             return false;
@@ -119,25 +119,25 @@ impl World {
         let mut stored = self.members[at].stored().into_iter();
         let found =
             stored.find(|build| !self.must_keep(at, *build) || self.finds_in_bucket(at, *build));
-        let Some(Build { path, .. }) = found else {
+        let Some(SimulatedVersion { path, .. }) = found else {
             return false;
         };
-        self.tell(format!("{at} evicts {path}"));
+        self.log_step(format!("{at} evicts {path}"));
         self.members[at].delete(path);
         true
     }
 
-    pub(super) fn begin(&mut self, at: usize, build: Build, goal: SearchGoal) {
+    pub(super) fn begin_search(&mut self, at: usize, build: SimulatedVersion, goal: SearchGoal) {
         if self
-            .errands
+            .searches
             .iter()
-            .any(|errand| errand.at == at && errand.build == build && errand.goal == goal)
+            .any(|pending| pending.at == at && pending.build == build && pending.goal == goal)
         {
             return;
         }
         let (cache_members, copies) = self.count_copies(at, build);
         let logs = &self.members[at].logs;
-        let search = if self.is(Mutant::PlacesByPath) {
+        let search = if self.has_mutant(Mutant::PlacesByPath) {
             // Without the record, the pusher and the day are unknown.
             cache_members.start_search(&logs.directory, &MemoryLog::default(), &copies, goal)
         } else {
@@ -146,43 +146,43 @@ impl World {
         let frontiers = logs
             .directory
             .frontiers(build.path.cache, &[build.path.hash]);
-        self.errands.push(Errand {
+        self.searches.push(PendingSearch {
             at,
             build,
             goal,
             search,
             frontiers,
-            answer: None,
+            reply: None,
         });
     }
 
-    fn end(&mut self, errand: &Errand) {
-        let Errand { at, build, .. } = *errand;
+    fn end_search(&mut self, pending: &PendingSearch) {
+        let PendingSearch { at, build, .. } = *pending;
         let path = build.path;
-        let successor = errand.search.successor();
-        let is_moving = errand.search.has(KeepReply::Working);
-        match errand.goal {
+        let successor = pending.search.successor();
+        let is_moving = pending.search.has(KeepReply::Working);
+        match pending.goal {
             SearchGoal::Repair => {}
             SearchGoal::Evict | SearchGoal::Yield => {
-                self.end_handover(at, build, errand.search.successor_of_handover());
-                if is_moving && self.is(Mutant::EvictsUnconfirmed) {
+                self.end_handover(at, build, pending.search.successor_of_handover());
+                if is_moving && self.has_mutant(Mutant::EvictsUnconfirmed) {
                     self.members[at].delete(path);
                 }
             }
             SearchGoal::Leave if successor.is_some() => {
-                if let Some(duties) = &mut self.members[at].duties {
+                if let Some(duties) = &mut self.members[at].paths_to_hand_over {
                     duties.remove(&path);
                 }
             }
             // A leaving member retries, but gives up eventually.
             SearchGoal::Leave if is_moving && self.random.chance(0.95) => {
-                self.begin(at, build, SearchGoal::Leave)
+                self.begin_search(at, build, SearchGoal::Leave)
             }
             SearchGoal::Leave => {}
         }
     }
 
-    fn end_handover(&mut self, at: usize, build: Build, successor: Option<NodeId>) {
+    fn end_handover(&mut self, at: usize, build: SimulatedVersion, successor: Option<NodeId>) {
         let path = build.path;
         let cache_members = self.cache_members(at, path);
         let member = &mut self.members[at];
@@ -192,11 +192,11 @@ impl World {
         handover.record_reply(successor);
         if !handover.must_keep(false, |node| cache_members.is_counted(node)) {
             member.append(vec![Record::Withdraw(build.promises())]);
-            self.tell(format!("{at} has handed {path} over"));
+            self.log_step(format!("{at} has handed {path} over"));
         }
     }
 
-    fn must_keep(&self, at: usize, build: Build) -> bool {
+    fn must_keep(&self, at: usize, build: SimulatedVersion) -> bool {
         let member = &self.members[at];
         if member.is_older || member.is_promised(build) {
             return true;
@@ -205,7 +205,7 @@ impl World {
         cache_members.must_keep(member.directory(), &copies)
     }
 
-    pub(super) fn room(&self, at: usize) -> StorageCapacity {
+    pub(super) fn capacity(&self, at: usize) -> StorageCapacity {
         let member = &self.members[at];
         let stored = member.stored().into_iter();
         let protected = stored.filter(|build| self.must_keep(at, *build)).count();
@@ -218,7 +218,7 @@ impl World {
         }
     }
 
-    pub(super) fn cache_members(&self, at: usize, path: Path) -> CacheMembers {
+    pub(super) fn cache_members(&self, at: usize, path: SimulatedPath) -> CacheMembers {
         let member = &self.members[at];
         let viewpoint = LocalNodeState {
             me: member.logs.id,
@@ -232,17 +232,21 @@ impl World {
         CacheMembers::new(member.directory(), path.cache, viewpoint)
     }
 
-    pub(super) fn count_copies(&self, at: usize, build: Build) -> (CacheMembers, PromisedCopies) {
+    pub(super) fn count_copies(
+        &self,
+        at: usize,
+        build: SimulatedVersion,
+    ) -> (CacheMembers, PromisedCopies) {
         self.count_copies_within(at, build, RECONFIRM_AFTER)
     }
 
     fn count_copies_within(
         &self,
         at: usize,
-        build: Build,
+        build: SimulatedVersion,
         age_max: Duration,
     ) -> (CacheMembers, PromisedCopies) {
-        let Build { path, nar } = build;
+        let SimulatedVersion { path, nar } = build;
         let member = &self.members[at];
         let directory = member.directory();
         let cache_members = self.cache_members(at, path);
@@ -258,7 +262,7 @@ impl World {
             }
         }
         let mut copies = cache_members.copies(directory, &path.hash, nar, &older);
-        if self.is(Mutant::HintsCount) {
+        if self.has_mutant(Mutant::HintsCount) {
             copies.promised_by = directory.holders(nar);
             copies
                 .promised_by
@@ -270,8 +274,9 @@ impl World {
     fn connected(&self, at: usize) -> Vec<NodeId> {
         let mut connected = Vec::new();
         for (other, member) in self.members.iter().enumerate() {
-            let is_believed = self.is(Mutant::NeverLapses) && member.state == MemberState::Off;
-            if other != at && (member.state == MemberState::Running || is_believed) {
+            let is_believed =
+                self.has_mutant(Mutant::NeverLapses) && member.state == MemberRunState::Off;
+            if other != at && (member.state == MemberRunState::Running || is_believed) {
                 connected.push(member.logs.id);
             }
         }

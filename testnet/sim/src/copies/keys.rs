@@ -8,12 +8,12 @@ use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
 
 use crate::copies::member::{IN_MEMORY, is_by};
-use crate::copies::path::Path;
-use crate::copies::{Keys, Mutant, OWNER, World};
+use crate::copies::path::SimulatedPath;
+use crate::copies::{CopySimulation, Mutant, OWNER, SigningKeys};
 
-impl Keys {
-    pub(super) fn new() -> Keys {
-        let mut keys = Keys(Vec::new());
+impl SigningKeys {
+    pub(super) fn new() -> SigningKeys {
+        let mut keys = SigningKeys(Vec::new());
         keys.generate();
         keys
     }
@@ -41,7 +41,7 @@ impl Keys {
     }
 }
 
-impl World {
+impl CopySimulation {
     /// Ends the old key of a cache if it has one, and rotates its key otherwise.
     pub(super) fn change_key(&mut self, cache: CacheId) {
         let mut config = self.members[OWNER]
@@ -51,12 +51,12 @@ impl World {
             .clone();
         config.version += 1;
         if let Some(old) = config.public_keys.get(1).cloned() {
-            self.tell(format!("{} ends", old.name()));
+            self.log_step(format!("{} ends", old.name()));
             config.drop_key(&old);
             self.prepare_end(&config, &old);
         } else {
             let key = self.keys.generate();
-            self.tell(format!("{cache} rotates to {}", key.name()));
+            self.log_step(format!("{cache} rotates to {}", key.name()));
             config.rotate_key(key, None);
         }
         let record = Record::Cache(Signed::new(config, &self.credentials.owner));
@@ -85,14 +85,14 @@ impl World {
     }
 
     /// A member that has missed the end of a key pushes with it, and adds only a note afterwards.
-    pub(super) fn renew_late_push(&mut self, path: Path) {
+    pub(super) fn renew_late_push(&mut self, path: SimulatedPath) {
         if let Some(record) = self.renewal(self.members[OWNER].config(path), path) {
             self.members[OWNER].append(vec![Record::Path(record)]);
         }
     }
 
     /// The record that an older member needs if no record of a path has a key of `next`.
-    fn renewal(&self, next: &CacheConfig, path: Path) -> Option<PathRecord> {
+    fn renewal(&self, next: &CacheConfig, path: SimulatedPath) -> Option<PathRecord> {
         let owner = &self.members[OWNER];
         let records = owner.records(path);
         let is_readable = records
@@ -106,7 +106,7 @@ impl World {
             .renewal_record(&owner.logs.log, path.cache, path.hash);
         let mut record = renewal.expect(IN_MEMORY)?;
         self.keys.sign(next, &mut record);
-        if self.is(Mutant::RenewalPushes) {
+        if self.has_mutant(Mutant::RenewalPushes) {
             record.origin = PathOrigin::Push(self.now);
             record.renews.clear();
         }
@@ -132,7 +132,7 @@ impl World {
                 member
                     .announced(path)
                     .into_iter()
-                    .filter_map(|build| member.find_build(build))
+                    .filter_map(|build| member.find_version(build))
                     .collect()
             };
             if let Some(own) = &own
@@ -180,7 +180,7 @@ impl World {
         self.members[at].append(records);
     }
 
-    fn paths_of(&self, cache: CacheId) -> Vec<Path> {
+    fn paths_of(&self, cache: CacheId) -> Vec<SimulatedPath> {
         self.paths
             .iter()
             .copied()

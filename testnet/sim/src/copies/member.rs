@@ -13,37 +13,37 @@ use attic_p2p::record::{
 };
 use attic_store::{NarHash, PublicKey};
 
-use crate::copies::path::{Build, Path};
-use crate::credentials::Credentials;
-use crate::logs::Logs;
+use crate::copies::path::{SimulatedPath, SimulatedVersion};
+use crate::credentials::ClusterCredentials;
+use crate::logs::MemberLogs;
 
-pub(super) struct Member {
-    pub(super) logs: Logs,
-    pub(super) state: MemberState,
+pub(super) struct SimulatedMember {
+    pub(super) logs: MemberLogs,
+    pub(super) state: MemberRunState,
     pub(super) is_older: bool,
     pub(super) cap: Option<u64>,
     pub(super) policy: CopyPolicy,
-    pub(super) rows: BTreeMap<Path, Row>,
+    pub(super) rows: BTreeMap<SimulatedPath, StoredPathRow>,
     /// The builds of the machine's Nix, each with its time.
-    pub(super) nix_store: BTreeMap<Path, (NarHash, UnixTime)>,
+    pub(super) nix_store: BTreeMap<SimulatedPath, (NarHash, UnixTime)>,
     /// The paths that it has ever announced, except for another member.
-    pub(super) own_paths: BTreeSet<Path>,
-    pub(super) signed_paths: BTreeSet<Path>,
+    pub(super) own_paths: BTreeSet<SimulatedPath>,
+    pub(super) signed_paths: BTreeSet<SimulatedPath>,
     /// The paths that still need a successor, while the member is leaving.
-    pub(super) duties: Option<BTreeSet<Path>>,
-    pub(super) handovers: BTreeMap<Path, PathHandover>,
-    pub(super) fetching: BTreeMap<Build, PathRecord>,
+    pub(super) paths_to_hand_over: Option<BTreeSet<SimulatedPath>>,
+    pub(super) handovers: BTreeMap<SimulatedPath, PathHandover>,
+    pub(super) fetching: BTreeMap<SimulatedVersion, PathRecord>,
     /// The paths to plan again.
-    pub(super) queue: BTreeSet<Path>,
+    pub(super) queue: BTreeSet<SimulatedPath>,
     /// The paths that were stored ahead of their record.
-    pub(super) expected: BTreeSet<Path>,
-    pub(super) knowledge: LogSyncState,
+    pub(super) expected: BTreeSet<SimulatedPath>,
+    pub(super) sync_state: LogSyncState,
     /// The older member that has confirmed a path, and when.
-    pub(super) confirmed: BTreeMap<Path, (NodeId, UnixTime)>,
+    pub(super) confirmed: BTreeMap<SimulatedPath, (NodeId, UnixTime)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MemberState {
+pub(super) enum MemberRunState {
     Running,
     Off,
     /// It has left the cluster, and kept its store.
@@ -53,16 +53,16 @@ pub(super) enum MemberState {
 }
 
 /// A stored path.
-pub(super) struct Row {
+pub(super) struct StoredPathRow {
     pub(super) record: PathRecord,
     pub(super) pushed_at: UnixTime,
     /// The member learns of it only when it reads the NAR.
     pub(super) is_damaged: bool,
 }
 
-impl Row {
-    pub(super) fn of(record: PathRecord) -> Row {
-        Row {
+impl StoredPathRow {
+    pub(super) fn of(record: PathRecord) -> StoredPathRow {
+        StoredPathRow {
             pushed_at: record.pushed_at(),
             record,
             is_damaged: false,
@@ -70,11 +70,15 @@ impl Row {
     }
 }
 
-impl Member {
-    pub(super) fn new(credentials: &Credentials, number: usize, now: UnixTime) -> Member {
-        Member {
-            logs: Logs::new(credentials, number, Scopes::all(), now),
-            state: MemberState::Running,
+impl SimulatedMember {
+    pub(super) fn new(
+        credentials: &ClusterCredentials,
+        number: usize,
+        now: UnixTime,
+    ) -> SimulatedMember {
+        SimulatedMember {
+            logs: MemberLogs::new(credentials, number, Scopes::all(), now),
+            state: MemberRunState::Running,
             is_older: false,
             cap: None,
             policy: CopyPolicy::Some,
@@ -82,12 +86,12 @@ impl Member {
             nix_store: BTreeMap::new(),
             own_paths: BTreeSet::new(),
             signed_paths: BTreeSet::new(),
-            duties: None,
+            paths_to_hand_over: None,
             handovers: BTreeMap::new(),
             fetching: BTreeMap::new(),
             queue: BTreeSet::new(),
             expected: BTreeSet::new(),
-            knowledge: LogSyncState::Unconfirmed,
+            sync_state: LogSyncState::Unconfirmed,
             confirmed: BTreeMap::new(),
         }
     }
@@ -96,7 +100,7 @@ impl Member {
         &self.logs.directory
     }
 
-    pub(super) fn config(&self, path: Path) -> &CacheConfig {
+    pub(super) fn config(&self, path: SimulatedPath) -> &CacheConfig {
         self.directory()
             .cache(path.cache)
             .expect("members begin with the caches")
@@ -110,61 +114,66 @@ impl Member {
         self.logs.certificate.value().scopes == Scopes::all()
     }
 
-    pub(super) fn stored(&self) -> Vec<Build> {
+    pub(super) fn stored(&self) -> Vec<SimulatedVersion> {
         self.rows
             .iter()
-            .map(|(path, row)| path.build(&row.record))
+            .map(|(path, row)| path.version(&row.record))
             .collect()
     }
 
     /// The stored build of a path.
-    pub(super) fn build(&self, path: Path) -> Option<Build> {
-        Some(path.build(&self.rows.get(&path)?.record))
+    pub(super) fn stored_version(&self, path: SimulatedPath) -> Option<SimulatedVersion> {
+        Some(path.version(&self.rows.get(&path)?.record))
     }
 
-    pub(super) fn has_whole(&self, path: Path) -> bool {
+    pub(super) fn has_intact(&self, path: SimulatedPath) -> bool {
         self.rows.get(&path).is_some_and(|row| !row.is_damaged)
     }
 
     pub(super) fn has_nar(&self, nar: NarTag) -> bool {
         self.rows
             .iter()
-            .any(|(path, row)| path.build(&row.record).nar == nar && !row.is_damaged)
+            .any(|(path, row)| path.version(&row.record).nar == nar && !row.is_damaged)
     }
 
     /// The builds of a path that have a live record.
-    pub(super) fn announced(&self, path: Path) -> Vec<Build> {
+    pub(super) fn announced(&self, path: SimulatedPath) -> Vec<SimulatedVersion> {
         let nars = self.directory().versions(path.cache, path.hash);
-        nars.into_iter().map(|nar| Build { path, nar }).collect()
+        nars.into_iter()
+            .map(|nar| SimulatedVersion { path, nar })
+            .collect()
     }
 
-    pub(super) fn is_announced(&self, build: Build) -> bool {
+    pub(super) fn is_announced(&self, build: SimulatedVersion) -> bool {
         self.announced(build.path).contains(&build)
     }
 
-    pub(super) fn is_promised(&self, build: Build) -> bool {
+    pub(super) fn is_promised(&self, build: SimulatedVersion) -> bool {
         self.directory()
             .promisers(build.path.cache, build.tag())
             .any(|node| node == self.logs.id)
     }
 
     /// Whether this member stores a whole build of a path, and has promised it.
-    pub(super) fn keeps(&self, path: Path) -> bool {
-        self.has_whole(path)
+    pub(super) fn keeps(&self, path: SimulatedPath) -> bool {
+        self.has_intact(path)
             && self
-                .build(path)
+                .stored_version(path)
                 .is_some_and(|build| self.is_promised(build))
     }
 
-    pub(super) fn keeps_build(&self, build: Build) -> bool {
-        self.keeps(build.path) && self.build(build.path) == Some(build)
+    pub(super) fn keeps_version(&self, build: SimulatedVersion) -> bool {
+        self.keeps(build.path) && self.stored_version(build.path) == Some(build)
     }
 
-    pub(super) fn winner(&self, path: Path) -> Option<Build> {
-        Some(path.build(&self.find(path)?))
+    pub(super) fn winner(&self, path: SimulatedPath) -> Option<SimulatedVersion> {
+        Some(path.version(&self.find(path)?))
     }
 
-    pub(super) fn find_build(&self, Build { path, nar }: Build) -> Option<PathRecord> {
+    pub(super) fn find_version(
+        &self,
+        SimulatedVersion { path, nar }: SimulatedVersion,
+    ) -> Option<PathRecord> {
         let found = self
             .directory()
             .version(&self.logs.log, path.cache, path.hash, nar);
@@ -172,7 +181,7 @@ impl Member {
     }
 
     /// The record by which this member serves a path. An older one reads no notes or tombstones.
-    pub(super) fn find(&self, path: Path) -> Option<PathRecord> {
+    pub(super) fn find(&self, path: SimulatedPath) -> Option<PathRecord> {
         if self.is_older {
             let mut records = self.records(path).into_iter();
             return records.find(|record| self.is_signed(path, record));
@@ -182,7 +191,7 @@ impl Member {
     }
 
     /// The live records of a path, as they were written.
-    pub(super) fn records(&self, path: Path) -> Vec<PathRecord> {
+    pub(super) fn records(&self, path: SimulatedPath) -> Vec<PathRecord> {
         let dots = self
             .directory()
             .live_dots(path.cache, path.hash)
@@ -190,7 +199,7 @@ impl Member {
         dots.filter_map(|dot| self.record(dot)).collect()
     }
 
-    pub(super) fn own_record(&self, path: Path) -> Option<PathRecord> {
+    pub(super) fn own_record(&self, path: SimulatedPath) -> Option<PathRecord> {
         let mut dots = self
             .directory()
             .live_dots(path.cache, path.hash)
@@ -209,7 +218,7 @@ impl Member {
         }
     }
 
-    pub(super) fn is_signed(&self, path: Path, record: &PathRecord) -> bool {
+    pub(super) fn is_signed(&self, path: SimulatedPath, record: &PathRecord) -> bool {
         let keys = &self.config(path).public_keys;
         keys.iter().any(|key| is_by(key, record))
     }
@@ -231,7 +240,7 @@ impl Member {
         self.logs.append(&records);
     }
 
-    pub(super) fn give_sign_of_life(&mut self, policy: CopyPolicy) {
+    pub(super) fn send_heartbeat(&mut self, policy: CopyPolicy) {
         let at = self.logs.now;
         let last = self.directory().presence(self.logs.id);
         if last.is_none_or(|last| at.since(last.at) >= PRESENCE_EVERY) {
@@ -247,14 +256,14 @@ impl Member {
         }
     }
 
-    pub(super) fn delete(&mut self, path: Path) {
+    pub(super) fn delete(&mut self, path: SimulatedPath) {
         if let Some(row) = self.rows.remove(&path) {
-            self.release(path.build(&row.record));
+            self.release(path.version(&row.record));
         }
     }
 
     /// Takes back the promise and the hint for a build that is no longer stored.
-    pub(super) fn release(&mut self, build: Build) {
+    pub(super) fn release(&mut self, build: SimulatedVersion) {
         let mut records = Vec::new();
         if self.is_promised(build) {
             records.push(Record::Withdraw(build.promises()));
@@ -266,8 +275,8 @@ impl Member {
     }
 
     pub(super) fn scrub(&mut self) {
-        for Build { path, .. } in self.stored() {
-            if !self.has_whole(path) {
+        for SimulatedVersion { path, .. } in self.stored() {
+            if !self.has_intact(path) {
                 self.delete(path);
             }
         }

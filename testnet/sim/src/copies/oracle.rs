@@ -6,17 +6,18 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::CopyPolicy;
 
 use crate::copies::history::has_seen;
-use crate::copies::member::{Member, MemberState};
-use crate::copies::path::{Build, Path};
-use crate::copies::{Checked, Invariant, OWNER, REPLICAS, World};
+use crate::copies::member::{MemberRunState, SimulatedMember};
+use crate::copies::path::{SimulatedPath, SimulatedVersion};
+use crate::copies::{CopySimulation, Invariant, InvariantResult, OWNER, REPLICAS};
 
-impl World {
+impl CopySimulation {
     /// What holds after every step.
-    pub(super) fn check(&self) -> Checked {
+    pub(super) fn check(&self) -> InvariantResult {
         self.deletions.clone()?;
         for path in &self.history.alive {
             let mut members = self.members.iter();
-            if !members.any(|member| member.state != MemberState::Left && member.has_whole(*path))
+            if !members
+                .any(|member| member.state != MemberRunState::Left && member.has_intact(*path))
                 && !self.bucket.iter().any(|build| build.path == *path)
             {
                 return Err((Invariant::NothingIsLost, format!("no member stores {path}")));
@@ -32,14 +33,14 @@ impl World {
     }
 
     /// What holds after a quiet time, in which every member runs or has lapsed.
-    pub(super) fn check_settled(&self) -> Checked {
+    pub(super) fn check_settled(&self) -> InvariantResult {
         for at in self.running() {
             self.check_removals(at)?;
         }
         let is_anyone_absent = self
             .members
             .iter()
-            .any(|member| member.state == MemberState::Off);
+            .any(|member| member.state == MemberRunState::Off);
         for &path in &self.paths {
             let is_due = self.history.alive.contains(&path) && !is_anyone_absent;
             match self.members[OWNER].winner(path) {
@@ -48,8 +49,8 @@ impl World {
                 }
                 None => {}
                 Some(winner) => {
-                    if is_due && self.has_room() {
-                        self.check_one_build(winner)?;
+                    if is_due && self.has_capacity() {
+                        self.check_one_version(winner)?;
                     }
                     self.check_copies(winner)?;
                 }
@@ -58,7 +59,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn check_may_serve(&self, at: usize, build: Build) -> Checked {
+    pub(super) fn check_may_serve(&self, at: usize, build: SimulatedVersion) -> InvariantResult {
         let logs = &self.members[at].logs;
         if self.history.is_quarantined_for(build, logs) {
             return Err((Invariant::QuarantineWins, format!("{at} serves {build}")));
@@ -70,7 +71,7 @@ impl World {
     }
 
     /// Checks the rules that hold when `at` has fetched the logs of `from`.
-    pub(super) fn check_news(&self, at: usize, from: usize) -> Checked {
+    pub(super) fn check_fetched_logs(&self, at: usize, from: usize) -> InvariantResult {
         let member = &self.members[at];
         for &path in &self.paths {
             if member.has_full_disk()
@@ -84,7 +85,12 @@ impl World {
     }
 
     /// Checks the rules that hold when a member pushes a build unattended.
-    pub(super) fn check_unattended(&self, at: usize, build: Build, built_at: UnixTime) -> Checked {
+    pub(super) fn check_unattended(
+        &self,
+        at: usize,
+        build: SimulatedVersion,
+        built_at: UnixTime,
+    ) -> InvariantResult {
         let logs = &self.members[at].logs;
         if self.history.is_quarantined_for(build, logs)
             && self
@@ -100,7 +106,7 @@ impl World {
     }
 
     /// Checks the rules that hold when a member deletes a build to follow the directory.
-    pub(super) fn check_deletion(&self, at: usize, build: Build) -> Checked {
+    pub(super) fn check_deletion(&self, at: usize, build: SimulatedVersion) -> InvariantResult {
         let member = &self.members[at];
         let path = build.path;
         let mut others = self
@@ -122,14 +128,14 @@ impl World {
             ));
         }
         let has_reason = has_reason || has_expired || !is_needed;
-        if member.keeps(path) && (!has_reason || member.knowledge == LogSyncState::CatchingUp) {
+        if member.keeps(path) && (!has_reason || member.sync_state == LogSyncState::CatchingUp) {
             return Err((Invariant::PromisesAreKept, format!("{at} deletes {build}")));
         }
         Ok(())
     }
 
     /// Checks the state after an expiry, when no path has been used for a whole period.
-    pub(super) fn check_expired(&self) -> Checked {
+    pub(super) fn check_expired(&self) -> InvariantResult {
         for &path in &self.paths {
             let is_pinned = self.history.pins.iter().any(|(_, pinned)| *pinned == path);
             if self.expiring == Some(path.cache)
@@ -143,7 +149,7 @@ impl World {
     }
 
     /// What holds after a loss of power.
-    pub(super) fn check_disk(&self, at: usize) -> Checked {
+    pub(super) fn check_disk(&self, at: usize) -> InvariantResult {
         let logs = &self.members[at].logs;
         if logs.directory.seq(logs.id) < logs.log.last_seq(logs.id) {
             return Err((
@@ -162,11 +168,11 @@ impl World {
     }
 
     /// What holds for a closure that one member has pushed into a cluster with room.
-    pub(super) fn check_closure(&self, closure: &[Path]) -> Checked {
+    pub(super) fn check_closure(&self, closure: &[SimulatedPath]) -> InvariantResult {
         for (at, member) in self.members.iter().enumerate() {
             let stored = closure
                 .iter()
-                .filter(|path| member.has_whole(**path))
+                .filter(|path| member.has_intact(**path))
                 .count();
             if stored > 0 && stored < closure.len() {
                 return Err((
@@ -179,21 +185,21 @@ impl World {
     }
 
     /// Whether the running members have room for all copies.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.count_running(|member| member.cap.is_none() && member.policy != CopyPolicy::Own)
             >= REPLICAS
     }
 
     /// A signer needs members with room for all copies, and a writer among them. And only its record tells that the push
     /// was not its own, so it also keeps a path that was removed and pushed again meanwhile.
-    fn may_keep_signed(&self, member: &Member, path: Path) -> bool {
+    fn may_keep_signed(&self, member: &SimulatedMember, path: SimulatedPath) -> bool {
         member.signed_paths.contains(&path)
-            && (!self.has_room() || member.own_record(path).is_none())
+            && (!self.has_capacity() || member.own_record(path).is_none())
     }
 
-    fn check_one_build(&self, winner: Build) -> Checked {
+    fn check_one_version(&self, winner: SimulatedVersion) -> InvariantResult {
         for at in self.running() {
-            if let Some(build) = self.members[at].build(winner.path)
+            if let Some(build) = self.members[at].stored_version(winner.path)
                 && build != winner
             {
                 return Err((
@@ -205,15 +211,15 @@ impl World {
         Ok(())
     }
 
-    fn check_copies(&self, build: Build) -> Checked {
+    fn check_copies(&self, build: SimulatedVersion) -> InvariantResult {
         let path = build.path;
-        if self.count_running(|member| member.build(path) == Some(build)) == 0 {
+        if self.count_running(|member| member.stored_version(path) == Some(build)) == 0 {
             return Ok(());
         }
         let keepers = self.count_running(|member| {
-            member.keeps(path) || (member.is_older && member.has_whole(path))
+            member.keeps(path) || (member.is_older && member.has_intact(path))
         });
-        if self.has_room() && keepers < REPLICAS {
+        if self.has_capacity() && keepers < REPLICAS {
             return Err((
                 Invariant::CopiesAreMade,
                 format!("{keepers} members keep {path}"),
@@ -240,19 +246,19 @@ impl World {
         Ok(())
     }
 
-    fn check_removals(&self, at: usize) -> Checked {
+    fn check_removals(&self, at: usize) -> InvariantResult {
         let member = &self.members[at];
         for &path in &self.paths {
             for build in member.announced(path) {
                 // In this order, since a look-up checks a signature.
                 if let Err(fault) = self.check_may_serve(at, build)
-                    && member.find_build(build).is_some()
+                    && member.find_version(build).is_some()
                 {
                     return Err(fault);
                 }
             }
-            if let Some(build) = member.build(path)
-                && member.knowledge != LogSyncState::CatchingUp
+            if let Some(build) = member.stored_version(path)
+                && member.sync_state != LogSyncState::CatchingUp
             {
                 self.check_may_serve(at, build)?;
             }
@@ -260,10 +266,10 @@ impl World {
         Ok(())
     }
 
-    fn count_running(&self, counts: impl Fn(&Member) -> bool) -> usize {
+    fn count_running(&self, counts: impl Fn(&SimulatedMember) -> bool) -> usize {
         self.members
             .iter()
-            .filter(|member| member.state == MemberState::Running && counts(member))
+            .filter(|member| member.state == MemberRunState::Running && counts(member))
             .count()
     }
 }

@@ -6,47 +6,51 @@ use attic_p2p::ids::CacheId;
 use attic_p2p::record::{NarTag, PathRecord, PromiseRecord, VersionTag};
 use attic_store::StorePathHash;
 
-use crate::credentials::Credentials;
+use crate::credentials::ClusterCredentials;
 
 /// A path of a cache. Paths with the same number have the same builds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Path {
+pub(super) struct SimulatedPath {
     pub(super) cache: CacheId,
     pub(super) number: usize,
     pub(super) hash: StorePathHash,
 }
 
-impl Path {
-    pub(super) fn new(credentials: &Credentials, cache: CacheId, number: usize) -> Path {
+impl SimulatedPath {
+    pub(super) fn new(
+        credentials: &ClusterCredentials,
+        cache: CacheId,
+        number: usize,
+    ) -> SimulatedPath {
         let hash = *credentials.path(number, 1).info.path.hash();
-        Path {
+        SimulatedPath {
             cache,
             number,
             hash,
         }
     }
 
-    pub(super) fn build(self, record: &PathRecord) -> Build {
-        Build {
+    pub(super) fn version(self, record: &PathRecord) -> SimulatedVersion {
+        SimulatedVersion {
             path: self,
             nar: NarTag::of(&record.info.nar_hash),
         }
     }
 }
 
-impl fmt::Display for Path {
+impl fmt::Display for SimulatedPath {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{:.4}/{}", self.cache.to_string(), self.number)
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Build {
-    pub(super) path: Path,
+pub(super) struct SimulatedVersion {
+    pub(super) path: SimulatedPath,
     pub(super) nar: NarTag,
 }
 
-impl Build {
+impl SimulatedVersion {
     pub(super) fn tag(self) -> VersionTag {
         VersionTag::new(&self.path.hash, self.nar)
     }
@@ -59,7 +63,7 @@ impl Build {
     }
 }
 
-impl fmt::Display for Build {
+impl fmt::Display for SimulatedVersion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             formatter,

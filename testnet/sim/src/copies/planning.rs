@@ -7,29 +7,36 @@ use attic_p2p::copies::{
 use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{PathOrigin, Record, RemovalReason, RemovalRecord};
 
-use crate::copies::member::{IN_MEMORY, Row};
-use crate::copies::path::{Build, Path};
-use crate::copies::{Mutant, World};
+use crate::copies::member::{IN_MEMORY, StoredPathRow};
+use crate::copies::path::{SimulatedPath, SimulatedVersion};
+use crate::copies::{CopySimulation, Mutant};
 
-impl World {
+impl CopySimulation {
     /// Does what needs no other member, and queues the path if more is left.
-    pub(super) fn follow(&mut self, at: usize, path: Path, trigger: PlanTrigger) {
-        if !self.act(at, path, trigger).is_empty() {
+    pub(super) fn plan_changed_path(
+        &mut self,
+        at: usize,
+        path: SimulatedPath,
+        trigger: PlanTrigger,
+    ) {
+        if !self.plan_and_apply(at, path, trigger).is_empty() {
             self.members[at].queue.insert(path);
         }
     }
 
-    pub(super) fn work_off_queue(&mut self, at: usize) {
+    pub(super) fn drain_queue(&mut self, at: usize) {
         for path in std::mem::take(&mut self.members[at].queue) {
-            for action in self.act(at, path, PlanTrigger::Queue) {
+            for action in self.plan_and_apply(at, path, PlanTrigger::Queue) {
                 match action {
                     PathAction::RequestCopies(nar) => {
-                        self.begin(at, Build { path, nar }, SearchGoal::Repair);
+                        self.begin_search(at, SimulatedVersion { path, nar }, SearchGoal::Repair);
                         continue;
                     }
-                    PathAction::FetchRival(nar) => self.fetch_rival(at, Build { path, nar }),
+                    PathAction::FetchRival(nar) => {
+                        self.fetch_rival(at, SimulatedVersion { path, nar })
+                    }
                     PathAction::HandOver(nar) => {
-                        self.begin_handover(at, Build { path, nar }, SearchGoal::Yield)
+                        self.begin_handover(at, SimulatedVersion { path, nar }, SearchGoal::Yield)
                     }
                     PathAction::Wait | PathAction::ReportUnrecorded => {}
                     PathAction::TakeSignatures(_)
@@ -53,13 +60,13 @@ impl World {
         if depth == SweepDepth::Records {
             self.members[at].expected.clear();
         }
-        for Build { path, .. } in self.members[at].stored() {
+        for SimulatedVersion { path, .. } in self.members[at].stored() {
             let member = &self.members[at];
             let row = &member.rows[&path];
             let push = (&row.record.info, row.pushed_at);
             let cache_members = self.cache_members(at, path);
             if cache_members.needs_planning(member.directory(), &member.logs.log, push, depth) {
-                self.follow(at, path, PlanTrigger::Change);
+                self.plan_changed_path(at, path, PlanTrigger::Change);
             }
         }
     }
@@ -70,25 +77,30 @@ impl World {
             if self.shortfalls(at, path).is_empty() {
                 continue;
             }
-            for action in self.act(at, path, PlanTrigger::Sweep) {
+            for action in self.plan_and_apply(at, path, PlanTrigger::Sweep) {
                 if let PathAction::RequestCopies(nar) = action {
-                    self.begin(at, Build { path, nar }, SearchGoal::Repair);
+                    self.begin_search(at, SimulatedVersion { path, nar }, SearchGoal::Repair);
                 }
             }
         }
     }
 
-    fn fetch_rival(&mut self, at: usize, rival: Build) {
-        if self.answer(at, at, rival, None) == KeepReply::NoCapacity {
-            self.act(at, rival.path, PlanTrigger::NoCapacity);
+    fn fetch_rival(&mut self, at: usize, rival: SimulatedVersion) {
+        if self.reply_to_request(at, at, rival, None) == KeepReply::NoCapacity {
+            self.plan_and_apply(at, rival.path, PlanTrigger::NoCapacity);
         }
     }
 
     /// Returns the actions that need other members or time.
-    fn act(&mut self, at: usize, path: Path, trigger: PlanTrigger) -> Vec<PathAction> {
+    fn plan_and_apply(
+        &mut self,
+        at: usize,
+        path: SimulatedPath,
+        trigger: PlanTrigger,
+    ) -> Vec<PathAction> {
         let mut state = self.state(at, path, trigger);
         if let Some(mutant) = self.mutant {
-            mutant.distort(&mut state);
+            mutant.apply_mutant(&mut state);
         }
         if self.members[at].is_older {
             // It only repairs by the plan. `following` has its own way with the directory.
@@ -98,12 +110,17 @@ impl World {
         }
         plan(&state)
             .into_iter()
-            .filter_map(|action| self.carry_out(at, path, action))
+            .filter_map(|action| self.apply_action(at, path, action))
             .collect()
     }
 
-    fn carry_out(&mut self, at: usize, path: Path, action: PathAction) -> Option<PathAction> {
-        let Some(build) = self.members[at].build(path) else {
+    fn apply_action(
+        &mut self,
+        at: usize,
+        path: SimulatedPath,
+        action: PathAction,
+    ) -> Option<PathAction> {
+        let Some(build) = self.members[at].stored_version(path) else {
             return Some(action);
         };
         match action {
@@ -113,14 +130,14 @@ impl World {
             PathAction::Announce => return self.announce_again(at, build),
             PathAction::Promise => _ = self.promise(at, build),
             PathAction::RemoveRival(dot) => {
-                self.tell(format!("{at} removes the rival of {build}"));
+                self.log_step(format!("{at} removes the rival of {build}"));
                 self.members[at].append(vec![Record::Remove(RemovalRecord {
                     dots: vec![dot],
                     reason: RemovalReason::Expired,
                 })]);
             }
             PathAction::Delete(_) => {
-                self.tell(format!("{at} deletes {build}"));
+                self.log_step(format!("{at} deletes {build}"));
                 if self.deletions.is_ok() {
                     self.deletions = self.check_deletion(at, build);
                 }
@@ -140,10 +157,10 @@ impl World {
     }
 
     /// A path whose key has ended waits, since stored paths are not signed again here.
-    fn announce_again(&mut self, at: usize, build: Build) -> Option<PathAction> {
+    fn announce_again(&mut self, at: usize, build: SimulatedVersion) -> Option<PathAction> {
         let path = build.path;
         let member = &mut self.members[at];
-        let mut record = member.repeat(path)?;
+        let mut record = member.repeat_record(path)?;
         if !member.is_signed(path, &record) {
             return Some(PathAction::Wait);
         }
@@ -152,19 +169,19 @@ impl World {
             .last_push(&member.logs.log, path.cache, path.hash);
         record.origin = PathOrigin::Repeat(last_push.expect(IN_MEMORY).max(record.pushed_at()));
         member.announce(path, record);
-        self.tell(format!("{at} announces {build} again"));
+        self.log_step(format!("{at} announces {build} again"));
         None
     }
 
     /// Attachments are not simulated.
-    fn state(&self, at: usize, path: Path, trigger: PlanTrigger) -> PathState {
+    fn state(&self, at: usize, path: SimulatedPath, trigger: PlanTrigger) -> PathState {
         let member = &self.members[at];
         let dots = member.directory().live_dots(path.cache, path.hash);
         let row = member.rows.get(&path);
         PathState {
             is_cache_known: member.directory().cache(path.cache).is_some(),
             may_write: member.may_write(),
-            sync_state: member.knowledge,
+            sync_state: member.sync_state,
             is_announced: !dots.is_empty(),
             has_own_record: dots.iter().any(|dot| dot.node == member.logs.id),
             stored: row.map(|row| self.stored(at, path, row, trigger)),
@@ -175,17 +192,23 @@ impl World {
         }
     }
 
-    fn stored(&self, at: usize, path: Path, row: &Row, trigger: PlanTrigger) -> StoredPath {
+    fn stored(
+        &self,
+        at: usize,
+        path: SimulatedPath,
+        row: &StoredPathRow,
+        trigger: PlanTrigger,
+    ) -> StoredPath {
         let member = &self.members[at];
         let directory = member.directory();
         let log = &member.logs.log;
         let cache_members = self.cache_members(at, path);
-        let build = path.build(&row.record);
+        let build = path.version(&row.record);
         let push = (&row.record.info, row.pushed_at);
-        let standing = cache_members.compare(directory, log, push, trigger.depth());
-        let mismatch = standing
+        let status = cache_members.compare(directory, log, push, trigger.depth());
+        let mismatch = status
             .expect(IN_MEMORY)
-            .map(|standing| self.difference(at, build, standing, trigger));
+            .map(|status| self.directory_mismatch(at, build, status, trigger));
         StoredPath {
             nar: build.nar,
             // The member does not know of damage until it checks the path, and then deletes it.
@@ -197,11 +220,11 @@ impl World {
         }
     }
 
-    fn difference(
+    fn directory_mismatch(
         &self,
         at: usize,
-        build: Build,
-        standing: PathStatus,
+        build: SimulatedVersion,
+        status: PathStatus,
         trigger: PlanTrigger,
     ) -> IndexMismatch {
         let path = build.path;
@@ -209,8 +232,8 @@ impl World {
         let stored = &member.rows[&path].record;
         let is_signed = member.is_signed(path, stored);
         let is_used = self.is_within_period(path, stored.used_at);
-        let is_pinned = member.is_pinned(path) && !self.is(Mutant::IgnoresPins);
-        match standing {
+        let is_pinned = member.is_pinned(path) && !self.has_mutant(Mutant::IgnoresPins);
+        match status {
             PathStatus::Alive(record) => IndexMismatch::Signatures(Box::new(record.info)),
             PathStatus::Unverified => IndexMismatch::Unverified,
             // Nobody takes pushes while away.
@@ -221,7 +244,7 @@ impl World {
             _ if member.expected.contains(&path) => IndexMismatch::AwaitsRecord,
             PathStatus::Removed => IndexMismatch::Removed,
             PathStatus::Expired => IndexMismatch::Expired {
-                is_needed: is_pinned || (is_used && !self.is(Mutant::IgnoresReads)),
+                is_needed: is_pinned || (is_used && !self.has_mutant(Mutant::IgnoresReads)),
             },
             // Nobody is away for a year.
             PathStatus::Unrecorded => IndexMismatch::Unrecorded {
@@ -235,9 +258,9 @@ impl World {
                     rival: cache_members.rival(
                         member.directory(),
                         path.hash,
-                        path.build(&record).nar,
+                        path.version(&record).nar,
                     ),
-                    is_announced: member.find_build(build).is_some(),
+                    is_announced: member.find_version(build).is_some(),
                     is_signed,
                     dot,
                     record,
@@ -249,7 +272,7 @@ impl World {
 
 impl Mutant {
     /// Falsifies an input of the plan, as the active mutant requires.
-    fn distort(self, state: &mut PathState) {
+    fn apply_mutant(self, state: &mut PathState) {
         match self {
             Mutant::OnlyPusherRepairs if !state.has_own_record => state.shortfalls.clear(),
             Mutant::PrunesWhileCatchingUp => state.sync_state = LogSyncState::CaughtUp,

@@ -8,19 +8,19 @@ use attic_p2p::copies::LogSyncState;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Pin, Record, RemovalReason, RemovalRecord};
 
-use crate::copies::World;
-use crate::copies::member::{IN_MEMORY, Member};
-use crate::copies::path::Path;
+use crate::copies::CopySimulation;
+use crate::copies::member::{IN_MEMORY, SimulatedMember};
+use crate::copies::path::SimulatedPath;
 
-impl World {
+impl CopySimulation {
     /// Whether a use at that time still keeps the path.
-    pub(super) fn is_within_period(&self, path: Path, used_at: UnixTime) -> bool {
+    pub(super) fn is_within_period(&self, path: SimulatedPath, used_at: UnixTime) -> bool {
         self.expiring != Some(path.cache) || self.now.since(used_at) < PERIOD
     }
 
     /// Removes the records of the paths that are neither used nor pinned, as far as `at` knows.
     pub(super) fn expire(&mut self, at: usize) {
-        if !self.members[at].may_write() || self.members[at].knowledge != LogSyncState::CaughtUp {
+        if !self.members[at].may_write() || self.members[at].sync_state != LogSyncState::CaughtUp {
             return;
         }
         for path in self.paths.clone() {
@@ -32,18 +32,18 @@ impl World {
                 && !self.is_within_period(path, known.used_at)
                 && !member.is_pinned(path)
             {
-                self.tell(format!("{at} lets {path} expire"));
+                self.log_step(format!("{at} lets {path} expire"));
                 self.members[at].append(vec![Record::Remove(RemovalRecord {
                     dots: known.dots,
                     reason: RemovalReason::Expired,
                 })]);
-                self.history.expired(path);
+                self.history.record_expiry(path);
             }
         }
     }
 
     /// A writer pins a path that it stores, or takes its pin back.
-    pub(super) fn toggle_pin(&mut self, at: usize, path: Path) {
+    pub(super) fn toggle_pin(&mut self, at: usize, path: SimulatedPath) {
         let member = &mut self.members[at];
         let id = member.logs.id;
         let name = format!("{id:.8}-{}", path.number);
@@ -54,7 +54,7 @@ impl World {
             let pins = member.directory().pins_named(path.cache, &name);
             let dots = pins.iter().map(|pin| pin.dot).collect();
             member.append(vec![Record::Unpin(dots)]);
-            self.tell(format!("{at} unpins {path}"));
+            self.log_step(format!("{at} unpins {path}"));
         } else if let Some(row) = member.rows.get(&path) {
             member.append(vec![Record::Pin(Pin {
                 cache: path.cache,
@@ -65,13 +65,13 @@ impl World {
                 name,
             })]);
             self.history.pins.insert((id, path));
-            self.tell(format!("{at} pins {path}"));
+            self.log_step(format!("{at} pins {path}"));
         }
     }
 }
 
-impl Member {
-    pub(super) fn is_pinned(&self, path: Path) -> bool {
+impl SimulatedMember {
+    pub(super) fn is_pinned(&self, path: SimulatedPath) -> bool {
         let pins = self.directory().pins(path.cache);
         pins.iter().any(|view| *view.pin.path.hash() == path.hash)
     }

@@ -7,39 +7,39 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::RemovalReason;
 
 use crate::copies::keeping::RECONFIRM_AFTER;
-use crate::copies::member::MemberState;
-use crate::copies::path::Path;
-use crate::copies::{CAP, Checked, Invariant, MEMBERS, OLDER, OWNER, World};
+use crate::copies::member::MemberRunState;
+use crate::copies::path::SimulatedPath;
+use crate::copies::{CAP, CopySimulation, Invariant, InvariantResult, MEMBERS, OLDER, OWNER};
 
-impl World {
-    pub(super) fn run(&mut self) -> Checked {
+impl CopySimulation {
+    pub(super) fn run(&mut self) -> InvariantResult {
         for at in 0..MEMBERS {
             self.fetch_logs(at, OWNER);
         }
-        self.settle()?;
-        self.first_closure()?;
+        self.converge()?;
+        self.push_first_closure()?;
         self.set_caps();
         for _ in 0..BUSY_TIMES {
             for _ in 0..STEPS {
                 self.wait(STEP);
                 if self.has_troubles && self.random.chance(0.3) {
-                    self.trouble()?;
+                    self.inject_fault()?;
                 } else {
                     self.step()?;
                 }
                 self.end_step()?;
             }
-            self.quiet_time()?;
-            if self.has_room() {
-                self.fail()?;
+            self.run_quiet_period()?;
+            if self.has_capacity() {
+                self.fail_member()?;
             }
         }
-        self.quiet_time()?;
-        self.last_expiry()
+        self.run_quiet_period()?;
+        self.run_final_expiry()
     }
 
     /// A quiet time is longer than the retention period, so only pinned paths stay.
-    fn last_expiry(&mut self) -> Checked {
+    fn run_final_expiry(&mut self) -> InvariantResult {
         if self.expiring.is_none() {
             return Ok(());
         }
@@ -50,9 +50,10 @@ impl World {
     }
 
     /// Places a closure while all members are on and have room.
-    fn first_closure(&mut self) -> Checked {
+    fn push_first_closure(&mut self) -> InvariantResult {
         let at = self.choose(&self.running());
-        let closure = self.push_closure(at, Path::new(&self.credentials, self.caches[0], 2));
+        let closure =
+            self.push_closure(at, SimulatedPath::new(&self.credentials, self.caches[0], 2));
         self.run_until_idle()?;
         self.check_closure(&closure)
     }
@@ -67,7 +68,7 @@ impl World {
         }
     }
 
-    fn step(&mut self) -> Checked {
+    fn step(&mut self) -> InvariantResult {
         let running = self.running();
         let at = self.choose(&running);
         let other = self.choose(&running);
@@ -80,21 +81,21 @@ impl World {
             17..19 => self.remove(at, path, RemovalReason::Quarantine),
             19..25 => self.read(at, other, path)?,
             25..35 => {
-                self.tell(format!("{at} fetches the logs of {other}"));
+                self.log_step(format!("{at} fetches the logs of {other}"));
                 self.fetch_logs(at, other);
-                self.check_news(at, other)?;
+                self.check_fetched_logs(at, other)?;
             }
             35..45 => {
-                self.tell(format!("{at} hears from {other}"));
+                self.log_step(format!("{at} hears from {other}"));
                 self.gossip(at, other);
             }
             45..51 => {
-                self.tell(format!("{at} writes a checkpoint"));
+                self.log_step(format!("{at} writes a checkpoint"));
                 self.members[at].logs.checkpoint();
             }
             51..54 => self.change_key(path.cache),
             54..60 => {
-                self.work_off_queue(at);
+                self.drain_queue(at);
                 self.repair(at);
             }
             60..68 => self.hand_over(at),
@@ -102,19 +103,19 @@ impl World {
                 self.evict(at);
                 self.sweep_store(at, SweepDepth::Store);
             }
-            74..81 => self.come_or_go(other),
+            74..81 => self.start_or_stop_member(other),
             81..83 => self.lose_power(at)?,
-            83 if self.random.chance(0.5) => self.evening(),
-            83 => self.blackout()?,
+            83 if self.random.chance(0.5) => self.stop_several(),
+            83 => self.cut_power()?,
             84..86 if self.expiring.is_some() => self.expire(at),
             86..90 if self.expiring.is_some() => self.toggle_pin(at, path),
-            _ => self.work()?,
+            _ => self.advance_work()?,
         }
         Ok(())
     }
 
     /// A step that concerns a disk, the bucket or an unattended push.
-    fn trouble(&mut self) -> Checked {
+    fn inject_fault(&mut self) -> InvariantResult {
         let at = self.choose(&self.running());
         let path = self.choose_path();
         match self.random.below(100) {
@@ -131,25 +132,25 @@ impl World {
     }
 
     /// Takes some steps of the searches and copies that are under way.
-    fn work(&mut self) -> Checked {
+    fn advance_work(&mut self) -> InvariantResult {
         for _ in 0..self.random.below(16) {
-            if self.errands.is_empty() || self.random.chance(0.2) {
+            if self.searches.is_empty() || self.random.chance(0.2) {
                 let at = self.choose(&self.running());
                 self.finish_fetch(at);
             } else {
-                let place = self.random.below(self.errands.len() as u64);
-                self.advance(place as usize);
+                let index = self.random.below(self.searches.len() as u64);
+                self.advance_search(index as usize);
             }
             self.end_step()?;
         }
         Ok(())
     }
 
-    fn end_step(&mut self) -> Checked {
+    fn end_step(&mut self) -> InvariantResult {
         for at in self.running() {
             self.apply_changes(at);
-            if self.members[at].duties.is_some()
-                && self.errands.iter().all(|errand| errand.at != at)
+            if self.members[at].paths_to_hand_over.is_some()
+                && self.searches.iter().all(|errand| errand.at != at)
             {
                 self.end_leaving(at);
             }
@@ -158,27 +159,27 @@ impl World {
     }
 
     /// All members come back, some only after their promises have lapsed.
-    fn quiet_time(&mut self) -> Checked {
+    fn run_quiet_period(&mut self) -> InvariantResult {
         for at in 0..MEMBERS {
             self.free_disk(at);
-            if self.members[at].state == MemberState::Lost {
+            if self.members[at].state == MemberRunState::Lost {
                 self.replace(at);
             }
         }
         if self.random.chance(0.3) {
             self.wait(LAPSE_AFTER + PRESENCE_EVERY);
-            self.settle()?;
+            self.converge()?;
         }
         for at in 0..MEMBERS {
-            if self.members[at].state == MemberState::Off {
+            if self.members[at].state == MemberRunState::Off {
                 self.start(at);
             }
         }
-        self.settle()
+        self.converge()
     }
 
-    fn settle(&mut self) -> Checked {
-        self.tell("a quiet time begins".to_owned());
+    fn converge(&mut self) -> InvariantResult {
+        self.log_step("a quiet time begins".to_owned());
         for at in self.running() {
             self.members[at].scrub();
         }
@@ -190,7 +191,7 @@ impl World {
         self.check_settled()?;
         let moves = self.moves;
         self.wait(RECONFIRM_AFTER);
-        self.round()?;
+        self.run_round()?;
         if self.moves > moves {
             return Err((
                 Invariant::TrafficStops,
@@ -205,10 +206,10 @@ impl World {
         Ok(())
     }
 
-    fn run_until_idle(&mut self) -> Checked {
+    fn run_until_idle(&mut self) -> InvariantResult {
         for _ in 0..ROUNDS_MAX {
             let before = self.activity();
-            self.round()?;
+            self.run_round()?;
             if self.activity() == before {
                 return Ok(());
             }
@@ -229,30 +230,30 @@ impl World {
     }
 
     /// All members exchange their logs and run their jobs to the end.
-    fn round(&mut self) -> Checked {
+    fn run_round(&mut self) -> InvariantResult {
         for at in self.running() {
             let policy = self.policy(at);
-            self.members[at].give_sign_of_life(policy);
+            self.members[at].send_heartbeat(policy);
             self.fetch_logs(OWNER, at);
         }
         for at in self.running() {
             self.fetch_logs(at, OWNER);
-            self.work_off_queue(at);
+            self.drain_queue(at);
             self.repair(at);
             self.hand_over(at);
         }
         self.finish_work()
     }
 
-    pub(super) fn finish_work(&mut self) -> Checked {
+    pub(super) fn finish_work(&mut self) -> InvariantResult {
         self.end_step()?;
-        while !self.errands.is_empty()
+        while !self.searches.is_empty()
             || self
                 .members
                 .iter()
                 .any(|member| !member.fetching.is_empty())
         {
-            self.work()?;
+            self.advance_work()?;
         }
         Ok(())
     }
@@ -265,7 +266,7 @@ impl World {
     }
 
     /// Half of all steps concern the first few paths, so that they collide.
-    fn choose_path(&mut self) -> Path {
+    fn choose_path(&mut self) -> SimulatedPath {
         let among = if self.random.chance(0.5) {
             3
         } else {

@@ -14,17 +14,17 @@ use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use bytes::Bytes;
 
-use crate::credentials::Credentials;
+use crate::credentials::ClusterCredentials;
 
 /// The segments of a job that joins with an open ticket and writes `records`.
 pub(super) fn log_of(
-    credentials: &Credentials,
+    credentials: &ClusterCredentials,
     job: &Identity,
     now: UnixTime,
     records: &[Record],
 ) -> [Bytes; 2] {
     let cluster = credentials.genesis.cluster_id();
-    let mut place = SegmentPosition {
+    let mut position = SegmentPosition {
         cluster,
         seq: 1,
         prev: SegmentId::before_first(&cluster),
@@ -39,9 +39,9 @@ pub(super) fn log_of(
             .iter()
             .flat_map(|record| record.encode().expect("it is short"))
             .collect();
-        let segment = Segment::append(job, place, &body).expect("it is short");
-        place.seq += 1;
-        place.prev = segment.id();
+        let segment = Segment::append(job, position, &body).expect("it is short");
+        position.seq += 1;
+        position.prev = segment.id();
         segment.bytes().clone()
     })
 }
@@ -58,7 +58,11 @@ pub(super) fn presence(at: UnixTime, is_temporary: bool) -> Record {
     })
 }
 
-fn certificate(credentials: &Credentials, job: &Identity, now: UnixTime) -> Signed<Certificate> {
+fn certificate(
+    credentials: &ClusterCredentials,
+    job: &Identity,
+    now: UnixTime,
+) -> Signed<Certificate> {
     let cluster = credentials.genesis.cluster_id();
     let key = InviteKey::from_seed([1; 32]);
     let ticket = Delegation {

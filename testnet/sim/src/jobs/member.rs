@@ -13,17 +13,21 @@ use attic_p2p::replica::{GossipDecision, Replica, ReplicaAction, ReplicaEvent, R
 use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
 
-use crate::credentials::Credentials;
+use crate::credentials::ClusterCredentials;
 
-pub(super) struct Member {
+pub(super) struct ReplicaMember {
     pub(super) id: NodeId,
     pub(super) replica: Replica<MemoryLog>,
     /// The last own segment that was passed on.
     sent: u64,
 }
 
-impl Member {
-    pub(super) fn start(credentials: &Credentials, identity: Identity, log: MemoryLog) -> Member {
+impl ReplicaMember {
+    pub(super) fn start(
+        credentials: &ClusterCredentials,
+        identity: Identity,
+        log: MemoryLog,
+    ) -> ReplicaMember {
         let id = identity.node_id();
         let setup = ReplicaSetup {
             certificate: credentials.certificate(&identity, Scopes::all()),
@@ -36,7 +40,7 @@ impl Member {
         };
         let mut replica = Replica::new(setup).expect("the log is in memory");
         replica.start_first_log();
-        Member {
+        ReplicaMember {
             id,
             replica,
             sent: 0,
@@ -86,7 +90,7 @@ impl Member {
     }
 
     /// Fetches all that `peer` has, and returns the bytes of its answers.
-    pub(super) fn sync_from(&mut self, now: UnixMillis, peer: &mut Member) -> u64 {
+    pub(super) fn sync_from(&mut self, now: UnixMillis, peer: &mut ReplicaMember) -> u64 {
         let mut received = 0;
         let mut actions = VecDeque::from(self.handle(now, ReplicaEvent::PeerUp(peer.id)));
         while let Some(action) = actions.pop_front() {

@@ -9,7 +9,7 @@ pub(crate) fn curves(title: &str, unit: &str, lines: &[(u64, &[f64])]) -> String
     if most <= 0.0 {
         return String::new();
     }
-    let mut svg = open(title);
+    let mut svg = svg_header(title);
     for share in [0.0, 0.25, 0.5, 0.75, 1.0] {
         let y = BOTTOM - share * (BOTTOM - TOP);
         let _ = write!(
@@ -56,7 +56,7 @@ pub(crate) fn bars(title: &str, kinds: &[&str; 3], hosts: &[[u64; 3]]) -> String
     if most == 0 {
         return String::new();
     }
-    let mut svg = open(title);
+    let mut svg = svg_header(title);
     let width = (RIGHT - LEFT) / hosts.len() as f64;
     for (number, parts) in hosts.iter().enumerate() {
         let x = LEFT + width * number as f64;
@@ -91,7 +91,7 @@ fn label(x: f64, y: f64, anchor: &str, text: &str) -> String {
     format!("<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{text}</text>")
 }
 
-fn open(title: &str) -> String {
+fn svg_header(title: &str) -> String {
     format!(
         "<h2>{title}</h2>\n<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" width=\"{WIDTH}\" \
          height=\"{HEIGHT}\" role=\"img\" aria-label=\"{title}\">"

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::scenario::units::{Rate, Span};
+use crate::scenario::units::{ByteRate, TimeSpan};
 
 /// Network conditions. Fractions range from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct NetworkConditions {
     /// One way.
-    pub(crate) latency: Span,
+    pub(crate) latency: TimeSpan,
     /// Latency variation, as a fraction of the latency.
     pub(crate) jitter: f64,
     /// Packet loss, which delays streams and drops gossip.
@@ -26,7 +26,7 @@ impl Default for NetworkConditions {
     /// An office LAN.
     fn default() -> NetworkConditions {
         NetworkConditions {
-            latency: Span(Duration::from_micros(200)),
+            latency: TimeSpan(Duration::from_micros(200)),
             jitter: 0.5,
             loss: 0.0,
             gossip_loss: 0.0,
@@ -38,13 +38,13 @@ impl Default for NetworkConditions {
 /// A slow line between one host and the network, the same in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Line {
-    pub(crate) rate: Rate,
+pub(crate) struct SlowLine {
+    pub(crate) rate: ByteRate,
     /// One way, on top of the network's.
-    pub(crate) latency: Span,
+    pub(crate) latency: TimeSpan,
 }
 
-impl Line {
+impl SlowLine {
     pub(crate) fn bytes_in(&self, time: Duration) -> u64 {
         (self.rate.0 as f64 * time.as_secs_f64()).ceil() as u64
     }

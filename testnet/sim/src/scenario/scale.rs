@@ -3,12 +3,12 @@
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::scenario::Span;
+use crate::scenario::TimeSpan;
 
 /// How large a run is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Scale {
+pub enum RunScale {
     /// For tests: fifty seeds run in seconds.
     Small,
     /// For published figures.
@@ -17,51 +17,51 @@ pub enum Scale {
     Long,
 }
 
-impl Scale {
+impl RunScale {
     /// As on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Scale::Small => "small",
-            Scale::Full => "full",
-            Scale::Long => "long",
+            RunScale::Small => "small",
+            RunScale::Full => "full",
+            RunScale::Long => "long",
         }
     }
 }
 
-/// A value, or one for each [`Scale`].
+/// A value, or one for each [`RunScale`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
-pub enum Scaled<T> {
+pub enum ScaledValue<T> {
     /// The same for all.
     One(T),
     /// An omitted scale uses the next smaller scale's value.
-    Each(Scales<T>),
+    Each(ValuesByScale<T>),
 }
 
-/// One value for each [`Scale`].
+/// One value for each [`RunScale`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Scales<T> {
+pub struct ValuesByScale<T> {
     small: T,
     full: Option<T>,
     long: Option<T>,
 }
 
-impl Default for Scaled<Span> {
+impl Default for ScaledValue<TimeSpan> {
     fn default() -> Self {
-        Scaled::One(Span::default())
+        ScaledValue::One(TimeSpan::default())
     }
 }
 
-impl<T: Copy> Scaled<T> {
+impl<T: Copy> ScaledValue<T> {
     /// The value at `scale`.
-    pub fn at(&self, scale: Scale) -> T {
+    pub fn at(&self, scale: RunScale) -> T {
         match self {
-            Scaled::One(value) => *value,
-            Scaled::Each(each) => match scale {
-                Scale::Small => each.small,
-                Scale::Full => each.full.unwrap_or(each.small),
-                Scale::Long => each.long.or(each.full).unwrap_or(each.small),
+            ScaledValue::One(value) => *value,
+            ScaledValue::Each(each) => match scale {
+                RunScale::Small => each.small,
+                RunScale::Full => each.full.unwrap_or(each.small),
+                RunScale::Long => each.long.or(each.full).unwrap_or(each.small),
             },
         }
     }

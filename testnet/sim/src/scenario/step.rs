@@ -4,46 +4,46 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
 use crate::scenario::network::NetworkConditions;
-use crate::scenario::scale::Scaled;
-use crate::scenario::units::{Hosts, Size, Span};
+use crate::scenario::scale::ScaledValue;
+use crate::scenario::units::{ByteSize, HostSelection, TimeSpan};
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
-pub(crate) struct Step {
+pub(crate) struct ScenarioStep {
     /// Time since the start.
-    pub(crate) at: Scaled<Span>,
-    #[serde(flatten, deserialize_with = "one_verb")]
-    pub(crate) verb: Verb,
+    pub(crate) at: ScaledValue<TimeSpan>,
+    #[serde(flatten, deserialize_with = "one_action")]
+    pub(crate) verb: StepAction,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "lowercase")]
-pub(crate) enum Verb {
+pub(crate) enum StepAction {
     /// The hosts take turns to push one path each, evenly over `within`.
     Push {
-        by: Hosts,
-        paths: Scaled<usize>,
+        by: HostSelection,
+        paths: ScaledValue<usize>,
         /// Size of each NAR on the wire.
         #[serde(default = "small_nar")]
-        size: Scaled<Size>,
+        size: ScaledValue<ByteSize>,
         #[serde(default)]
-        within: Scaled<Span>,
+        within: ScaledValue<TimeSpan>,
     },
     /// Each host fetches every path pushed so far, starting at a random time in `within`.
     Fetch {
-        by: Hosts,
+        by: HostSelection,
         #[serde(default)]
-        within: Span,
+        within: TimeSpan,
     },
     /// The hosts take turns to remove one pushed path each.
     Remove {
-        by: Hosts,
-        paths: Scaled<usize>,
+        by: HostSelection,
+        paths: ScaledValue<usize>,
         #[serde(default)]
-        within: Scaled<Span>,
+        within: ScaledValue<TimeSpan>,
     },
     /// Blocks traffic between `side` and all other hosts.
     Partition {
-        side: Hosts,
+        side: HostSelection,
         /// Only traffic from this side is lost.
         #[serde(default)]
         one_way: bool,
@@ -52,43 +52,46 @@ pub(crate) enum Verb {
     Heal {},
     /// Kills node processes.
     Crash {
-        who: Hosts,
+        who: HostSelection,
         /// Power loss: unflushed writes may be lost, and connections are not closed.
         #[serde(default)]
         power: bool,
     },
     /// Starts absent or crashed hosts.
-    Start { who: Hosts },
+    Start { who: HostSelection },
     /// Copies disks.
-    Image { who: Hosts },
+    Image { who: HostSelection },
     /// Restarts hosts from the copies of their disks.
-    Restore { who: Hosts },
+    Restore { who: HostSelection },
     /// Fills disks.
-    Fill { who: Hosts },
+    Fill { who: HostSelection },
     /// Frees full disks.
-    Space { who: Hosts },
+    Space { who: HostSelection },
     /// Suspends hosts, like a closed laptop; to the end if no time is given.
     Sleep {
-        who: Hosts,
+        who: HostSelection,
         #[serde(rename = "for")]
-        span: Option<Scaled<Span>>,
+        span: Option<ScaledValue<TimeSpan>>,
     },
     /// Clocks are wrong from now on.
     Clock {
-        who: Hosts,
+        who: HostSelection,
         #[serde(default)]
-        ahead: Span,
+        ahead: TimeSpan,
         #[serde(default)]
-        behind: Span,
+        behind: TimeSpan,
     },
     /// The first host of `by` publishes revocations.
-    Revoke { who: Hosts, by: Hosts },
+    Revoke {
+        who: HostSelection,
+        by: HostSelection,
+    },
     /// Each minute a fraction of the hosts crashes, and restarts 30 seconds later.
     Churn {
-        who: Hosts,
+        who: HostSelection,
         per_minute: f64,
         #[serde(rename = "for")]
-        span: Scaled<Span>,
+        span: ScaledValue<TimeSpan>,
     },
     /// Changes the network conditions.
     Network(NetworkConditions),
@@ -97,14 +100,14 @@ pub(crate) enum Verb {
 }
 
 /// Requires exactly one action in a step. A flattened enum alone would ignore all keys after the first action.
-fn one_verb<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Verb, D::Error> {
-    let verbs = toml::Table::deserialize(deserializer)?;
-    match verbs.len() {
-        1 => Verb::deserialize(toml::Value::Table(verbs)).map_err(Error::custom),
+fn one_action<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StepAction, D::Error> {
+    let actions = toml::Table::deserialize(deserializer)?;
+    match actions.len() {
+        1 => StepAction::deserialize(toml::Value::Table(actions)).map_err(Error::custom),
         count => Err(Error::custom(format!("step has {count} verbs, not one"))),
     }
 }
 
-fn small_nar() -> Scaled<Size> {
-    Scaled::One(Size(50_000))
+fn small_nar() -> ScaledValue<ByteSize> {
+    ScaledValue::One(ByteSize(50_000))
 }

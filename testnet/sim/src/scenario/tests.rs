@@ -15,12 +15,12 @@ push = { by = "0", paths = { small = 1, full = 10 } }
 #[test]
 fn a_number_may_depend_on_the_scale() {
     let scenario = Scenario::parse("x", SMALLEST).unwrap();
-    let Verb::Push { paths, .. } = scenario.steps[0].verb else {
+    let StepAction::Push { paths, .. } = scenario.steps[0].verb else {
         panic!("the first step is a push");
     };
-    let counts = [Scale::Small, Scale::Full, Scale::Long].map(|scale| paths.at(scale));
+    let counts = [RunScale::Small, RunScale::Full, RunScale::Long].map(|scale| paths.at(scale));
     assert_eq!(counts, [1, 10, 10]);
-    assert_eq!(scenario.nodes(Scale::Long), 3);
+    assert_eq!(scenario.nodes(RunScale::Long), 3);
 }
 
 #[test]
@@ -35,26 +35,26 @@ fn invalid_scenarios_are_refused() {
         ("[[step]]\nat = \"soon\"\nheal = {}", "soon"),
         ("[network]\nlatency = \"1 mile\"", "mile"),
     ] {
-        let whole = if text.starts_with("[cluster]") {
+        let document = if text.starts_with("[cluster]") {
             format!("about = \"x\"\n{text}\n[[step]]\nat = \"1s\"\nheal = {{}}")
         } else if text.starts_with("colour") {
             format!("{text}\n{SMALLEST}")
         } else {
             format!("{SMALLEST}\n{text}")
         };
-        let error = Scenario::parse("x", &whole).unwrap_err();
-        assert!(error.contains(why), "{whole}: {error}");
+        let error = Scenario::parse("x", &document).unwrap_err();
+        assert!(error.contains(why), "{document}: {error}");
     }
 }
 
 #[test]
 fn units_are_parsed() {
-    let span = |text: &str| text.parse::<Span>().map(|span| span.0);
+    let span = |text: &str| text.parse::<TimeSpan>().map(|span| span.0);
     assert_eq!(span("200us"), Ok(Duration::from_micros(200)));
     assert_eq!(span("1.5s"), Ok(Duration::from_millis(1500)));
     assert_eq!(span("10min"), Ok(Duration::from_secs(600)));
-    assert_eq!("64KiB".parse(), Ok(Size(65_536)));
-    assert_eq!("1Gbit/s".parse(), Ok(Rate(125_000_000)));
+    assert_eq!("64KiB".parse(), Ok(ByteSize(65_536)));
+    assert_eq!("1Gbit/s".parse(), Ok(ByteRate(125_000_000)));
     for text in ["", "5", "ms", "-1s", "1 parsec"] {
         assert!(span(text).is_err(), "{text}");
     }
@@ -73,13 +73,13 @@ fn hosts_are_named_in_several_ways() {
         ("even", vec![0, 2, 4]),
         ("7", vec![]),
     ] {
-        let hosts: Hosts = text.parse().unwrap();
-        assert_eq!(hosts.among(5, &mut random), expected, "{text}");
+        let hosts: HostSelection = text.parse().unwrap();
+        assert_eq!(hosts.select_from(5, &mut random), expected, "{text}");
     }
-    let some: Hosts = "40%".parse().unwrap();
-    assert_eq!(some.among(5, &mut random).len(), 2);
+    let some: HostSelection = "40%".parse().unwrap();
+    assert_eq!(some.select_from(5, &mut random).len(), 2);
     for text in ["", "3..1", "x", "1..x", "ten%"] {
-        assert!(text.parse::<Hosts>().is_err(), "{text}");
+        assert!(text.parse::<HostSelection>().is_err(), "{text}");
     }
 }
 

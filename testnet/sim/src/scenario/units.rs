@@ -5,25 +5,25 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 
-use crate::index::Index;
+use crate::index::HostIndex;
 use crate::seed::TestRng;
 
 /// A time: `200us`, `50ms`, `1.5s`, `10min`, `3h`, `2d`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Span(pub Duration);
+pub struct TimeSpan(pub Duration);
 
 /// Bytes: `500B`, `64KiB`, `1MB`, `2GiB`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Size(pub u64);
+pub struct ByteSize(pub u64);
 
 /// Bytes per second, written in bits: `250Mbit/s`, `1Gbit/s`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rate(pub u64);
+pub struct ByteRate(pub u64);
 
-impl FromStr for Span {
+impl FromStr for TimeSpan {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Span, String> {
+    fn from_str(text: &str) -> Result<TimeSpan, String> {
         let nanos = [
             ("us", 1e3),
             ("ms", 1e6),
@@ -33,14 +33,14 @@ impl FromStr for Span {
             ("d", 86_400e9),
         ];
         let nanos = number(text, &nanos).ok_or_else(|| format!("not a time: {text:?}"))?;
-        Ok(Span(Duration::from_nanos(nanos)))
+        Ok(TimeSpan(Duration::from_nanos(nanos)))
     }
 }
 
-impl FromStr for Size {
+impl FromStr for ByteSize {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Size, String> {
+    fn from_str(text: &str) -> Result<ByteSize, String> {
         let units = [
             ("KiB", 1024.0),
             ("MiB", 1024.0 * 1024.0),
@@ -51,17 +51,19 @@ impl FromStr for Size {
             ("B", 1.0),
         ];
         let bytes = number(text, &units).ok_or_else(|| format!("not a size: {text:?}"))?;
-        Ok(Size(bytes))
+        Ok(ByteSize(bytes))
     }
 }
 
-impl FromStr for Rate {
+impl FromStr for ByteRate {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Rate, String> {
+    fn from_str(text: &str) -> Result<ByteRate, String> {
         let units = [("kbit/s", 125.0), ("Mbit/s", 125e3), ("Gbit/s", 125e6)];
         let rate = number(text, &units).filter(|rate| *rate > 0);
-        Ok(Rate(rate.ok_or_else(|| format!("not a rate: {text:?}"))?))
+        Ok(ByteRate(
+            rate.ok_or_else(|| format!("not a rate: {text:?}"))?,
+        ))
     }
 }
 
@@ -75,30 +77,30 @@ fn number(text: &str, units: &[(&str, f64)]) -> Option<u64> {
 
 /// A host selection: `all`, `none`, `3`, `2..5`, `4..`, `odd`, `even`, or a random `10%`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Hosts {
+pub(crate) enum HostSelection {
     All,
     #[default]
     None,
     /// A half-open range.
-    Range(Index, Option<Index>),
+    Range(HostIndex, Option<HostIndex>),
     Odd,
     Even,
     Percent(u32),
 }
 
-impl Hosts {
+impl HostSelection {
     /// The selected indices out of `count` hosts, ascending.
-    pub(crate) fn among(self, count: usize, random: &mut TestRng) -> Vec<Index> {
-        let mut all: Vec<Index> = (0..count).collect();
+    pub(crate) fn select_from(self, count: usize, random: &mut TestRng) -> Vec<HostIndex> {
+        let mut all: Vec<HostIndex> = (0..count).collect();
         match self {
-            Hosts::All => {}
-            Hosts::None => all.clear(),
-            Hosts::Range(first, end) => {
+            HostSelection::All => {}
+            HostSelection::None => all.clear(),
+            HostSelection::Range(first, end) => {
                 all.retain(|host| *host >= first && end.is_none_or(|end| *host < end));
             }
-            Hosts::Odd => all.retain(|host| host % 2 == 1),
-            Hosts::Even => all.retain(|host| host % 2 == 0),
-            Hosts::Percent(percent) => {
+            HostSelection::Odd => all.retain(|host| host % 2 == 1),
+            HostSelection::Even => all.retain(|host| host % 2 == 0),
+            HostSelection::Percent(percent) => {
                 let chosen = (count * percent as usize).div_ceil(100).min(count);
                 while all.len() > chosen {
                     all.remove(random.below(all.len() as u64) as usize);
@@ -109,32 +111,32 @@ impl Hosts {
     }
 }
 
-impl FromStr for Hosts {
+impl FromStr for HostSelection {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Hosts, String> {
+    fn from_str(text: &str) -> Result<HostSelection, String> {
         let hosts = match text {
-            "all" => Some(Hosts::All),
-            "none" => Some(Hosts::None),
-            "odd" => Some(Hosts::Odd),
-            "even" => Some(Hosts::Even),
+            "all" => Some(HostSelection::All),
+            "none" => Some(HostSelection::None),
+            "odd" => Some(HostSelection::Odd),
+            "even" => Some(HostSelection::Even),
             _ => numbered(text),
         };
         hosts.ok_or_else(|| format!("not hosts: {text:?}"))
     }
 }
 
-fn numbered(text: &str) -> Option<Hosts> {
+fn numbered(text: &str) -> Option<HostSelection> {
     if let Some(percent) = text.strip_suffix('%') {
-        return percent.parse().ok().map(Hosts::Percent);
+        return percent.parse().ok().map(HostSelection::Percent);
     }
-    let first: Index = text.split("..").next()?.parse().ok()?;
+    let first: HostIndex = text.split("..").next()?.parse().ok()?;
     let end = match text.split_once("..") {
         None => Some(first + 1),
         Some((_, "")) => None,
         Some((_, end)) => Some(end.parse().ok().filter(|end| first < *end)?),
     };
-    Some(Hosts::Range(first, end))
+    Some(HostSelection::Range(first, end))
 }
 
 macro_rules! from_text {
@@ -148,4 +150,4 @@ macro_rules! from_text {
     };
 }
 
-from_text!(Span, Size, Rate, Hosts);
+from_text!(TimeSpan, ByteSize, ByteRate, HostSelection);

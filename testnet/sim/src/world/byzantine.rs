@@ -11,41 +11,41 @@ use attic_p2p::wire::{Frame, NarObject};
 use bytes::Bytes;
 
 use crate::content::ChunkIdentity;
-use crate::index::Index;
-use crate::message::Message;
-use crate::scenario::Behaviour;
+use crate::index::HostIndex;
+use crate::message::HostMessage;
+use crate::scenario::HostBehaviour;
 use crate::world::gossip::message_id;
-use crate::world::{Timer, World};
+use crate::world::{HostTimer, SimulatedWorld};
 
-impl World {
+impl SimulatedWorld {
     /// Performs the host's misbehaviour and schedules the next.
-    pub(crate) fn misbehave(&mut self, at: Index) {
+    pub(crate) fn misbehave(&mut self, at: HostIndex) {
         let again = match self.hosts[at].behaviour {
-            Behaviour::Honest | Behaviour::Bucket => return,
-            Behaviour::Lies | Behaviour::Boasts => {
+            HostBehaviour::Honest | HostBehaviour::Bucket => return,
+            HostBehaviour::Lies | HostBehaviour::Boasts => {
                 self.claim_everything(at);
                 Duration::from_secs(1)
             }
-            Behaviour::Forges => {
+            HostBehaviour::Forges => {
                 self.forge(at);
                 Duration::from_millis(100)
             }
-            Behaviour::Equivocates => {
+            HostBehaviour::Equivocates => {
                 if self.equivocate(at) {
                     return;
                 }
                 Duration::from_secs(1)
             }
-            Behaviour::Floods => {
+            HostBehaviour::Floods => {
                 self.flood(at);
                 Duration::from_millis(100)
             }
         };
-        self.set_timer(at, again, Timer::Misbehave);
+        self.set_timer(at, again, HostTimer::Misbehave);
     }
 
     /// Announces that the host holds every NAR. A liar also has (wrong) bytes to send.
-    fn claim_everything(&mut self, at: Index) {
+    fn claim_everything(&mut self, at: HostIndex) {
         let claimed = self.hosts[at].directory().map(|directory| {
             let announced = directory.stored_by(self.hosts[at].node);
             let all = self.content.nars.iter().map(|nar| nar.tag);
@@ -53,8 +53,11 @@ impl World {
                 .collect()
         });
         let claimed: Vec<NarTag> = claimed.unwrap_or_default();
-        if self.hosts[at].behaviour == Behaviour::Lies {
-            self.hosts[at].store.held.extend(0..self.content.nars.len());
+        if self.hosts[at].behaviour == HostBehaviour::Lies {
+            self.hosts[at]
+                .store
+                .complete
+                .extend(0..self.content.nars.len());
         }
         if !claimed.is_empty() {
             let records = claimed.chunks(512).map(|tags| Record::Have(tags.to_vec()));
@@ -62,7 +65,7 @@ impl World {
         }
     }
 
-    fn forge(&mut self, at: Index) {
+    fn forge(&mut self, at: HostIndex) {
         let number = self.random.below(1_000) as usize;
         match self.random.below(10) {
             // A forged path from a member without write access.
@@ -72,7 +75,7 @@ impl World {
             }
             // An unauthorised removal.
             3..=4 => {
-                let dots = self.some_dots(at);
+                let dots = self.random_dots(at);
                 let reason = RemovalReason::Quarantine;
                 if !dots.is_empty() {
                     let del = Record::Remove(RemovalRecord { dots, reason });
@@ -80,14 +83,14 @@ impl World {
                 }
             }
             5..=6 => {
-                let segment = self.some_segment(at);
+                let segment = self.random_segment(at);
                 self.gossip_to_one(at, segment);
             }
             7 => {
-                let mut altered = self.some_segment(at).to_vec();
+                let mut altered = self.random_segment(at).to_vec();
                 if !altered.is_empty() {
-                    let place = self.random.below(altered.len() as u64) as usize;
-                    altered[place] ^= 1 << self.random.below(8);
+                    let index = self.random.below(altered.len() as u64) as usize;
+                    altered[index] ^= 1 << self.random.below(8);
                 }
                 self.gossip_to_one(at, altered.into());
             }
@@ -98,10 +101,10 @@ impl World {
             }
             _ => {
                 let garbage = self.random.bytes(64);
-                if let Some(to) = self.some_peer(at) {
+                if let Some(to) = self.random_peer(at) {
                     let id = 1 << 40;
                     let bytes = garbage.into();
-                    self.send(at, to, Message::SyncRequest { id, bytes });
+                    self.send(at, to, HostMessage::SyncRequest { id, bytes });
                 }
             }
         }
@@ -109,7 +112,7 @@ impl World {
 
     /// Sends two peers different segments with the same sequence number. Returns whether they were
     /// sent.
-    fn equivocate(&mut self, at: Index) -> bool {
+    fn equivocate(&mut self, at: HostIndex) -> bool {
         let Some(directory) = self.hosts[at].directory() else {
             return false;
         };
@@ -125,25 +128,25 @@ impl World {
             let segment = self.segment(at, (tip.seq + 1, tip.id), tag);
             let bytes = segment.bytes().clone();
             let id = message_id(&bytes);
-            self.send_gossip(at, to, Message::Gossip { id, bytes });
+            self.send_gossip(at, to, HostMessage::Gossip { id, bytes });
         }
         true
     }
 
-    fn segment(&self, at: Index, (seq, prev): (u64, SegmentId), tag: u8) -> Segment {
-        let place = SegmentPosition {
+    fn segment(&self, at: HostIndex, (seq, prev): (u64, SegmentId), tag: u8) -> Segment {
+        let position = SegmentPosition {
             cluster: self.credentials.genesis.cluster_id(),
             seq,
             prev,
             hlc: self.hosts[at].clock.millis(self.now()).0,
         };
-        let hold = Record::Have(vec![NarTag::from_bytes([tag; 8])]);
-        let body = hold.encode().expect("a short record");
-        Segment::append(&self.hosts[at].identity, place, &body).expect("a short body")
+        let have = Record::Have(vec![NarTag::from_bytes([tag; 8])]);
+        let body = have.encode().expect("a short record");
+        Segment::append(&self.hosts[at].identity, position, &body).expect("a short body")
     }
 
     /// Appends to a restored host's own log before it has recovered its lost segments.
-    pub(crate) fn write_too_early(&mut self, at: Index) {
+    pub(crate) fn write_too_early(&mut self, at: HostIndex) {
         let node = self.hosts[at].node;
         let last = self.hosts[at].last_seq(node);
         let disk = self.hosts[at].disk.as_ref();
@@ -157,12 +160,12 @@ impl World {
         }
     }
 
-    fn flood(&mut self, at: Index) {
+    fn flood(&mut self, at: HostIndex) {
         for to in self.hosts[at].links.keys().copied().collect::<Vec<_>>() {
             for _ in 0..FLOOD {
-                let old = self.some_segment(at);
+                let old = self.random_segment(at);
                 let id = message_id(&self.random.bytes(16));
-                self.send_gossip(at, to, Message::Gossip { id, bytes: old });
+                self.send_gossip(at, to, HostMessage::Gossip { id, bytes: old });
                 let object = NarObject {
                     nar: attic_store::NarHash::of(&self.random.bytes(8)),
                     manifest: attic_p2p::ids::ManifestId::of(&[]),
@@ -176,26 +179,26 @@ impl World {
                     ChunkIdentity::Junk,
                 );
                 let bytes = attic_p2p::reconcile::SyncRequest::Tips { groups: u64::MAX }.encode();
-                self.send(at, to, Message::SyncRequest { id: 1 << 41, bytes });
+                self.send(at, to, HostMessage::SyncRequest { id: 1 << 41, bytes });
             }
         }
     }
 
-    fn gossip_to_one(&mut self, at: Index, bytes: Bytes) {
-        if let Some(to) = self.some_peer(at) {
+    fn gossip_to_one(&mut self, at: HostIndex, bytes: Bytes) {
+        if let Some(to) = self.random_peer(at) {
             let id = message_id(&bytes);
-            self.send_gossip(at, to, Message::Gossip { id, bytes });
+            self.send_gossip(at, to, HostMessage::Gossip { id, bytes });
         }
     }
 
-    fn some_peer(&mut self, at: Index) -> Option<Index> {
+    fn random_peer(&mut self, at: HostIndex) -> Option<HostIndex> {
         let peers = self.hosts[at].links.len() as u64;
         let chosen = self.random.bits().checked_rem(peers)?;
         self.hosts[at].links.keys().nth(chosen as usize).copied()
     }
 
     /// A random segment from any of the host's logs.
-    fn some_segment(&mut self, at: Index) -> Bytes {
+    fn random_segment(&mut self, at: HostIndex) -> Bytes {
         let author = self.random.below(self.hosts.len() as u64) as usize;
         let node = self.hosts[author].node;
         let Some(log) = self.hosts[at].log() else {
@@ -207,7 +210,7 @@ impl World {
     }
 
     /// The records of a random pushed path.
-    fn some_dots(&mut self, at: Index) -> Vec<RecordId> {
+    fn random_dots(&mut self, at: HostIndex) -> Vec<RecordId> {
         if self.content.nars.is_empty() {
             return Vec::new();
         }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use attic_p2p::dialer::BACKOFF_LOST_MAX;
 use attic_p2p::replica::ReplicaEvent;
 
-use crate::event_queue::Note;
-use crate::host::HostState;
-use crate::index::Index;
+use crate::event_queue::TraceEventKind;
+use crate::host::HostRunState;
+use crate::index::HostIndex;
 use crate::mutant::Mutant;
-use crate::world::{World, WorldEvent};
+use crate::world::{SimulatedWorld, WorldEvent};
 
-impl World {
+impl SimulatedWorld {
     /// Schedules dials from `at` to all other hosts.
-    pub(crate) fn schedule_dials(&mut self, at: Index) {
+    pub(crate) fn schedule_dials(&mut self, at: HostIndex) {
         if self.cluster.dialers {
             return self.start_dialer(at);
         }
@@ -37,7 +37,7 @@ impl World {
     }
 
     /// Moves the pending dials of `at` forward.
-    fn advance_dials(&mut self, at: Index) {
+    fn advance_dials(&mut self, at: HostIndex) {
         for other in (0..self.hosts.len()).filter(|other| *other != at) {
             let one = at.min(other);
             let other = at.max(other);
@@ -50,10 +50,14 @@ impl World {
     }
 
     /// Schedules a dial within `spread`, unless one is pending.
-    pub(crate) fn schedule_dial(&mut self, one: Index, other: Index, spread: Duration) {
+    pub(crate) fn schedule_dial(&mut self, one: HostIndex, other: HostIndex, spread: Duration) {
         let (one, other) = (one.min(other), one.max(other));
-        let alive =
-            |at: Index| matches!(self.hosts[at].state, HostState::Running | HostState::Asleep);
+        let alive = |at: HostIndex| {
+            matches!(
+                self.hosts[at].state,
+                HostRunState::Running | HostRunState::Asleep
+            )
+        };
         if !self.cluster.dialers
             && alive(one)
             && alive(other)
@@ -64,7 +68,7 @@ impl World {
         }
     }
 
-    pub(crate) fn dial(&mut self, one: Index, other: Index) {
+    pub(crate) fn dial(&mut self, one: HostIndex, other: HostIndex) {
         self.dials_pending.remove(&(one, other));
         // If they cannot connect, a start, wake-up or heal schedules a new dial.
         if !self.can_connect(one, other) || self.are_linked(one, other) {
@@ -75,39 +79,39 @@ impl World {
             self.dials_pending.insert((one, other));
             return self.events.at(again, WorldEvent::Dial(one, other));
         }
-        let handshake = 3 * self.links.transit(&mut self.random);
+        let handshake = 3 * self.links.transit_time(&mut self.random);
         self.events
             .after(handshake, WorldEvent::Connected(one, other));
     }
 
-    pub(super) fn can_connect(&self, one: Index, other: Index) -> bool {
+    pub(super) fn can_connect(&self, one: HostIndex, other: HostIndex) -> bool {
         let running = self.hosts[one].is_running() && self.hosts[other].is_running();
         running && self.links.connects(one, other)
     }
 
     /// Whether both have the same connection.
-    pub(super) fn are_linked(&self, one: Index, other: Index) -> bool {
-        let of = |at: Index, to: Index| self.hosts[at].links.get(&to);
+    pub(super) fn are_linked(&self, one: HostIndex, other: HostIndex) -> bool {
+        let of = |at: HostIndex, to: HostIndex| self.hosts[at].links.get(&to);
         of(one, other).is_some() && of(one, other) == of(other, one)
     }
 
-    pub(super) fn banned_until(&self, one: Index, other: Index) -> Option<Duration> {
-        let ban = |at: Index, of: Index| self.hosts[at].bans.get(&of).copied();
+    pub(super) fn banned_until(&self, one: HostIndex, other: HostIndex) -> Option<Duration> {
+        let ban = |at: HostIndex, of: HostIndex| self.hosts[at].bans.get(&of).copied();
         let until = ban(one, other).max(ban(other, one));
         until.filter(|until| *until > self.now())
     }
 
     /// Whether both gates let the other in.
-    pub(super) fn admits(&self, one: Index, other: Index) -> bool {
+    pub(super) fn admits(&self, one: HostIndex, other: HostIndex) -> bool {
         let dialer = &self.hosts[one];
         let listener = &self.hosts[other];
         for host in [dialer, listener] {
             host.gate.set_now(host.clock.wall(self.now()));
         }
-        dialer.gate.admits(&listener.gate) || self.is(Mutant::AdmitsAnybody)
+        dialer.gate.admits(&listener.gate) || self.has_mutant(Mutant::AdmitsAnybody)
     }
 
-    pub(crate) fn connected(&mut self, one: Index, other: Index) {
+    pub(crate) fn on_connected(&mut self, one: HostIndex, other: HostIndex) {
         if !self.can_connect(one, other) {
             return self.schedule_dial(one, other, RECONNECT_MAX);
         }
@@ -120,7 +124,10 @@ impl World {
         self.dials_pending.remove(&(one, other));
         self.next_session += 1;
         let session = self.next_session;
-        self.note(Note::Connected, [one as u64, other as u64, session]);
+        self.trace_event(
+            TraceEventKind::Connected,
+            [one as u64, other as u64, session],
+        );
         for (at, to) in [(one, other), (other, one)] {
             self.hosts[at].links.insert(to, session);
         }
@@ -128,7 +135,7 @@ impl World {
             self.advance_dials(one);
             self.advance_dials(other);
         }
-        self.mesh_gained(one, other);
+        self.mesh_on_connected(one, other);
         for (at, to) in [(one, other), (other, one)] {
             let node = self.hosts[to].node;
             self.drive_replica(at, ReplicaEvent::PeerUp(node));
@@ -137,17 +144,20 @@ impl World {
     }
 
     /// `at` ends its connection, or notices that it is gone.
-    pub(crate) fn drop_link(&mut self, at: Index, other: Index) {
+    pub(crate) fn drop_link(&mut self, at: HostIndex, other: HostIndex) {
         let Some(session) = self.hosts[at].links.remove(&other) else {
             return;
         };
-        self.note(Note::Disconnected, [at as u64, other as u64, session]);
+        self.trace_event(
+            TraceEventKind::Disconnected,
+            [at as u64, other as u64, session],
+        );
         self.hosts[at].liveness.forget(other);
-        self.mesh_lost(at, other);
+        self.mesh_on_disconnected(at, other);
         let node = self.hosts[other].node;
-        self.dialer_lost(at, node);
+        self.dialer_on_disconnected(at, node);
         self.drive_replica(at, ReplicaEvent::PeerDown(node));
-        self.lost_peer(at, other);
+        self.on_peer_lost(at, other);
         if self.hosts[other].links.get(&at) == Some(&session) {
             self.close(at, other, session, false);
         }
@@ -156,7 +166,7 @@ impl World {
 
     /// Schedules the peers of `at` to notice its loss: quickly if its OS closes the connections,
     /// otherwise after a ping timeout.
-    pub(crate) fn disconnect_peers(&mut self, at: Index, silently: bool) {
+    pub(crate) fn disconnect_peers(&mut self, at: HostIndex, silently: bool) {
         for other in 0..self.hosts.len() {
             if let Some(session) = self.hosts[other].links.get(&at).copied() {
                 self.close(at, other, session, silently);
@@ -164,13 +174,13 @@ impl World {
         }
     }
 
-    fn close(&mut self, at: Index, other: Index, session: u64, silently: bool) {
+    fn close(&mut self, at: HostIndex, other: HostIndex, session: u64, silently: bool) {
         let after = if silently || !self.links.reaches(at, other) {
             self.ping_timeout()
         } else {
             self.links.conditions.latency.0
         };
-        self.plan_notice(other, at, session, after);
+        self.schedule_loss_check(other, at, session, after);
     }
 
     /// Schedules ping timeouts at both ends of connections cut by a new partition.
@@ -179,23 +189,29 @@ impl World {
             for (other, session) in self.hosts[at].links.clone() {
                 if !self.links.connects(at, other) {
                     let after = self.ping_timeout();
-                    self.plan_notice(at, other, session, after);
+                    self.schedule_loss_check(at, other, session, after);
                 }
             }
         }
     }
 
-    pub(crate) fn plan_notice(&mut self, at: Index, other: Index, session: u64, after: Duration) {
+    pub(crate) fn schedule_loss_check(
+        &mut self,
+        at: HostIndex,
+        other: HostIndex,
+        session: u64,
+        after: Duration,
+    ) {
         let notice = WorldEvent::Notice { at, other, session };
         self.events.after(after, notice);
     }
 
     /// Handles a ping timeout or close: drops the connection if the peer is still unreachable.
-    pub(crate) fn notice(&mut self, at: Index, other: Index, session: u64) {
+    pub(crate) fn check_connection_loss(&mut self, at: HostIndex, other: HostIndex, session: u64) {
         let host = &self.hosts[at];
         let is_open = host.links.get(&other) == Some(&session);
-        let answers = self.can_connect(at, other) && self.are_linked(at, other);
-        if is_open && host.is_running() && !answers {
+        let is_reachable = self.can_connect(at, other) && self.are_linked(at, other);
+        if is_open && host.is_running() && !is_reachable {
             self.drop_link(at, other);
         }
     }
@@ -205,7 +221,7 @@ impl World {
         PINGS_MIN + Duration::from_nanos(self.random.below(spread))
     }
 
-    pub(crate) fn ban(&mut self, at: Index, other: Index, time: Duration) {
+    pub(crate) fn ban(&mut self, at: HostIndex, other: HostIndex, time: Duration) {
         let until = self.now() + time;
         self.hosts[at].bans.insert(other, until);
         self.measurements.bans += 1;

@@ -6,27 +6,27 @@ use std::time::{Duration, Instant};
 use attic_p2p::dialer::DialTarget;
 use attic_p2p::ids::NodeId;
 
-use crate::dialing::Dialing;
-use crate::index::Index;
-use crate::world::{Timer, World};
+use crate::dialing::HostDialer;
+use crate::index::HostIndex;
+use crate::world::{HostTimer, SimulatedWorld};
 
-impl World {
+impl SimulatedWorld {
     /// The host has started or woken.
-    pub(super) fn start_dialer(&mut self, at: Index) {
+    pub(super) fn start_dialer(&mut self, at: HostIndex) {
         let seed = self.random.bits();
-        self.hosts[at].dialing = Some(Dialing::new(
+        self.hosts[at].dialing = Some(HostDialer::new(
             self.hosts[at].node,
             seed,
             Arc::clone(&self.members),
         ));
         for other in self.hosts[at].links.keys().copied().collect::<Vec<_>>() {
-            self.dialer_gained(at, other);
+            self.dialer_on_connected(at, other);
         }
         self.dialer_tick(at);
     }
 
-    pub(super) fn dialer_tick(&mut self, at: Index) -> Option<()> {
-        self.set_timer(at, TICK, Timer::Dialer);
+    pub(super) fn dialer_tick(&mut self, at: HostIndex) -> Option<()> {
+        self.set_timer(at, TICK, HostTimer::Dialer);
         let downloads = &self.hosts[at].downloads;
         let is_downloading = !downloads.is_empty();
         let (dialing, now) = self.dialing(at)?;
@@ -41,42 +41,42 @@ impl World {
     }
 
     /// A download looks for one of these holders.
-    pub(super) fn need(&mut self, at: Index, holders: &[NodeId]) -> Option<()> {
+    pub(super) fn request_connection(&mut self, at: HostIndex, holders: &[NodeId]) -> Option<()> {
         let (dialing, now) = self.dialing(at)?;
         dialing.dialer.request_connection(now, holders);
         self.dial_due(at)
     }
 
-    fn dial_due(&mut self, at: Index) -> Option<()> {
+    fn dial_due(&mut self, at: HostIndex) -> Option<()> {
         let (dialing, now) = self.dialing(at)?;
-        let room = dialing
+        let capacity = dialing
             .dialer
             .capacity(dialing.outbound.len())
             .saturating_sub(dialing.pending);
-        let dials = dialing.dialer.take_due_dials(now, room);
+        let dials = dialing.dialer.take_due_dials(now, capacity);
         dialing.pending += dials.len();
         for node in dials.iter().filter_map(|dial| dial.target.node()) {
             let other = self.by_node[&node];
             let took = if self.can_connect(at, other) {
-                HANDSHAKE_TRANSITS * self.links.transit(&mut self.random)
+                HANDSHAKE_TRANSITS * self.links.transit_time(&mut self.random)
             } else {
                 DIAL_TIMEOUT
             };
-            self.set_timer(at, took, Timer::Dialed(other));
+            self.set_timer(at, took, HostTimer::Dialed(other));
         }
         Some(())
     }
 
-    pub(super) fn dial_ended(&mut self, at: Index, other: Index) -> Option<()> {
+    pub(super) fn dial_ended(&mut self, at: HostIndex, other: HostIndex) -> Option<()> {
         let node = self.hosts[other].node;
         let is_open = self.can_connect(at, other)
             && self.banned_until(at, other).is_none()
             && self.admits(at, other);
         let is_new = is_open && !self.are_linked(at, other);
         if is_new {
-            self.connected(at, other);
-            self.dialer_gained(at, other);
-            self.dialer_gained(other, at);
+            self.on_connected(at, other);
+            self.dialer_on_connected(at, other);
+            self.dialer_on_connected(other, at);
         }
         let (dialing, now) = self.dialing(at)?;
         dialing.pending = dialing.pending.saturating_sub(1);
@@ -91,7 +91,7 @@ impl World {
         self.dial_due(at)
     }
 
-    fn dialer_gained(&mut self, at: Index, other: Index) {
+    fn dialer_on_connected(&mut self, at: HostIndex, other: HostIndex) {
         let node = self.hosts[other].node;
         if let Some((dialing, now)) = self.dialing(at) {
             dialing.dialer.peer_up(now, node);
@@ -99,14 +99,14 @@ impl World {
         }
     }
 
-    pub(super) fn dialer_lost(&mut self, at: Index, node: NodeId) {
+    pub(super) fn dialer_on_disconnected(&mut self, at: HostIndex, node: NodeId) {
         if let Some((dialing, now)) = self.dialing(at) {
             dialing.outbound.remove(&node);
             dialing.dialer.peer_down(now, node);
         }
     }
 
-    fn dialing(&mut self, at: Index) -> Option<(&mut Dialing, Instant)> {
+    fn dialing(&mut self, at: HostIndex) -> Option<(&mut HostDialer, Instant)> {
         let dialing = self.hosts[at].dialing.as_mut()?;
         let now = dialing.epoch + self.events.now();
         Some((dialing, now))

@@ -12,50 +12,55 @@ use attic_p2p::replica::ReplicaEvent;
 use attic_p2p::wire::{BaseRegions, ChunkRange, DeltaBaseId, Frame, RequestPriority};
 use attic_store::delta::BaseRegion;
 
-use crate::content::{ChunkIdentity, Nar, NarIndex};
-use crate::download::Download;
-use crate::event_queue::Note;
-use crate::index::Index;
-use crate::message::Message;
+use crate::content::{ChunkIdentity, NarIndex, SimulatedNar};
+use crate::download::HostDownload;
+use crate::event_queue::TraceEventKind;
+use crate::index::HostIndex;
+use crate::message::HostMessage;
 use crate::mutant::Mutant;
-use crate::scenario::Behaviour;
-use crate::world::{Timer, World};
+use crate::scenario::HostBehaviour;
+use crate::world::{HostTimer, SimulatedWorld};
 
-impl World {
+impl SimulatedWorld {
     /// A client wants a path. It is fetched as soon as the host knows of it.
-    pub(crate) fn want(&mut self, at: Index, nar: NarIndex) {
+    pub(crate) fn request_path(&mut self, at: HostIndex, nar: NarIndex) {
         let now = self.now();
         let host = &mut self.hosts[at];
-        if host.store.held.contains(&nar) {
-            self.measurements.has(now, at, nar);
+        if host.store.complete.contains(&nar) {
+            self.measurements.record_fetched(now, at, nar);
         } else if let Some(download) = host.downloads.get_mut(&nar) {
             download.priority = RequestPriority::Client;
             self.drive_fetch(at, nar, fetch::FetchEvent::Urgency(DownloadUrgency::Client));
         } else {
             host.wants.insert(nar);
-            self.may_begin(at, nar);
+            self.maybe_begin_download(at, nar);
         }
     }
 
     /// Begins a requested download, if its path is known and the host has a free job slot and disk space.
-    pub(crate) fn may_begin(&mut self, at: Index, nar: NarIndex) {
+    pub(crate) fn maybe_begin_download(&mut self, at: HostIndex, nar: NarIndex) {
         let host = &self.hosts[at];
         let hash = self.content.nars[nar].hash;
         let has_job = host.downloads.len() < self.cluster.jobs;
-        let room = has_job && !host.disk_is_full() && host.is_running();
-        if room && host.wants.contains(&nar) && host.shown.contains(&hash) {
+        let can_start = has_job && !host.disk_is_full() && host.is_running();
+        if can_start && host.wants.contains(&nar) && host.shown.contains(&hash) {
             self.hosts[at].wants.remove(&nar);
-            self.begin(at, nar, RequestPriority::Client);
+            self.begin_download(at, nar, RequestPriority::Client);
         }
     }
 
-    pub(crate) fn begin_more(&mut self, at: Index) {
+    pub(crate) fn begin_more_downloads(&mut self, at: HostIndex) {
         for nar in self.hosts[at].wants.clone() {
-            self.may_begin(at, nar);
+            self.maybe_begin_download(at, nar);
         }
     }
 
-    pub(crate) fn begin(&mut self, at: Index, nar: NarIndex, priority: RequestPriority) {
+    pub(crate) fn begin_download(
+        &mut self,
+        at: HostIndex,
+        nar: NarIndex,
+        priority: RequestPriority,
+    ) {
         let seed = self.random.bits();
         let now = self.now();
         let about = &self.content.nars[nar];
@@ -69,7 +74,7 @@ impl World {
         };
         let slot = host.slots.len() as u32;
         host.slots.push(nar);
-        let download = Download {
+        let download = HostDownload {
             fetch: FetchScheduler::new(host.clock.monotonic(now), options),
             chunks: vec![false; about.layout.chunk_count() as usize],
             has_base: self.cluster.bases,
@@ -93,7 +98,7 @@ impl World {
     }
 
     /// Clears the transfer state of a lost connection.
-    pub(crate) fn lost_peer(&mut self, at: Index, other: Index) {
+    pub(crate) fn on_peer_lost(&mut self, at: HostIndex, other: HostIndex) {
         let node = self.hosts[other].node;
         let peer = self.hosts[other].node;
         for nar in self.hosts[at].downloads.keys().copied().collect::<Vec<_>>() {
@@ -108,8 +113,8 @@ impl World {
 
     pub(crate) fn frame_arrived(
         &mut self,
-        from: Index,
-        at: Index,
+        from: HostIndex,
+        at: HostIndex,
         frame: Frame,
         identity: ChunkIdentity,
     ) {
@@ -124,7 +129,7 @@ impl World {
             }
             Frame::Have { req, have } => {
                 let tier = match self.hosts[from].behaviour {
-                    Behaviour::Bucket => Tier::Origin,
+                    HostBehaviour::Bucket => Tier::Origin,
                     _ => Tier::Lan,
                 };
                 self.drive_download(
@@ -189,8 +194,8 @@ impl World {
     /// Verifies a received chunk before using it.
     fn chunk_arrived(
         &mut self,
-        at: Index,
-        from: Index,
+        at: HostIndex,
+        from: HostIndex,
         (req, chunk): (u32, u32),
         identity: ChunkIdentity,
         delta_len: Option<u32>,
@@ -201,7 +206,7 @@ impl World {
             return;
         };
         let right = identity == ChunkIdentity::Chunk(nar, chunk);
-        if !right && !self.is(Mutant::AcceptsWrongBytes) {
+        if !right && !self.has_mutant(Mutant::AcceptsWrongBytes) {
             if delta_len.is_none() {
                 return self.drive_fetch(at, nar, fetch::FetchEvent::BadChunk { node });
             }
@@ -225,16 +230,19 @@ impl World {
         let Some(download) = host.downloads.get_mut(&nar) else {
             return;
         };
-        let Some(place) = download.chunks.get_mut(chunk as usize) else {
+        let Some(is_stored) = download.chunks.get_mut(chunk as usize) else {
             return;
         };
-        *place = true;
+        *is_stored = true;
         if !right {
             host.store.wrong.insert((nar, chunk));
             let what = format!("takes other bytes for chunk {chunk} of NAR {nar}");
-            self.violated("verified", Some(at), what);
+            self.report_violation("verified", Some(at), what);
         }
-        self.note(Note::Chunk, [at as u64, from as u64, chunk.into()]);
+        self.trace_event(
+            TraceEventKind::Chunk,
+            [at as u64, from as u64, chunk.into()],
+        );
         let event = fetch::FetchEvent::ChunkArrived {
             node,
             request,
@@ -242,11 +250,11 @@ impl World {
             delta_len,
         };
         self.drive_fetch(at, nar, event);
-        self.read_on(now, at, nar, chunk);
+        self.advance_reader(now, at, nar, chunk);
     }
 
     /// Lets the client read, if it waited for this chunk.
-    fn read_on(&mut self, now: Duration, at: Index, nar: NarIndex, chunk: u32) {
+    fn advance_reader(&mut self, now: Duration, at: HostIndex, nar: NarIndex, chunk: u32) {
         let Some(download) = self.hosts[at].downloads.get_mut(&nar) else {
             return;
         };
@@ -263,16 +271,16 @@ impl World {
         self.drive_fetch(at, nar, fetch::FetchEvent::ReaderMoved { chunk });
     }
 
-    fn drive_download(&mut self, at: Index, req: u32, event: fetch::FetchEvent) {
+    fn drive_download(&mut self, at: HostIndex, req: u32, event: fetch::FetchEvent) {
         if let Some(nar) = self.hosts[at].slots.get(slot(req)).copied() {
             self.drive_fetch(at, nar, event);
         }
     }
 
     /// Passes an event to a download and performs the resulting actions.
-    pub(crate) fn drive_fetch(&mut self, at: Index, nar: NarIndex, event: fetch::FetchEvent) {
+    pub(crate) fn drive_fetch(&mut self, at: HostIndex, nar: NarIndex, event: fetch::FetchEvent) {
         self.observe_links(at);
-        let first_wait = self.wait_for_first_answer(at, nar);
+        let first_wait = self.wait_for_first_reply(at, nar);
         let now = self.now();
         let host = &mut self.hosts[at];
         let Some(download) = host.downloads.get_mut(&nar) else {
@@ -282,7 +290,7 @@ impl World {
             (fetch::FetchEvent::SourceAnnounced { .. }, _) => download.unanswered_since = None,
             (fetch::FetchEvent::Tick, Some(left)) => {
                 download.wake = Some(now + left);
-                self.set_timer(at, left, Timer::Fetch(nar));
+                self.set_timer(at, left, HostTimer::Fetch(nar));
                 return;
             }
             _ => {}
@@ -297,18 +305,18 @@ impl World {
             && !download.wake.is_some_and(|set| (now..=wake).contains(&set))
         {
             download.wake = Some(wake);
-            self.set_timer(at, wake - now, Timer::Fetch(nar));
+            self.set_timer(at, wake - now, HostTimer::Fetch(nar));
         }
         for action in actions {
-            self.do_fetch(at, nar, action);
+            self.perform_fetch_action(at, nar, action);
         }
     }
 
-    fn do_fetch(&mut self, at: Index, nar: NarIndex, action: fetch::FetchAction) {
+    fn perform_fetch_action(&mut self, at: HostIndex, nar: NarIndex, action: fetch::FetchAction) {
         let Some(download) = self.hosts[at].downloads.get(&nar) else {
             return;
         };
-        let Download {
+        let HostDownload {
             slot,
             priority,
             has_base,
@@ -338,7 +346,7 @@ impl World {
             }
             fetch::FetchAction::Ban { node, time, .. } => {
                 if let Some(other) = self.index(node) {
-                    self.oracle_blamed(at, other, "wrong bytes");
+                    self.check_blame(at, other, "wrong bytes");
                     self.ban(at, other, time);
                 }
             }
@@ -358,12 +366,15 @@ impl World {
     }
 
     /// Finishes a download.
-    fn finish_download(&mut self, at: Index, nar: NarIndex, complete: bool) {
+    fn finish_download(&mut self, at: HostIndex, nar: NarIndex, complete: bool) {
         let now = self.now();
         let Some(download) = self.hosts[at].downloads.remove(&nar) else {
             return;
         };
-        self.note(Note::Done, [at as u64, nar as u64, complete.into()]);
+        self.trace_event(
+            TraceEventKind::Done,
+            [at as u64, nar as u64, complete.into()],
+        );
         self.measurements.download_ended(&download, complete);
         let req = number(download.slot, HAVE);
         for other in download.watched {
@@ -371,23 +382,23 @@ impl World {
         }
         self.announce(at, nar, false);
         if complete {
-            self.measurements.has(now, at, nar);
-            let Nar { hash, tag, .. } = self.content.nars[nar];
-            self.hosts[at].store.held.insert(nar);
+            self.measurements.record_fetched(now, at, nar);
+            let SimulatedNar { hash, tag, .. } = self.content.nars[nar];
+            self.hosts[at].store.complete.insert(nar);
             if self.hosts[at].shown.contains(&hash) {
                 self.hosts[at].store.rows.insert(nar);
             }
-            let hold = Record::Have(vec![tag]);
-            self.drive_replica(at, ReplicaEvent::Local(vec![hold]));
+            let have = Record::Have(vec![tag]);
+            self.drive_replica(at, ReplicaEvent::Local(vec![have]));
         } else if download.priority == RequestPriority::Client {
             self.hosts[at].wants.insert(nar);
-            self.set_timer(at, RETRY_AFTER, Timer::Retry);
+            self.set_timer(at, RETRY_AFTER, HostTimer::Retry);
         }
-        self.begin_more(at);
+        self.begin_more_downloads(at);
     }
 
     /// Aborts all downloads because the disk is full.
-    pub(crate) fn abandon_downloads(&mut self, at: Index) {
+    pub(crate) fn abandon_downloads(&mut self, at: HostIndex) {
         for nar in self.hosts[at].downloads.keys().copied().collect::<Vec<_>>() {
             let host = &mut self.hosts[at];
             let Some(download) = host.downloads.get_mut(&nar) else {
@@ -395,13 +406,13 @@ impl World {
             };
             let actions = download.fetch.stop(&mut host.peers);
             for action in actions {
-                self.do_fetch(at, nar, action);
+                self.perform_fetch_action(at, nar, action);
             }
             self.finish_download(at, nar, false);
         }
     }
 
-    pub(crate) fn fetch_wake(&mut self, at: Index, nar: NarIndex) {
+    pub(crate) fn fetch_wake(&mut self, at: HostIndex, nar: NarIndex) {
         let now = self.now();
         if let Some(download) = self.hosts[at].downloads.get_mut(&nar)
             && download.wake == Some(now)
@@ -411,7 +422,7 @@ impl World {
         }
     }
 
-    fn send_frame_to(&mut self, at: Index, node: NodeId, frame: Frame) {
+    fn send_frame_to(&mut self, at: HostIndex, node: NodeId, frame: Frame) {
         if let Some(to) = self.index(node) {
             self.send_frame(at, to, frame, ChunkIdentity::Junk);
         }
@@ -419,17 +430,17 @@ impl World {
 
     pub(crate) fn send_frame(
         &mut self,
-        at: Index,
-        to: Index,
+        at: HostIndex,
+        to: HostIndex,
         frame: Frame,
         identity: ChunkIdentity,
     ) {
-        self.send(at, to, Message::Frame { frame, identity });
+        self.send(at, to, HostMessage::Frame { frame, identity });
     }
 }
 
 /// Contents are not simulated, so only the number of regions matters.
-fn base_of(nar: &Nar, ranges: &[ChunkRange]) -> Box<BaseRegions> {
+fn base_of(nar: &SimulatedNar, ranges: &[ChunkRange]) -> Box<BaseRegions> {
     let chunks: u32 = ranges.iter().map(|range| range.count).sum();
     Box::new(BaseRegions {
         name: DeltaBaseId {

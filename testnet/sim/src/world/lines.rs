@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
-use crate::flow::{Flow, FlowId, Packet};
-use crate::index::Index;
-use crate::message::Envelope;
-use crate::scenario::network::Line;
-use crate::scenario::{Rate, Span};
-use crate::world::{World, WorldEvent};
+use crate::flow::{FlowId, Packet, PacketFlow};
+use crate::index::HostIndex;
+use crate::message::MessageEnvelope;
+use crate::scenario::network::SlowLine;
+use crate::scenario::{ByteRate, TimeSpan};
+use crate::world::{SimulatedWorld, WorldEvent};
 
-impl World {
+impl SimulatedWorld {
     /// The lines of two hosts in a row; `None` if neither has one.
-    pub(crate) fn line_between(&self, one: Index, other: Index) -> Option<Line> {
+    pub(crate) fn line_between(&self, one: HostIndex, other: HostIndex) -> Option<SlowLine> {
         let lines = [self.hosts[one].line, self.hosts[other].line];
-        lines.into_iter().flatten().reduce(|one, other| Line {
-            rate: Rate(one.rate.0.min(other.rate.0)),
-            latency: Span(one.latency.0 + other.latency.0),
+        lines.into_iter().flatten().reduce(|one, other| SlowLine {
+            rate: ByteRate(one.rate.0.min(other.rate.0)),
+            latency: TimeSpan(one.latency.0 + other.latency.0),
         })
     }
 
     /// What a ping would take now.
-    pub(crate) fn round_trip(&self, one: Index, other: Index) -> Duration {
+    pub(crate) fn round_trip(&self, one: HostIndex, other: HostIndex) -> Duration {
         let now = self.now();
         let mut time = 2 * self.links.conditions.latency.0;
         for host in [&self.hosts[one], &self.hosts[other]] {
@@ -31,13 +31,16 @@ impl World {
         time
     }
 
-    pub(crate) fn send_over(&mut self, line: Line, envelope: Envelope) {
+    pub(crate) fn send_over(&mut self, line: SlowLine, envelope: MessageEnvelope) {
         let id = FlowId {
             from: envelope.from,
             to: envelope.to,
             session: envelope.session,
         };
-        let flow = self.flows.entry(id).or_insert_with(|| Flow::new(line));
+        let flow = self
+            .flows
+            .entry(id)
+            .or_insert_with(|| PacketFlow::new(line));
         flow.push(envelope);
         self.fill_window(id);
     }
@@ -51,12 +54,12 @@ impl World {
         let latency = self
             .line_between(from, to)
             .map_or(Duration::ZERO, |line| line.latency.0);
-        while let Some(packet) = self.flows.get_mut(&id).and_then(Flow::pop) {
+        while let Some(packet) = self.flows.get_mut(&id).and_then(PacketFlow::pop) {
             let sent = packet.completes.clone();
-            let left = self.hosts[from].up.pass(now, packet.len);
+            let left = self.hosts[from].up.enqueue(now, packet.len);
             let at = self
                 .links
-                .arrival(left + latency, (from, to), &mut self.random);
+                .arrival_time(left + latency, (from, to), &mut self.random);
             self.events
                 .at(at, WorldEvent::PacketReached(id, Box::new(packet)));
             if let Some(envelope) = sent {
@@ -67,7 +70,7 @@ impl World {
 
     pub(crate) fn packet_reached(&mut self, id: FlowId, packet: Box<Packet>) {
         let now = self.now();
-        let at = self.hosts[id.to].down.pass(now, packet.len);
+        let at = self.hosts[id.to].down.enqueue(now, packet.len);
         self.events.at(at, WorldEvent::PacketArrived(id, packet));
     }
 
@@ -76,9 +79,9 @@ impl World {
             flow.acknowledge(&packet);
         }
         if self.links.reaches(id.from, id.to) {
-            self.hear(id.to, id.from, packet.stream, packet.len);
+            self.record_received(id.to, id.from, packet.stream, packet.len);
             if let Some(envelope) = packet.completes {
-                self.arrived(envelope);
+                self.on_arrived(envelope);
             }
         }
         self.fill_window(id);

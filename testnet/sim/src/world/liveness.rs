@@ -6,25 +6,31 @@ use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::fetch::NO_SOURCE_AFTER;
 
 use crate::content::NarIndex;
-use crate::index::Index;
-use crate::message::Stream;
-use crate::scenario::Behaviour;
-use crate::world::{Timer, World};
+use crate::index::HostIndex;
+use crate::message::StreamKind;
+use crate::scenario::HostBehaviour;
+use crate::world::{HostTimer, SimulatedWorld};
 
-impl World {
+impl SimulatedWorld {
     /// Bytes have arrived at a host.
-    pub(crate) fn hear(&mut self, at: Index, from: Index, stream: Stream, len: u64) {
+    pub(crate) fn record_received(
+        &mut self,
+        at: HostIndex,
+        from: HostIndex,
+        stream: StreamKind,
+        len: u64,
+    ) {
         let now = self.hosts[at].clock.monotonic(self.now());
         let round_trip = self.round_trip(at, from);
         let host = &mut self.hosts[at];
         if host.is_running() && host.links.contains_key(&from) {
             host.liveness.ping(now, from, round_trip);
-            host.liveness.hear(now, from, stream, len);
+            host.liveness.record_received(now, from, stream, len);
         }
     }
 
     /// Fails a request of the replica if its link has stalled, and otherwise checks again later.
-    pub(crate) fn check_request(&mut self, at: Index, id: u64) {
+    pub(crate) fn check_request(&mut self, at: HostIndex, id: u64) {
         let host = &self.hosts[at];
         let Some(&(to, since)) = host.open_requests.get(&id) else {
             return;
@@ -32,19 +38,19 @@ impl World {
         let now = host.clock.monotonic(self.now());
         match host.liveness.time_left(now, to, since, REQUEST_DEADLINE) {
             Duration::ZERO => self.response_arrived(to, at, id, None),
-            left => self.set_timer(at, left, Timer::Request(id)),
+            left => self.set_timer(at, left, HostTimer::Request(id)),
         }
     }
 
     /// Gives the schedulers the state of the links, as often as the node does. The bucket has none.
-    pub(crate) fn observe_links(&mut self, at: Index) {
+    pub(crate) fn observe_links(&mut self, at: HostIndex) {
         let now = self.now();
         if now < self.hosts[at].observed_at + OBSERVE_EVERY {
             return;
         }
         self.hosts[at].observed_at = now;
         for peer in self.hosts[at].links.keys().copied().collect::<Vec<_>>() {
-            if self.hosts[peer].behaviour != Behaviour::Bucket {
+            if self.hosts[peer].behaviour != HostBehaviour::Bucket {
                 let node = self.hosts[peer].node;
                 let progress = self.hosts[at].liveness.progress(peer);
                 self.hosts[at].peers.observe_link(node, progress);
@@ -54,12 +60,13 @@ impl World {
 
     /// How much longer a download waits for its first answer. This stands for the node's wait for
     /// the manifest, before which no scheduler runs.
-    pub(crate) fn wait_for_first_answer(&self, at: Index, nar: NarIndex) -> Option<Duration> {
+    pub(crate) fn wait_for_first_reply(&self, at: HostIndex, nar: NarIndex) -> Option<Duration> {
         let host = &self.hosts[at];
         let download = host.downloads.get(&nar)?;
         let since = download.unanswered_since?;
         let now = host.clock.monotonic(self.now());
-        let time_left = |peer: &Index| host.liveness.time_left(now, *peer, since, NO_SOURCE_AFTER);
+        let time_left =
+            |peer: &HostIndex| host.liveness.time_left(now, *peer, since, NO_SOURCE_AFTER);
         download
             .watched
             .iter()

@@ -12,18 +12,18 @@ use attic_p2p::segment::Segment;
 use attic_store::StorePathHash;
 use bytes::Bytes;
 
-use crate::content::{Nar, NarIndex};
-use crate::event_queue::Note;
-use crate::index::Index;
-use crate::message::Message;
+use crate::content::{NarIndex, SimulatedNar};
+use crate::event_queue::TraceEventKind;
+use crate::index::HostIndex;
+use crate::message::HostMessage;
 use crate::mutant::Mutant;
-use crate::world::{Timer, World};
+use crate::world::{HostTimer, SimulatedWorld};
 
-impl World {
+impl SimulatedWorld {
     /// Passes an event to a running host's replica. Returns its decision on a gossip message, if any.
     pub(crate) fn drive_replica(
         &mut self,
-        at: Index,
+        at: HostIndex,
         event: ReplicaEvent,
     ) -> Option<GossipDecision> {
         let now = self.now();
@@ -31,41 +31,41 @@ impl World {
         let replica = host.replica.as_mut()?;
         let actions = replica.handle(host.clock.millis(now), event);
         let is_starting = replica.is_starting();
-        let mut verdict = None;
+        let mut decision = None;
         for action in actions {
             match action {
-                ReplicaAction::Report(given) => verdict = Some(given),
-                other => self.act(at, other),
+                ReplicaAction::Report(given) => decision = Some(given),
+                other => self.perform_replica_action(at, other),
             }
         }
         if self.hosts[at].was_starting && !is_starting && self.hosts[at].replica.is_some() {
             self.hosts[at].was_starting = false;
-            self.writable(at);
+            self.on_log_writable(at);
         }
-        verdict
+        decision
     }
 
-    fn act(&mut self, at: Index, action: ReplicaAction) {
+    fn perform_replica_action(&mut self, at: HostIndex, action: ReplicaAction) {
         match action {
-            ReplicaAction::Publish(bytes) => self.written(at, bytes),
+            ReplicaAction::Publish(bytes) => self.on_segment_written(at, bytes),
             ReplicaAction::Request { to, id, bytes } => self.send_request(at, to, id, bytes),
             ReplicaAction::Respond { id, bytes } => {
                 if let Some((requester, id)) = self.hosts[at].pending_requests.remove(&id) {
-                    self.send(at, requester, Message::SyncResponse { id, bytes });
+                    self.send(at, requester, HostMessage::SyncResponse { id, bytes });
                 }
             }
-            ReplicaAction::Changed(changes) => self.changed(at, &changes),
+            ReplicaAction::Changed(changes) => self.apply_changes(at, &changes),
             ReplicaAction::Misbehaved { node, why } => {
                 if let Some(other) = self.index(node) {
-                    self.oracle_blamed(at, other, &why);
+                    self.check_blame(at, other, &why);
                     self.ban(at, other, BANNED_FOR);
                 }
             }
-            ReplicaAction::Rejected(records) => self.oracle_rejected(at, records.len()),
+            ReplicaAction::Rejected(records) => self.check_rejection(at, records.len()),
             ReplicaAction::Wake(when) => {
-                let when = self.hosts[at].clock.when(self.now(), when);
+                let when = self.hosts[at].clock.virtual_time_at(self.now(), when);
                 self.hosts[at].wake = Some(when);
-                self.set_timer(at, when - self.now(), Timer::Replica);
+                self.set_timer(at, when - self.now(), HostTimer::Replica);
             }
             ReplicaAction::LogFailed(_)
             | ReplicaAction::Report(_)
@@ -74,8 +74,8 @@ impl World {
     }
 
     /// Records and publishes a segment that the host appended to its own log.
-    fn written(&mut self, at: Index, bytes: Bytes) {
-        self.note(Note::Written, [at as u64, bytes.len() as u64, 0]);
+    fn on_segment_written(&mut self, at: HostIndex, bytes: Bytes) {
+        self.trace_event(TraceEventKind::Written, [at as u64, bytes.len() as u64, 0]);
         if let Ok(segment) = Segment::decode(bytes.clone()) {
             self.record_in_ledger(at, &segment);
         }
@@ -83,7 +83,7 @@ impl World {
     }
 
     /// Adds an honest node's records to the ledger.
-    pub(crate) fn record_in_ledger(&mut self, at: Index, segment: &Segment) {
+    pub(crate) fn record_in_ledger(&mut self, at: HostIndex, segment: &Segment) {
         if !self.hosts[at].behaviour.is_honest() {
             return;
         }
@@ -108,19 +108,25 @@ impl World {
         }
     }
 
-    fn send_request(&mut self, at: Index, to: NodeId, id: u64, bytes: Bytes) {
-        if !self.is(Mutant::NeverCompares)
+    fn send_request(&mut self, at: HostIndex, to: NodeId, id: u64, bytes: Bytes) {
+        if !self.has_mutant(Mutant::NeverCompares)
             && let Some(to) = self.index(to)
             && self.hosts[at].links.contains_key(&to)
         {
-            self.send(at, to, Message::SyncRequest { id, bytes });
+            self.send(at, to, HostMessage::SyncRequest { id, bytes });
             let since = self.hosts[at].clock.monotonic(self.now());
             self.hosts[at].open_requests.insert(id, (to, since));
             self.check_request(at, id);
         }
     }
 
-    pub(crate) fn request_arrived(&mut self, from: Index, at: Index, their_id: u64, bytes: Bytes) {
+    pub(crate) fn request_arrived(
+        &mut self,
+        from: HostIndex,
+        at: HostIndex,
+        their_id: u64,
+        bytes: Bytes,
+    ) {
         let host = &mut self.hosts[at];
         host.next_request_id += 1;
         let id = host.next_request_id;
@@ -134,8 +140,8 @@ impl World {
 
     pub(crate) fn response_arrived(
         &mut self,
-        from: Index,
-        at: Index,
+        from: HostIndex,
+        at: HostIndex,
         id: u64,
         bytes: Option<Bytes>,
     ) {
@@ -144,7 +150,7 @@ impl World {
         self.drive_replica(at, ReplicaEvent::Response { from, id, bytes });
     }
 
-    pub(crate) fn replica_wake(&mut self, at: Index) {
+    pub(crate) fn replica_wake(&mut self, at: HostIndex) {
         if self.hosts[at].wake == Some(self.now()) {
             self.hosts[at].wake = None;
             self.drive_replica(at, ReplicaEvent::Tick);
@@ -152,8 +158,8 @@ impl World {
     }
 
     /// Applies directory changes to the host's served paths, downloads and gate.
-    fn changed(&mut self, at: Index, changes: &[ViewChange]) {
-        self.oracle_view(at);
+    fn apply_changes(&mut self, at: HostIndex, changes: &[ViewChange]) {
+        self.check_logs_never_shrink(at);
         let mut everything = false;
         let mut members = false;
         for change in changes {
@@ -178,12 +184,12 @@ impl World {
     }
 
     /// Updates the gate and bans revoked peers.
-    fn members_changed(&mut self, at: Index) {
+    fn members_changed(&mut self, at: HostIndex) {
         let host = &self.hosts[at];
         if let Some(directory) = host.directory() {
             host.gate.take_revocations(directory);
         }
-        if self.is(Mutant::AdmitsAnybody) {
+        if self.has_mutant(Mutant::AdmitsAnybody) {
             return;
         }
         let linked = host.links.keys().copied();
@@ -193,7 +199,7 @@ impl World {
         }
     }
 
-    pub(crate) fn refresh_paths(&mut self, at: Index) {
+    pub(crate) fn refresh_paths(&mut self, at: HostIndex) {
         let cache = self.credentials.cache();
         let Some(directory) = self.hosts[at].directory() else {
             return;
@@ -208,7 +214,7 @@ impl World {
     }
 
     /// Recomputes whether the host serves a path.
-    pub(crate) fn refresh_path(&mut self, at: Index, hash: StorePathHash) {
+    pub(crate) fn refresh_path(&mut self, at: HostIndex, hash: StorePathHash) {
         let nar = self.content.by_hash(&hash);
         let announced = self.has_valid_record(at, hash);
         if !announced && let Some(nar) = nar {
@@ -223,28 +229,33 @@ impl World {
             host.shown.remove(&hash)
         };
         if changed {
-            let note = if shows { Note::Shown } else { Note::Hidden };
-            self.note(note, [at as u64, nar.unwrap_or(usize::MAX) as u64, 0]);
+            let note = if shows {
+                TraceEventKind::Shown
+            } else {
+                TraceEventKind::Hidden
+            };
+            self.trace_event(note, [at as u64, nar.unwrap_or(usize::MAX) as u64, 0]);
             if let Some(nar) = nar {
-                self.measurements.shown(self.events.now(), at, nar, shows);
+                self.measurements
+                    .record_visible(self.events.now(), at, nar, shows);
             }
         }
         if shows {
-            self.oracle_shown(at, hash);
+            self.check_served_path(at, hash);
             if let Some(nar) = nar {
-                self.may_begin(at, nar);
+                self.maybe_begin_download(at, nar);
             }
         }
     }
 
     /// Whether the directory has a valid record of the path.
-    fn has_valid_record(&self, at: Index, hash: StorePathHash) -> bool {
+    fn has_valid_record(&self, at: HostIndex, hash: StorePathHash) -> bool {
         let Some(replica) = &self.hosts[at].replica else {
             return false;
         };
         let directory = replica.directory();
         let cache = self.credentials.cache();
-        if self.is(Mutant::BelievesAnyRecord) {
+        if self.has_mutant(Mutant::BelievesAnyRecord) {
             return has_any_record(replica.log(), hash);
         }
         let found = directory.path(replica.log(), cache, hash);
@@ -252,8 +263,8 @@ impl World {
     }
 
     /// Removes a local row once the path has no records left.
-    fn prune(&mut self, at: Index, nar: NarIndex) {
-        if self.is(Mutant::ForgetsRemovals) && self.hosts[at].incarnation > 1 {
+    fn prune(&mut self, at: HostIndex, nar: NarIndex) {
+        if self.has_mutant(Mutant::ForgetsRemovals) && self.hosts[at].incarnation > 1 {
             return;
         }
         let hash = self.content.nars[nar].hash;
@@ -266,7 +277,7 @@ impl World {
     }
 
     /// Publishes pending paths and held NARs once the log is writable.
-    fn writable(&mut self, at: Index) {
+    fn on_log_writable(&mut self, at: HostIndex) {
         let Some(directory) = self.hosts[at].directory() else {
             return;
         };
@@ -274,13 +285,13 @@ impl World {
         let store = &self.hosts[at].store;
         let nars = &self.content.nars;
         let announced = BTreeSet::from_iter(directory.stored_by(me));
-        let held: BTreeSet<NarTag> = store.held.iter().map(|nar| nars[*nar].tag).collect();
+        let stored: BTreeSet<NarTag> = store.complete.iter().map(|nar| nars[*nar].tag).collect();
         let paths = store.unannounced.iter().map(|nar| &nars[*nar].path);
         let mut records: Vec<Record> = paths.cloned().map(Record::Path).collect();
-        let new = Vec::from_iter(&held - &announced);
+        let new = Vec::from_iter(&stored - &announced);
         records.extend(new.chunks(TAGS_MAX).map(Vec::from).map(Record::Have));
         if self.hosts[at].behaviour.is_honest() {
-            let gone = Vec::from_iter(&announced - &held);
+            let gone = Vec::from_iter(&announced - &stored);
             records.extend(gone.chunks(TAGS_MAX).map(Vec::from).map(Record::Release));
         }
         if directory.member(me).is_none() {
@@ -292,13 +303,13 @@ impl World {
     }
 
     /// A path is pushed at a host: it is published there at once, and announced.
-    pub(crate) fn push(&mut self, at: Index, nar: NarIndex) {
+    pub(crate) fn push(&mut self, at: HostIndex, nar: NarIndex) {
         let store = &mut self.hosts[at].store;
-        store.held.insert(nar);
+        store.complete.insert(nar);
         store.rows.insert(nar);
         store.unannounced.insert(nar);
-        let Nar { hash, tag, .. } = self.content.nars[nar];
-        self.measurements.pushed(self.now(), nar);
+        let SimulatedNar { hash, tag, .. } = self.content.nars[nar];
+        self.measurements.record_push(self.now(), nar);
         self.refresh_path(at, hash);
         let path = self.content.nars[nar].path.clone();
         let records = vec![Record::Path(path), Record::Have(vec![tag])];
@@ -306,7 +317,7 @@ impl World {
     }
 
     /// Removes all records of a path that the host knows.
-    pub(crate) fn remove(&mut self, at: Index, nar: NarIndex) {
+    pub(crate) fn remove(&mut self, at: HostIndex, nar: NarIndex) {
         let hash = self.content.nars[nar].hash;
         let Some(directory) = self.hosts[at].directory() else {
             return;
@@ -316,7 +327,7 @@ impl World {
             return;
         }
         let now = self.now();
-        self.measurements.removed(now, nar);
+        self.measurements.record_removal(now, nar);
         let store = &mut self.hosts[at].store;
         store.rows.remove(&nar);
         store.unannounced.remove(&nar);
@@ -326,7 +337,7 @@ impl World {
     }
 
     /// Publishes a revocation of `who`, signed with the cluster key, from host `at`.
-    pub(crate) fn revoke(&mut self, at: Index, who: Index) {
+    pub(crate) fn revoke(&mut self, at: HostIndex, who: HostIndex) {
         let node = self.hosts[who].node;
         let upto = self.hosts[at].last_seq(node);
         let revocation = self.credentials.revocation(node, upto);

@@ -24,18 +24,23 @@ use attic_store::StorePathHash;
 
 use crate::content::NarIndex;
 use crate::gossip::SEEN_FOR;
-use crate::host::Host;
-use crate::index::Index;
+use crate::host::SimulatedHost;
+use crate::index::HostIndex;
 use crate::mutant::Mutant;
 use crate::oracle::Violation;
 use crate::world::logs::REQUESTS_PENDING_MAX;
 use crate::world::sources::FETCHING_MAX;
-use crate::world::{World, WorldEvent};
+use crate::world::{SimulatedWorld, WorldEvent};
 
 mod settled;
 
-impl World {
-    pub(crate) fn violated(&mut self, claim: &'static str, host: Option<Index>, what: String) {
+impl SimulatedWorld {
+    pub(crate) fn report_violation(
+        &mut self,
+        claim: &'static str,
+        host: Option<HostIndex>,
+        what: String,
+    ) {
         if self.oracle.violations.len() < VIOLATIONS_MAX {
             self.oracle.violations.push(Violation {
                 claim,
@@ -46,12 +51,12 @@ impl World {
         }
     }
 
-    pub(crate) fn is_honest(&self, at: Index) -> bool {
+    pub(crate) fn is_honest(&self, at: HostIndex) -> bool {
         self.hosts[at].behaviour.is_honest() && !self.oracle.revoked.contains_key(&at)
     }
 
     /// A host's logs never become shorter.
-    pub(crate) fn oracle_view(&mut self, at: Index) {
+    pub(crate) fn check_logs_never_shrink(&mut self, at: HostIndex) {
         if at >= WATCHED_MAX {
             return;
         }
@@ -71,17 +76,17 @@ impl World {
             *floor = seq;
         }
         for what in shorter {
-            self.violated("monotonic", Some(at), what);
+            self.report_violation("monotonic", Some(at), what);
         }
     }
 
     /// A host serves only authentic paths that it does not know to be removed.
-    pub(crate) fn oracle_shown(&mut self, at: Index, hash: StorePathHash) {
+    pub(crate) fn check_served_path(&mut self, at: HostIndex, hash: StorePathHash) {
         if !self.hosts[at].behaviour.is_honest() {
             return;
         }
         let Some(nar) = self.content.by_hash(&hash) else {
-            return self.violated(
+            return self.report_violation(
                 "signed",
                 Some(at),
                 format!("shows {hash}, which nobody pushed"),
@@ -89,7 +94,7 @@ impl World {
         };
         if self.is_gone_for(at, nar) {
             let what = format!("shows NAR {nar}, which it knows removed");
-            self.violated("monotonic", Some(at), what);
+            self.report_violation("monotonic", Some(at), what);
         }
         let Some(replica) = &self.hosts[at].replica else {
             return;
@@ -101,12 +106,12 @@ impl World {
             && path != self.content.nars[nar].path
         {
             let what = format!("shows NAR {nar} with another content than was pushed");
-            self.violated("signed", Some(at), what);
+            self.report_violation("signed", Some(at), what);
         }
     }
 
     /// Whether all records of a NAR that a host knows are removed by records that it knows.
-    pub(crate) fn is_gone_for(&self, at: Index, nar: NarIndex) -> bool {
+    pub(crate) fn is_gone_for(&self, at: HostIndex, nar: NarIndex) -> bool {
         let host = &self.hosts[at];
         let Some(directory) = host.directory() else {
             return false;
@@ -117,36 +122,36 @@ impl World {
         let hash = self.content.nars[nar].hash;
         let announced = self.ledger.announced.get(&hash).into_iter().flatten();
         let mut newest = BTreeMap::<NodeId, RecordId>::new();
-        for dot in announced.filter(|dot| counts(directory, dot)) {
+        for dot in announced.filter(|dot| is_folded(directory, dot)) {
             let kept = newest.entry(dot.node).or_insert(*dot);
             *kept = (*kept).max(*dot);
         }
         let is_removed = |dot: &RecordId| {
             let mut removals = self.ledger.removed.get(dot).into_iter().flatten();
-            removals.any(|removal| counts(directory, removal))
+            removals.any(|removal| is_folded(directory, removal))
         };
         !newest.is_empty() && newest.values().all(is_removed)
     }
 
     /// Nothing is sent to or accepted from a peer known to be revoked.
-    pub(crate) fn oracle_contact(&mut self, at: Index, verb: &str, peer: Index) {
+    pub(crate) fn check_peer_not_revoked(&mut self, at: HostIndex, action: &str, peer: HostIndex) {
         let host = &self.hosts[at];
         if host.behaviour.is_honest() && host.gate.is_revoked(self.hosts[peer].node) {
-            self.violated("revoked", Some(at), format!("{verb} revoked host {peer}"));
+            self.report_violation("revoked", Some(at), format!("{action} revoked host {peer}"));
         }
     }
 
     /// No honest node is blamed by another.
-    pub(crate) fn oracle_blamed(&mut self, by: Index, whom: Index, why: &str) {
+    pub(crate) fn check_blame(&mut self, by: HostIndex, whom: HostIndex, why: &str) {
         if self.is_honest(by) && self.is_honest(whom) {
-            self.violated("honest", Some(by), format!("blames {whom}: {why}"));
+            self.report_violation("honest", Some(by), format!("blames {whom}: {why}"));
         }
     }
 
-    pub(crate) fn oracle_rejected(&mut self, at: Index, count: usize) {
+    pub(crate) fn check_rejection(&mut self, at: HostIndex, count: usize) {
         if self.is_honest(at) {
             let what = format!("{count} own records are not taken");
-            self.violated("honest", Some(at), what);
+            self.report_violation("honest", Some(at), what);
         }
     }
 
@@ -159,14 +164,14 @@ impl World {
             }
         }
         let now = self.now();
-        if now >= self.oracle.whole_at + WHOLE_EVERY {
-            self.oracle.whole_at = now;
+        if now >= self.oracle.last_full_check + FULL_CHECK_INTERVAL {
+            self.oracle.last_full_check = now;
             self.inspect_all();
-            for disk in self.hosts.iter().filter_map(Host::log) {
+            for disk in self.hosts.iter().filter_map(SimulatedHost::log) {
                 disk.flush();
             }
         }
-        let ends = now >= self.script.last_act;
+        let ends = now >= self.script.last_action_at;
         if ends {
             self.check_settled();
         }
@@ -174,7 +179,7 @@ impl World {
         self.events.after(next, WorldEvent::Inspect);
     }
 
-    fn inspect_bounds(&mut self, at: Index) {
+    fn inspect_bounds(&mut self, at: HostIndex) {
         let now = self.now();
         let host = &self.hosts[at];
         let stats = host.provider.stats();
@@ -183,7 +188,7 @@ impl World {
             .as_ref()
             .map(|replica| replica.backlog())
             .unwrap_or_default();
-        let gossip = host.gossip.memory().as_secs() as usize;
+        let gossip = host.gossip.remembered_span().as_secs() as usize;
         let sizes = [
             ("slots", stats.slots, SLOTS_MAX),
             ("requests", stats.requests, SLOTS_MAX * REQUESTS_MAX),
@@ -205,13 +210,13 @@ impl World {
         ];
         for (what, size, max) in sizes {
             if size > max {
-                self.violated("bounds", Some(at), format!("{size} {what}, not {max}"));
+                self.report_violation("bounds", Some(at), format!("{size} {what}, not {max}"));
             }
         }
     }
 
     /// Checks that no honest host is excluded and no segment past a revocation is applied.
-    fn inspect_membership(&mut self, at: Index) {
+    fn inspect_membership(&mut self, at: HostIndex) {
         if at >= WATCHED_MAX {
             return;
         }
@@ -233,7 +238,7 @@ impl World {
             }
         }
         for (claim, what) in found {
-            self.violated(claim, Some(at), what);
+            self.report_violation(claim, Some(at), what);
         }
     }
 
@@ -246,11 +251,11 @@ impl World {
                     && self.is_gone_for(at, nar)
                 {
                     let what = format!("still shows NAR {nar}, which it knows removed");
-                    self.violated("monotonic", Some(at), what);
+                    self.report_violation("monotonic", Some(at), what);
                 }
             }
         }
-        let mut states = Vec::<(Vec<LogTip>, [u8; 32], Index)>::new();
+        let mut states = Vec::<(Vec<LogTip>, [u8; 32], HostIndex)>::new();
         let mut differing = Vec::new();
         for (at, host) in self.hosts.iter().enumerate().take(WATCHED_MAX) {
             let Some(directory) = host.directory() else {
@@ -266,12 +271,12 @@ impl World {
         }
         for (at, other) in differing {
             let what = format!("has the logs of {other} and another state");
-            self.violated("convergent", Some(at), what);
+            self.report_violation("convergent", Some(at), what);
         }
     }
 
-    fn digest(&self, host: &Host, directory: &Directory) -> [u8; 32] {
-        if self.is(Mutant::FoldsByArrival) {
+    fn digest(&self, host: &SimulatedHost, directory: &Directory) -> [u8; 32] {
+        if self.has_mutant(Mutant::FoldsByArrival) {
             *blake3::hash(&host.traffic.gossip.to_le_bytes()).as_bytes()
         } else {
             directory.digest()
@@ -280,14 +285,14 @@ impl World {
 }
 
 /// Whether a record is among those that a directory has folded.
-pub(crate) fn counts(directory: &Directory, dot: &RecordId) -> bool {
+pub(crate) fn is_folded(directory: &Directory, dot: &RecordId) -> bool {
     directory.seq(dot.node) >= dot.seq && !directory.has_forked(dot.node)
 }
 
 const INSPECT_EVERY: Duration = Duration::from_secs(1);
 /// Inspection interval after the last step.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-const WHOLE_EVERY: Duration = Duration::from_secs(10);
+const FULL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Hosts that get the checks which go through all members.
 const WATCHED_MAX: usize = 128;
 const VIOLATIONS_MAX: usize = 10;

@@ -8,14 +8,14 @@ use attic_p2p::wire::{Frame, Have, NarObject};
 use bytes::Bytes;
 
 use crate::content::ChunkIdentity;
-use crate::index::Index;
+use crate::index::HostIndex;
 use crate::mutant::Mutant;
-use crate::scenario::Behaviour;
+use crate::scenario::HostBehaviour;
 use crate::world::exchange::slot;
-use crate::world::{Timer, World};
+use crate::world::{HostTimer, SimulatedWorld};
 
-impl World {
-    pub(crate) fn drive_provider(&mut self, at: Index, event: provider::ProviderEvent) {
+impl SimulatedWorld {
+    pub(crate) fn drive_provider(&mut self, at: HostIndex, event: provider::ProviderEvent) {
         let now = self.now();
         let host = &mut self.hosts[at];
         let actions = host.provider.handle(host.clock.monotonic(now), event);
@@ -23,7 +23,7 @@ impl World {
             match action {
                 provider::ProviderAction::LookUp { task, peer, object } => {
                     let event = self.look_up(at, task, peer, object);
-                    self.set_timer(at, Duration::ZERO, Timer::Provider(event));
+                    self.set_timer(at, Duration::ZERO, HostTimer::Provider(event));
                 }
                 provider::ProviderAction::Read {
                     task,
@@ -38,7 +38,7 @@ impl World {
                         }
                         bytes => provider::ProviderEvent::Read { task, bytes },
                     };
-                    self.set_timer(at, READ_TIME, Timer::Provider(event));
+                    self.set_timer(at, READ_TIME, HostTimer::Provider(event));
                 }
                 provider::ProviderAction::Send { peer, frame } => {
                     if let Some(to) = self.index(peer) {
@@ -52,22 +52,23 @@ impl World {
 
     fn look_up(
         &self,
-        at: Index,
+        at: HostIndex,
         task: ProviderTaskId,
         peer: NodeId,
         object: NarObject,
     ) -> provider::ProviderEvent {
         let host = &self.hosts[at];
-        let may_read = self.is(Mutant::AdmitsAnybody) || !host.gate.is_revoked(peer);
+        let may_read = self.has_mutant(Mutant::AdmitsAnybody) || !host.gate.is_revoked(peer);
         if !may_read {
             return provider::ProviderEvent::Absent { task };
         }
         let Some(nar) = self.content.by_object(&object) else {
             return provider::ProviderEvent::Absent { task };
         };
-        let whole = host.store.held.contains(&nar) || host.behaviour == Behaviour::Boasts;
+        let is_complete =
+            host.store.complete.contains(&nar) || host.behaviour == HostBehaviour::Boasts;
         let have = match host.downloads.get(&nar) {
-            _ if whole => Have::Complete,
+            _ if is_complete => Have::Complete,
             Some(download) => Have::Partial(download.fetch.stored().clone()),
             None => return provider::ProviderEvent::Absent { task },
         };
@@ -80,23 +81,23 @@ impl World {
         provider::ProviderEvent::Found { task, copy }
     }
 
-    fn read(&self, at: Index, object: NarObject, chunk: u32) -> Option<Bytes> {
+    fn read(&self, at: HostIndex, object: NarObject, chunk: u32) -> Option<Bytes> {
         let host = &self.hosts[at];
         self.content.by_object(&object).and_then(|nar| {
             let download = host.downloads.get(&nar);
             let has_arrived = download.is_some_and(|download| download.chunks[chunk as usize]);
-            let held = host.store.held.contains(&nar) || has_arrived;
+            let is_stored = host.store.complete.contains(&nar) || has_arrived;
             let len = self.content.nars[nar].layout.chunk_len(chunk);
-            held.then(|| zeros(len))
+            is_stored.then(|| zeros(len))
         })
     }
 
     /// The true identity of the bytes in an outgoing frame.
-    fn identity(&self, at: Index, to: Index, frame: &Frame) -> ChunkIdentity {
+    fn identity(&self, at: HostIndex, to: HostIndex, frame: &Frame) -> ChunkIdentity {
         let host = &self.hosts[at];
         if let Frame::Data { req, chunk, .. } | Frame::Delta { req, chunk, .. } = *frame
             && let Some(&nar) = self.hosts[to].slots.get(slot(req))
-            && host.behaviour != Behaviour::Lies
+            && host.behaviour != HostBehaviour::Lies
             && !host.store.wrong.contains(&(nar, chunk))
         {
             return ChunkIdentity::Chunk(nar, chunk);
@@ -105,13 +106,13 @@ impl World {
     }
 
     /// Schedules the provider's expiry sweep, which runs every second while it is busy.
-    pub(crate) fn sweep_soon(&mut self, at: Index) {
+    pub(crate) fn sweep_soon(&mut self, at: HostIndex) {
         if !std::mem::replace(&mut self.hosts[at].sweeping, true) {
-            self.set_timer(at, SWEEP_EVERY, Timer::Sweep);
+            self.set_timer(at, SWEEP_EVERY, HostTimer::Sweep);
         }
     }
 
-    pub(crate) fn sweep(&mut self, at: Index) {
+    pub(crate) fn sweep(&mut self, at: HostIndex) {
         self.hosts[at].sweeping = false;
         self.drive_provider(at, provider::ProviderEvent::Tick);
         if self.hosts[at].provider.stats().requests > 0 {

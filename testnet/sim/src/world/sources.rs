@@ -6,20 +6,26 @@ use attic_p2p::record::{CopyPolicy, NarTag};
 use attic_p2p::wire::{Frame, RequestPriority};
 
 use crate::content::{ChunkIdentity, NarIndex};
-use crate::index::Index;
-use crate::message::Message;
-use crate::world::World;
+use crate::index::HostIndex;
+use crate::message::HostMessage;
+use crate::world::SimulatedWorld;
 use crate::world::exchange::{HAVE, number};
 
-impl World {
+impl SimulatedWorld {
     /// Announces the start or end of a download to all connected peers.
-    pub(crate) fn announce(&mut self, at: Index, nar: NarIndex, begun: bool) {
+    pub(crate) fn announce(&mut self, at: HostIndex, nar: NarIndex, begun: bool) {
         for to in self.hosts[at].links.keys().copied().collect::<Vec<_>>() {
-            self.send(at, to, Message::Fetching { nar, begun });
+            self.send(at, to, HostMessage::Fetching { nar, begun });
         }
     }
 
-    pub(crate) fn peer_fetches(&mut self, from: Index, at: Index, nar: NarIndex, begun: bool) {
+    pub(crate) fn peer_fetches(
+        &mut self,
+        from: HostIndex,
+        at: HostIndex,
+        nar: NarIndex,
+        begun: bool,
+    ) {
         let fetching = &mut self.hosts[at].fetching;
         if begun {
             if fetching.len() < FETCHING_MAX || fetching.contains_key(&nar) {
@@ -35,9 +41,9 @@ impl World {
     }
 
     /// Announces running downloads to a newly connected peer, and queries it if it is a holder.
-    pub(crate) fn resume_downloads(&mut self, at: Index, other: Index) {
+    pub(crate) fn resume_downloads(&mut self, at: HostIndex, other: HostIndex) {
         for nar in self.hosts[at].downloads.keys().copied().collect::<Vec<_>>() {
-            self.send(at, other, Message::Fetching { nar, begun: true });
+            self.send(at, other, HostMessage::Fetching { nar, begun: true });
             let tag = self.content.nars[nar].tag;
             let node = self.hosts[other].node;
             let directory = self.hosts[at].directory();
@@ -48,14 +54,14 @@ impl World {
     }
 
     /// Queries all connected peers known to hold or be fetching a NAR.
-    pub(crate) fn find_sources(&mut self, at: Index, nar: NarIndex) {
+    pub(crate) fn find_sources(&mut self, at: HostIndex, nar: NarIndex) {
         let host = &self.hosts[at];
         let tag = self.content.nars[nar].tag;
         let holders = host
             .directory()
             .map(|directory| directory.holders(tag))
             .unwrap_or_default();
-        let mut sources: Vec<Index> = holders
+        let mut sources: Vec<HostIndex> = holders
             .iter()
             .filter_map(|node| self.index(*node))
             .collect();
@@ -63,20 +69,20 @@ impl World {
         sources.sort_unstable();
         sources.dedup();
         sources.retain(|source| *source != at && host.links.contains_key(source));
-        self.need(at, &holders);
+        self.request_connection(at, &holders);
         for source in sources {
             self.query_holder(at, source, nar);
         }
     }
 
-    pub(crate) fn holders_changed(&mut self, at: Index, tag: NarTag) {
+    pub(crate) fn holders_changed(&mut self, at: HostIndex, tag: NarTag) {
         let nar = self.content.by_tag(&tag);
         if let Some(nar) = nar.filter(|nar| self.hosts[at].downloads.contains_key(nar)) {
             self.find_sources(at, nar);
         }
     }
 
-    fn query_holder(&mut self, at: Index, of: Index, nar: NarIndex) {
+    fn query_holder(&mut self, at: HostIndex, of: HostIndex, nar: NarIndex) {
         let Some(download) = self.hosts[at].downloads.get_mut(&nar) else {
             return;
         };
@@ -89,7 +95,7 @@ impl World {
     }
 
     /// Asks peers to replicate a locally pushed path.
-    pub(crate) fn replicate(&mut self, at: Index, nar: NarIndex, replicas: usize) {
+    pub(crate) fn replicate(&mut self, at: HostIndex, nar: NarIndex, replicas: usize) {
         let host = &self.hosts[at];
         let Some(replica) = &host.replica else {
             return;
@@ -114,16 +120,16 @@ impl World {
             cache_members.start_search(directory, replica.log(), &copies, SearchGoal::Repair);
         for node in search.next_members() {
             if let Some(to) = self.index(node) {
-                self.send(at, to, Message::Keep { nar });
+                self.send(at, to, HostMessage::Keep { nar });
             }
         }
     }
 
-    pub(crate) fn replication_requested(&mut self, at: Index, nar: NarIndex) {
+    pub(crate) fn replication_requested(&mut self, at: HostIndex, nar: NarIndex) {
         let host = &self.hosts[at];
-        let has = host.store.held.contains(&nar) || host.downloads.contains_key(&nar);
+        let has = host.store.complete.contains(&nar) || host.downloads.contains_key(&nar);
         if !has && !host.disk_is_full() && host.downloads.len() < self.cluster.jobs {
-            self.begin(at, nar, RequestPriority::Background);
+            self.begin_download(at, nar, RequestPriority::Background);
         }
     }
 }

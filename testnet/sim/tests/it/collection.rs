@@ -2,13 +2,15 @@
 //! garbage. For a longer run, use `testnet collection --seeds 800` (12,800 schedules).
 
 use clap::ValueEnum;
-use testnet_sim::collection::{Counts, Mutant, SETTINGS, Setting, Violation, run, run_seeds};
-use testnet_sim::threads;
+use testnet_sim::collection::{
+    EventCounts, FaultProfile, Mutant, SETTINGS, Violation, run, run_seeds,
+};
+use testnet_sim::thread_count;
 
 #[test]
 fn keepers_lose_and_leak_nothing_whatever_goes_wrong() {
     for setting in &SETTINGS {
-        let outcomes = run_seeds(setting, 1, SEEDS, None, threads());
+        let outcomes = run_seeds(setting, 1, SEEDS, None, thread_count());
         assert_eq!(outcomes.len() as u64, SEEDS);
         for outcome in &outcomes {
             let name = setting.name;
@@ -19,7 +21,7 @@ fn keepers_lose_and_leak_nothing_whatever_goes_wrong() {
                 outcome.violations
             );
         }
-        let counts = Counts::sum(outcomes.iter().map(|outcome| outcome.counts));
+        let counts = EventCounts::sum(outcomes.iter().map(|outcome| outcome.counts));
         assert!(counts.durable > 10 * SEEDS, "{}", setting.name);
         assert!(counts.deleted > SEEDS, "{}", setting.name);
     }
@@ -27,7 +29,7 @@ fn keepers_lose_and_leak_nothing_whatever_goes_wrong() {
 
 #[test]
 fn one_seed_is_one_schedule() {
-    let everything = Setting::named("everything").expect("a setting");
+    let everything = FaultProfile::named("everything").expect("a setting");
     let [one, again, other] = [7, 7, 8].map(|seed| run(&everything, seed, None));
     assert_eq!((one.trace, one.counts), (again.trace, again.counts));
     assert_ne!(one.trace, other.trace);
@@ -39,15 +41,15 @@ fn every_broken_keeper_is_caught() {
     let is_loss = |violation: &Violation| matches!(violation, Violation::Lost(_));
     let is_leak = |violation: &Violation| matches!(violation, Violation::Leaked(_));
     for (mutant, setting, seed) in CAUGHT {
-        let setting = Setting::named(setting).expect("a setting");
+        let setting = FaultProfile::named(setting).expect("a setting");
         let broken = run(&setting, seed, Some(mutant));
         let caught = match mutant {
             Mutant::CollectsNothing => broken.violations.iter().any(is_leak),
             _ => broken.violations.iter().any(is_loss),
         };
         assert!(caught, "{mutant:?}: {:?}", broken.violations);
-        let whole = run(&setting, seed, None);
-        assert_eq!(whole.violations, [], "{mutant:?}");
+        let correct = run(&setting, seed, None);
+        assert_eq!(correct.violations, [], "{mutant:?}");
     }
     assert_eq!(CAUGHT.map(|(mutant, ..)| mutant), Mutant::value_variants());
 }

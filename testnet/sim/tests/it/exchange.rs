@@ -2,7 +2,7 @@
 
 use testnet_sim::Scenario;
 
-use super::{all_good, altered, most};
+use super::{altered_scenario, assert_all_good, max_figure};
 
 /// The first four hold a NAR and send with 250 Mbit/s each; the fifth fetches it.
 fn four_to_one(more: &str) -> Scenario {
@@ -59,47 +59,47 @@ fn one_to_one(up: &str, latency: &str, size: &str) -> Scenario {
 
 #[test]
 fn four_uplinks_add_up() {
-    let outcomes = all_good(&four_to_one(""), 5);
-    assert!(1.0 / most(&outcomes, "completion_max") >= 0.9);
+    let outcomes = assert_all_good(&four_to_one(""), 5);
+    assert!(1.0 / max_figure(&outcomes, "completion_max") >= 0.9);
 }
 
 #[test]
 fn a_small_read_ahead_still_streams() {
-    let outcomes = all_good(&four_to_one("read_ahead = \"16MiB\""), 5);
-    assert!(1.0 / most(&outcomes, "completion_max") >= 0.9);
+    let outcomes = assert_all_good(&four_to_one("read_ahead = \"16MiB\""), 5);
+    assert!(1.0 / max_figure(&outcomes, "completion_max") >= 0.9);
 }
 
 #[test]
-fn fifty_milliseconds_away_one_source_fills_the_line() {
-    let outcomes = all_good(&one_to_one("1Gbit/s", "25ms", "1GiB"), 1);
-    assert!(1.0 / most(&outcomes, "completion_max") >= 0.67);
+fn one_source_50_ms_away_saturates_the_link() {
+    let outcomes = assert_all_good(&one_to_one("1Gbit/s", "25ms", "1GiB"), 1);
+    assert!(1.0 / max_figure(&outcomes, "completion_max") >= 0.67);
 }
 
 #[test]
 fn a_bucket_behind_a_slow_line_is_read_about_once() {
     for rate in ["100Mbit/s", "20Mbit/s"] {
         let line = format!("[cluster]\nbucket_up = \"{rate}\"");
-        let outcomes = all_good(&altered("cold-bucket", "[cluster]", &line), 3);
-        assert!(most(&outcomes, "first_holder_sent") <= 1.3, "{rate}");
+        let outcomes = assert_all_good(&altered_scenario("cold-bucket", "[cluster]", &line), 3);
+        assert!(max_figure(&outcomes, "first_holder_sent") <= 1.3, "{rate}");
     }
 }
 
 #[test]
 fn a_lone_slow_source_is_kept() {
-    let outcomes = all_good(&one_to_one("2Mbit/s", "200us", "4MB"), 3);
-    assert!(most(&outcomes, "completion_max") <= 1.5);
-    assert_eq!(most(&outcomes, "failed_fetches"), 0.0);
+    let outcomes = assert_all_good(&one_to_one("2Mbit/s", "200us", "4MB"), 3);
+    assert!(max_figure(&outcomes, "completion_max") <= 1.5);
+    assert_eq!(max_figure(&outcomes, "failed_fetches"), 0.0);
 }
 
 #[test]
-fn a_source_that_stops_costs_the_reader_little() {
-    let silent = all_good(&Scenario::load("stalled-peer").expect("a scenario"), 50);
-    let crashed = altered(
+fn a_stalled_source_barely_delays_the_reader() {
+    let silent = assert_all_good(&Scenario::load("stalled-peer").expect("a scenario"), 50);
+    let crashed = altered_scenario(
         "stalled-peer",
         "sleep = { who = \"1\" }",
         "crash = { who = \"1\" }",
     );
-    let crashed = all_good(&crashed, 50);
+    let crashed = assert_all_good(&crashed, 50);
     let added = silent.iter().zip(&crashed).map(|(silent, crashed)| {
         let more = |figure: &str| silent.figures[figure] - crashed.figures[figure];
         // 64 MB at a gigabit per second.
@@ -109,14 +109,14 @@ fn a_source_that_stops_costs_the_reader_little() {
     added.sort_unstable_by(f64::total_cmp);
     println!("added ms: median {:.0}, most {:.0}", added[25], added[49]);
     assert!(added[49] <= 300.0, "{added:?}");
-    assert!(most(&silent, "hedged_share") <= 0.03);
+    assert!(max_figure(&silent, "hedged_share") <= 0.03);
 }
 
 #[test]
 fn half_of_the_peers_black_holed_costs_less_than_twice() {
-    let holed = all_good(&Scenario::load("black-hole").expect("a scenario"), 50);
-    let healthy = altered("black-hole", "sleep = { who = \"4..8\" }", "heal = {}");
-    let healthy = all_good(&healthy, 50);
+    let holed = assert_all_good(&Scenario::load("black-hole").expect("a scenario"), 50);
+    let healthy = altered_scenario("black-hole", "sleep = { who = \"4..8\" }", "heal = {}");
+    let healthy = assert_all_good(&healthy, 50);
     let times = holed.iter().zip(&healthy).map(|(holed, healthy)| {
         holed.figures["completion_max"] / healthy.figures["completion_max"]
     });
@@ -127,7 +127,7 @@ fn half_of_the_peers_black_holed_costs_less_than_twice() {
 }
 
 #[test]
-fn liars_alone_deliver_nothing() {
+fn lying_sources_alone_deliver_nothing() {
     let text = r#"
         about = "No holder is honest, and the publisher is gone."
         [cluster]
@@ -152,7 +152,7 @@ fn liars_alone_deliver_nothing() {
         bans = 1.0
         "#;
     let scenario = Scenario::parse("liars-alone", text).expect("a scenario");
-    let outcomes = all_good(&scenario, 3);
+    let outcomes = assert_all_good(&scenario, 3);
     for outcome in &outcomes {
         assert_eq!(outcome.figures.get("completion_max"), None);
     }

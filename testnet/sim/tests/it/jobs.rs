@@ -1,6 +1,6 @@
 //! Checks that the size of a cluster's logs depends on its recent CI jobs, not on all that ever ran.
 
-use testnet_sim::jobs::{Size, run};
+use testnet_sim::jobs::{RunSize, run};
 
 #[test]
 fn a_year_of_jobs_costs_little_more_than_four_months() {
@@ -8,7 +8,7 @@ fn a_year_of_jobs_costs_little_more_than_four_months() {
         Ok(jobs) => (10, jobs.parse().expect("a number of jobs")),
         Err(_) => (3, 12),
     };
-    let [early, late] = run(Size {
+    let [early, late] = run(RunSize {
         members,
         daily_jobs,
     });

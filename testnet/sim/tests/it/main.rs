@@ -13,15 +13,15 @@ mod scenarios;
 
 use std::path::Path;
 
-use testnet_sim::{Options, Outcome, Scale, Scenario, report};
+use testnet_sim::{RunOptions, RunOutcome, RunScale, Scenario, report};
 
 /// Seeds of each scenario.
 const SEEDS: u64 = 50;
 
-fn options(seed: u64) -> Options {
-    Options {
+fn options(seed: u64) -> RunOptions {
+    RunOptions {
         seed,
-        scale: Scale::Small,
+        scale: RunScale::Small,
         nodes: None,
         mutant: None,
     }
@@ -30,13 +30,13 @@ fn options(seed: u64) -> Options {
 /// Runs a scenario at small scale under [`SEEDS`] seeds and prints the figures. Failures include
 /// the commands to reproduce them.
 #[track_caller]
-fn holds(name: &str) -> Vec<Outcome> {
+fn run_and_check(name: &str) -> Vec<RunOutcome> {
     let scenario = Scenario::load(name).expect("the scenario can be read");
-    all_good(&scenario, SEEDS)
+    assert_all_good(&scenario, SEEDS)
 }
 
 #[track_caller]
-fn all_good(scenario: &Scenario, seeds: u64) -> Vec<Outcome> {
+fn assert_all_good(scenario: &Scenario, seeds: u64) -> Vec<RunOutcome> {
     let outcomes = testnet_sim::run_seeds(scenario, &options(1), seeds, 1);
     println!("{}", report::table(scenario, &outcomes));
     let failures = report::failures(&outcomes);
@@ -45,7 +45,7 @@ fn all_good(scenario: &Scenario, seeds: u64) -> Vec<Outcome> {
 }
 
 /// Loads a scenario with `from` replaced by `to`.
-fn altered(name: &str, from: &str, to: &str) -> Scenario {
+fn altered_scenario(name: &str, from: &str, to: &str) -> Scenario {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     let text = std::fs::read_to_string(dir.join(format!("{name}.toml"))).expect("read a scenario");
     assert!(text.contains(from), "{name} has no {from:?}");
@@ -54,7 +54,7 @@ fn altered(name: &str, from: &str, to: &str) -> Scenario {
 
 /// The largest value of a figure.
 #[track_caller]
-fn most(outcomes: &[Outcome], figure: &str) -> f64 {
+fn max_figure(outcomes: &[RunOutcome], figure: &str) -> f64 {
     let values = outcomes.iter().map(|outcome| outcome.figures.get(figure));
     let values = values.map(|value| value.copied().expect("it was measured"));
     values.fold(f64::NEG_INFINITY, f64::max)

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use clap::ValueEnum;
-use testnet_sim::{Mutant, Options, Scenario};
+use testnet_sim::{Mutant, RunOptions, Scenario};
 
 use super::options;
 
 /// Runs a scenario whose nodes are all broken, under a few seeds: one of `claims` must be violated
 /// in each of them.
 #[track_caller]
-fn is_caught(mutant: Mutant, scenario: &str, claims: &[&str]) {
+fn assert_caught(mutant: Mutant, scenario: &str, claims: &[&str]) {
     let scenario = Scenario::load(scenario).expect("the scenario can be read");
     for seed in 1..=3 {
-        let options = Options {
+        let options = RunOptions {
             mutant: Some(mutant),
             ..options(seed)
         };
@@ -27,53 +27,53 @@ fn is_caught(mutant: Mutant, scenario: &str, claims: &[&str]) {
 
 #[test]
 fn skipping_chunk_verification_is_caught() {
-    is_caught(Mutant::AcceptsWrongBytes, "byzantine-bytes", &["verified"]);
-    is_caught(Mutant::AcceptsWrongBytes, "byzantine-deltas", &["verified"]);
+    assert_caught(Mutant::AcceptsWrongBytes, "byzantine-bytes", &["verified"]);
+    assert_caught(Mutant::AcceptsWrongBytes, "byzantine-deltas", &["verified"]);
 }
 
 #[test]
 fn skipping_signature_checks_is_caught() {
-    is_caught(Mutant::BelievesAnyRecord, "byzantine-records", &["signed"]);
+    assert_caught(Mutant::BelievesAnyRecord, "byzantine-records", &["signed"]);
 }
 
 #[test]
 fn forgetting_removals_is_caught() {
-    is_caught(Mutant::ForgetsRemovals, "crash-restart", &["monotonic"]);
+    assert_caught(Mutant::ForgetsRemovals, "crash-restart", &["monotonic"]);
 }
 
 #[test]
 fn relying_on_gossip_alone_is_caught() {
-    is_caught(Mutant::NeverCompares, "crash-restart", &["settled"]);
+    assert_caught(Mutant::NeverCompares, "crash-restart", &["settled"]);
 }
 
 #[test]
 fn admitting_any_node_is_caught() {
-    is_caught(Mutant::AdmitsAnybody, "revoked", &["revoked"]);
+    assert_caught(Mutant::AdmitsAnybody, "revoked", &["revoked"]);
 }
 
 #[test]
 fn writing_before_log_sync_is_caught() {
-    is_caught(Mutant::WritesBeforeAsking, "restored-disk", &["honest"]);
+    assert_caught(Mutant::WritesBeforeAsking, "restored-disk", &["honest"]);
 }
 
 #[test]
 fn starting_from_an_old_view_is_caught() {
-    is_caught(Mutant::StartsFromOldView, "crash-restart", &["monotonic"]);
+    assert_caught(Mutant::StartsFromOldView, "crash-restart", &["monotonic"]);
 }
 
 #[test]
 fn unbounded_gossip_memory_is_caught() {
-    is_caught(Mutant::RemembersAllGossip, "sleeping-laptop", &["bounds"]);
+    assert_caught(Mutant::RemembersAllGossip, "sleeping-laptop", &["bounds"]);
 }
 
 #[test]
 fn folding_by_arrival_order_is_caught() {
-    is_caught(Mutant::FoldsByArrival, "convergence", &["convergent"]);
+    assert_caught(Mutant::FoldsByArrival, "convergence", &["convergent"]);
 }
 
 #[test]
 fn every_mutant_has_its_test() {
-    // Search this file for the `is_caught` calls.
+    // Search this file for the `assert_caught` calls.
     let source = include_str!("mutants.rs");
     for mutant in Mutant::value_variants() {
         let call = format!("is_caught(Mutant::{mutant:?},");

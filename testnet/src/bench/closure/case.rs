@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::fetch::Nix;
+use super::fetch::NixVersion;
 use crate::sys::env_number;
 
 /// One row of the results.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Case {
-    pub(super) route: Route,
+pub(super) struct BenchmarkCase {
+    pub(super) route: FetchRoute,
     /// Of the long line. Zero for the routes without one.
     pub(super) round_trip: Duration,
     pub(super) corpus: String,
-    pub(super) nix: Nix,
+    pub(super) nix: NixVersion,
 }
 
 /// Where the closure is when Nix asks the node beside it, the receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Route {
+pub(super) enum FetchRoute {
     /// In the receiver's own cache.
     Warm,
     /// In the cache of a member in the LAN.
@@ -37,26 +37,26 @@ pub(super) enum Route {
 }
 
 /// Route, round trip in milliseconds, corpus, Nix, and the goal as a multiple of the baseline.
-const GOALS: [(Route, u64, &str, Nix, f64); 13] = [
-    (Route::Cache, 0, "S", Nix::Newer, 1.1),
-    (Route::Cache, 0, "S", Nix::System, 1.2),
-    (Route::Cache, 0, "L1", Nix::Newer, 1.3),
-    (Route::Store, 0, "S", Nix::Newer, 1.3),
-    (Route::Store, 0, "S", Nix::System, 1.5),
-    (Route::Store, 0, "L1", Nix::Newer, 1.3),
-    (Route::Far, 30, "S", Nix::Newer, 1.0),
-    (Route::Far, 30, "S", Nix::System, 0.5),
-    (Route::Upstream, 30, "S", Nix::Newer, 1.0),
-    (Route::Upstream, 30, "S", Nix::System, 0.5),
-    (Route::Upstream, 100, "S", Nix::Newer, 0.8),
-    (Route::Relayed, 30, "S", Nix::Newer, 1.2),
-    (Route::Warm, 0, "L1", Nix::System, 1.05),
+const GOALS: [(FetchRoute, u64, &str, NixVersion, f64); 13] = [
+    (FetchRoute::Cache, 0, "S", NixVersion::Newer, 1.1),
+    (FetchRoute::Cache, 0, "S", NixVersion::System, 1.2),
+    (FetchRoute::Cache, 0, "L1", NixVersion::Newer, 1.3),
+    (FetchRoute::Store, 0, "S", NixVersion::Newer, 1.3),
+    (FetchRoute::Store, 0, "S", NixVersion::System, 1.5),
+    (FetchRoute::Store, 0, "L1", NixVersion::Newer, 1.3),
+    (FetchRoute::Far, 30, "S", NixVersion::Newer, 1.0),
+    (FetchRoute::Far, 30, "S", NixVersion::System, 0.5),
+    (FetchRoute::Upstream, 30, "S", NixVersion::Newer, 1.0),
+    (FetchRoute::Upstream, 30, "S", NixVersion::System, 0.5),
+    (FetchRoute::Upstream, 100, "S", NixVersion::Newer, 0.8),
+    (FetchRoute::Relayed, 30, "S", NixVersion::Newer, 1.2),
+    (FetchRoute::Warm, 0, "L1", NixVersion::System, 1.05),
 ];
 
-impl Case {
+impl BenchmarkCase {
     /// The cases of the selected routes. Each other variable replaces its column of the table.
-    pub(super) fn selected() -> Vec<Case> {
-        let routes = Route::selected();
+    pub(super) fn selected() -> Vec<BenchmarkCase> {
+        let routes = FetchRoute::selected();
         let mut cases = Vec::new();
         for case in goals().map(|(case, _)| case.overridden()) {
             if routes.contains(&case.route) && !cases.contains(&case) {
@@ -71,9 +71,9 @@ impl Case {
         goals().find_map(|(case, goal)| (case == *self).then_some(goal))
     }
 
-    fn overridden(mut self) -> Case {
+    fn overridden(mut self) -> BenchmarkCase {
         self.corpus = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or(self.corpus);
-        self.nix = Nix::selected().unwrap_or(self.nix);
+        self.nix = NixVersion::selected().unwrap_or(self.nix);
         if !self.round_trip.is_zero() {
             let millis = self.round_trip.as_millis() as u64;
             self.round_trip = Duration::from_millis(env_number("ATTIC_NODE_BENCH_RTT_MS", millis));
@@ -82,50 +82,50 @@ impl Case {
     }
 }
 
-impl Display for Case {
+impl Display for BenchmarkCase {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         let far = self.round_trip.as_millis();
         write!(f, "{} with Nix {} from ", self.corpus, self.nix.version())?;
         match self.route {
-            Route::Warm => write!(f, "the node's own cache"),
-            Route::Cache => write!(f, "a member's cache, 1 Gbit/s"),
-            Route::Store => write!(f, "a member's /nix/store, 1 Gbit/s"),
-            Route::Far => write!(f, "a member {far} ms away, 200 Mbit/s"),
-            Route::Relayed => write!(f, "a relayed member {far} ms away, 50 Mbit/s"),
-            Route::Upstream => write!(f, "an upstream {far} ms away, 200 Mbit/s"),
+            FetchRoute::Warm => write!(f, "the node's own cache"),
+            FetchRoute::Cache => write!(f, "a member's cache, 1 Gbit/s"),
+            FetchRoute::Store => write!(f, "a member's /nix/store, 1 Gbit/s"),
+            FetchRoute::Far => write!(f, "a member {far} ms away, 200 Mbit/s"),
+            FetchRoute::Relayed => write!(f, "a relayed member {far} ms away, 50 Mbit/s"),
+            FetchRoute::Upstream => write!(f, "an upstream {far} ms away, 200 Mbit/s"),
         }
     }
 }
 
-impl Route {
+impl FetchRoute {
     /// What the route's time is compared with.
     pub(super) fn baseline(self) -> &'static str {
-        if self == Route::Relayed {
+        if self == FetchRoute::Relayed {
             "direct"
         } else {
             "nginx"
         }
     }
 
-    pub(super) fn selected() -> Vec<Route> {
+    pub(super) fn selected() -> Vec<FetchRoute> {
         let Ok(names) = env::var("ATTIC_NODE_BENCH_ROUTES") else {
             return vec![
-                Route::Cache,
-                Route::Store,
-                Route::Far,
-                Route::Upstream,
-                Route::Relayed,
+                FetchRoute::Cache,
+                FetchRoute::Store,
+                FetchRoute::Far,
+                FetchRoute::Upstream,
+                FetchRoute::Relayed,
             ];
         };
         let hint = "the routes are warm, cache, store, far, upstream and relayed";
-        let parse = |name| Route::from_str(name, false).expect(hint);
+        let parse = |name| FetchRoute::from_str(name, false).expect(hint);
         names.split(',').map(parse).collect()
     }
 }
 
-fn goals() -> impl Iterator<Item = (Case, f64)> {
+fn goals() -> impl Iterator<Item = (BenchmarkCase, f64)> {
     GOALS.into_iter().map(|(route, millis, corpus, nix, goal)| {
-        let case = Case {
+        let case = BenchmarkCase {
             route,
             round_trip: Duration::from_millis(millis),
             corpus: corpus.to_owned(),

@@ -2,18 +2,18 @@
 
 use std::env;
 
-use super::fetch::Nix;
-use super::origin::Origin;
-use crate::bench::{Row, medians, progress, timed};
-use crate::cluster::{Cluster, ONE_COPY};
+use super::fetch::NixVersion;
+use super::origin::SignedCorpus;
+use crate::bench::{ResultRow, medians, progress, timed};
+use crate::cluster::{ONE_COPY, ProcessCluster};
 use crate::link::GIGABIT;
-use crate::nginx::Nginx;
+use crate::nginx::NginxServer;
 use crate::nix::NixClient;
-use crate::program::{self, be_patient};
+use crate::program::{self, use_long_timeout};
 use crate::sys::{env_number, in_parallel};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Medium {
+enum NetworkMedium {
     /// Each port has the rate.
     Switch,
     /// All laptops share the rate.
@@ -21,28 +21,29 @@ enum Medium {
 }
 
 /// The rates are so low that the processors are not the limit.
-pub(in crate::bench) fn crowd(repeat: u32) -> Vec<Row> {
-    be_patient();
+pub(in crate::bench) fn crowd(repeat: u32) -> Vec<ResultRow> {
+    use_long_timeout();
     let corpus = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or("S".to_owned());
-    let origin = Origin::of(&corpus);
+    let origin = SignedCorpus::from_corpus(&corpus);
     let laptops = env_number("ATTIC_NODE_BENCH_LAPTOPS", 10) as usize;
     let mut rows = Vec::new();
     for (medium, name, mbit, goal) in [
-        (Medium::Switch, "a switch", 40, 0.35),
-        (Medium::Air, "Wi-Fi", 60, 1.1),
+        (NetworkMedium::Switch, "a switch", 40, 0.35),
+        (NetworkMedium::Air, "Wi-Fi", 60, 1.1),
     ] {
         let mbit = env_number("ATTIC_NODE_BENCH_MBIT", mbit);
         let what = format!("{laptops} laptops fetch {corpus} on {name}, {mbit} Mbit/s");
         progress(&what);
         let rounds: Vec<_> = (0..repeat)
             .map(|_| {
-                let (cluster, clients) = office(&origin, laptops, medium, GIGABIT * mbit / 1000);
-                round(cluster, &clients, &origin)
+                let (cluster, clients) =
+                    start_office(&origin, laptops, medium, GIGABIT * mbit / 1000);
+                measure_round(cluster, &clients, &origin)
             })
             .collect();
         let [seconds, nginx_seconds, copies, received] = medians(&rounds);
         rows.push(
-            Row::new(what, seconds, "s")
+            ResultRow::new(what, seconds, "s")
                 .detail("the holder sent", copies, "copies")
                 .detail("the laptops received", received, "times nginx's bytes")
                 .against("nginx", nginx_seconds)
@@ -53,19 +54,19 @@ pub(in crate::bench) fn crowd(repeat: u32) -> Vec<Row> {
 }
 
 /// Node 0 has the closure, and the others are the laptops. Each shares the store of its Nix.
-fn office(
-    origin: &Origin,
+fn start_office(
+    origin: &SignedCorpus,
     laptops: usize,
-    medium: Medium,
+    medium: NetworkMedium,
     bytes_per_second: u64,
-) -> (Cluster, Vec<NixClient>) {
-    let mut cluster = Cluster::with_config(laptops + 1, ONE_COPY);
+) -> (ProcessCluster, Vec<NixClient>) {
+    let mut cluster = ProcessCluster::with_config(laptops + 1, ONE_COPY);
     let key = cluster[0].public_key("main");
     let mut clients = Vec::new();
     for laptop in 1..=laptops {
         let client = NixClient::empty();
         cluster[laptop].configure(&format!("{ONE_COPY}{}", client.sharing_config(&origin.key)));
-        if medium == Medium::Air {
+        if medium == NetworkMedium::Air {
             cluster.network().make_wireless(laptop);
         }
         cluster[laptop].crash_and_restart();
@@ -82,8 +83,8 @@ fn office(
     cluster.wait_listed(origin.path_count as u64);
     let network = cluster.network();
     match medium {
-        Medium::Air => network.share_air(1..laptops + 1, bytes_per_second),
-        Medium::Switch => {
+        NetworkMedium::Air => network.share_air(1..laptops + 1, bytes_per_second),
+        NetworkMedium::Switch => {
             network.limit_server(0, bytes_per_second);
             for host in 1..=laptops {
                 network.limit(host, Some(bytes_per_second));
@@ -93,7 +94,11 @@ fn office(
     (cluster, clients)
 }
 
-fn round(mut cluster: Cluster, clients: &[NixClient], origin: &Origin) -> [f64; 4] {
+fn measure_round(
+    mut cluster: ProcessCluster,
+    clients: &[NixClient],
+    origin: &SignedCorpus,
+) -> [f64; 4] {
     let laptops = 1..cluster.size();
     let ours = fetch_all(&mut cluster, clients, origin);
     for node in 0..cluster.size() {
@@ -103,12 +108,12 @@ fn round(mut cluster: Cluster, clients: &[NixClient], origin: &Origin) -> [f64; 
     let address = cluster.network().address(0);
     let files = origin.static_cache("zstd");
     let nginx = cluster[0]
-        .place()
-        .enter(|| Nginx::serve_at(address, &files));
+        .netns()
+        .enter(|| NginxServer::serve_at(address, &files));
     let clients: Vec<_> = laptops
         .map(|laptop| {
             NixClient::empty()
-                .at(cluster[laptop].place().clone())
+                .in_netns(cluster[laptop].netns().clone())
                 .substituter(&nginx.url())
                 .trusting(&origin.key.public)
         })
@@ -123,7 +128,7 @@ fn round(mut cluster: Cluster, clients: &[NixClient], origin: &Origin) -> [f64; 
     ]
 }
 
-struct Fetched {
+struct CrowdFetchTotals {
     /// Until the last laptop has the closure.
     seconds: f64,
     /// Bytes, by the host that has the closure.
@@ -132,7 +137,11 @@ struct Fetched {
     received: f64,
 }
 
-fn fetch_all(cluster: &mut Cluster, clients: &[NixClient], origin: &Origin) -> Fetched {
+fn fetch_all(
+    cluster: &mut ProcessCluster,
+    clients: &[NixClient],
+    origin: &SignedCorpus,
+) -> CrowdFetchTotals {
     let network = cluster.network();
     let sent = || network.traffic(0, "eth0").0 as f64;
     let received = || -> f64 {
@@ -141,7 +150,9 @@ fn fetch_all(cluster: &mut Cluster, clients: &[NixClient], origin: &Origin) -> F
             .map(|host| network.traffic(host, "eth0").1 as f64)
             .sum()
     };
-    let nix_store = Nix::selected().unwrap_or(Nix::Newer).nix_store();
+    let nix_store = NixVersion::selected()
+        .unwrap_or(NixVersion::Newer)
+        .nix_store();
     let sent_before = sent();
     let received_before = received();
     let seconds = timed(|| {
@@ -151,7 +162,7 @@ fn fetch_all(cluster: &mut Cluster, clients: &[NixClient], origin: &Origin) -> F
             assert!(!log.contains("retrying"), "a download broke off: {log}");
         })
     });
-    Fetched {
+    CrowdFetchTotals {
         seconds,
         sent: sent() - sent_before,
         received: received() - received_before,

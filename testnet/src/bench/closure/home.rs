@@ -4,15 +4,15 @@
 use std::time::Duration;
 use std::{env, fs};
 
-use super::fetch::{Fetch, Nix};
-use super::origin::Origin;
-use crate::bench::{Row, medians, progress};
-use crate::link::{Line, Link};
-use crate::nix::{KeyPair, NixClient};
+use super::fetch::{NixVersion, TimedNixFetch};
+use super::origin::SignedCorpus;
+use crate::bench::{ResultRow, medians, progress};
+use crate::link::{LineConditions, TwoHostLink};
+use crate::nix::{NixClient, NixKeyPair};
 use crate::seed::TestRng;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Case {
+enum HomeScenario {
     FirstFetch,
     /// The node has the public cache as an upstream.
     Upstream,
@@ -23,48 +23,52 @@ enum Case {
 }
 
 /// Each with the colleague's Mbit/s, and the goal.
-const CASES: [(Case, f64, f64); 6] = [
-    (Case::FirstFetch, 10.0, 1.3),
-    (Case::FirstFetch, 40.0, 1.3),
-    (Case::Upstream, 10.0, 1.3),
-    (Case::Neighbour, 20.0, 1.4),
-    (Case::Update(70), 10.0, 1.4),
-    (Case::Update(20), 10.0, 1.4),
+const CASES: [(HomeScenario, f64, f64); 6] = [
+    (HomeScenario::FirstFetch, 10.0, 1.3),
+    (HomeScenario::FirstFetch, 40.0, 1.3),
+    (HomeScenario::Upstream, 10.0, 1.3),
+    (HomeScenario::Neighbour, 20.0, 1.4),
+    (HomeScenario::Update(70), 10.0, 1.4),
+    (HomeScenario::Update(20), 10.0, 1.4),
 ];
 
-const TO_PUBLIC_CACHE: Line = Line {
+const TO_PUBLIC_CACHE: LineConditions = LineConditions {
     mbit: 100.0,
     round_trip: Duration::from_millis(15),
     loss_percent: 0,
 };
 
-pub(in crate::bench) fn home(repeat: u32) -> Vec<Row> {
+pub(in crate::bench) fn home(repeat: u32) -> Vec<ResultRow> {
     let corpus = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or("S".to_owned());
     let mut rows = Vec::new();
     for (case, mbit, goal) in CASES {
-        let uplink = Line {
+        let uplink = LineConditions {
             mbit,
-            round_trip: Duration::from_millis(if case == Case::Neighbour { 2 } else { 30 }),
+            round_trip: Duration::from_millis(if case == HomeScenario::Neighbour {
+                2
+            } else {
+                30
+            }),
             loss_percent: 0,
         };
-        let link = Link::at_home(TO_PUBLIC_CACHE, uplink);
+        let link = TwoHostLink::at_home(TO_PUBLIC_CACHE, uplink);
         // The node finds a key's cache by its name, as for cache.nixos.org-1.
         let key_name = format!("{}-1", link.far_address());
         let origin = match case {
-            Case::Update(percent) => {
-                let origin = Origin::of_files(packages("1.1", percent), &key_name);
+            HomeScenario::Update(percent) => {
+                let origin = SignedCorpus::from_files(packages("1.1", percent), &key_name);
                 install_old(&origin.store, &origin.key);
                 origin
             }
-            Case::FirstFetch | Case::Upstream | Case::Neighbour => {
-                Origin::signed_by(&corpus, &key_name)
+            HomeScenario::FirstFetch | HomeScenario::Upstream | HomeScenario::Neighbour => {
+                SignedCorpus::signed_by(&corpus, &key_name)
             }
         };
         let files = origin.static_cache("zstd");
         let info = "StoreDir: /nix/store\nWantMassQuery: 1\nPriority: 40\n";
         fs::write(files.join("nix-cache-info"), info).expect("write nix-cache-info");
         let nginx = link.serve_https(&files);
-        let home = Home {
+        let home = HomeBenchmark {
             link: &link,
             origin: &origin,
             public_url: nginx.url(),
@@ -72,41 +76,41 @@ pub(in crate::bench) fn home(repeat: u32) -> Vec<Row> {
 
         let colleague = format!("at home, with a colleague at {mbit} Mbit/s");
         let what = match case {
-            Case::FirstFetch => format!("{corpus} {colleague}"),
-            Case::Upstream => format!("{corpus} {colleague} and an upstream"),
-            Case::Update(percent) => format!("an update of {percent} % {colleague}"),
-            Case::Neighbour => format!("{corpus} beside a neighbour at {mbit} Mbit/s"),
+            HomeScenario::FirstFetch => format!("{corpus} {colleague}"),
+            HomeScenario::Upstream => format!("{corpus} {colleague} and an upstream"),
+            HomeScenario::Update(percent) => format!("an update of {percent} % {colleague}"),
+            HomeScenario::Neighbour => format!("{corpus} beside a neighbour at {mbit} Mbit/s"),
         };
         progress(&what);
         let rounds: Vec<_> = (0..repeat)
             .map(|_| [home.without_node(), home.with_node(case)])
             .collect();
         let [alone, seconds] = medians(&rounds);
-        let row = Row::new(what, seconds, "s").against("without a node", alone);
+        let row = ResultRow::new(what, seconds, "s").against("without a node", alone);
         rows.push(row.at_most(goal));
     }
     rows
 }
 
-struct Home<'a> {
-    link: &'a Link,
-    origin: &'a Origin,
+struct HomeBenchmark<'a> {
+    link: &'a TwoHostLink,
+    origin: &'a SignedCorpus,
     public_url: String,
 }
 
-impl Home<'_> {
+impl HomeBenchmark<'_> {
     fn without_node(&self) -> f64 {
         self.fetch().time(&self.public_url, &self.origin.key.public)
     }
 
-    fn with_node(&self, case: Case) -> f64 {
+    fn with_node(&self, case: HomeScenario) -> f64 {
         let key = &self.origin.key;
-        let client = NixClient::empty().at(self.link.near());
+        let client = NixClient::empty().in_netns(self.link.near());
         let mut config = client.sharing_config(key);
-        if let Case::Update(_) = case {
+        if let HomeScenario::Update(_) = case {
             install_old(&client, key);
         }
-        if case == Case::Upstream {
+        if case == HomeScenario::Upstream {
             let url = &self.public_url;
             config += &format!(
                 "[[upstream]]\nurl = {url:?}\npublic-keys = [{:?}]\n",
@@ -124,9 +128,9 @@ impl Home<'_> {
             .time_into(&client.substituter(&urls).trusting(&keys))
     }
 
-    fn fetch(&self) -> Fetch<'_> {
-        Fetch {
-            nix: Nix::selected().unwrap_or(Nix::Newer),
+    fn fetch(&self) -> TimedNixFetch<'_> {
+        TimedNixFetch {
+            nix: NixVersion::selected().unwrap_or(NixVersion::Newer),
             root: &self.origin.root,
             link: self.link,
         }
@@ -146,7 +150,7 @@ fn packages(version: &str, percent: usize) -> impl Iterator<Item = (String, Vec<
     })
 }
 
-fn install_old(store: &NixClient, key: &KeyPair) {
+fn install_old(store: &NixClient, key: &NixKeyPair) {
     for (name, bytes) in packages("1.0", 0) {
         store.sign(&store.add_file(&name, &bytes), key);
     }

@@ -3,11 +3,11 @@
 use std::env;
 use std::time::Duration;
 
-use super::case::Route;
-use super::fetch::Nix;
-use crate::bench::{Row, progress};
-use crate::link::{Line, Link};
-use crate::packages::{Packages, Realisation};
+use super::case::FetchRoute;
+use super::fetch::NixVersion;
+use crate::bench::{ResultRow, progress};
+use crate::link::{LineConditions, TwoHostLink};
+use crate::packages::{BuildablePackages, RealiseResult};
 use crate::program;
 use crate::sys::{env_number, in_parallel};
 
@@ -25,9 +25,9 @@ const LINES: [(f64, u64, u64); 9] = [
 ];
 
 /// Rows for builds, time and bytes, for each line and route.
-pub(in crate::bench) fn lines() -> Vec<Row> {
-    program::be_patient();
-    let (slow, fast): (Vec<Line>, Vec<Line>) = selected()
+pub(in crate::bench) fn lines() -> Vec<ResultRow> {
+    program::use_long_timeout();
+    let (slow, fast): (Vec<LineConditions>, Vec<LineConditions>) = selected()
         .into_iter()
         .partition(|line| line.mbit <= PARALLEL_MBIT_MAX || line.loss_percent > 0);
     let mut rows = in_parallel(0..slow.len(), |number| measure(slow[number])).concat();
@@ -36,10 +36,10 @@ pub(in crate::bench) fn lines() -> Vec<Row> {
 }
 
 /// Each variable replaces its column of the table.
-fn selected() -> Vec<Line> {
+fn selected() -> Vec<LineConditions> {
     let mut lines = Vec::new();
     for (mbit, millis, loss_percent) in LINES {
-        let line = Line {
+        let line = LineConditions {
             mbit: env::var("ATTIC_NODE_BENCH_MBIT")
                 .map_or(mbit, |text| text.parse().expect("a rate in Mbit/s")),
             round_trip: Duration::from_millis(env_number("ATTIC_NODE_BENCH_RTT_MS", millis)),
@@ -53,7 +53,7 @@ fn selected() -> Vec<Line> {
 }
 
 /// Each fetch gets a new link, so that none inherits packets or TCP's estimates.
-fn measure(line: Line) -> Vec<Row> {
+fn measure(line: LineConditions) -> Vec<ResultRow> {
     let is_lossy = line.loss_percent > 0;
     let len_max = if is_lossy {
         LOSSY_CLOSURE_LEN_MAX
@@ -61,8 +61,13 @@ fn measure(line: Line) -> Vec<Row> {
         CLOSURE_LEN_MAX
     };
     let len = (line.bytes_per_second() * TRANSFER_SECONDS).min(len_max);
-    let packages = Packages::build(len, Nix::selected().unwrap_or(Nix::Newer).nix_store());
-    let link = || Link::behind(line);
+    let packages = BuildablePackages::build(
+        len,
+        NixVersion::selected()
+            .unwrap_or(NixVersion::Newer)
+            .nix_store(),
+    );
+    let link = || TwoHostLink::behind(line);
     progress(&format!("{line}, from nginx"));
     let nginx = packages.realise_from_nginx(&link());
     assert!(fetched_all(&nginx), "{line}: {}", nginx.outcome);
@@ -70,11 +75,11 @@ fn measure(line: Line) -> Vec<Row> {
     let http_1 = is_lossy.then(|| packages.realise_over_http_1(&link()));
 
     let mut rows = Vec::new();
-    let mut add = |source: &str, ours: Realisation| {
+    let mut add = |source: &str, ours: RealiseResult| {
         let what = format!("{line}, from {source}");
         rows.extend(compare(&what, &ours, &nginx));
         if let Some(http_1) = &http_1 {
-            let time = Row::new(
+            let time = ResultRow::new(
                 format!("{what}: time against HTTP/1.1"),
                 ours.time.as_secs_f64(),
                 "s",
@@ -82,25 +87,25 @@ fn measure(line: Line) -> Vec<Row> {
             rows.push(time.against("nginx", http_1.time.as_secs_f64()));
         }
     };
-    let routes = Route::selected();
-    if routes.contains(&Route::Cache) {
+    let routes = FetchRoute::selected();
+    if routes.contains(&FetchRoute::Cache) {
         add("a cache", packages.realise_from_cache(&link()));
     }
-    if routes.contains(&Route::Store) {
+    if routes.contains(&FetchRoute::Store) {
         add("a Nix store", packages.realise_from_nix_store(&link()));
     }
     rows
 }
 
-fn compare(what: &str, ours: &Realisation, nginx: &Realisation) -> Vec<Row> {
+fn compare(what: &str, ours: &RealiseResult, nginx: &RealiseResult) -> Vec<ResultRow> {
     progress(&format!(
         "{what}: {:.1?}, nginx {:.1?}",
         ours.time, nginx.time
     ));
-    let built = Row::new(format!("{what}: built"), ours.built() as f64, "paths").at_most(0.0);
-    let time = Row::new(format!("{what}: time"), ours.time.as_secs_f64(), "s")
+    let built = ResultRow::new(format!("{what}: built"), ours.built() as f64, "paths").at_most(0.0);
+    let time = ResultRow::new(format!("{what}: time"), ours.time.as_secs_f64(), "s")
         .against("nginx", nginx.time.as_secs_f64());
-    let bytes = Row::new(format!("{what}: bytes"), ours.bytes as f64 / 1e6, "MB")
+    let bytes = ResultRow::new(format!("{what}: bytes"), ours.bytes as f64 / 1e6, "MB")
         .against("nginx", nginx.bytes as f64 / 1e6);
     if fetched_all(ours) {
         return vec![built, time.at_most(RATIO_MAX), bytes.at_most(RATIO_MAX)];
@@ -108,13 +113,13 @@ fn compare(what: &str, ours: &Realisation, nginx: &Realisation) -> Vec<Row> {
     progress(&format!("the receiver's log:\n{}", ours.log));
     if !ours.outcome.status.success() {
         progress(&ours.outcome.to_string());
-        return vec![Row::new(format!("{what}: Nix failed"), 1.0, "").at_most(0.0)];
+        return vec![ResultRow::new(format!("{what}: Nix failed"), 1.0, "").at_most(0.0)];
     }
     // These packages build faster than they download, so good ratios would mean nothing.
     vec![built, time, bytes]
 }
 
-fn fetched_all(realisation: &Realisation) -> bool {
+fn fetched_all(realisation: &RealiseResult) -> bool {
     realisation.outcome.status.success() && realisation.built() == 0
 }
 

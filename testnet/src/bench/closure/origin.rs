@@ -5,40 +5,40 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 use crate::bench::progress;
-use crate::corpus::Closure;
-use crate::nix::{KeyPair, NixClient};
+use crate::corpus::CorpusClosure;
+use crate::nix::{NixClient, NixKeyPair};
 use crate::sys::temp_dir;
 
 /// Copies of a corpus, deleted when dropped.
-pub(super) struct Origin {
+pub(super) struct SignedCorpus {
     pub(super) root: String,
     pub(super) path_count: usize,
     /// Stands for the key of cache.nixos.org.
-    pub(super) key: KeyPair,
+    pub(super) key: NixKeyPair,
     /// Holds the corpus and nothing else.
     pub(super) store: NixClient,
     caches: TempDir,
 }
 
-impl Origin {
-    pub(super) fn of(corpus: &str) -> Origin {
-        Origin::signed_by(corpus, "public-1")
+impl SignedCorpus {
+    pub(super) fn from_corpus(corpus: &str) -> SignedCorpus {
+        SignedCorpus::signed_by(corpus, "public-1")
     }
 
-    pub(super) fn signed_by(corpus: &str, key_name: &str) -> Origin {
+    pub(super) fn signed_by(corpus: &str, key_name: &str) -> SignedCorpus {
         progress(&format!("copy and sign {corpus}"));
-        let root = Closure::load(corpus).root;
-        let key = KeyPair::generate(key_name);
+        let root = CorpusClosure::load(corpus).root;
+        let key = NixKeyPair::generate(key_name);
         let store = NixClient::empty();
         install_signed(&store, &root, &key);
-        Origin::new(root, key, store)
+        SignedCorpus::new(root, key, store)
     }
 
     /// One path for each name and contents, below a root that refers to them all.
-    pub(super) fn of_files(
+    pub(super) fn from_files(
         files: impl Iterator<Item = (String, Vec<u8>)>,
         key_name: &str,
-    ) -> Origin {
+    ) -> SignedCorpus {
         let store = NixClient::empty();
         let paths: Vec<String> = files
             .map(|(name, bytes)| store.add_file(&name, &bytes))
@@ -51,13 +51,13 @@ impl Origin {
             &["--eval", "--read-write-mode", "--expr", &list],
         );
         let root = printed.stdout.trim().trim_matches('"').to_owned();
-        let key = KeyPair::generate(key_name);
+        let key = NixKeyPair::generate(key_name);
         store.sign_closure(&root, &key);
-        Origin::new(root, key, store)
+        SignedCorpus::new(root, key, store)
     }
 
-    fn new(root: String, key: KeyPair, store: NixClient) -> Origin {
-        Origin {
+    fn new(root: String, key: NixKeyPair, store: NixClient) -> SignedCorpus {
+        SignedCorpus {
             path_count: store.query("--requisites", &[&root]).len(),
             root,
             key,
@@ -78,7 +78,7 @@ impl Origin {
 }
 
 /// Copies a closure from this machine's Nix store into another, and signs it there.
-pub(super) fn install_signed(store: &NixClient, root: &str, key: &KeyPair) {
+pub(super) fn install_signed(store: &NixClient, root: &str, key: &NixKeyPair) {
     store.run_ok(
         "nix",
         &["copy", "--no-check-sigs", "--from", "local?root=/", root],

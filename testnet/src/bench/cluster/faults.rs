@@ -3,27 +3,27 @@
 use rustix::process::{Signal, kill_process};
 
 use super::{
-    QUARTER_GIGABIT, Row, download, median, nar, paths, percentile_99, progress, spread_to,
+    QUARTER_GIGABIT, ResultRow, download, median, nar, paths, percentile_99, progress, spread_to,
 };
 use crate::bench::timed;
-use crate::cluster::{Cluster, ONE_COPY};
+use crate::cluster::{ONE_COPY, ProcessCluster};
 use crate::http::Request;
 use crate::seed::TestRng;
 
 /// Node 4 fetches what nodes 0 to 3 hold.
-struct Holders {
-    cluster: Cluster,
+struct FourHolderCluster {
+    cluster: ProcessCluster,
     paths: std::vec::IntoIter<String>,
 }
 
-impl Holders {
-    fn new(name: &str, count: usize, len: u64) -> Holders {
-        let cluster = Cluster::joined_with_config(5, ONE_COPY);
+impl FourHolderCluster {
+    fn new(name: &str, count: usize, len: u64) -> FourHolderCluster {
+        let cluster = ProcessCluster::joined_with_config(5, ONE_COPY);
         progress("push to one node of five");
         let paths = paths(name, count, len);
         cluster[0].push(&paths).succeeds();
         spread_to(&cluster, &[1, 2, 3], &paths);
-        Holders {
+        FourHolderCluster {
             cluster,
             paths: paths.into_iter(),
         }
@@ -49,10 +49,10 @@ impl Holders {
 }
 
 /// One of four sources is stopped in the middle of a NAR.
-pub(super) fn stalled(repeat: u32) -> Vec<Row> {
+pub(super) fn stalled(repeat: u32) -> Vec<ResultRow> {
     const LEN: u64 = 48 << 20;
     let rounds = repeat as usize * 3;
-    let mut holders = Holders::new("stalled", rounds * 3, LEN);
+    let mut holders = FourHolderCluster::new("stalled", rounds * 3, LEN);
     for host in 0..4 {
         holders.cluster.network().limit(host, Some(QUARTER_GIGABIT));
     }
@@ -77,17 +77,17 @@ pub(super) fn stalled(repeat: u32) -> Vec<Row> {
     let hedged = percentile_99(hedged) * 100.0;
     let what = "one of four sources stopped in mid-transfer, added (p99)";
     vec![
-        Row::new(what, added, "ms").at_most(300.0),
-        Row::new("… by which healthy transfers differ (p99)", spread, "ms"),
-        Row::new("… asked for twice, of all bytes (p99)", hedged, "%").at_most(3.0),
+        ResultRow::new(what, added, "ms").at_most(300.0),
+        ResultRow::new("… by which healthy transfers differ (p99)", spread, "ms"),
+        ResultRow::new("… asked for twice, of all bytes (p99)", hedged, "%").at_most(3.0),
     ]
 }
 
 /// Half of the peers silently drop all traffic while their connections stay open.
-pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
+pub(super) fn black_holed(repeat: u32) -> Vec<ResultRow> {
     const LEN: u64 = 24 << 20;
     let rounds = repeat as usize * 2;
-    let mut holders = Holders::new("black-holed", rounds * 3, LEN);
+    let mut holders = FourHolderCluster::new("black-holed", rounds * 3, LEN);
     // Limit the receiver, so losing peers costs responses but no bandwidth.
     holders.cluster.network().limit(4, Some(QUARTER_GIGABIT));
     let mut seed = TestRng::new(1);
@@ -108,15 +108,15 @@ pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
     }
     let [usual, partitioned, miss] = [healthy, partitioned, misses].map(percentile_99);
     let what = "NAR while half of the peers are black holes (p99)";
-    let slowed = Row::new(what, partitioned, "s");
+    let slowed = ResultRow::new(what, partitioned, "s");
     vec![
         slowed.against("all of them (p99)", usual).at_most(2.0),
-        Row::new("… narinfo that nobody has (p99)", miss, "ms").at_most(DEADLINE_MS),
+        ResultRow::new("… narinfo that nobody has (p99)", miss, "ms").at_most(DEADLINE_MS),
     ]
 }
 
 /// Milliseconds until node 4 returns 404 for an unknown path.
-fn miss(cluster: &Cluster, seed: &mut TestRng) -> f64 {
+fn miss(cluster: &ProcessCluster, seed: &mut TestRng) -> f64 {
     let hash = attic_store::nixbase32::encode(&seed.bytes(20));
     let request = Request::narinfo("main", &hash);
     let mut client = cluster[4].connect();

@@ -1,19 +1,19 @@
 //! Measures substitution from the Nix stores of members.
 
-use super::{GIGABIT, Nar, Row, download, median, progress};
+use super::{GIGABIT, ResultRow, ServedNar, download, median, progress};
 use crate::bench::timed;
 use crate::http::Request;
-use crate::nginx::Nginx;
+use crate::nginx::NginxServer;
 use crate::nix::NixClient;
 use crate::seed::TestRng;
 use crate::sharing::SharingCluster;
 use crate::sys::temp_dir;
 
-pub(in crate::bench) fn sharing(repeat: u32) -> Vec<Row> {
+pub(in crate::bench) fn sharing(repeat: u32) -> Vec<ResultRow> {
     vec![copy(repeat), sleep(repeat), miss(repeat)]
 }
 
-fn copy(repeat: u32) -> Row {
+fn copy(repeat: u32) -> ResultRow {
     progress("a path of 1 GB that does not compress");
     let mut sharing = SharingCluster::new(&["", ""]);
     let path = sharing.install(&[0], "large", &TestRng::new(1).bytes(1_000_000_000));
@@ -24,8 +24,8 @@ fn copy(repeat: u32) -> Row {
     (0..2).for_each(|host| network.limit(host, Some(GIGABIT)));
     let address = network.address(0);
     let nginx = network
-        .place(0)
-        .enter(|| Nginx::serve_at(address, files.path()));
+        .netns(0)
+        .enter(|| NginxServer::serve_at(address, files.path()));
     let mut ours = Vec::new();
     let mut theirs = Vec::new();
     for _ in 0..repeat {
@@ -42,16 +42,16 @@ fn copy(repeat: u32) -> Row {
         }
     }
     let what = "nix copy of 1 GB from a member's store, 1 Gbit/s";
-    let row = Row::new(what, median(ours), "s");
+    let row = ResultRow::new(what, median(ours), "s");
     row.against("nginx", median(theirs)).at_most(1.3)
 }
 
-fn sleep(repeat: u32) -> Row {
+fn sleep(repeat: u32) -> ResultRow {
     const LEN: usize = 128 << 20;
     let mut sharing = SharingCluster::new(&["", "", ""]);
     let path = sharing.install(&[0, 1], "large", &TestRng::new(2).bytes(LEN));
     sharing.nodes.network().limit(2, Some(GIGABIT));
-    let nar = Nar {
+    let nar = ServedNar {
         target: sharing.await_offer(2, 2, &path),
         len: LEN as u64,
     };
@@ -63,11 +63,11 @@ fn sleep(repeat: u32) -> Row {
         asleep - download(nodes, 2, &nar, || ())
     };
     let delay = median((0..repeat).map(cost).collect());
-    Row::new("delay when one of two sources sleeps halfway", delay, "s").at_most(1.0)
+    ResultRow::new("delay when one of two sources sleeps halfway", delay, "s").at_most(1.0)
 }
 
 /// Two nodes of one cluster take turns, of which only the first uses filters.
-fn miss(repeat: u32) -> Row {
+fn miss(repeat: u32) -> ResultRow {
     let sharing = SharingCluster::new(&["", "", "take = false"]);
     sharing.await_offer(1, 1, &sharing.install(&[0], "small", b"small"));
     let mut clients = [1, 2].map(|node| (sharing.nodes[node].connect(), Vec::new()));
@@ -79,6 +79,6 @@ fn miss(repeat: u32) -> Row {
         }
     }
     let [with, without] = clients.map(|(_, times)| median(times));
-    let row = Row::new("a miss", with, "µs");
+    let row = ResultRow::new("a miss", with, "µs");
     row.against("without filters", without).at_most(1.05)
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::seed::TestRng;
-use crate::upload::Upload;
+use crate::upload::SyntheticUpload;
 
 /// Paths of 1 kB in families of a hundred, each with up to five references within its family.
 /// Returns [`SAMPLES`] of them, and last the one that was written last.
@@ -17,7 +17,7 @@ pub(super) fn write_cache(dir: &Path, count: usize) -> Vec<String> {
         if number % 100 == 0 {
             family.clear();
         }
-        let mut path = Upload::random(&mut seed, &format!("package{number}-1.0"), 900);
+        let mut path = SyntheticUpload::random(&mut seed, &format!("package{number}-1.0"), 900);
         let chosen = seed.bytes(family.len().min(5)).into_iter();
         path.references = chosen
             .map(|byte| family[usize::from(byte) % family.len()].clone())

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use clap::{Parser, ValueEnum};
-use testnet::bench::{self, Subject, locators};
+use testnet::bench::{self, Benchmark, locators};
 
 use super::output::print;
 
@@ -13,7 +13,7 @@ use super::output::print;
 pub(crate) struct BenchArgs {
     /// Benchmarks to run
     #[arg(value_enum, required = true)]
-    subjects: Vec<Subject>,
+    subjects: Vec<Benchmark>,
     /// Repetitions of each measurement; the median counts
     #[arg(long, default_value = "3", value_parser = clap::value_parser!(u32).range(1..))]
     repeat: u32,
@@ -26,13 +26,13 @@ pub(crate) struct BenchArgs {
 pub(crate) struct LocatorsArgs {
     /// Step to run
     #[arg(value_enum)]
-    step: Step,
+    step: LocatorsStep,
     /// Directory of the table
     dir: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Step {
+enum LocatorsStep {
     Fill,
     Read,
 }
@@ -47,7 +47,7 @@ pub(crate) fn measure(args: &BenchArgs) -> Result<(), Box<dyn Error>> {
 
 pub(crate) fn locators_step(args: &LocatorsArgs) {
     match args.step {
-        Step::Fill => locators::fill(&args.dir),
-        Step::Read => print(locators::read(&args.dir)),
+        LocatorsStep::Fill => locators::fill(&args.dir),
+        LocatorsStep::Read => print(locators::read(&args.dir)),
     }
 }

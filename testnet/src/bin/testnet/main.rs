@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use testnet::adversary::{self, AdversaryArgs};
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::spawn_blocking;
@@ -22,13 +22,13 @@ mod sim;
 
 /// Tools around a real attic-node
 #[derive(Debug, Parser)]
-struct Args {
+struct TestnetArgs {
     #[command(subcommand)]
-    verb: Verb,
+    verb: TestnetCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum TestnetCommand {
     /// Start a cluster of real nodes, show where they are, and keep it until ^C
     ///
     /// As root, each node gets a network namespace, otherwise a loopback address. All data is
@@ -67,7 +67,7 @@ enum Verb {
 }
 
 fn main() -> ExitCode {
-    match run(Args::parse().verb) {
+    match run(TestnetArgs::parse().verb) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -78,18 +78,18 @@ fn main() -> ExitCode {
 }
 
 /// Returns whether all simulated runs passed, if there were any.
-fn run(verb: Verb) -> Result<bool, Box<dyn Error>> {
-    match verb {
-        Verb::Up { nodes } => Runtime::new()?.block_on(up(nodes.into()))?,
+fn run(subcommand: TestnetCommand) -> Result<bool, Box<dyn Error>> {
+    match subcommand {
+        TestnetCommand::Up { nodes } => Runtime::new()?.block_on(up(nodes.into()))?,
         #[cfg(feature = "sim")]
-        Verb::Sim(args) => return Ok(sim::simulate(&args)?),
+        TestnetCommand::Sim(args) => return Ok(sim::simulate(&args)?),
         #[cfg(feature = "sim")]
-        Verb::Collection(args) => return Ok(sim::collect(&args)?),
+        TestnetCommand::Collection(args) => return Ok(sim::collect(&args)?),
         #[cfg(feature = "bench")]
-        Verb::Bench(args) => bench::measure(&args)?,
-        Verb::Adversary(args) => Runtime::new()?.block_on(adversary::run(args))?,
+        TestnetCommand::Bench(args) => bench::measure(&args)?,
+        TestnetCommand::Adversary(args) => Runtime::new()?.block_on(adversary::run(args))?,
         #[cfg(feature = "bench")]
-        Verb::Locators(args) => bench::locators_step(&args),
+        TestnetCommand::Locators(args) => bench::locators_step(&args),
     }
     Ok(true)
 }
@@ -98,7 +98,7 @@ async fn up(nodes: usize) -> io::Result<()> {
     // Caught from the beginning: an interrupted start is cleaned up as well.
     let mut interrupted = signal(SignalKind::interrupt())?;
     let mut terminated = signal(SignalKind::terminate())?;
-    let cluster = spawn_blocking(move || Cluster::joined(nodes)).await?;
+    let cluster = spawn_blocking(move || ProcessCluster::joined(nodes)).await?;
     print(cluster.table());
     tokio::select! {
         _ = interrupted.recv() => Ok(()),

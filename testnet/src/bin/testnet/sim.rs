@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use testnet_sim::collection::{self, Counts, Setting};
-use testnet_sim::{Mutant, Options, Scale, Scenario, report};
+use testnet_sim::collection::{self, EventCounts, FaultProfile};
+use testnet_sim::{Mutant, RunOptions, RunScale, Scenario, report};
 
 use super::output::print;
 
@@ -24,7 +24,7 @@ pub(crate) struct SimArgs {
     seeds: u64,
     /// Scenario size
     #[arg(long, value_enum, default_value = "full")]
-    size: Scale,
+    size: RunScale,
     /// Inject this bug into all nodes
     #[arg(long, value_enum)]
     mutant: Option<Mutant>,
@@ -61,13 +61,13 @@ pub(crate) fn simulate(args: &SimArgs) -> Result<bool, String> {
         "all" => Scenario::all()?,
         name => vec![Scenario::load(name)?],
     };
-    let options = Options {
+    let options = RunOptions {
         seed: args.seed,
         scale: args.size,
         nodes: args.nodes.map(usize::from),
         mutant: args.mutant,
     };
-    let threads = args.threads.unwrap_or_else(testnet_sim::threads);
+    let threads = args.threads.unwrap_or_else(testnet_sim::thread_count);
     let mut good = true;
     for scenario in &scenarios {
         let outcomes = testnet_sim::run_seeds(scenario, &options, args.seeds, threads);
@@ -75,7 +75,7 @@ pub(crate) fn simulate(args: &SimArgs) -> Result<bool, String> {
         eprint!("{}", report::failures(&outcomes));
         let written = report::write(&args.out, scenario, &outcomes);
         written.map_err(|error| format!("write {}: {error}", args.out.display()))?;
-        good &= outcomes.iter().all(testnet_sim::Outcome::is_good);
+        good &= outcomes.iter().all(testnet_sim::RunOutcome::is_good);
     }
     Ok(good)
 }
@@ -85,12 +85,12 @@ pub(crate) fn collect(args: &CollectionArgs) -> Result<bool, String> {
     let settings = match args.setting.as_str() {
         "all" => collection::SETTINGS.to_vec(),
         name => {
-            let named = Setting::named(name);
+            let named = FaultProfile::named(name);
             let names = collection::SETTINGS.map(|setting| setting.name).join(", ");
             vec![named.ok_or_else(|| format!("there is no setting {name}, but {names}"))?]
         }
     };
-    let threads = args.threads.unwrap_or_else(testnet_sim::threads);
+    let threads = args.threads.unwrap_or_else(testnet_sim::thread_count);
     let mut good = true;
     for setting in &settings {
         let name = setting.name;
@@ -104,7 +104,7 @@ pub(crate) fn collect(args: &CollectionArgs) -> Result<bool, String> {
                 eprintln!("{violation}; repeat with collection --setting {name} --seed {seed}");
             }
         }
-        let counts = Counts::sum(outcomes.iter().map(|outcome| outcome.counts));
+        let counts = EventCounts::sum(outcomes.iter().map(|outcome| outcome.counts));
         let all = outcomes.len();
         print(format!("{name}: {all} schedules, {bad} bad; {counts}"));
         good &= bad == 0;

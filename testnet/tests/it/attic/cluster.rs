@@ -1,24 +1,24 @@
 //! An attic token grants the same access on every node that has the key.
 
-use testnet::attic::{AtticError, CacheConfig, CreateCache};
-use testnet::cluster::Cluster;
+use testnet::attic::{AtticError, CacheConfig, CreateCacheRequest};
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
-use testnet::jwt::{Claims, RsaFile, TokenKey};
+use testnet::jwt::{AtticTokenClaims, RsaKeyFormat, TokenSigningKey};
 use testnet::program::until;
 
-use super::{accepting, fetches, path, realise, refused, use_cache, user};
+use super::{assert_fetches, assert_refused, config_accepting, path, realise, use_cache, user};
 
 /// Nix reads a path pushed with attic's protocol from another node with the same token. Another
 /// tenant's token is refused.
 #[test]
 fn a_private_path_is_read_from_another_node_with_the_same_token() {
-    let key = TokenKey::rs256(RsaFile::Private);
-    let cluster = Cluster::joined_with_config(2, &accepting(&[&key]));
+    let key = TokenSigningKey::rs256(RsaKeyFormat::Private);
+    let cluster = ProcessCluster::joined_with_config(2, &config_accepting(&[&key]));
     let rights = "r w cc cr cq cd";
     let [token, neighbour] = ["customer-a", "customer-b"]
-        .map(|name| key.sign(&Claims::new(name).allow(&format!("{name}-*"), rights)));
+        .map(|name| key.sign(&AtticTokenClaims::new(name).allow(&format!("{name}-*"), rights)));
     let here = user(&cluster[0], Some(&token));
-    here.create("customer-a-1", &CreateCache::default())
+    here.create("customer-a-1", &CreateCacheRequest::default())
         .expect("made");
     cluster.wait_writable(1, "customer-a-1");
     let path = path("privacy-attic");
@@ -33,14 +33,14 @@ fn a_private_path_is_read_from_another_node_with_the_same_token() {
 
     let there = user(&cluster[1], Some(&token));
     use_cache(&there, &cluster[1], "customer-a-1");
-    fetches(&there, &cluster[1], &[&path]);
+    assert_fetches(&there, &cluster[1], &[&path]);
     let again = there.push("customer-a-1", &[&path]).expect("asked");
     assert_eq!((again.uploaded.len(), again.already_cached), (0, 1));
 
     let stranger = user(&cluster[1], Some(&neighbour));
     for cache in ["customer-a-1", "customer-a-2"] {
-        refused(stranger.info(cache), 401, "Unauthorized");
-        refused(stranger.push(cache, &[&path]), 401, "Unauthorized");
+        assert_refused(stranger.info(cache), 401, "Unauthorized");
+        assert_refused(stranger.push(cache, &[&path]), 401, "Unauthorized");
         assert_eq!(status(cache, &neighbour), 404);
     }
     // An authorized user's configuration with an unauthorized token.
@@ -58,25 +58,25 @@ fn a_private_path_is_read_from_another_node_with_the_same_token() {
 /// visibility is fixed.
 #[test]
 fn a_cluster_cache_is_managed_by_its_creator() {
-    let key = TokenKey::rs256(RsaFile::Private);
-    let cluster = Cluster::joined_with_config(2, &accepting(&[&key]));
-    let token = key.sign(&Claims::all("root"));
+    let key = TokenSigningKey::rs256(RsaKeyFormat::Private);
+    let cluster = ProcessCluster::joined_with_config(2, &config_accepting(&[&key]));
+    let token = key.sign(&AtticTokenClaims::all("root"));
     let [here, there] = [0, 1].map(|node| user(&cluster[node], Some(&token)));
     let visible = |is_public| CacheConfig {
         is_public: Some(is_public),
         ..CacheConfig::default()
     };
     for (cache, is_public) in [("closed", false), ("open", true)] {
-        let create = CreateCache {
+        let create = CreateCacheRequest {
             is_public,
-            ..CreateCache::default()
+            ..CreateCacheRequest::default()
         };
         here.create(cache, &create).expect("made");
         cluster.wait_writable(1, cache);
         let change = visible(!is_public);
-        refused(there.configure(cache, change.clone()), 403, "AccessError");
-        refused(there.destroy(cache), 403, "AccessError");
-        refused(here.configure(cache, change), 409, "Conflict");
+        assert_refused(there.configure(cache, change.clone()), 403, "AccessError");
+        assert_refused(there.destroy(cache), 403, "AccessError");
+        assert_refused(here.configure(cache, change), 409, "Conflict");
         here.destroy(cache).expect("destroyed");
         until("the other node to lose it", || {
             let output = there.info(cache);

@@ -2,17 +2,17 @@
 
 use std::io::{self, Read};
 
-use testnet::attic::{Api, AtticError, NarInfo, Uploaded};
+use testnet::attic::{AtticApiClient, AtticError, UploadNarInfo, UploadResult};
 use testnet::http::Request;
-use testnet::jwt::Claims;
+use testnet::jwt::AtticTokenClaims;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
-use super::Server;
+use super::TokenAcceptingNode;
 
 /// The metadata that attic's client would send for this path.
-pub(super) fn info_of(upload: &Upload, cache: &str) -> NarInfo {
-    NarInfo {
+pub(super) fn info_of(upload: &SyntheticUpload, cache: &str) -> UploadNarInfo {
+    UploadNarInfo {
         cache: cache.to_owned(),
         store_path_hash: upload.hash.clone(),
         store_path: upload.path(),
@@ -26,20 +26,24 @@ pub(super) fn info_of(upload: &Upload, cache: &str) -> NarInfo {
     }
 }
 
-fn api(server: &Server) -> Api {
+fn api(server: &TokenAcceptingNode) -> AtticApiClient {
     let endpoint = format!("http://{}", server.node.address());
-    let token = server.key.sign(&Claims::all("root"));
-    Api::new(&endpoint, Some(&token)).expect("a URL")
+    let token = server.key.sign(&AtticTokenClaims::all("root"));
+    AtticApiClient::new(&endpoint, Some(&token)).expect("a URL")
 }
 
-pub(super) fn put(server: &Server, info: &NarInfo, nar: &[u8]) -> Result<Uploaded, AtticError> {
+pub(super) fn put(
+    server: &TokenAcceptingNode,
+    info: &UploadNarInfo,
+    nar: &[u8],
+) -> Result<UploadResult, AtticError> {
     api(server).upload_path(info, nar, false)
 }
 
 /// Status of a narinfo request with all permissions.
-fn status(server: &Server, path: &str) -> u16 {
+fn status(server: &TokenAcceptingNode, path: &str) -> u16 {
     let narinfo = Request::narinfo("test", path);
-    server.status(narinfo, &Claims::all("root"))
+    server.status(narinfo, &AtticTokenClaims::all("root"))
 }
 
 /// A reader that fails midway, like a killed client.
@@ -56,13 +60,13 @@ impl Read for FailingReader<'_> {
 
 #[test]
 fn a_nar_that_contradicts_its_metadata_is_refused() {
-    let server = &Server::start();
+    let server = &TokenAcceptingNode::start();
     server.create(&["test"]);
     let mut seed = TestRng::for_test("compat_lies");
-    let upload = Upload::random(&mut seed, "lie", 300_000);
-    let other = Upload::random(&mut seed, "other", 300_000);
+    let upload = SyntheticUpload::random(&mut seed, "lie", 300_000);
+    let other = SyntheticUpload::random(&mut seed, "other", 300_000);
     let info = info_of(&upload, "test");
-    let with = |change: &dyn Fn(&mut NarInfo)| {
+    let with = |change: &dyn Fn(&mut UploadNarInfo)| {
         let mut info = info.clone();
         change(&mut info);
         info
@@ -72,7 +76,7 @@ fn a_nar_that_contradicts_its_metadata_is_refused() {
     let foreign_hash = with(&|info| info.store_path_hash.clone_from(&other.hash));
     let half_hash = with(&|info| info.nar_hash.truncate(40));
     let bad_reference = with(&|info| info.references.push("../x".to_owned()));
-    let rows: [(&str, NarInfo, &[u8]); 9] = [
+    let rows: [(&str, UploadNarInfo, &[u8]); 9] = [
         ("another NAR", info.clone(), &other.nar),
         ("a NAR cut short", info.clone(), &nar[..nar.len() / 2]),
         ("a NAR with more behind it", info.clone(), &longer),
@@ -89,7 +93,7 @@ fn a_nar_that_contradicts_its_metadata_is_refused() {
                 assert_eq!((status, refusal.code), (400, 400), "{what}: {refusal:?}");
                 assert_eq!(refusal.error, "RequestError", "{what}: {refusal:?}");
             }
-            answer => panic!("{what}: {answer:?}"),
+            response => panic!("{what}: {response:?}"),
         }
         for path in [&upload, &other] {
             assert_eq!(status(server, &path.path()), 404, "{what}");
@@ -102,9 +106,9 @@ fn a_nar_that_contradicts_its_metadata_is_refused() {
 /// An aborted upload leaves nothing visible and does not block a retry.
 #[test]
 fn an_upload_that_breaks_off_leaves_nothing() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     server.create(&["test"]);
-    let upload = Upload::random(&mut TestRng::for_test("compat_cut"), "cut", 2_000_000);
+    let upload = SyntheticUpload::random(&mut TestRng::for_test("compat_cut"), "cut", 2_000_000);
     let api = api(&server);
     let info = info_of(&upload, "test");
     for len in [0, 100_000, upload.nar.len()] {
@@ -115,19 +119,19 @@ fn an_upload_that_breaks_off_leaves_nothing() {
             assert_eq!(status(&server, &upload.path()), 404, "{len} bytes");
         }
     }
-    let whole = api.upload_path(&info, &*upload.nar, true);
-    whole.expect("it can be sent again");
+    let complete = api.upload_path(&info, &*upload.nar, true);
+    complete.expect("it can be sent again");
     assert_eq!(status(&server, &upload.path()), 200);
 }
 
 /// The narinfo has the uploaded references and the cache's signature.
 #[test]
 fn a_narinfo_matches_the_upload() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     server.create(&["test"]);
     let mut seed = TestRng::for_test("compat_narinfo");
-    let below = Upload::random(&mut seed, "below", 1000);
-    let mut upload = Upload::random(&mut seed, "above", 1000);
+    let below = SyntheticUpload::random(&mut seed, "below", 1000);
+    let mut upload = SyntheticUpload::random(&mut seed, "above", 1000);
     upload.references = vec![upload.base_name(), below.base_name()];
     upload.references.sort();
     let uploaded = put(&server, &info_of(&upload, "test"), &upload.nar);
@@ -135,7 +139,7 @@ fn a_narinfo_matches_the_upload() {
     let narinfo = Request::get(&upload.narinfo_target("test"));
     let narinfo = server
         .node
-        .send(narinfo.token(&server.key.sign(&Claims::all("root"))));
+        .send(narinfo.token(&server.key.sign(&AtticTokenClaims::all("root"))));
     let fields = narinfo.fields();
     assert_eq!(fields["StorePath"], upload.path());
     assert_eq!(fields["NarHash"], upload.nar_hash().to_string());

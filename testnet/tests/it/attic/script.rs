@@ -1,45 +1,52 @@
 //! Attic's own integration test, and other behaviour visible to its users.
 
 use testnet::attic::{
-    CacheConfig, CreateCache, KeypairConfig, Push, Pushed, RetentionPeriod, UploadedKind,
+    AtticPushOptions, AtticPushSummary, CacheConfig, CreateCacheRequest, KeypairConfig,
+    RetentionPeriod, UploadResultKind,
 };
-use testnet::jwt::Claims;
-use testnet::nix::{KeyPair, NixClient, built_path};
+use testnet::jwt::AtticTokenClaims;
+use testnet::nix::{NixClient, NixKeyPair, built_path};
 use testnet::program::{soon, until};
 use testnet::sys::hash_part;
 
-use super::{Server, config_request, fetches, path, realise, refused, use_cache};
+use super::{
+    TokenAcceptingNode, assert_fetches, assert_refused, config_request, path, realise, use_cache,
+};
 
-fn kinds(pushed: &Pushed) -> Vec<UploadedKind> {
+fn kinds(pushed: &AtticPushSummary) -> Vec<UploadResultKind> {
     pushed.uploaded.values().map(|path| path.kind).collect()
 }
 
 /// The subtests of attic's `integration-tests/basic`, one after the other.
 #[test]
 fn attics_own_script_passes() {
-    let server = &Server::start();
+    let server = &TokenAcceptingNode::start();
     let node = &server.node;
     let attic = server.root();
-    let readonly = server.key.sign(&Claims::new("reader").allow("test", "r"));
+    let readonly = server
+        .key
+        .sign(&AtticTokenClaims::new("reader").allow("test", "r"));
     attic
         .login("readonly", node, Some(&readonly))
         .expect("logged in");
     attic.login("anon", node, None).expect("logged in");
 
-    attic.create("test", &CreateCache::default()).expect("made");
+    attic
+        .create("test", &CreateCacheRequest::default())
+        .expect("made");
     let one = path("compat-one");
     attic.push("test", &[&one]).expect("pushed");
     use_cache(&attic, node, "readonly:test");
-    fetches(&attic, node, &[&one]);
+    assert_fetches(&attic, node, &[&one]);
 
-    refused(attic.push("readonly:test", &[&one]), 403, "AccessError");
-    refused(attic.push("anon:test", &[&one]), 401, "Unauthorized");
+    assert_refused(attic.push("readonly:test", &[&one]), 403, "AccessError");
+    assert_refused(attic.push("anon:test", &[&one]), 401, "Unauthorized");
 
     let many: Vec<String> = (0..10)
         .map(|number| path(&format!("compat-{number}")))
         .collect();
     attic.push("test", &many).expect("pushed");
-    fetches(&attic, node, &many);
+    assert_fetches(&attic, node, &many);
 
     let narinfo = format!("/test/{}.narinfo", hash_part(&one));
     let seen = || ["/test/nix-cache-info", &narinfo].map(|target| node.get(target).status);
@@ -68,54 +75,54 @@ fn attics_own_script_passes() {
         .expect("configured");
 
     let other = path("compat-preamble");
-    let push = Push {
+    let push = AtticPushOptions {
         force_preamble: true,
-        ..Push::default()
+        ..AtticPushOptions::default()
     };
     attic.push_as(&push, "test", &[&other]).expect("pushed");
-    fetches(&attic, node, &[&other]);
+    assert_fetches(&attic, node, &[&other]);
 
     attic.info("test").expect("it is there");
     attic.destroy("test").expect("destroyed");
-    refused(attic.info("test"), 404, "NoSuchCache");
+    assert_refused(attic.info("test"), 404, "NoSuchCache");
     assert_eq!(node.get("/test/nix-cache-info").status, 404);
 }
 
 /// A cached path is not sent again. A path in another cache is sent, but stored once.
 #[test]
-fn a_push_sends_what_the_cache_lacks() {
-    let server = Server::start();
+fn a_push_sends_only_missing_paths() {
+    let server = TokenAcceptingNode::start();
     server.create(&["one", "other"]);
     let attic = server.root();
     let path = path("compat-again");
     let first = attic.push("one", &[&path]).expect("pushed");
-    assert_eq!(kinds(&first), [UploadedKind::Uploaded]);
+    assert_eq!(kinds(&first), [UploadResultKind::Uploaded]);
     let again = attic.push("one", &[&path]).expect("pushed");
-    let nothing = Pushed {
+    let nothing = AtticPushSummary {
         already_cached: 1,
-        ..Pushed::default()
+        ..AtticPushSummary::default()
     };
     assert_eq!(again, nothing);
     let elsewhere = attic.push("other", &[&path]).expect("pushed");
-    assert_eq!(kinds(&elsewhere), [UploadedKind::Deduplicated]);
+    assert_eq!(kinds(&elsewhere), [UploadResultKind::Deduplicated]);
 }
 
 /// Attic's client can display the quota error.
 #[test]
 fn a_push_beyond_the_quota_is_refused() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     server.create(&["test"]);
     server
         .node
         .run_ok(&["cache", "configure", "test", "--quota", "100KB"]);
     let path = path("capacity-quota");
-    refused(server.root().push("test", &[&path]), 507, "QuotaReached");
+    assert_refused(server.root().push("test", &[&path]), 507, "QuotaReached");
 }
 
 /// Clients send a closure in any order, and put long reference lists in a preamble before the NAR.
 #[test]
 fn paths_may_arrive_before_their_references() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     server.create(&["test"]);
     let attic = server.root();
     let names = (0..70).map(|number| format!("compat-a-name-that-takes-some-room-{number}"));
@@ -125,39 +132,39 @@ fn paths_may_arrive_before_their_references() {
         .map(|file| format!("${{builtins.storePath {file}}}"))
         .collect();
     let top = built_path("compat-top", &format!("echo {} > $out", all.join(" ")));
-    let alone = Push {
+    let alone = AtticPushOptions {
         no_closure: true,
-        ..Push::default()
+        ..AtticPushOptions::default()
     };
     attic.push_as(&alone, "test", &[&top]).expect("pushed");
     let rest = attic.push("test", &[&top]).expect("pushed");
     assert_eq!((rest.uploaded.len(), rest.already_cached), (files.len(), 1));
     use_cache(&attic, &server.node, "test");
-    fetches(&attic, &server.node, &[&top]);
+    assert_fetches(&attic, &server.node, &[&top]);
 }
 
 /// Clients skip paths signed with one of the cache's upstream key names.
 #[test]
 fn paths_signed_upstream_are_skipped() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     let attic = server.root();
     let path = path("compat-upstream");
-    let key = KeyPair::generate("upstream-7");
+    let key = NixKeyPair::generate("upstream-7");
     NixClient::host().sign(&path, &key);
-    let cache = CreateCache {
+    let cache = CreateCacheRequest {
         upstream_cache_key_names: vec!["upstream-7".to_owned()],
-        ..CreateCache::default()
+        ..CreateCacheRequest::default()
     };
     attic.create("test", &cache).expect("made");
-    let push = |push: Push| attic.push_as(&push, "test", &[&path]).expect("pushed");
-    let left_out = Pushed {
+    let push = |push: AtticPushOptions| attic.push_as(&push, "test", &[&path]).expect("pushed");
+    let left_out = AtticPushSummary {
         in_upstream: 1,
-        ..Pushed::default()
+        ..AtticPushSummary::default()
     };
-    assert_eq!(push(Push::default()), left_out);
-    let all = Push {
+    assert_eq!(push(AtticPushOptions::default()), left_out);
+    let all = AtticPushOptions {
         ignore_upstream_cache_filter: true,
-        ..Push::default()
+        ..AtticPushOptions::default()
     };
     assert_eq!(push(all).uploaded.len(), 1);
 }
@@ -166,16 +173,16 @@ fn paths_signed_upstream_are_skipped() {
 /// URLs, named after the store path, still work because Nix caches narinfos.
 #[test]
 fn old_signatures_and_urls_are_harmless_after_migration() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     let node = &server.node;
     let public_key = node.public_key("main");
     let (key_name, _) = public_key.split_once(':').expect("a name and a key");
     // Unique per run: the host store keeps signatures from earlier runs.
     let path = path(&format!("compat-moved-{key_name}"));
-    let old = KeyPair::generate(key_name);
+    let old = NixKeyPair::generate(key_name);
     NixClient::host().sign(&path, &old);
     server.root().push("main", &[&path]).expect("pushed");
-    node.read_whole(&path);
+    node.read_complete(&path);
 
     let narinfo = node.narinfo("main", &path).text();
     assert_eq!(narinfo.matches("\nSig: ").count(), 1, "{narinfo}");
@@ -189,15 +196,17 @@ fn old_signatures_and_urls_are_harmless_after_migration() {
 /// `attic cache info` shows the requested settings; other settings are preserved.
 #[test]
 fn caches_are_configured() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     let node = &server.node;
     let attic = server.root();
-    attic.create("test", &CreateCache::default()).expect("made");
-    let again = attic.create("test", &CreateCache::default());
-    refused(again, 400, "CacheAlreadyExists");
+    attic
+        .create("test", &CreateCacheRequest::default())
+        .expect("made");
+    let again = attic.create("test", &CreateCacheRequest::default());
+    assert_refused(again, 400, "CacheAlreadyExists");
     let info = || attic.info("test").expect("it is there");
     let made = info();
-    let wanted = CacheConfig {
+    let expected = CacheConfig {
         keypair: None,
         substituter_endpoint: Some(node.url("test")),
         api_endpoint: Some(format!("http://{}/", node.address())),
@@ -208,7 +217,7 @@ fn caches_are_configured() {
         upstream_cache_key_names: Some(vec!["cache.nixos.org-1".to_owned()]),
         retention_period: Some(RetentionPeriod::Global),
     };
-    assert_eq!(made, wanted);
+    assert_eq!(made, expected);
 
     let change = CacheConfig {
         is_public: Some(true),
@@ -223,7 +232,7 @@ fn caches_are_configured() {
         priority: change.priority,
         upstream_cache_key_names: change.upstream_cache_key_names,
         retention_period: change.retention_period,
-        ..wanted
+        ..expected
     };
     assert_eq!(info(), changed);
     assert_eq!(node.get("/test/nix-cache-info").fields()["Priority"], "30");
@@ -251,25 +260,25 @@ fn caches_are_configured() {
 /// Nix and attic have priorities below zero.
 #[test]
 fn a_negative_priority_is_valid() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     let node = &server.node;
     let attic = server.root();
-    let first = CreateCache {
+    let first = CreateCacheRequest {
         priority: -1,
-        ..CreateCache::default()
+        ..CreateCacheRequest::default()
     };
     attic.create("test", &first).expect("made");
     assert_eq!(attic.info("test").expect("it is there").priority, Some(-1));
     let path = path("compat-priority");
     attic.push("test", &[&path]).expect("pushed");
     use_cache(&attic, node, "test");
-    fetches(&attic, node, &[&path]);
+    assert_fetches(&attic, node, &[&path]);
 }
 
 /// A new key signs both existing and new paths.
 #[test]
 fn a_regenerated_key_is_used() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     server.create(&["test"]);
     let node = &server.node;
     let attic = server.root();

@@ -2,18 +2,18 @@
 
 use std::fs;
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, until};
 
-use super::{path, refused, user};
+use super::{assert_refused, path, user};
 use crate::support::{fetch_verified, narinfo_status};
 
 /// Node 0 has the key of the cache `main`, node 1 may only read it.
 #[track_caller]
-fn cluster() -> Cluster {
-    let cluster = Cluster::new(2);
+fn cluster() -> ProcessCluster {
+    let cluster = ProcessCluster::new(2);
     cluster.admit(1, &["--read", "*"]);
     cluster.wait_connected(&[0, 1]);
     let key = cluster[0].public_key("main");
@@ -24,12 +24,12 @@ fn cluster() -> Cluster {
 }
 
 /// `attic-node push` to a node with a token.
-fn push(node: &TestNode, token: &str, path: &str) -> program::Outcome {
+fn push(node: &TestNode, token: &str, path: &str) -> program::ProgramOutcome {
     node.user_with(&[("ATTIC_NODE_TOKEN", token)]).push(&[path])
 }
 
 /// `nix copy --to` a node with a token.
-fn copy(node: &TestNode, token: &str, path: &str) -> program::Outcome {
+fn copy(node: &TestNode, token: &str, path: &str) -> program::ProgramOutcome {
     let nix = NixClient::host().on_host_of(node).with_token(token);
     let url = format!("{}?compression=none", node.url("main"));
     nix.copy_to(&url, &[path])
@@ -38,7 +38,7 @@ fn copy(node: &TestNode, token: &str, path: &str) -> program::Outcome {
 /// With attic's client, our own and Nix itself: the path is signed when the push is acknowledged, and both
 /// nodes have it.
 #[test]
-fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
+fn a_push_to_a_keyless_node_is_signed_by_a_signer() {
     let cluster = cluster();
     let token = cluster[0].issue_token("ci", &["--pull", "*", "--push", "main"]);
     let paths = ["signing-attic", "signing-push", "signing-copy"].map(path);
@@ -48,7 +48,7 @@ fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
     copy(&cluster[1], &token, &paths[2]).succeeds();
     for path in &paths {
         for node in [0, 1] {
-            cluster[node].read_whole(path);
+            cluster[node].read_complete(path);
         }
     }
     // Node 1 serves its own copies, and Nix trusts them.
@@ -60,7 +60,7 @@ fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
 
 #[test]
 fn a_writer_that_joins_while_the_owner_is_off_has_another_writer_sign() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = ProcessCluster::new(3);
     cluster.admit(1, &["--write", "main"]);
     cluster.wait_connected(&[0, 1]);
     cluster.wait_writable(1, "main");
@@ -88,7 +88,7 @@ fn signing_requires_push_permission() {
     let shown = cluster[1].issue_token("ci", &["--pull", "main", "--push", "main"]);
     for token in [&reader, &own, &shown] {
         let attic = user(&cluster[1], Some(token));
-        refused(attic.push("main", &[&path]), 403, "AccessError");
+        assert_refused(attic.push("main", &[&path]), 403, "AccessError");
         push(&cluster[1], token, &path).fails();
         copy(&cluster[1], token, &path).fails();
     }
@@ -102,7 +102,7 @@ fn signing_requires_push_permission() {
 /// pushed first stay.
 #[test]
 fn a_subjects_pushes_are_quarantined_everywhere() {
-    let cluster = Cluster::joined(2);
+    let cluster = ProcessCluster::joined(2);
     let [ci, ops] = ["ci", "ops"].map(|name| cluster[0].issue_token(name, &["--push", "main"]));
     let paths = ["revoking-here", "revoking-there", "revoking-of-others"].map(path);
     let [here, there, of_others] = &paths;
@@ -111,9 +111,9 @@ fn a_subjects_pushes_are_quarantined_everywhere() {
     push(&cluster[1], &ops, of_others).succeeds();
     cluster.wait_listed(3);
     let status = |node: usize, path: &str| narinfo_status(&cluster[node], path);
-    let wait = |wanted: [u16; 3]| {
+    let wait = |expected: [u16; 3]| {
         until("both nodes to agree", || {
-            (0..2).all(|node| paths.each_ref().map(|path| status(node, path)) == wanted)
+            (0..2).all(|node| paths.each_ref().map(|path| status(node, path)) == expected)
         });
     };
     wait([200; 3]);

@@ -1,41 +1,41 @@
 //! Tests that responses to unauthorized clients reveal nothing about a private cache, not even its existence.
 
 use serde_json::json;
-use testnet::attic::{Api, CreateCache, NarInfo};
+use testnet::attic::{AtticApiClient, CreateCacheRequest, UploadNarInfo};
 use testnet::http::{Request, Response};
-use testnet::jwt::{Claims, TokenKey};
-use testnet::nar::Node;
+use testnet::jwt::{AtticTokenClaims, TokenSigningKey};
+use testnet::nar::NarNode;
 use testnet::seed::TestRng;
 use testnet::sys::unix_time;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use super::lies::{info_of, put};
-use super::{Server, config_request, missing_paths_request, refused};
-use crate::support::undated;
+use super::{TokenAcceptingNode, assert_refused, config_request, missing_paths_request};
+use crate::support::without_date;
 
 /// A private cache with one path, and the hash part of another.
-struct Vault {
-    server: Server,
-    path: Upload,
+struct PrivateCacheFixture {
+    server: TokenAcceptingNode,
+    path: SyntheticUpload,
     /// `nar/…` of the path.
     url: String,
-    absent: Upload,
+    absent: SyntheticUpload,
 }
 
-impl Vault {
-    fn new(test: &str) -> Vault {
-        let server = Server::start();
+impl PrivateCacheFixture {
+    fn new(test: &str) -> PrivateCacheFixture {
+        let server = TokenAcceptingNode::start();
         server.create(&["vault"]);
         let mut seed = TestRng::for_test(test);
-        let path = Upload::random(&mut seed, "secret", 100_000);
-        let absent = Upload::random(&mut seed, "secret", 100_000);
+        let path = SyntheticUpload::random(&mut seed, "secret", 100_000);
+        let absent = SyntheticUpload::random(&mut seed, "secret", 100_000);
         put(&server, &info_of(&path, "vault"), &path.nar).expect("uploaded");
         let narinfo = Request::get(&path.narinfo_target("vault"));
         let narinfo = server
             .node
-            .send(narinfo.token(&server.key.sign(&Claims::all("root"))));
+            .send(narinfo.token(&server.key.sign(&AtticTokenClaims::all("root"))));
         let url = narinfo.fields()["URL"].clone();
-        Vault {
+        PrivateCacheFixture {
             server,
             path,
             url,
@@ -46,14 +46,14 @@ impl Vault {
     /// Tokens that grant no access to the cache.
     fn strangers(&self) -> Vec<(&'static str, Option<String>)> {
         let key = &self.server.key;
-        let other = TokenKey::hs256(&mut TestRng::for_test("another key"));
-        let all = Claims::all("root");
-        let expired = Claims {
+        let other = TokenSigningKey::hs256(&mut TestRng::for_test("another key"));
+        let all = AtticTokenClaims::all("root");
+        let expired = AtticTokenClaims {
             exp: Some(unix_time().as_secs() - 3600),
             nbf: Some(unix_time().as_secs() - 7200),
             ..all.clone()
         };
-        let elsewhere = Claims::new("neighbour").allow("other", "r w cc cr cq cd");
+        let elsewhere = AtticTokenClaims::new("neighbour").allow("other", "r w cc cr cq cd");
         vec![
             ("nobody", None),
             ("a neighbour", Some(key.sign(&elsewhere))),
@@ -64,34 +64,34 @@ impl Vault {
     }
 
     /// The response without its `Date` header.
-    fn answer(&self, request: Request, token: Option<&str>) -> Response {
+    fn undated_response(&self, request: Request, token: Option<&str>) -> Response {
         let request = match token {
             Some(token) => request.token(token),
             None => request,
         };
-        undated(self.server.node.send(request))
+        without_date(self.server.node.send(request))
     }
 
     /// Checks that every stranger gets the same answer to each of `requests`, with this status.
     #[track_caller]
-    fn answers_alike(&self, what: &str, status: u16, requests: &[Request]) {
+    fn assert_same_responses(&self, what: &str, status: u16, requests: &[Request]) {
         for (who, token) in self.strangers() {
-            let answers: Vec<Response> = requests
+            let responses: Vec<Response> = requests
                 .iter()
-                .map(|request| self.answer(request.clone(), token.as_deref()))
+                .map(|request| self.undated_response(request.clone(), token.as_deref()))
                 .collect();
-            assert_eq!(answers[0].status, status, "{what}, asked by {who}");
-            for answer in &answers {
-                assert_eq!(answer, &answers[0], "{what}, asked by {who}");
+            assert_eq!(responses[0].status, status, "{what}, asked by {who}");
+            for response in &responses {
+                assert_eq!(response, &responses[0], "{what}, asked by {who}");
             }
         }
     }
 }
 
 #[test]
-fn a_private_cache_answers_strangers_as_if_it_were_not_there() {
-    let vault = Vault::new("secrecy_read");
-    let Vault { path, absent, .. } = &vault;
+fn a_private_cache_looks_absent_to_strangers() {
+    let vault = PrivateCacheFixture::new("secrecy_read");
+    let PrivateCacheFixture { path, absent, .. } = &vault;
     let hashes = [path, absent].map(|upload| upload.nar_hash().nix32());
     let other_nar = vault.url.replace(&hashes[0], &hashes[1]);
     assert_ne!(other_nar, vault.url, "the URL holds the hash of the NAR");
@@ -101,34 +101,34 @@ fn a_private_cache_answers_strangers_as_if_it_were_not_there() {
         let targets = [("vault", present), ("vault", absent), ("nowhere", present)];
         for method in ["GET", "HEAD"] {
             let request = |(cache, file)| Request::new(method, &format!("/{cache}/{file}"));
-            vault.answers_alike(present, 404, &targets.map(request));
+            vault.assert_same_responses(present, 404, &targets.map(request));
         }
     }
     let info = ["/vault/nix-cache-info", "/nowhere/nix-cache-info"];
-    vault.answers_alike("nix-cache-info", 404, &info.map(Request::get));
+    vault.assert_same_responses("nix-cache-info", 404, &info.map(Request::get));
 }
 
 #[test]
 fn the_attic_api_reveals_nothing_to_strangers() {
-    let vault = Vault::new("secrecy_api");
+    let vault = PrivateCacheFixture::new("secrecy_api");
     let present = vault.path.hash.as_str();
     let absent = vault.absent.hash.as_str();
     let caches = ["vault", "nowhere"];
-    vault.answers_alike("settings", 401, &caches.map(config_request));
+    vault.assert_same_responses("settings", 401, &caches.map(config_request));
     let missing = [
         missing_paths_request("vault", &[present]),
         missing_paths_request("vault", &[absent]),
         missing_paths_request("nowhere", &[present]),
     ];
-    vault.answers_alike("missing paths", 401, &missing);
+    vault.assert_same_responses("missing paths", 401, &missing);
     let config = |cache: &str| format!("/_api/v1/cache-config/{cache}");
     let change = |cache| Request::json("PATCH", &config(cache), &json!({ "is_public": true }));
-    vault.answers_alike("a change", 401, &caches.map(change));
+    vault.assert_same_responses("a change", 401, &caches.map(change));
     let destroy = |cache| Request::new("DELETE", &config(cache));
-    vault.answers_alike("destroying", 401, &caches.map(destroy));
-    let create = |cache| Request::json("POST", &config(cache), &CreateCache::default());
-    vault.answers_alike("making one", 401, &caches.map(create));
-    let upload = |upload: &Upload, cache| {
+    vault.assert_same_responses("destroying", 401, &caches.map(destroy));
+    let create = |cache| Request::json("POST", &config(cache), &CreateCacheRequest::default());
+    vault.assert_same_responses("making one", 401, &caches.map(create));
+    let upload = |upload: &SyntheticUpload, cache| {
         let info = serde_json::to_string(&info_of(upload, cache)).expect("JSON");
         let request = Request::put("/_api/v1/upload-path", upload.nar.clone());
         request.header("x-attic-nar-info", &info)
@@ -138,30 +138,32 @@ fn the_attic_api_reveals_nothing_to_strangers() {
         upload(&vault.absent, "vault"),
         upload(&vault.path, "nowhere"),
     ];
-    vault.answers_alike("an upload", 401, &uploads);
+    vault.assert_same_responses("an upload", 401, &uploads);
 
     // None of the requests took effect.
     let root = vault.server.root();
     let config = root.info("vault").expect("it is there");
     assert_eq!(config.is_public, Some(false));
-    refused(root.info("nowhere"), 404, "NoSuchCache");
+    assert_refused(root.info("nowhere"), 404, "NoSuchCache");
 }
 
 /// A path's name and NAR hash are not enough to add it to another cache.
 #[test]
 fn a_hash_is_no_proof_of_possession() {
-    let vault = Vault::new("secrecy_possession");
+    let vault = PrivateCacheFixture::new("secrecy_possession");
     vault.server.create(&["other"]);
-    let Vault { server, path, .. } = &vault;
-    let token = server.key.sign(&Claims::new("thief").allow("other", "r w"));
+    let PrivateCacheFixture { server, path, .. } = &vault;
+    let token = server
+        .key
+        .sign(&AtticTokenClaims::new("thief").allow("other", "r w"));
     let endpoint = format!("http://{}", server.node.address());
-    let api = Api::new(&endpoint, Some(&token)).expect("a URL");
+    let api = AtticApiClient::new(&endpoint, Some(&token)).expect("a URL");
     let info = info_of(path, "other");
-    let put = |info: &NarInfo, nar: &[u8]| api.upload_path(info, nar, false);
-    let alike = Node::file(vec![0; 100_000]).to_nar();
+    let put = |info: &UploadNarInfo, nar: &[u8]| api.upload_path(info, nar, false);
+    let alike = NarNode::file(vec![0; 100_000]).to_nar();
     assert_eq!(alike.len(), path.nar.len());
     for nar in [&[], alike.as_slice(), &path.nar[..path.nar.len() - 8]] {
-        refused(put(&info, nar), 400, "RequestError");
+        assert_refused(put(&info, nar), 400, "RequestError");
         let hash = path.hash.parse().expect("a hash");
         let missing = api.missing_paths("other", vec![hash]).expect("an answer");
         assert_eq!(missing, [hash]);

@@ -4,14 +4,17 @@ use std::fs;
 
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use serde_json::json;
-use testnet::attic::CreateCache;
+use testnet::attic::CreateCacheRequest;
 use testnet::http::Request;
-use testnet::jwt::{Claims, RsaFile, TokenKey, sign_with_secret};
+use testnet::jwt::{AtticTokenClaims, RsaKeyFormat, TokenSigningKey, sign_with_secret};
 use testnet::node::TestNode;
 use testnet::seed::TestRng;
 use testnet::sys::unix_time;
 
-use super::{Server, accepting, config_request, missing_paths_request, refused, user};
+use super::{
+    TokenAcceptingNode, assert_refused, config_accepting, config_request, missing_paths_request,
+    user,
+};
 
 /// Status of a request for the settings of `nowhere`: 404 if the token is valid.
 fn token_status(node: &TestNode, token: &str) -> u16 {
@@ -21,7 +24,7 @@ fn token_status(node: &TestNode, token: &str) -> u16 {
 /// Only one entry applies: the exact name, or else the token's first matching pattern.
 #[test]
 fn one_entry_of_a_token_decides() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     server.create(&["team-x", "team-ci-x", "teams"]);
     // The entries of a token, a cache, and the statuses of a pull and a push.
     let rows = [
@@ -58,7 +61,7 @@ fn one_entry_of_a_token_decides() {
         (vec![("*", "r w"), ("team-x", "")], "team-x", 401, 401),
     ];
     for (entries, cache, pull, push) in rows {
-        let mut claims = Claims::new("tester");
+        let mut claims = AtticTokenClaims::new("tester");
         for (pattern, rights) in &entries {
             claims = claims.allow(pattern, rights);
         }
@@ -70,10 +73,10 @@ fn one_entry_of_a_token_decides() {
 
 #[test]
 fn rights_are_separate() {
-    let server = Server::start();
+    let server = TokenAcceptingNode::start();
     server.create(&["test"]);
     let config = "/_api/v1/cache-config/test";
-    let create = Request::json("POST", config, &CreateCache::default());
+    let create = Request::json("POST", config, &CreateCacheRequest::default());
     let patch = |body| Request::json("PATCH", config, &body);
     let retention = json!({ "retention_period": { "Period": 0 } });
     let requests = [
@@ -88,24 +91,24 @@ fn rights_are_separate() {
     for (right, request, _) in &requests {
         let others = ["r", "w", "d", "cc", "cr", "cq", "cd"];
         for other in others.into_iter().filter(|other| other != right) {
-            let claims = Claims::new("tester").allow("test", other);
+            let claims = AtticTokenClaims::new("tester").allow("test", other);
             let status = server.status(request.clone(), &claims);
             assert_eq!(status, 403, "{other} for what takes {right}");
         }
     }
     for (right, request, status) in requests {
-        let claims = Claims::new("tester").allow("test", right);
+        let claims = AtticTokenClaims::new("tester").allow("test", right);
         assert_eq!(server.status(request, &claims), status, "{right}");
     }
 }
 
 #[test]
 fn token_validity_period_is_enforced() {
-    let server = Server::start();
-    let claims = |nbf: Option<u64>, exp: Option<u64>| Claims {
+    let server = TokenAcceptingNode::start();
+    let claims = |nbf: Option<u64>, exp: Option<u64>| AtticTokenClaims {
         nbf,
         exp,
-        ..Claims::all("tester")
+        ..AtticTokenClaims::all("tester")
     };
     let now = unix_time().as_secs();
     let hour = 3600;
@@ -126,14 +129,14 @@ fn token_validity_period_is_enforced() {
 
 #[test]
 fn token_issuer_and_audience_are_enforced() {
-    let key = TokenKey::hs256(&mut TestRng::for_test("tester_iss"));
-    let free = TestNode::with_config(&accepting(&[&key]));
+    let key = TokenSigningKey::hs256(&mut TestRng::for_test("tester_iss"));
+    let free = TestNode::with_config(&config_accepting(&[&key]));
     let bound = "token-issuer = \"https://id.example\"\ntoken-audiences = [\"cache\", \"ci\"]\n";
-    let bound = TestNode::with_config(&(accepting(&[&key]) + bound));
-    let claims = |iss: Option<&str>, aud| Claims {
+    let bound = TestNode::with_config(&(config_accepting(&[&key]) + bound));
+    let claims = |iss: Option<&str>, aud| AtticTokenClaims {
         iss: iss.map(str::to_owned),
         aud,
-        ..Claims::all("tester")
+        ..AtticTokenClaims::all("tester")
     };
     let issuer = Some("https://id.example");
     let rows = [
@@ -160,29 +163,33 @@ fn token_issuer_and_audience_are_enforced() {
 fn several_keys_are_accepted_at_once() {
     let seed = &mut TestRng::for_test("tester_keys");
     let keys = [
-        TokenKey::hs256(seed),
-        TokenKey::hs256(seed),
-        TokenKey::rs256(RsaFile::Private),
-        TokenKey::rs256(RsaFile::PrivatePem),
-        TokenKey::rs256(RsaFile::Public),
-        TokenKey::rs256(RsaFile::PublicPem),
+        TokenSigningKey::hs256(seed),
+        TokenSigningKey::hs256(seed),
+        TokenSigningKey::rs256(RsaKeyFormat::Private),
+        TokenSigningKey::rs256(RsaKeyFormat::PrivatePem),
+        TokenSigningKey::rs256(RsaKeyFormat::Public),
+        TokenSigningKey::rs256(RsaKeyFormat::PublicPem),
     ];
-    let others = [TokenKey::hs256(seed), TokenKey::rs256(RsaFile::Private)];
-    let node = TestNode::with_config(&accepting(&keys.each_ref()));
-    let token_status = |key: &TokenKey| token_status(&node, &key.sign(&Claims::all("tester")));
+    let others = [
+        TokenSigningKey::hs256(seed),
+        TokenSigningKey::rs256(RsaKeyFormat::Private),
+    ];
+    let node = TestNode::with_config(&config_accepting(&keys.each_ref()));
+    let token_status =
+        |key: &TokenSigningKey| token_status(&node, &key.sign(&AtticTokenClaims::all("tester")));
     assert_eq!(keys.each_ref().map(token_status), [404; 6]);
     assert_eq!(others.each_ref().map(token_status), [401; 2]);
-    let attic = user(&node, Some(&keys[4].sign(&Claims::all("tester"))));
-    refused(attic.info("nowhere"), 404, "NoSuchCache");
+    let attic = user(&node, Some(&keys[4].sign(&AtticTokenClaims::all("tester"))));
+    assert_refused(attic.info("nowhere"), 404, "NoSuchCache");
 }
 
 /// Unsigned tokens and tokens that use the public key as an HMAC secret are refused.
 #[test]
 fn a_token_cannot_choose_how_it_is_verified() {
-    let rsa = TokenKey::rs256(RsaFile::PublicPem);
-    let hmac = TokenKey::hs256(&mut TestRng::for_test("tester_confused"));
-    let node = TestNode::with_config(&accepting(&[&rsa, &hmac]));
-    let claims = Claims::all("tester");
+    let rsa = TokenSigningKey::rs256(RsaKeyFormat::PublicPem);
+    let hmac = TokenSigningKey::hs256(&mut TestRng::for_test("tester_confused"));
+    let node = TestNode::with_config(&config_accepting(&[&rsa, &hmac]));
+    let claims = AtticTokenClaims::all("tester");
     let good = rsa.sign(&claims);
     assert_eq!(token_status(&node, &good), 404);
 
@@ -204,7 +211,8 @@ fn a_token_cannot_choose_how_it_is_verified() {
 
     let unsigned = claims.unsigned();
     let [head, body, signature] = parts(&good);
-    let more = BASE64URL_NOPAD.encode(&serde_json::to_vec(&Claims::all("more")).expect("JSON"));
+    let more =
+        BASE64URL_NOPAD.encode(&serde_json::to_vec(&AtticTokenClaims::all("more")).expect("JSON"));
     let other_head = BASE64URL_NOPAD.encode(br#"{"alg":"HS256","typ":"JWT"}"#);
     let forged = [
         unsigned.clone(),
@@ -224,13 +232,13 @@ fn a_token_cannot_choose_how_it_is_verified() {
 /// Nix sends one token per host regardless of its scope, so a public cache must stay readable.
 #[test]
 fn a_bad_token_does_not_close_a_public_cache() {
-    let server = Server::start();
-    let expired = Claims {
+    let server = TokenAcceptingNode::start();
+    let expired = AtticTokenClaims {
         exp: Some(unix_time().as_secs() - 3600),
         nbf: None,
-        ..Claims::all("tester")
+        ..AtticTokenClaims::all("tester")
     };
-    for claims in [expired, Claims::new("tester").allow("else", "r")] {
+    for claims in [expired, AtticTokenClaims::new("tester").allow("else", "r")] {
         for request in [Request::get("/main/nix-cache-info"), config_request("main")] {
             assert_eq!(server.status(request, &claims), 200, "{claims:?}");
         }

@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use attic_p2p::membership::ticket::Ticket;
-use testnet::cluster::{Cluster, Network};
+use testnet::cluster::{ProcessCluster, SwitchedNetwork};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, until};
+use testnet::program::{self, ProgramOutcome, until};
 
 /// Runs `ip` on the host of a node.
 #[track_caller]
-fn ip(cluster: &Cluster, node: usize, words: &str) -> Outcome {
-    let mut command = cluster[node].place().command("ip");
+fn ip(cluster: &ProcessCluster, node: usize, words: &str) -> ProgramOutcome {
+    let mut command = cluster[node].netns().command("ip");
     program::run(command.args(words.split(' '))).succeeds()
 }
 
 /// Adds an interface that is up and has no other machine behind it.
 #[track_caller]
-fn add_interface(cluster: &Cluster, node: usize, name: &str, address: &str) {
+fn add_interface(cluster: &ProcessCluster, node: usize, name: &str, address: &str) {
     ip(
         cluster,
         node,
@@ -32,7 +32,7 @@ fn add_interface(cluster: &Cluster, node: usize, name: &str, address: &str) {
 
 #[test]
 fn a_ticket_names_the_reachable_address_among_many_bridges() {
-    let mut cluster = Cluster::with_config(3, "[mesh]\nmdns = false");
+    let mut cluster = ProcessCluster::with_config(3, "[mesh]\nmdns = false");
     for (number, name) in ["docker0", "virbr0", "br-1", "one", "two", "three"]
         .iter()
         .enumerate()
@@ -52,7 +52,7 @@ fn a_ticket_names_the_reachable_address_among_many_bridges() {
 
 #[test]
 fn an_open_ticket_names_the_public_member_among_many() {
-    let mut cluster = Cluster::joined(5);
+    let mut cluster = ProcessCluster::joined(5);
     let invite = ["invite", "--open"];
     cluster[0].run_ok(&invite).prints("names no public address");
     // Peers are listed by id, and a ticket has room for three.
@@ -70,7 +70,7 @@ fn an_open_ticket_names_the_public_member_among_many() {
 #[test]
 fn a_public_machine_dials_a_private_address_only_if_that_is_configured() {
     const NO_MDNS: &str = "[mesh]\nmdns = false";
-    let mut cluster = Cluster::joined_with_config(2, NO_MDNS);
+    let mut cluster = ProcessCluster::joined_with_config(2, NO_MDNS);
     let listed = ip(&cluster, 1, "-4 -brief addr show eth0").stdout;
     let private = listed
         .split([' ', '/'])
@@ -86,7 +86,7 @@ fn a_public_machine_dials_a_private_address_only_if_that_is_configured() {
     );
     ip(&cluster, 1, "route add 203.0.113.7 dev eth0");
     let listener = cluster[1]
-        .place()
+        .netns()
         .enter(|| TcpListener::bind("0.0.0.0:7746").unwrap());
     listener.set_nonblocking(true).unwrap();
 
@@ -108,7 +108,8 @@ fn a_public_machine_dials_a_private_address_only_if_that_is_configured() {
 /// As on a VPN. The members that have stayed know no address at which the third one is.
 #[test]
 fn without_multicast_members_meet_again_after_all_restart_and_one_moves() {
-    let mut cluster = Cluster::joined_with_config(3, "[mesh]\nmdns = false\nrelay-client = false");
+    let mut cluster =
+        ProcessCluster::joined_with_config(3, "[mesh]\nmdns = false\nrelay-client = false");
     for moved in [0, 2] {
         for node in 0..3 {
             cluster[node].stop();
@@ -123,7 +124,7 @@ fn without_multicast_members_meet_again_after_all_restart_and_one_moves() {
 
 #[test]
 fn a_member_that_was_off_finds_a_moved_one_by_its_name() {
-    let mut network = Network::new();
+    let mut network = SwitchedNetwork::new();
     let host = network.add_host();
     let config =
         |mesh: &str| format!("[http]\nlisten = '127.0.0.1:0'\n[mesh]\nmdns = false\n{mesh}");
@@ -133,9 +134,9 @@ fn a_member_that_was_off_finds_a_moved_one_by_its_name() {
         ))
     };
     let first_address = network.address(host).to_string();
-    let mut server = TestNode::on_host(network.place(host), &server_at(&first_address), &[]);
+    let mut server = TestNode::on_host(network.netns(host), &server_at(&first_address), &[]);
     let mut laptop =
-        TestNode::on_host(network.place(host), &config("listen = '0.0.0.0:7750'"), &[]);
+        TestNode::on_host(network.netns(host), &config("listen = '0.0.0.0:7750'"), &[]);
     let ticket = server.run_ok(&["invite"]).stdout;
     laptop.run_ok(&["join", ticket.trim()]);
     laptop.stop();
@@ -152,10 +153,10 @@ fn a_member_that_was_off_finds_a_moved_one_by_its_name() {
 
 #[test]
 fn a_connection_moves_to_a_cable_that_is_plugged_in_later() {
-    let mut cluster = Cluster::with_config(2, "[mesh]\nmdns = false");
+    let mut cluster = ProcessCluster::with_config(2, "[mesh]\nmdns = false");
     cluster.network().delay(1, Duration::from_millis(60), 0);
     let cluster = cluster.join_all();
-    let other_host = cluster[1].place().namespace().unwrap().name();
+    let other_host = cluster[1].netns().namespace().unwrap().name();
     ip(
         &cluster,
         0,
@@ -170,7 +171,7 @@ fn a_connection_moves_to_a_cable_that_is_plugged_in_later() {
         ip(&cluster, node, "link set dock up");
     }
     let connected_to = || {
-        let mut sockets = cluster[1].place().command("ss");
+        let mut sockets = cluster[1].netns().command("ss");
         program::run(sockets.args(["-Htn", "state", "established"])).stdout
     };
     until("only the cable to carry a connection", || {
@@ -184,7 +185,7 @@ fn a_connection_moves_to_a_cable_that_is_plugged_in_later() {
 
 #[test]
 fn a_failed_join_names_each_address_with_its_error() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = ProcessCluster::new(2);
     add_interface(&cluster, 0, "docker0", "172.17.0.1/16");
     add_interface(&cluster, 0, "eth1", "172.20.0.5/16");
     let ticket = cluster.invite(0, &[]);
@@ -200,11 +201,11 @@ fn a_failed_join_names_each_address_with_its_error() {
 #[test]
 fn a_failed_join_names_a_web_server_and_the_way_by_endpoint() {
     let config = "[mesh]\nannounce = [\"/dns4/localhost/tcp/443\"]";
-    let mut cluster = Cluster::with_config(2, config);
+    let mut cluster = ProcessCluster::with_config(2, config);
     let ticket = cluster.invite(0, &["--open"]);
     cluster[0].kill();
     let listener = cluster[1]
-        .place()
+        .netns()
         .enter(|| TcpListener::bind("127.0.0.1:443"))
         .unwrap();
     thread::spawn(move || {
@@ -226,7 +227,7 @@ fn a_failed_join_names_a_web_server_and_the_way_by_endpoint() {
 
 #[test]
 fn an_open_ticket_names_both_versions_of_a_public_member() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     add_interface(&cluster, 1, "wan", "203.0.113.7/24");
     ip(&cluster, 1, "addr add 2001:db8::7/64 dev wan nodad");
     cluster[1].crash_and_restart();
@@ -245,10 +246,10 @@ fn an_open_ticket_names_both_versions_of_a_public_member() {
 /// mDNS sends its first query at once, while IPv6 still checks that the link's address is unique.
 #[test]
 fn a_link_that_comes_up_logs_no_error() {
-    let cluster = Cluster::new(1);
+    let cluster = ProcessCluster::new(1);
     ip(&cluster, 0, "-6 addr flush dev eth0");
     let check_addresses = || fs::write("/proc/sys/net/ipv6/conf/default/accept_dad", "1");
-    cluster[0].place().enter(check_addresses).expect("IPv6");
+    cluster[0].netns().enter(check_addresses).expect("IPv6");
     add_interface(&cluster, 0, "wifi", "192.168.7.2/24");
     cluster[0].run_ok(&["cluster", "init"]);
     until("the check to end", || {
@@ -262,7 +263,7 @@ fn a_link_that_comes_up_logs_no_error() {
 #[test]
 fn links_to_containers_add_no_mdns_packets() {
     let start = Instant::now();
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     for number in 1..=10 {
         add_interface(
             &cluster,
@@ -273,7 +274,7 @@ fn links_to_containers_add_no_mdns_packets() {
     }
     let cluster = cluster.join_all();
     let read = || fs::read_to_string("/proc/thread-self/net/dev_snmp6/eth0").unwrap();
-    let counters = cluster[0].place().enter(read);
+    let counters = cluster[0].netns().enter(read);
     let sent = counters
         .lines()
         .find_map(|line| line.strip_prefix("Ip6OutMcastPkts"));

@@ -1,11 +1,11 @@
 //! Several administrators, and rights that change in place.
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::until;
 
-use super::{all_answer, realise, spread};
+use super::{push_and_spread, realise, wait_all_return};
 
 pub(super) fn has_cluster_key(node: &TestNode) -> bool {
     node.data_dir().join("cluster/cluster.key").exists()
@@ -19,8 +19,8 @@ pub(super) fn key_names(node: &TestNode) -> Vec<String> {
 }
 
 /// The founder, a second administrator, and a reader.
-fn with_two_admins(config: &str) -> Cluster {
-    let cluster = Cluster::with_config(3, config);
+fn with_two_admins(config: &str) -> ProcessCluster {
+    let cluster = ProcessCluster::with_config(3, config);
     cluster.admit(1, &[]);
     cluster.admit(2, &[]);
     cluster.wait_connected(&[0, 1, 2]);
@@ -59,7 +59,13 @@ fn a_second_administrator_does_everything_without_the_founder() {
     realise(
         &cluster,
         2,
-        &[&spread(&cluster, newcomer, &[2], "after-the-founder", 1000)],
+        &[&push_and_spread(
+            &cluster,
+            newcomer,
+            &[2],
+            "after-the-founder",
+            1000,
+        )],
     );
     let revoked = cluster[admin].run_ok(&["revoke", &founder, "--no-confirm"]);
     revoked.prints("key rotate team").prints("cluster refound");
@@ -100,7 +106,7 @@ fn concurrent_rotations_are_merged_and_every_writer_signs_with_the_winner() {
 }
 
 #[test]
-fn a_removed_or_leaving_administrator_gives_the_key_up() {
+fn a_removed_or_leaving_administrator_deletes_the_cluster_key() {
     let cluster = with_two_admins("");
     cluster[1].run_ok(&["admin", "remove", &cluster[0].id()]);
     until("the key to be deleted", || !has_cluster_key(&cluster[0]));
@@ -121,7 +127,7 @@ fn a_removed_or_leaving_administrator_gives_the_key_up() {
 
 #[test]
 fn rights_widen_and_narrow_in_place_and_earlier_paths_stay() {
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     let misspelt = cluster[0]
         .run_ok(&["invite", "--write", "mian"])
         .prints("\"mian\" matches no cache");
@@ -135,7 +141,7 @@ fn rights_widen_and_narrow_in_place_and_earlier_paths_stay() {
         .prints("has the rights of this ticket");
     cluster.wait_writable(1, "main");
     cluster[1].push(&[&path]).succeeds();
-    all_answer(&cluster, &[0], &path, 200);
+    wait_all_return(&cluster, &[0], &path, 200);
     let id = cluster[1].id();
     cluster[0]
         .run_ok(&["member", "set", &id, "--write", ""])
@@ -148,14 +154,14 @@ fn rights_widen_and_narrow_in_place_and_earlier_paths_stay() {
         .join(1, &corrected)
         .succeeds()
         .prints("it keeps its rights");
-    all_answer(&cluster, &[0, 1], &path, 200);
+    wait_all_return(&cluster, &[0, 1], &path, 200);
     assert_eq!(cluster.peer(0, &id).unwrap().write, [""; 0]);
 }
 
 #[test]
 fn retiring_a_key_signs_the_paths_that_only_it_has_signed() {
     let mut cluster = with_two_admins("[mesh]\nreplicas = 1\n");
-    let path = spread(&cluster, 0, &[1, 2], "signed-by-the-old-key", 1000);
+    let path = push_and_spread(&cluster, 0, &[1, 2], "signed-by-the-old-key", 1000);
     realise(&cluster, 2, &[&path]);
     until("the copy", || cluster[2].usage().caches[0].paths == 1);
     let old = key_names(&cluster[0]).remove(0);
@@ -173,13 +179,13 @@ fn retiring_a_key_signs_the_paths_that_only_it_has_signed() {
         cluster.connected(1).contains(&cluster[2].id())
     });
     until("one key", || key_names(&cluster[2]).len() == 1);
-    all_answer(&cluster, &[1, 2], &path, 200);
+    wait_all_return(&cluster, &[1, 2], &path, 200);
     realise(&cluster, 1, &[&path]);
 }
 
 #[test]
 fn a_right_to_a_cache_that_is_not_shared_is_warned_of() {
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     cluster[0].run_ok(&["cache", "create", "team", "--private"]);
     cluster.join(1, &cluster.invite(0, &[])).succeeds();
     let id = cluster[1].id();

@@ -4,17 +4,17 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::process::Command;
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{run, until};
 use testnet::sys::temp_dir;
 
 use super::admins::{has_cluster_key, key_names};
-use super::{realise, spread};
+use super::{push_and_spread, realise};
 
 #[test]
 fn a_new_machine_becomes_the_administrator_by_the_backup_file_alone() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = ProcessCluster::new(3);
     let dir = temp_dir();
     cluster.admit(1, &[]);
     cluster.wait_connected(&[0, 1]);
@@ -53,19 +53,25 @@ fn a_new_machine_becomes_the_administrator_by_the_backup_file_alone() {
     realise(
         &cluster,
         1,
-        &[&spread(&cluster, 2, &[1], "after-the-restore", 1000)],
+        &[&push_and_spread(
+            &cluster,
+            2,
+            &[1],
+            "after-the-restore",
+            1000,
+        )],
     );
     assert!(has_cluster_key(&cluster[2]) && !has_cluster_key(&cluster[1]));
 }
 
 #[test]
 fn refounding_carries_paths_and_pins_over_under_new_keys() {
-    let mut cluster = Cluster::with_config(2, "[mesh]\nreplicas = 1\n");
+    let mut cluster = ProcessCluster::with_config(2, "[mesh]\nreplicas = 1\n");
     cluster.admit(1, &["--write", "*"]);
     cluster.wait_writable(1, "main");
     cluster[0].run_ok(&["cache", "create", "team", "--private"]);
     cluster[0].run_ok(&["cache", "create", "own", "--local"]);
-    let path = spread(&cluster, 1, &[0], "carried-over", 1000);
+    let path = push_and_spread(&cluster, 1, &[0], "carried-over", 1000);
     cluster[1].run_ok(&["pin", "add", "main", "release", &path, "--publish"]);
     let old_cluster = cluster[0].view().cluster;
     let old_keys = key_names(&cluster[0]);
@@ -85,7 +91,7 @@ fn refounding_carries_paths_and_pins_over_under_new_keys() {
     assert!(keys.len() == 1 && keys != old_keys, "{keys:?}");
     let newcomer = cluster.add();
     cluster.admit(newcomer, &[]);
-    super::all_answer(&cluster, &[newcomer], &path, 200);
+    super::wait_all_return(&cluster, &[newcomer], &path, 200);
     realise(&cluster, newcomer, &[&path]);
     assert!(
         !cluster[newcomer]
@@ -104,7 +110,7 @@ fn refounding_carries_paths_and_pins_over_under_new_keys() {
 
 #[test]
 fn a_backup_is_written_over_no_pipe_and_into_no_readable_file() {
-    let node = TestNode::founding(ISOLATED);
+    let node = TestNode::start_founder(ISOLATED);
     let dir = temp_dir();
     let pipe = dir.path().join("pipe");
     run(Command::new("mkfifo").arg(&pipe)).succeeds();

@@ -1,18 +1,18 @@
 //! Tests which members may claim a build, so that others wait for it, and which members see the claim.
 
 use attic_node_core::api::builds::{BuildAdvice, BuildAdviceRequest, NixCommand};
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient, built_path, random_path};
+use testnet::nix::{NixClient, NixKeyPair, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::program::{self, until};
 
 use crate::support::chroot_store_with;
 
 /// Asks as the hook of a Nix that pushes to `cache` and uses it.
-pub(crate) fn ask(node: &TestNode, cache: &str, would_start: bool) -> BuildAdvice {
-    let answer = node.send_as_admin(request(cache, would_start));
-    serde_json::from_str(&answer.text()).unwrap()
+pub(crate) fn request_advice(node: &TestNode, cache: &str, would_start: bool) -> BuildAdvice {
+    let response = node.send_as_admin(request(cache, would_start));
+    serde_json::from_str(&response.text()).unwrap()
 }
 
 fn request(cache: &str, would_start: bool) -> Request {
@@ -47,14 +47,14 @@ fn request_for(output: &str, cache: &str, would_start: bool) -> Request {
 /// Has `builder` claim a build until `waiter` waits for it.
 pub(crate) fn await_claim(builder: &TestNode, waiter: &TestNode, cache: &str) {
     until("the claim", || {
-        ask(builder, cache, true) == BuildAdvice::Build
-            && matches!(ask(waiter, cache, false), BuildAdvice::Wait(_))
+        request_advice(builder, cache, true) == BuildAdvice::Build
+            && matches!(request_advice(waiter, cache, false), BuildAdvice::Wait(_))
     });
 }
 
 #[test]
 fn only_a_writer_claims_and_only_readers_learn_of_it() {
-    let nodes = Cluster::new(3);
+    let nodes = ProcessCluster::new(3);
     nodes.admit(1, &[]);
     nodes.admit(2, &["--read", "main"]);
     nodes.wait_connected(&[0, 1, 2]);
@@ -62,7 +62,7 @@ fn only_a_writer_claims_and_only_readers_learn_of_it() {
 
     let builds = |node: usize| nodes[node].status().builds.under_way;
 
-    assert_eq!(ask(&nodes[1], "main", true), BuildAdvice::Build);
+    assert_eq!(request_advice(&nodes[1], "main", true), BuildAdvice::Build);
     let pusher = nodes[0].issue_token("ci", &["--push", "main", "--pull", "main"]);
     assert!(
         !nodes[0]
@@ -76,7 +76,7 @@ fn only_a_writer_claims_and_only_readers_learn_of_it() {
     until("the claim to end without its hook", || builds(1).is_empty());
     nodes[0].run_ok(&["share", "on"]);
     nodes[0].run_ok(&["share", "pause"]);
-    ask(&nodes[0], "main", true);
+    request_advice(&nodes[0], "main", true);
     assert_eq!(builds(0), []);
 }
 
@@ -87,10 +87,10 @@ fn a_claim_does_not_await_the_push_of_a_result_that_is_or_needs_too_large_a_path
     let script = format!("echo ${{builtins.storePath {large}}} > $out");
     let referrer = built_path("claimed-referrer", &script);
     // Only the signature of an upstream spares a path its push.
-    NixClient::host().sign(&large, &KeyPair::generate("builder-1"));
+    NixClient::host().sign(&large, &NixKeyPair::generate("builder-1"));
     let store = chroot_store_with(&[&small, &referrer]);
-    let config = format!("[nix-store]\nroot = {:?}\n", store.physical("/"));
-    let nodes = Cluster::with_config(2, &config).join_all();
+    let config = format!("[nix-store]\nroot = {:?}\n", store.physical_path("/"));
+    let nodes = ProcessCluster::with_config(2, &config).join_all();
     // A claim outlasts its build only while the result is in the queue.
     let mut hook = nodes[0].cli().command(&["hook"]);
     program::run(hook.env("OUT_PATHS", format!("{small} {large} {referrer}"))).succeeds();
@@ -102,9 +102,9 @@ fn a_claim_does_not_await_the_push_of_a_result_that_is_or_needs_too_large_a_path
     });
     until("only the first claim to be left", || {
         let is_claimed = |path: &String| {
-            let answer = nodes[1].send_as_admin(request_for(path, "main", false));
+            let response = nodes[1].send_as_admin(request_for(path, "main", false));
             matches!(
-                serde_json::from_str(&answer.text()),
+                serde_json::from_str(&response.text()),
                 Ok(BuildAdvice::Wait(_))
             )
         };

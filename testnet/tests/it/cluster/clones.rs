@@ -2,16 +2,16 @@
 
 use std::process::Command;
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::program::until;
 
-use super::spread;
+use super::push_and_spread;
 
 /// Regression: both copies took pushes that reached nobody, and `status` blamed the firewall.
 #[test]
 fn a_clone_and_its_original_refuse_pushes_until_the_clone_has_joined_anew() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = ProcessCluster::new(3);
     cluster.admit(1, &["--write", "*"]);
     cluster.wait_writable(1, "main");
     let id = cluster[1].id();
@@ -39,8 +39,8 @@ fn a_clone_and_its_original_refuse_pushes_until_the_clone_has_joined_anew() {
     cluster.admit(2, &["--write", "*"]);
     assert_ne!(cluster[2].id(), id);
     cluster.wait_writable(2, "main");
-    spread(&cluster, 2, &[0], "of-the-clone", 1000);
+    push_and_spread(&cluster, 2, &[0], "of-the-clone", 1000);
     until("the original to recover", || !cluster[1].view().forked);
-    spread(&cluster, 1, &[0, 2], "of-the-original", 1000);
+    push_and_spread(&cluster, 1, &[0, 2], "of-the-original", 1000);
     assert_eq!(cluster[0].view().members, 3);
 }

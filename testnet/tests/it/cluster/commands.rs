@@ -104,7 +104,7 @@ fn info_shows_the_cluster() {
 }
 
 #[test]
-fn invite_prints_the_ticket_alone_and_gives_it_the_terms_asked_for() {
+fn invite_prints_only_the_ticket_and_gives_it_the_requested_terms() {
     const WEEK: u64 = 7 * 24 * 3600;
     let keepers = "invite --role keeper --read a* --read b --write b --expires 90m --uses 3";
     for (line, messages, terms, seconds) in [
@@ -146,7 +146,7 @@ fn invite_prints_the_ticket_alone_and_gives_it_the_terms_asked_for() {
 }
 
 #[test]
-fn invite_and_join_answer_in_json() {
+fn invite_and_join_print_json() {
     let founder = office();
     let invited = founder.cli().json(&["invite"]);
     let ticket = invited["ticket"].as_str().expect("a ticket");
@@ -220,7 +220,7 @@ fn a_refused_join_is_not_repeated() {
 #[test]
 fn a_member_of_one_cluster_is_told_to_leave_before_it_joins_another() {
     let founder = office();
-    let other = TestNode::founding(ISOLATED);
+    let other = TestNode::start_founder(ISOLATED);
     other
         .run(&["join", &ticket(&founder)])
         .exits_with(1)
@@ -229,7 +229,7 @@ fn a_member_of_one_cluster_is_told_to_leave_before_it_joins_another() {
 }
 
 #[test]
-fn leave_asks_first() {
+fn leave_asks_for_confirmation() {
     let founder = office();
     let desk = member(&founder, "desk");
     desk.run(&["leave"])
@@ -382,12 +382,12 @@ fn revoke_takes_a_name_or_the_beginning_of_an_id() {
 
     let id = desk.id();
     let revoked = founder.cli().json(&["revoke", &id[..12], "--no-confirm"]);
-    let wanted = json!({
+    let expected = json!({
         "node": id, "tickets_withdrawn": 1, "caches": [], "keys_to_rotate": ["main"],
         "was_admin": false, "open_tickets": [], "unheard": false,
         "without_copy": { "count": 0, "paths": [] },
     });
-    assert_eq!(revoked, wanted);
+    assert_eq!(revoked, expected);
     assert!(peer(&founder, &id).is_none());
 }
 

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use testnet::link::Link;
+use testnet::link::TwoHostLink;
 use testnet::node::TestNode;
 use testnet::program::{self, until};
 
 /// The end that has accepted the connection, and the one that has dialed.
-fn connect(link: &Link, accepting: &str, dialing: &str) -> [TestNode; 2] {
+fn connect(link: &TwoHostLink, accepting: &str, dialing: &str) -> [TestNode; 2] {
     let member = link.member(accepting);
     let receiver = link.joined_receiver(&member, &format!("listen = 'off'\n{dialing}"));
     [member, receiver]
@@ -17,7 +17,7 @@ fn connect(link: &Link, accepting: &str, dialing: &str) -> [TestNode; 2] {
 #[track_caller]
 fn sends_with(node: &TestNode, algorithm: &str) {
     until(&format!("connections with {algorithm} alone"), || {
-        let mut ss = node.place().command("ss");
+        let mut ss = node.netns().command("ss");
         ss.args([
             "-HOtin",
             "state",
@@ -32,7 +32,7 @@ fn sends_with(node: &TestNode, algorithm: &str) {
 
 #[test]
 fn both_ends_choose_bbr_if_the_kernel_has_it() {
-    let link = Link::lan();
+    let link = TwoHostLink::lan();
     let nodes = connect(&link, "", "");
     let available = fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
     let has_bbr = available.unwrap().contains("bbr");
@@ -43,7 +43,7 @@ fn both_ends_choose_bbr_if_the_kernel_has_it() {
 
 #[test]
 fn each_end_sends_with_the_algorithm_that_it_names() {
-    let link = Link::lan();
+    let link = TwoHostLink::lan();
     let [member, receiver] = connect(
         &link,
         "congestion-control = 'reno'",
@@ -55,7 +55,7 @@ fn each_end_sends_with_the_algorithm_that_it_names() {
 
 #[test]
 fn members_connect_without_an_algorithm_that_the_kernel_lacks_and_say_so_once() {
-    let link = Link::lan();
+    let link = TwoHostLink::lan();
     let config = "congestion-control = 'unheard_of'";
     for node in &connect(&link, config, config) {
         sends_with(node, "cubic");

@@ -4,13 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::{eventually, until};
 use testnet::sys::files_below;
 
-use super::{all_answer, spread};
+use super::{push_and_spread, wait_all_return};
 
 /// The log files of a node, sorted: one for each node of the cluster.
 fn logs(node: &TestNode) -> Vec<PathBuf> {
@@ -29,10 +29,10 @@ fn corrupt(file: &PathBuf) {
 /// publishes without being treated as a forger.
 #[test]
 fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     let mut paths = Vec::new();
     for round in 0..6 {
-        let pushed = spread(
+        let pushed = push_and_spread(
             &cluster,
             round % 3,
             &[0, 1, 2],
@@ -49,10 +49,10 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1, 2]);
     for path in &paths {
-        all_answer(&cluster, &[1], path, 200);
+        wait_all_return(&cluster, &[1], path, 200);
     }
     // Peers accept the node's new records.
-    spread(&cluster, 1, &[0, 1, 2], "rot-own", 20_000);
+    push_and_spread(&cluster, 1, &[0, 1, 2], "rot-own", 20_000);
     // The logs become byte-identical.
     let contents = |node| {
         logs(&cluster[node])
@@ -78,8 +78,8 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
 /// Bytes flipped under a running node are not served, and the next start finds them.
 #[test]
 fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
-    let mut cluster = Cluster::joined(2);
-    let pushed = spread(&cluster, 0, &[1], "rot-first", 20_000);
+    let mut cluster = ProcessCluster::joined(2);
+    let pushed = push_and_spread(&cluster, 0, &[1], "rot-first", 20_000);
     cluster.wait_listed(1);
     // While isolated with its own log damaged, the node appends nothing, even across restarts.
     cluster[1].kill();
@@ -94,8 +94,8 @@ fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
     cluster.network().heal(1);
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
-    all_answer(&cluster, &[1], &pushed, 200);
-    spread(&cluster, 1, &[0], "rot-after", 20_000);
+    wait_all_return(&cluster, &[1], &pushed, 200);
+    push_and_spread(&cluster, 1, &[0], "rot-after", 20_000);
 }
 
 /// Timeout for gossip and sync to converge.
@@ -104,13 +104,13 @@ const EQUAL_MAX: Duration = Duration::from_secs(180);
 /// Damaged NARs are refetched from the cluster; verification fails while any remain.
 #[test]
 fn verify_repair_fetches_what_is_damaged_from_peers() {
-    let cluster = Cluster::joined(2);
+    let cluster = ProcessCluster::joined(2);
     let kept = random_path("repairing-repair", 6 << 20);
     let lost = random_path("repairing-repair-lost", 6 << 20);
     cluster[0].push(&[&kept]).succeeds();
-    all_answer(&cluster, &[1], &kept, 200);
+    wait_all_return(&cluster, &[1], &kept, 200);
     super::realise(&cluster, 1, &[&kept]);
-    cluster.wait_held(1, 6 << 20);
+    cluster.wait_stored_bytes(1, 6 << 20);
     // This path is meant to have no copy on a peer.
     cluster[1].run_ok(&["cache", "create", "alone", "--private", "--local"]);
     cluster[1].run_ok(&["push", "alone", &lost]);
@@ -124,7 +124,7 @@ fn verify_repair_fetches_what_is_damaged_from_peers() {
     assert_eq!(left["damaged_nars"], 1, "{left}");
     assert_eq!(left["healed_nars"], 1, "{left}");
     // Served from the repaired local copy.
-    cluster[1].read_whole(&kept);
+    cluster[1].read_complete(&kept);
     cluster[1].run_ok(&["rm", "alone", &lost]);
     cluster[1].run_ok(&["gc", "--full"]);
     verify(&[]).succeeds();

@@ -1,13 +1,13 @@
 //! Tests that a debugger finds symbols through its own machine's node, whichever member received the push.
 
 use serde_json::Value;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::{built_path, dump};
 use testnet::program::until;
 
 #[test]
 fn symbols_are_found_after_their_pusher_has_left_and_until_their_path_is_removed() {
-    let cluster = Cluster::joined(3);
+    let cluster = ProcessCluster::joined(3);
     let id = "0123456789abcdef0123456789abcdef01234567";
     let member = format!("lib/debug/.build-id/01/{}.debug", &id[2..]);
     let script = format!("mkdir -p $out/lib/debug/.build-id/01; echo symbols > $out/{member}");

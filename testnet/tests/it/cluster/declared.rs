@@ -1,16 +1,16 @@
 //! Tests declarative set-up in the configuration file: `mesh.ticket-file` and `[[cache]]` tables.
 
-use testnet::cluster::Cluster;
-use testnet::nix::KeyPair;
+use testnet::cluster::ProcessCluster;
+use testnet::nix::NixKeyPair;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::sys::{temp_dir, write_private};
 
-use super::{all_answer, queue_build, spread};
+use super::{push_and_spread, queue_build, wait_all_return};
 
 #[test]
 fn a_node_joins_when_its_ticket_appears_and_stays_out_after_leaving() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = ProcessCluster::new(2);
     let dir = temp_dir();
     let file = dir.path().join("ticket");
     cluster[1].configure(&format!(
@@ -46,8 +46,8 @@ fn a_node_joins_when_its_ticket_appears_and_stays_out_after_leaving() {
 
 #[test]
 fn tables_make_and_change_caches_and_destroy_none() {
-    let [first, second] = ["team-1", "team-2"].map(KeyPair::generate);
-    let table = |priority, key: &KeyPair| {
+    let [first, second] = ["team-1", "team-2"].map(NixKeyPair::generate);
+    let table = |priority, key: &NixKeyPair| {
         let file = key.secret_file();
         format!(
             "[[cache]]\nname = \"team\"\npublic = false\npriority = {priority}\nkey-file = {file:?}\n"
@@ -70,7 +70,7 @@ fn tables_make_and_change_caches_and_destroy_none() {
 
 #[test]
 fn a_retired_key_does_not_return_from_its_file() {
-    let key = KeyPair::generate("team-1");
+    let key = NixKeyPair::generate("team-1");
     let file = key.secret_file();
     let table = format!("{ISOLATED}[[cache]]\nname = \"team\"\nkey-file = {file:?}\n");
     for is_in_cluster in [false, true] {
@@ -110,8 +110,8 @@ fn a_cache_becomes_private_while_other_files_are_missing() {
 
 #[test]
 fn builds_wait_for_the_ticket_and_earlier_paths_stay_local() {
-    let mut cluster = Cluster::new(2);
-    let earlier = spread(&cluster, 1, &[], "before-the-ticket", 1000);
+    let mut cluster = ProcessCluster::new(2);
+    let earlier = push_and_spread(&cluster, 1, &[], "before-the-ticket", 1000);
     let dir = temp_dir();
     let file = dir.path().join("ticket");
     cluster[1].configure(&format!("[mesh]\nticket-file = {file:?}"));
@@ -123,6 +123,6 @@ fn builds_wait_for_the_ticket_and_earlier_paths_stay_local() {
         .run(&["status"])
         .prints("Builds wait in the queue, because the node has not joined");
     write_private(&file, &cluster.invite(0, &["--write", "main"]));
-    all_answer(&cluster, &[0], &built, 200);
-    all_answer(&cluster, &[0], &earlier, 404);
+    wait_all_return(&cluster, &[0], &built, 200);
+    wait_all_return(&cluster, &[0], &earlier, 404);
 }

@@ -4,16 +4,16 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::program::{eventually, soon, until};
 
-use super::{all_answer, realise, spread};
+use super::{push_and_spread, realise, wait_all_return};
 use crate::support::narinfo_status;
 
 #[test]
 fn a_late_node_serves_what_the_cluster_has() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     let paths: Vec<String> = (0..20)
         .map(|number| random_path(&format!("joining-late-{number}"), 200_000))
         .collect();
@@ -21,18 +21,18 @@ fn a_late_node_serves_what_the_cluster_has() {
     // The node that received the push will be down, so another member admits the late node.
     let ticket = cluster.invite(0, &["--open"]);
     for path in &paths {
-        all_answer(&cluster, &[1, 2], path, 200);
+        wait_all_return(&cluster, &[1, 2], path, 200);
     }
     let all: Vec<&str> = paths.iter().map(String::as_str).collect();
     realise(&cluster, 1, &all);
     cluster.wait_listed(20);
-    cluster.wait_held(1, 20 * 200_000);
+    cluster.wait_stored_bytes(1, 20 * 200_000);
     cluster[0].kill();
     let late = cluster.add();
     let joined = cluster.join(late, &ticket).succeeds();
     assert!(joined.stdout.contains("extra-substituters ="), "{joined}");
     for path in &paths {
-        all_answer(&cluster, &[late], path, 200);
+        wait_all_return(&cluster, &[late], path, 200);
     }
     realise(&cluster, late, &all);
     cluster.wait_connected(&[1, 2, late]);
@@ -49,7 +49,7 @@ fn a_late_node_serves_what_the_cluster_has() {
 /// Nodes killed right after connecting remember the address and reconnect without mDNS.
 #[test]
 fn nodes_that_were_killed_soon_meet_again() {
-    let mut cluster = Cluster::with_config(2, "[mesh]\nmdns = false\n");
+    let mut cluster = ProcessCluster::with_config(2, "[mesh]\nmdns = false\n");
     cluster.admit(1, &[]);
     let peers = cluster[1].data_dir().join("cluster/peers");
     // Well before the periodic save, which comes after 15 seconds.
@@ -69,7 +69,7 @@ fn nodes_that_were_killed_soon_meet_again() {
 /// The node that `join` starts keeps running only if it is admitted.
 #[test]
 fn join_starts_a_node_where_none_runs() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = ProcessCluster::new(2);
     let ticket = cluster.invite(0, &[]);
     let brief = cluster.invite(0, &["--expires", "1s"]);
     let made = Instant::now();
@@ -98,7 +98,7 @@ fn join_starts_a_node_where_none_runs() {
 /// A cluster cache replaces an empty local cache of the same name. A non-empty one is renamed.
 #[test]
 fn joining_keeps_the_paths_that_a_node_has() {
-    let cluster = Cluster::new(3);
+    let cluster = ProcessCluster::new(3);
     let own = random_path("joining-own", 1000);
     cluster[2].push(&[&own]).succeeds();
     let key = cluster[0].public_key("main");
@@ -123,14 +123,14 @@ fn joining_keeps_the_paths_that_a_node_has() {
 
 #[test]
 fn a_node_that_leaves_keeps_what_it_has() {
-    let cluster = Cluster::joined(3);
+    let cluster = ProcessCluster::joined(3);
     let had = random_path("joining-had", 1 << 20);
     let only_here = random_path("joining-only-here", 1 << 20);
     cluster[0].push(&[&had]).succeeds();
     cluster[2].push(&[&only_here]).succeeds();
-    all_answer(&cluster, &[2], &had, 200);
+    wait_all_return(&cluster, &[2], &had, 200);
     realise(&cluster, 2, &[&had]);
-    cluster.wait_held(2, 2 << 20);
+    cluster.wait_stored_bytes(2, 2 << 20);
     // A path pushed just before leaving is handed over too.
     let just_now = random_path("joining-just-now", 1 << 20);
     cluster[2].push(&[&just_now]).succeeds();
@@ -142,21 +142,21 @@ fn a_node_that_leaves_keeps_what_it_has() {
     realise(&cluster, 2, &[&had]);
     // Paths held only by node 2 were handed over before it left.
     realise(&cluster, 1, &[&only_here, &just_now]);
-    let after = spread(&cluster, 0, &[1], "joining-after", 1 << 20);
+    let after = push_and_spread(&cluster, 0, &[1], "joining-after", 1 << 20);
     assert_eq!(narinfo_status(&cluster[2], &after), 404);
     // The node no longer has the cluster cache's key.
     let pushed = cluster[2].push(&[&random_path("joining-without-key", 1000)]);
-    let wanted = "this node does not have the key of cache main";
-    pushed.exits_with(1).prints(wanted);
+    let expected = "this node does not have the key of cache main";
+    pushed.exits_with(1).prints(expected);
 }
 
 /// A node announces that it leaves. It is listed as left until its certificate expires, and counts
 /// as a member again if it rejoins.
 #[test]
 fn a_departed_node_is_listed_as_left_and_not_counted() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     let id = cluster[2].id();
-    let is_left = |cluster: &Cluster, node: usize| {
+    let is_left = |cluster: &ProcessCluster, node: usize| {
         soon("the node to be listed as left", || {
             let peer = cluster.peer(node, &id)?;
             matches!(peer.state, PeerState::Left { .. }).then_some(())
@@ -202,8 +202,8 @@ fn a_departed_node_is_listed_as_left_and_not_counted() {
 /// Leaving with the only cluster key needs an explicit flag. NARs that no peer takes over are
 /// reported.
 #[test]
-fn the_cluster_key_holder_needs_a_flag_to_leave() {
-    let cluster = Cluster::joined(2);
+fn the_member_with_the_cluster_key_needs_a_flag_to_leave() {
+    let cluster = ProcessCluster::joined(2);
     let alone = random_path("joining-alone", 1 << 20);
     let founder = cluster[0].cli();
     let refused = founder.run(&["leave", "--no-confirm"]);
@@ -218,7 +218,7 @@ fn the_cluster_key_holder_needs_a_flag_to_leave() {
 
 #[test]
 fn a_founder_that_was_restarted_at_once_gives_its_cache_to_the_first_member() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = ProcessCluster::new(2);
     let ticket = cluster.invite(0, &[]);
     cluster[0].stop();
     cluster[0].start_again();
@@ -228,7 +228,7 @@ fn a_founder_that_was_restarted_at_once_gives_its_cache_to_the_first_member() {
 
 #[test]
 fn a_joiner_that_is_turned_away_tries_again() {
-    let mut cluster = Cluster::on_loopback(2, "");
+    let mut cluster = ProcessCluster::on_loopback(2, "");
     let ticket = cluster.invite(0, &[]);
     let address = cluster[0].view().addresses.remove(0);
     let parts: Vec<_> = address.split('/').collect();

@@ -1,20 +1,20 @@
 //! Tests that any member can report who has a path, why it is kept, and when it expires.
 
 use serde_json::{Value, json};
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::json_lines;
 
 /// A library, two programs that refer to it, and a system that refers to the first program.
-fn publish_paths(node: &TestNode, cache: &str) -> [Upload; 4] {
+fn publish_paths(node: &TestNode, cache: &str) -> [SyntheticUpload; 4] {
     let mut seed = TestRng::for_test("keeping");
-    let mut publish = |name, references: &[&Upload]| {
-        let mut path = Upload::random(&mut seed, name, 1000);
+    let mut publish = |name, references: &[&SyntheticUpload]| {
+        let mut path = SyntheticUpload::random(&mut seed, name, 1000);
         path.references = references.iter().map(|path| path.base_name()).collect();
         path.references.push(path.base_name());
         path.references.sort();
@@ -29,8 +29,8 @@ fn publish_paths(node: &TestNode, cache: &str) -> [Upload; 4] {
 }
 
 /// A server with the paths, and a laptop that stores none.
-fn office() -> (Cluster, [Upload; 4]) {
-    let cluster = Cluster::on_loopback(2, "[mesh]\nreplicas = 1\n").join_all();
+fn office() -> (ProcessCluster, [SyntheticUpload; 4]) {
+    let cluster = ProcessCluster::on_loopback(2, "[mesh]\nreplicas = 1\n").join_all();
     let paths = publish_paths(&cluster[0], "main");
     until("the gossip", || {
         let listed = json_lines(&cluster[1].run_ok(&["ls", "main", "--cluster", "--json"]));
@@ -39,11 +39,11 @@ fn office() -> (Cluster, [Upload; 4]) {
     (cluster, paths)
 }
 
-fn report(node: &TestNode, path: &Upload) -> Value {
+fn report(node: &TestNode, path: &SyntheticUpload) -> Value {
     node.api_get(&format!("caches/main/paths/{}", path.hash))
 }
 
-fn report_with(node: &TestNode, token: &str, path: &Upload) -> Value {
+fn report_with(node: &TestNode, token: &str, path: &SyntheticUpload) -> Value {
     let route = format!("/_node/v1/caches/main/paths/{}", path.hash);
     serde_json::from_str(&node.send(Request::get(&route).token(token)).text()).unwrap()
 }
@@ -68,7 +68,7 @@ fn ls_lists_the_paths_of_other_members_only_on_request_and_says_so() {
         .exits_with(1)
         .prints("not in cache");
 
-    laptop.read_whole(&library.path());
+    laptop.read_complete(&library.path());
     let all = cluster[0].run_ok(&["ls", "main"]);
     assert_eq!(all.stderr, "");
     assert_eq!(
@@ -85,7 +85,7 @@ fn ls_lists_the_paths_of_other_members_only_on_request_and_says_so() {
 #[test]
 fn pages_of_any_length_have_each_path_once() {
     let (cluster, [library, ..]) = office();
-    cluster[1].read_whole(&library.path());
+    cluster[1].read_complete(&library.path());
     for limit in 1..=5 {
         for (mode, expected) in [("count", 1), ("list", 4)] {
             let mut listed = 0;
@@ -125,7 +125,7 @@ fn a_tenant_learns_nothing_of_unpublished_pins_and_other_caches() {
     let (cluster, [library, ..]) = office();
     let laptop = &cluster[1];
     laptop.run_ok(&["cache", "create", "vault"]);
-    let mut secret = Upload::random(&mut TestRng::for_test("secret"), "secret", 1000);
+    let mut secret = SyntheticUpload::random(&mut TestRng::for_test("secret"), "secret", 1000);
     secret.references = vec![library.base_name()];
     laptop.publish("vault", &secret);
     cluster[0].run_ok(&["pin", "add", "main", "secret", &library.path()]);
@@ -141,7 +141,10 @@ fn a_tenant_learns_nothing_of_unpublished_pins_and_other_caches() {
 
 #[test]
 fn gc_and_the_report_agree_on_when_paths_expire() {
-    for (node, lag_hours) in [(TestNode::start(), 0), (TestNode::founding(ISOLATED), 25)] {
+    for (node, lag_hours) in [
+        (TestNode::start(), 0),
+        (TestNode::start_founder(ISOLATED), 25),
+    ] {
         let [library, _, viewer, system] = publish_paths(&node, "main");
         assert_eq!(report(&node, &library)["expiry"]["when"], "never");
         node.run_ok(&["cache", "configure", "main", "--retention-period", "30d"]);

@@ -3,17 +3,17 @@
 use std::fs;
 
 use data_encoding::BASE64;
-use testnet::cluster::Cluster;
-use testnet::nix::{KeyPair, random_path};
+use testnet::cluster::ProcessCluster;
+use testnet::nix::{NixKeyPair, random_path};
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::secrets::Secrets;
+use testnet::secrets::SecretScanner;
 
-use super::{all_answer, queue_build, realise, spread};
+use super::{push_and_spread, queue_build, realise, wait_all_return};
 
 /// A founder, and a member with a ticket of these further options.
-fn with_keyless_member(options: &[&str]) -> Cluster {
-    let cluster = Cluster::new(2);
+fn with_keyless_member(options: &[&str]) -> ProcessCluster {
+    let cluster = ProcessCluster::new(2);
     cluster.admit(1, &[&["--write", "*", "--no-key"], options].concat());
     cluster.wait_connected(&[0, 1]);
     cluster
@@ -23,7 +23,7 @@ fn key_of(node: &TestNode, cache: &str) -> Option<String> {
     fs::read_to_string(node.data_dir().join(format!("keys/{cache}.key"))).ok()
 }
 
-fn with_key(secrets: Secrets, key: &str) -> Secrets {
+fn with_key(secrets: SecretScanner, key: &str) -> SecretScanner {
     let (name, text) = key.trim().split_once(':').unwrap();
     let bytes = BASE64.decode(text.as_bytes()).unwrap();
     secrets
@@ -33,7 +33,7 @@ fn with_key(secrets: Secrets, key: &str) -> Secrets {
 
 /// The key could lie sealed in the member's log, where no search finds it.
 #[track_caller]
-fn assert_never_granted(cluster: &Cluster) {
+fn assert_never_granted(cluster: &ProcessCluster) {
     let revoked = cluster[0]
         .cli()
         .json(&["revoke", &cluster[1].id(), "--no-confirm"]);
@@ -47,8 +47,8 @@ fn no_key_is_in_its_files_or_memory_after_pushes_a_rotation_and_restarts() {
     cluster.wait_writable(1, "team");
     let private = random_path("keyless-private", 1000);
     cluster[1].run_ok(&["push", "team", &private]);
-    let first = spread(&cluster, 1, &[0, 1], "keyless-first", 100_000);
-    let mut secrets = Secrets::new();
+    let first = push_and_spread(&cluster, 1, &[0, 1], "keyless-first", 100_000);
+    let mut secrets = SecretScanner::new();
     for cache in ["main", "team"] {
         secrets = with_key(secrets, &key_of(&cluster[0], cache).unwrap());
     }
@@ -64,7 +64,7 @@ fn no_key_is_in_its_files_or_memory_after_pushes_a_rotation_and_restarts() {
         cluster[node].start_again();
     }
     cluster.wait_connected(&[0, 1]);
-    let second = spread(&cluster, 1, &[0, 1], "keyless-second", 100_000);
+    let second = push_and_spread(&cluster, 1, &[0, 1], "keyless-second", 100_000);
     realise(&cluster, 0, &[&first, &second]);
     assert_eq!(secrets.known_to(&cluster[0]), secrets.names());
     assert_eq!(secrets.known_to(&cluster[1]), [].into());
@@ -99,7 +99,7 @@ fn builds_wait_in_the_queue_while_no_signer_is_on() {
         .exits_with(1)
         .prints("no signer is on");
     cluster[0].start_again();
-    all_answer(&cluster, &[0], &path, 200);
+    wait_all_return(&cluster, &[0], &path, 200);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn the_flag_survives_other_tickets_and_rights_until_it_is_lifted() {
         cluster[1].run_ok(&["leave", "--no-confirm"]);
         cluster.admit(1, &["--write", "main"]);
         cluster.wait_connected(&[0, 1]);
-        spread(&cluster, 1, &[0], name, 1000);
+        push_and_spread(&cluster, 1, &[0], name, 1000);
         assert!(cluster.peer(0, &id).unwrap().no_key);
     };
     rejoin("keyless-by-certificate");
@@ -142,7 +142,7 @@ fn what_needs_the_key_is_refused_with_the_reason() {
         .run(&["admin", "add", &cluster[1].id(), "--no-confirm"])
         .exits_with(1)
         .prints("--no-key=false");
-    let required = KeyPair::generate("ci-1").public;
+    let required = NixKeyPair::generate("ci-1").public;
     cluster[0].run_ok(&[
         "cache",
         "configure",

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use attic_store::SecretKey;
-use testnet::cluster::Cluster;
-use testnet::nix::{KeyPair, random_path};
+use testnet::cluster::ProcessCluster;
+use testnet::nix::{NixKeyPair, random_path};
 use testnet::node::TestNode;
 use testnet::program::{soon, until};
-use testnet::secrets::Secrets;
+use testnet::secrets::SecretScanner;
 
-use super::{all_answer, realise, spread};
+use super::{push_and_spread, realise, wait_all_return};
 use crate::support::narinfo_status;
 
 /// A node with the key of `main`, one that was given it, and one that may only read.
-fn cluster() -> Cluster {
-    let cluster = Cluster::new(3);
+fn cluster() -> ProcessCluster {
+    let cluster = ProcessCluster::new(3);
     cluster.admit(1, &["--write", "*"]);
     cluster.admit(2, &[]);
     cluster.wait_connected(&[0, 1, 2]);
@@ -41,17 +41,17 @@ fn key_name(public: &str) -> String {
 }
 
 /// Waits until every node serves a path with the signatures of exactly these keys.
-fn wait_signers(cluster: &Cluster, path: &str, keys: &[&str]) {
-    let mut wanted: Vec<String> = keys.iter().map(|key| key_name(key)).collect();
-    wanted.sort();
+fn wait_signers(cluster: &ProcessCluster, path: &str, keys: &[&str]) {
+    let mut expected: Vec<String> = keys.iter().map(|key| key_name(key)).collect();
+    expected.sort();
     for node in 0..cluster.size() {
-        let what = format!("node {node} to serve {path} signed by {wanted:?}");
-        until(&what, || signers(&cluster[node], path) == wanted);
+        let what = format!("node {node} to serve {path} signed by {expected:?}");
+        until(&what, || signers(&cluster[node], path) == expected);
     }
 }
 
 /// A node's secret key for `main`, in every encoding it could be stored in.
-fn secret_of(node: &TestNode) -> Secrets {
+fn secret_of(node: &TestNode) -> SecretScanner {
     let file = node.data_dir().join("keys/main.key");
     let text = fs::read_to_string(file).expect("a key");
     let digits = text.trim().split(':').nth(1).expect("name:secret");
@@ -62,7 +62,7 @@ fn secret_of(node: &TestNode) -> Secrets {
     assert_eq!(key.to_text(), text.trim());
     // The secret is the first half; the second is the public key.
     let digits_of_secret = &digits.as_bytes()[..40];
-    Secrets::new()
+    SecretScanner::new()
         .with("key", digits_of_secret)
         .with("key", &bytes[..32])
 }
@@ -76,7 +76,7 @@ fn signers_sign_once_and_others_serve_what_they_signed() {
     cluster[1].push(&[&by_writer]).succeeds();
     let key = cluster[0].public_key("main");
     for path in [&by_founder, &by_writer] {
-        all_answer(&cluster, &[0, 1, 2], path, 200);
+        wait_all_return(&cluster, &[0, 1, 2], path, 200);
         wait_signers(&cluster, path, &[&key]);
     }
     // The reader's Nix takes both, signed by a key that its node does not have.
@@ -104,12 +104,12 @@ fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
     let old_two = random_path("signing-old-two", 1000);
     cluster[0].push(&[&old_one]).succeeds();
     cluster[1].push(&[&old_two]).succeeds();
-    all_answer(&cluster, &[0, 1, 2], &old_two, 200);
+    wait_all_return(&cluster, &[0, 1, 2], &old_two, 200);
     // Store one of the paths on the reader's disk.
     realise(&cluster, 2, &[&old_one]);
-    cluster.wait_held(2, 1);
+    cluster.wait_stored_bytes(2, 1);
     let before = cluster[0].public_key("main");
-    let imported = KeyPair::generate("office.example.org-1");
+    let imported = NixKeyPair::generate("office.example.org-1");
     let import = ["key", "import", "main", &imported.secret_file()];
     let refused = cluster[1].run(&import).exits_with(1);
     refused.prints("only the node that made this cache, or an administrator");
@@ -143,7 +143,7 @@ fn a_rotation_keeps_old_signatures_for_the_given_period() {
     ];
     cluster[0].push(&[&paths[0]]).succeeds();
     cluster[1].push(&[&paths[1]]).succeeds();
-    all_answer(&cluster, &[0, 1, 2], &paths[1], 200);
+    wait_all_return(&cluster, &[0, 1, 2], &paths[1], 200);
     realise(&cluster, 2, &[&paths[0]]);
     let first = cluster[0].public_key("main");
     let rotate = ["key", "rotate", "main", "--no-confirm"];
@@ -184,7 +184,7 @@ fn a_rotation_keeps_old_signatures_for_the_given_period() {
 /// `join` and `use` print exactly the valid keys, newest first, even right after a rotation.
 #[test]
 fn join_prints_the_keys_in_force() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = ProcessCluster::new(1);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "9"]);
     // A founder publishes no records for a moment after creating the cluster.
     until("the cluster to know of the cache", || {
@@ -236,9 +236,9 @@ fn trusted(lines: &str) -> Vec<String> {
 /// A member re-signs paths that it pushed during a partition if the key was retired meanwhile.
 #[test]
 fn a_push_during_a_partition_survives_key_rotation() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     let first = cluster[0].public_key("main");
-    let before = spread(&cluster, 1, &[0, 1, 2], "signing-before-partition", 1000);
+    let before = push_and_spread(&cluster, 1, &[0, 1, 2], "signing-before-partition", 1000);
     cluster.network().cut(1);
     let behind = random_path("signing-behind-partition", 1000);
     cluster[1].push(&[&behind]).succeeds();
@@ -261,15 +261,15 @@ fn a_push_during_a_partition_survives_key_rotation() {
 /// A former writer that rejoins as a reader cannot sign, although it once had the key.
 #[test]
 fn a_writer_that_rejoins_as_reader_does_not_sign() {
-    let cluster = Cluster::joined(2);
+    let cluster = ProcessCluster::joined(2);
     let before = random_path("signing-as-writer", 1000);
     let after = random_path("signing-as-reader", 1000);
     cluster[1].push(&[&before]).succeeds();
-    all_answer(&cluster, &[0], &before, 200);
+    wait_all_return(&cluster, &[0], &before, 200);
     cluster[1].run_ok(&["leave", "--no-confirm"]);
     cluster.admit(1, &["--read", "main"]);
     cluster.wait_connected(&[0, 1]);
-    all_answer(&cluster, &[1], &before, 200);
+    wait_all_return(&cluster, &[1], &before, 200);
     let caches = cluster[1].view().caches;
     assert!(caches.iter().all(|cache| !cache.writable), "{caches:?}");
     cluster[1]

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use attic_node_core::api::CacheView;
 use serde_json::Value;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::program::{soon, until};
 
-use super::all_answer;
+use super::wait_all_return;
 use crate::support::fetch_verified;
 
 /// The caches of a node that are called `name` in the cluster: public key to name on the node.
 #[track_caller]
-fn caches_named(cluster: &Cluster, node: usize, name: &str) -> BTreeMap<String, String> {
+fn caches_named(cluster: &ProcessCluster, node: usize, name: &str) -> BTreeMap<String, String> {
     let caches = cluster[node].view().caches.into_iter();
     let called = caches.filter(|cache| {
         let founded = cache.founded_as.as_ref().unwrap_or(&cache.name);
@@ -27,7 +27,7 @@ fn caches_named(cluster: &Cluster, node: usize, name: &str) -> BTreeMap<String, 
 /// Both halves of a partition make a cache `bar`: afterwards all nodes serve and write both.
 #[test]
 fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     cluster.network().partition(&[&[2]]);
     let paths = [
         random_path("partition-bar-0", 1000),
@@ -40,13 +40,13 @@ fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
     let keys = [0, 2].map(|node| cluster[node].public_key("bar"));
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1, 2]);
-    let both = |cluster: &Cluster| -> Vec<BTreeMap<String, String>> {
-        let mut wanted = keys.each_ref();
-        wanted.sort();
+    let both = |cluster: &ProcessCluster| -> Vec<BTreeMap<String, String>> {
+        let mut expected = keys.each_ref();
+        expected.sort();
         let known = |node| {
             soon("both caches to be served", || {
                 let found = caches_named(cluster, node, "bar");
-                found.keys().eq(wanted.iter().copied()).then_some(found)
+                found.keys().eq(expected.iter().copied()).then_some(found)
             })
         };
         (0..3).map(known).collect()
@@ -88,9 +88,9 @@ fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
         cluster[writer].run_ok(&["push", name, &pushed]);
         for (node, names) in names.iter().enumerate() {
             for (other, name) in names {
-                let wanted = if other == key { 200 } else { 404 };
+                let expected = if other == key { 200 } else { 404 };
                 until("the path in its cache alone", || {
-                    cluster[node].narinfo(name, &pushed).status == wanted
+                    cluster[node].narinfo(name, &pushed).status == expected
                 });
             }
         }
@@ -106,7 +106,7 @@ fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
 /// After each rejoin, the caches keep their names and have both old and new paths.
 #[test]
 fn a_rejoining_node_has_the_same_caches() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     let view = cluster[0].cli().json(&["cluster", "info"]);
     assert_eq!(view["members"], 3, "{view}");
     for (node, name) in [(0, "foo"), (1, "mine")] {
@@ -114,7 +114,7 @@ fn a_rejoining_node_has_the_same_caches() {
     }
     cluster.wait_writable(1, "foo");
     cluster.wait_writable(0, "mine");
-    let names = |cluster: &Cluster| -> Vec<(String, String)> {
+    let names = |cluster: &ProcessCluster| -> Vec<(String, String)> {
         let caches: Vec<CacheView> = cluster[1].api_get("caches");
         let named = caches.into_iter();
         named
@@ -127,7 +127,7 @@ fn a_rejoining_node_has_the_same_caches() {
     for cache in ["foo", "main", "mine"] {
         cluster[1].run_ok(&["push", cache, &had]);
     }
-    all_answer(&cluster, &[0, 2], &had, 200);
+    wait_all_return(&cluster, &[0, 2], &had, 200);
     for round in 0..3 {
         let leave = cluster[1].cli().json(&["leave", "--no-confirm"]);
         assert_eq!(leave["only_here"], 0, "{leave}");
@@ -169,7 +169,7 @@ fn a_rejoining_node_has_the_same_caches() {
 
 #[test]
 fn the_founder_counts_as_a_member_at_once() {
-    let cluster = Cluster::new(1);
+    let cluster = ProcessCluster::new(1);
     cluster[0].run_ok(&["cluster", "init"]);
     assert_eq!(cluster[0].view().members, 1);
     let status = cluster[0].cli().json(&["status"]);
@@ -178,7 +178,7 @@ fn the_founder_counts_as_a_member_at_once() {
 
 #[test]
 fn a_main_that_hides_the_clusters_is_reported_and_gives_way_on_rejoining() {
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     cluster[0].run_ok(&["cache", "destroy", "main", "--no-confirm"]);
     cluster.admit(1, &["--write", "*"]);
     cluster[0].run_ok(&["cache", "create", "main"]);
@@ -208,5 +208,5 @@ fn a_main_that_hides_the_clusters_is_reported_and_gives_way_on_rejoining() {
         &cluster[1].url("main-local"),
         &local,
     ]);
-    all_answer(&cluster, &[0, 1], &local, 200);
+    wait_all_return(&cluster, &[0, 1], &local, 200);
 }

@@ -1,6 +1,6 @@
 //! Tests that a member reports whether its builds are safe without it ("with the team"), and can wait for that.
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::{run_on_terminal, until};
@@ -9,7 +9,7 @@ use super::queue_build;
 
 #[test]
 fn a_push_says_that_it_is_only_here_or_waits_for_a_copy() {
-    let mut cluster = Cluster::joined_with_config(2, "[mesh]\nreplicas = 2");
+    let mut cluster = ProcessCluster::joined_with_config(2, "[mesh]\nreplicas = 2");
     cluster.wait_writable(1, "main");
     cluster[0].stop();
     until("the server to be missed", || {
@@ -61,7 +61,7 @@ fn a_push_says_that_it_is_only_here_or_waits_for_a_copy() {
 #[test]
 fn a_wait_ends_with_a_colleagues_copy_and_a_warning_while_the_server_is_off() {
     let [colleague, laptop, server] = [0, 1, 2];
-    let mut cluster = Cluster::on_loopback(3, "");
+    let mut cluster = ProcessCluster::on_loopback(3, "");
     cluster[server].stop();
     cluster[server].configure("[mesh]\ncopies = 'all'\nname = 'nas'");
     cluster[server].start_again();
@@ -125,7 +125,7 @@ fn a_wait_that_cannot_end_fails_before_the_upload() {
 
 #[test]
 fn builds_that_will_not_go_to_the_team_do_not_count() {
-    let cluster = Cluster::joined_with_config(2, "[mesh]\nreplicas = 2");
+    let cluster = ProcessCluster::joined_with_config(2, "[mesh]\nreplicas = 2");
     let node = &cluster[0];
     node.run_ok(&["cache", "create", "mine", "--local"]);
     let count_after_worker = |options: &[&str]| {

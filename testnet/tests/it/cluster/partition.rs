@@ -2,33 +2,33 @@
 
 use std::time::{Duration, Instant};
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::{NixClient, random_path};
 use testnet::program::until;
 
-use super::{all_answer, all_keep_answering, realise, spread};
+use super::{assert_all_keep_returning, push_and_spread, realise, wait_all_return};
 use crate::support::{assert_within, narinfo_status};
 
 /// Both sides of a partition read and write; afterwards both have everything.
 #[test]
 fn both_sides_of_a_partition_go_on_and_agree_afterwards() {
-    let mut cluster = Cluster::joined(4);
-    let before = spread(&cluster, 0, &[0, 1, 2, 3], "partition-before", 1 << 20);
+    let mut cluster = ProcessCluster::joined(4);
+    let before = push_and_spread(&cluster, 0, &[0, 1, 2, 3], "partition-before", 1 << 20);
     realise(&cluster, 3, &[&before]);
     cluster.wait_listed(1);
-    cluster.wait_held(3, 1 << 20);
+    cluster.wait_stored_bytes(3, 1 << 20);
 
     cluster.network().partition(&[&[2, 3]]);
     let left = random_path("partition-left", 1 << 20);
     let right = random_path("partition-right", 1 << 20);
     cluster[0].push(&[&left]).succeeds();
     cluster[2].push(&[&right]).succeeds();
-    all_answer(&cluster, &[0, 1], &left, 200);
-    all_answer(&cluster, &[2, 3], &right, 200);
+    wait_all_return(&cluster, &[0, 1], &left, 200);
+    wait_all_return(&cluster, &[2, 3], &right, 200);
     for (node, absent) in [(0, &right), (1, &right), (2, &left), (3, &left)] {
-        let asked = Instant::now();
+        let started = Instant::now();
         assert_eq!(narinfo_status(&cluster[node], absent), 404, "node {node}");
-        assert_within(asked, MISS_MAX, "a miss");
+        assert_within(started, MISS_MAX, "a miss");
     }
     realise(&cluster, 1, &[&left]);
     realise(&cluster, 2, &[&before, &right]);
@@ -36,7 +36,7 @@ fn both_sides_of_a_partition_go_on_and_agree_afterwards() {
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1, 2, 3]);
     for path in [&before, &left, &right] {
-        all_answer(&cluster, &[0, 1, 2, 3], path, 200);
+        wait_all_return(&cluster, &[0, 1, 2, 3], path, 200);
     }
     realise(&cluster, 0, &[&right]);
     realise(&cluster, 3, &[&before, &left, &right]);
@@ -53,13 +53,13 @@ fn both_sides_of_a_partition_go_on_and_agree_afterwards() {
 /// re-signed it.
 #[test]
 fn a_new_key_restores_no_removed_path() {
-    let mut cluster = Cluster::joined(4);
+    let mut cluster = ProcessCluster::joined(4);
     let [kept, removed, wrong] =
         ["removal-kept", "removal-removed", "removal-wrong"].map(|name| random_path(name, 1000));
     cluster[0].push(&[&kept, &removed]).succeeds();
     cluster[3].push(&[&wrong]).succeeds();
     for path in [&kept, &removed, &wrong] {
-        all_answer(&cluster, &[0, 1, 2, 3], path, 200);
+        wait_all_return(&cluster, &[0, 1, 2, 3], path, 200);
         realise(&cluster, 0, &[path]);
     }
     cluster.wait_listed(3);
@@ -78,19 +78,19 @@ fn a_new_key_restores_no_removed_path() {
         (0..4).all(has_it)
     });
     for path in [&removed, &wrong] {
-        all_answer(&cluster, &[0, 1, 2, 3], path, 404);
+        wait_all_return(&cluster, &[0, 1, 2, 3], path, 404);
     }
-    all_keep_answering(&cluster, &[0, 1, 2, 3], &removed, 404);
-    all_answer(&cluster, &[0, 1, 2, 3], &kept, 200);
+    assert_all_keep_returning(&cluster, &[0, 1, 2, 3], &removed, 404);
+    wait_all_return(&cluster, &[0, 1, 2, 3], &kept, 200);
     cluster[0].push(&[&removed]).succeeds();
-    all_answer(&cluster, &[0, 1, 2, 3], &removed, 200);
+    wait_all_return(&cluster, &[0, 1, 2, 3], &removed, 200);
 }
 
 /// A path uploaded by `nix copy` keeps its references, even if they were concurrently
 /// removed across a partition.
 #[test]
 fn a_path_from_nix_copy_keeps_its_references() {
-    let mut cluster = Cluster::joined(2);
+    let mut cluster = ProcessCluster::joined(2);
     let built = NixClient::host().build(
         "let needed = run \"removal-needed\" ''echo needed > $out''; in \
          [ needed (run \"removal-needing\" ''echo ${needed} > $out'') ]",
@@ -99,10 +99,10 @@ fn a_path_from_nix_copy_keeps_its_references() {
         panic!("{built:?}");
     };
     cluster[0].push(&[needed]).succeeds();
-    all_answer(&cluster, &[1], needed, 200);
+    wait_all_return(&cluster, &[1], needed, 200);
     realise(&cluster, 1, &[needed]);
     cluster.wait_listed(1);
-    cluster.wait_held(1, 1);
+    cluster.wait_stored_bytes(1, 1);
     cluster.network().cut(1);
     let url = cluster[1].url("main");
     let nix = NixClient::host()
@@ -113,7 +113,7 @@ fn a_path_from_nix_copy_keeps_its_references() {
     cluster.network().heal(1);
     cluster.wait_connected(&[0, 1]);
     for path in [needed, needing] {
-        all_answer(&cluster, &[0, 1], path, 200);
+        wait_all_return(&cluster, &[0, 1], path, 200);
     }
     realise(&cluster, 0, &[needing]);
 }
@@ -121,25 +121,25 @@ fn a_path_from_nix_copy_keeps_its_references() {
 /// A laptop whose cable is out works as if it had no peers, and finds them again.
 #[test]
 fn a_node_without_a_link_serves_what_it_has_and_comes_back() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     let had = random_path("link-had", 1 << 20);
-    let lacked = random_path("link-lacked", 1 << 20);
+    let missing = random_path("link-lacked", 1 << 20);
     cluster[0].push(&[&had]).succeeds();
-    all_answer(&cluster, &[2], &had, 200);
+    wait_all_return(&cluster, &[2], &had, 200);
     realise(&cluster, 2, &[&had]);
-    cluster.wait_held(2, 1 << 20);
+    cluster.wait_stored_bytes(2, 1 << 20);
     cluster.network().cut(2);
-    cluster[0].push(&[&lacked]).succeeds();
+    cluster[0].push(&[&missing]).succeeds();
     realise(&cluster, 2, &[&had]);
-    let asked = Instant::now();
-    assert_eq!(narinfo_status(&cluster[2], &lacked), 404);
-    assert_within(asked, MISS_MAX, "a miss");
+    let started = Instant::now();
+    assert_eq!(narinfo_status(&cluster[2], &missing), 404);
+    assert_within(started, MISS_MAX, "a miss");
     // After a restart, the node must reconnect from saved addresses.
     cluster[2].crash_and_restart();
     cluster.network().heal(2);
     cluster.wait_connected(&[0, 1, 2]);
-    all_answer(&cluster, &[2], &lacked, 200);
-    realise(&cluster, 2, &[&lacked]);
+    wait_all_return(&cluster, &[2], &missing, 200);
+    realise(&cluster, 2, &[&missing]);
 }
 
 /// Longest that a miss may take: the deadline (250 ms) and what a busy machine adds.

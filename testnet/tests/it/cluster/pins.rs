@@ -1,41 +1,41 @@
 //! Tests publishing releases by moving pins, and rolling them back.
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::sys::hash_part;
 
-use crate::cluster::{all_answer, realise};
+use crate::cluster::{realise, wait_all_return};
 
 #[test]
 fn a_member_follows_the_pin_that_a_token_moves_and_removes() {
-    let cluster = Cluster::on_loopback(2, "");
+    let cluster = ProcessCluster::on_loopback(2, "");
     let [old, new] = ["release-old", "release-new"].map(|name| random_path(name, 1000));
     let token = cluster[0].issue_token("ci", &["--push", "main", "--pin", "main"]);
     let ci = cluster[0].user_with(&[("ATTIC_NODE_TOKEN", &token)]);
     let release = |path: &str| {
         ci.run_ok(&["pin", "add", "main", "app", path, "--publish", "--keep=3"]);
     };
-    let answer = || cluster[1].get("/main/pins/app");
+    let resolve = || cluster[1].get("/main/pins/app");
     ci.push(&[&old, &new]).succeeds();
     release(&old);
     release(&new);
 
     cluster.admit(1, &[]);
-    until("the newest release", || answer().text().trim() == new);
+    until("the newest release", || resolve().text().trim() == new);
     release(&old);
-    until("the rollback", || answer().text().trim() == old);
-    all_answer(&cluster, &[1], &old, 200);
+    until("the rollback", || resolve().text().trim() == old);
+    wait_all_return(&cluster, &[1], &old, 200);
     realise(&cluster, 1, &[&old]);
     ci.run_ok(&["pin", "rm", "main", "app"]);
-    until("the pin to be gone", || answer().status == 404);
+    until("the pin to be gone", || resolve().status == 404);
 }
 
 #[test]
 fn each_rollback_goes_back_one_revision_and_keeps_the_settings() {
-    for node in [TestNode::start(), TestNode::founding(ISOLATED)] {
+    for node in [TestNode::start(), TestNode::start_founder(ISOLATED)] {
         let paths =
             ["one", "two", "three"].map(|name| random_path(&format!("rollback-{name}"), 1000));
         node.push(&paths).succeeds();
@@ -73,7 +73,7 @@ fn a_token_cannot_roll_back_to_an_unpublished_revision() {
 
 #[test]
 fn a_member_that_was_off_names_the_newest_release_from_its_start() {
-    let mut cluster = Cluster::on_loopback(2, "").join_all();
+    let mut cluster = ProcessCluster::on_loopback(2, "").join_all();
     let [old, new] = ["old", "new"].map(|name| random_path(&format!("boot-{name}"), 1000));
     cluster[0].push(&[&old, &new]).succeeds();
     cluster[0].run_ok(&["pin", "add", "main", "app", &old, "--publish"]);

@@ -1,17 +1,17 @@
 //! Tests that all members name the same pusher of a path, and that a stolen member's pushes can be removed.
 
 use serde_json::Value;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::program::{run, run_on_terminal, soon, until};
 
-use super::all_answer;
+use super::wait_all_return;
 use crate::support::fetch_verified;
 
 /// Node 0 keeps every path, and the others may write.
-fn office(size: usize) -> Cluster {
-    let cluster = Cluster::with_config(size, "[mesh]\ncopies = 'all'");
+fn office(size: usize) -> ProcessCluster {
+    let cluster = ProcessCluster::with_config(size, "[mesh]\ncopies = 'all'");
     for node in 1..size {
         cluster.admit(node, &["--write", "main"]);
         cluster.wait_writable(node, "main");
@@ -88,12 +88,12 @@ fn the_pushes_of_a_stolen_member_go_and_all_others_stay() {
     });
     let planned = quarantine(&["--since", "1h", "--dry-run"]).succeeds();
     assert_eq!(planned.stdout.trim(), bad.trim_start_matches("/nix/store/"));
-    all_answer(&cluster, &[0], &bad, 200);
+    wait_all_return(&cluster, &[0], &bad, 200);
     quarantine(&[])
         .succeeds()
         .prints("1 path removed")
         .prints("another member has pushed the same contents");
-    all_answer(&cluster, &[0, 2], &bad, 404);
+    wait_all_return(&cluster, &[0, 2], &bad, 404);
 
     cluster[0].run_ok(&["key", "rotate", "main", "--no-confirm"]);
     until("the stolen key to end", || {
@@ -101,7 +101,7 @@ fn the_pushes_of_a_stolen_member_go_and_all_others_stay() {
         cluster[0].run(&retire).stderr.contains("✅")
     });
     fetch_verified(&cluster.nix(0, "main"), &[&good, &both]);
-    all_answer(&cluster, &[0, 2], &bad, 404);
+    wait_all_return(&cluster, &[0, 2], &bad, 404);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn commands_that_reach_no_member_say_so() {
         .run(&quarantine)
         .exits_with(1)
         .prints("run this again");
-    all_answer(&cluster, &[0], &bad, 404);
+    wait_all_return(&cluster, &[0], &bad, 404);
 
     cluster[2].start_again();
     until("the command to succeed", || {
@@ -135,7 +135,7 @@ fn commands_that_reach_no_member_say_so() {
         "{} was quarantined",
         bad.trim_start_matches("/nix/store/")
     ));
-    all_answer(&cluster, &[0, 2], &bad, 200);
+    wait_all_return(&cluster, &[0, 2], &bad, 200);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
     cluster[0].push(&[&bad]).succeeds();
     pushed_by(node, &bad);
     cluster[0].run_ok(&["quarantine", "main", &bad]);
-    all_answer(&cluster, &[1], &bad, 404);
+    wait_all_return(&cluster, &[1], &bad, 404);
     let built = |path: &str| {
         let mut hook = node.cli().command(&["hook"]);
         let derivation = "/nix/store/00000000000000000000000000000000-x.drv";
@@ -164,7 +164,7 @@ fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
         let flushed = node.run(&["queue", "flush", "main"]);
         flushed.exits_with(1).prints("is quarantined");
     }
-    all_answer(&cluster, &[0, 1], &bad, 404);
+    wait_all_return(&cluster, &[0, 1], &bad, 404);
     node.run(&["doctor", &bad]).prints("by a quarantine");
 
     let nix = NixClient::host();
@@ -175,7 +175,7 @@ fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
     build();
     built(&bad);
     node.run_ok(&["queue", "flush", "main"]);
-    all_answer(&cluster, &[0, 1], &referrer, 200);
+    wait_all_return(&cluster, &[0, 1], &referrer, 200);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn doctor_names_who_pushed_a_path_of_the_same_name() {
         .map(|input| built_path("app-1.0", &format!("echo {input} {} > $out", &salt[11..20])));
     cluster[0].push(&[&theirs]).succeeds();
     cluster[1].push(&[&ours]).succeeds();
-    all_answer(&cluster, &[1], &theirs, 200);
+    wait_all_return(&cluster, &[1], &theirs, 200);
     until("the other path to be named", || {
         let report = cluster[1].run(&["doctor", &ours]).stdout;
         report.contains("This machine pushed app-1.0 first")
@@ -197,7 +197,7 @@ fn doctor_names_who_pushed_a_path_of_the_same_name() {
 
 #[test]
 fn du_tells_pushes_from_fetched_paths_and_copies() {
-    let cluster = Cluster::joined_with_config(3, "[mesh]\nreplicas = 2");
+    let cluster = ProcessCluster::joined_with_config(3, "[mesh]\nreplicas = 2");
     let path = random_path("tool", 1000);
     cluster[0].push(&[&path]).succeeds();
     let reasons = |node: usize| {

@@ -5,20 +5,20 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::nix::random_path;
 use testnet::program::{soon, until};
 use testnet::sys::temp_dir;
 
 use super::admins::has_cluster_key;
-use super::{all_answer, all_keep_answering, realise, spread};
+use super::{assert_all_keep_returning, push_and_spread, realise, wait_all_return};
 use crate::support::narinfo_status;
 
 /// A revoked node gets no connections, records or data, and its own records are ignored.
 #[test]
 fn a_revoked_node_gets_nothing_and_is_ignored() {
     // A replica of `known` on node 3 would let it serve that path.
-    let mut cluster = Cluster::with_config(4, ONE_COPY);
+    let mut cluster = ProcessCluster::with_config(4, ONE_COPY);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "10"]);
     for node in [1, 2, 3] {
         cluster.join(node, &ticket).succeeds();
@@ -28,9 +28,9 @@ fn a_revoked_node_gets_nothing_and_is_ignored() {
     let had = random_path("revoked-had", 1 << 20);
     let known = random_path("revoked-known", 1 << 20);
     cluster[0].push(&[&had, &known]).succeeds();
-    all_answer(&cluster, &[1, 2, 3], &had, 200);
+    wait_all_return(&cluster, &[1, 2, 3], &had, 200);
     realise(&cluster, 3, &[&had]);
-    cluster.wait_held(3, 1 << 20);
+    cluster.wait_stored_bytes(3, 1 << 20);
 
     let id = cluster[3].id();
     let revoke = ["revoke", &id, "--no-confirm"];
@@ -39,8 +39,8 @@ fn a_revoked_node_gets_nothing_and_is_ignored() {
     cluster.wait_connected(&[3]);
     assert!(cluster.peer(0, &id).is_none());
 
-    let later = spread(&cluster, 1, &[0, 1, 2], "revoked-later", 1 << 20);
-    all_keep_answering(&cluster, &[3], &later, 404);
+    let later = push_and_spread(&cluster, 1, &[0, 1, 2], "revoked-later", 1 << 20);
+    assert_all_keep_returning(&cluster, &[3], &later, 404);
     let nix = cluster.nix(3, "main");
     nix.realise(&[&known]).fails();
     assert!(!nix.has(&known), "it knew of the path, and must not get it");
@@ -48,11 +48,11 @@ fn a_revoked_node_gets_nothing_and_is_ignored() {
     // The node may still have the cache's key, but peers reject its new paths.
     let forged = random_path("revoked-forged", 1 << 20);
     cluster[3].push(&[&forged]);
-    all_keep_answering(&cluster, &[0, 1, 2], &forged, 404);
+    assert_all_keep_returning(&cluster, &[0, 1, 2], &forged, 404);
 
     // Neither a restart nor the old ticket readmits the node. It keeps its local data.
     cluster[3].crash_and_restart();
-    all_answer(&cluster, &[3], &had, 200);
+    wait_all_return(&cluster, &[3], &had, 200);
     cluster[3].run_ok(&["leave", "--no-confirm"]);
     cluster.join(3, &ticket).exits_with(1).prints("withdrawn");
     assert_eq!(cluster[3].id(), id);
@@ -61,9 +61,9 @@ fn a_revoked_node_gets_nothing_and_is_ignored() {
 }
 
 /// A node's revocation status, once it has proof and all of `tellers` have refused it.
-fn shut_out(cluster: &Cluster, node: usize, refusers: &[usize]) -> Value {
-    let mut wanted: Vec<String> = refusers.iter().map(|node| cluster[*node].id()).collect();
-    wanted.sort();
+fn wait_for_revoked_status(cluster: &ProcessCluster, node: usize, refusers: &[usize]) -> Value {
+    let mut expected: Vec<String> = refusers.iter().map(|node| cluster[*node].id()).collect();
+    expected.sort();
     soon("the node to know that it is out", || {
         let status = cluster[node].cli().json(&["status"]);
         let revoked = status["cluster"]["revoked"].clone();
@@ -73,14 +73,14 @@ fn shut_out(cluster: &Cluster, node: usize, refusers: &[usize]) -> Value {
             .filter_map(|refuser| refuser["node"].as_str());
         let mut reporters: Vec<String> = reporters.map(str::to_owned).collect();
         reporters.sort();
-        (revoked["proven_at"].is_u64() && reporters == wanted).then_some(revoked)
+        (revoked["proven_at"].is_u64() && reporters == expected).then_some(revoked)
     })
 }
 
 /// Regression test: a revoked node reported its certificate as valid and could never rejoin.
 #[test]
 fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     assert!(cluster[2].cli().json(&["status"])["cluster"]["revoked"].is_null());
     until("the others to be known by name", || {
         let peers = cluster.peers(2);
@@ -91,9 +91,9 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
     let revoke = ["revoke", &id, "--no-confirm"];
     let revoked = cluster[0].run_ok(&revoke);
     revoked.prints("1 ticket that admitted this node");
-    let revocation = shut_out(&cluster, 2, &[0, 1]);
+    let revocation = wait_for_revoked_status(&cluster, 2, &[0, 1]);
     assert!(revocation["said_by"][0]["name"].is_string(), "{revocation}");
-    let assert_reported = |cluster: &Cluster| {
+    let assert_reported = |cluster: &ProcessCluster| {
         for line in [&["status"][..], &["cluster", "info"]] {
             let shown = cluster[2].run_ok(line);
             shown
@@ -120,7 +120,7 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
     cluster[1].kill();
     cluster[2].stop();
     cluster[2].start_again();
-    shut_out(&cluster, 2, &[]);
+    wait_for_revoked_status(&cluster, 2, &[]);
     assert_reported(&cluster);
     cluster[0].start_again();
     cluster[1].start_again();
@@ -146,7 +146,7 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
     assert_ne!(cluster[2].id(), id);
     cluster.wait_connected(&[0, 1, 2]);
     cluster.wait_writable(2, "main");
-    spread(&cluster, 2, &[0, 1], "revoked-and-back", 1 << 20);
+    push_and_spread(&cluster, 2, &[0, 1], "revoked-and-back", 1 << 20);
 
     // The new id survives a restart and is not revoked.
     let id = cluster[2].id();
@@ -160,7 +160,7 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
 /// If the founder revoked itself, no node could admit members again.
 #[test]
 fn a_node_cannot_revoke_itself() {
-    let cluster = Cluster::joined(2);
+    let cluster = ProcessCluster::joined(2);
     let revoke = ["revoke", &cluster[0].id(), "--no-confirm"];
     let revoked = cluster[0].run(&revoke);
     revoked.exits_with(1).prints("this is the node itself");
@@ -169,7 +169,7 @@ fn a_node_cannot_revoke_itself() {
 
 #[test]
 fn a_member_cannot_revoke() {
-    let cluster = Cluster::joined(3);
+    let cluster = ProcessCluster::joined(3);
     let revoke = ["revoke", &cluster[2].id(), "--no-confirm"];
     let revoked = cluster[1].run(&revoke);
     revoked
@@ -181,13 +181,16 @@ fn a_member_cannot_revoke() {
 /// Destroying the cache frees its name on all nodes.
 #[test]
 fn an_administrator_rotates_and_destroys_a_revoked_nodes_cache() {
-    let mut cluster = Cluster::joined(4);
+    let mut cluster = ProcessCluster::joined(4);
     cluster[3].run_ok(&["cache", "create", "tools"]);
     let made = random_path("orphaned", 1000);
     cluster[3].run_ok(&["push", "tools", &made]);
-    let answer = |cluster: &Cluster, node: usize| cluster[node].narinfo("tools", &made).status;
+    let response_of =
+        |cluster: &ProcessCluster, node: usize| cluster[node].narinfo("tools", &made).status;
     for node in [0, 1, 2] {
-        until("the path to be there", || answer(&cluster, node) == 200);
+        until("the path to be there", || {
+            response_of(&cluster, node) == 200
+        });
     }
     let destroy = ["cache", "destroy", "tools", "--no-confirm"];
     let refused = cluster[1].run(&destroy).exits_with(1);
@@ -217,13 +220,13 @@ fn an_administrator_rotates_and_destroys_a_revoked_nodes_cache() {
             let shown = cluster[node].run(&["key", "show", "tools"]);
             shown.stdout.trim() == new
         });
-        assert_eq!(answer(&cluster, node), 404, "node {node}");
+        assert_eq!(response_of(&cluster, node), 404, "node {node}");
     }
     cluster.wait_writable(1, "tools");
     cluster[1].run_ok(&["push", "tools", &made]);
     for node in [0, 1, 2] {
         until("the second push to spread", || {
-            answer(&cluster, node) == 200
+            response_of(&cluster, node) == 200
         });
     }
 }
@@ -232,11 +235,11 @@ fn an_administrator_rotates_and_destroys_a_revoked_nodes_cache() {
 /// reports the fork, refuses cluster pushes, and can rejoin under a new id with its data.
 #[test]
 fn a_node_forked_by_a_restore_rejoins_under_a_new_id() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     let [before, lost, forked, more, after] = ["before", "lost", "forked", "more", "after"]
         .map(|name| random_path(&format!("copy-{name}"), 1000));
     cluster[2].push(&[&before]).succeeds();
-    all_answer(&cluster, &[0, 1], &before, 200);
+    wait_all_return(&cluster, &[0, 1], &before, 200);
     cluster.wait_listed(1);
     let id = cluster[2].id();
     let data = cluster[2].data_dir().to_owned();
@@ -291,7 +294,7 @@ fn a_node_forked_by_a_restore_rejoins_under_a_new_id() {
     cluster.wait_writable(2, "main");
     cluster[2].push(&[&after]).succeeds();
     for path in [&before, &forked, &after] {
-        all_answer(&cluster, &[0, 1, 2], path, 200);
+        wait_all_return(&cluster, &[0, 1, 2], path, 200);
     }
     cluster[0].run_ok(&["revoke", &id, "--no-confirm"]);
 }

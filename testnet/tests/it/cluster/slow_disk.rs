@@ -5,16 +5,16 @@ use std::process::Command;
 
 use tempfile::TempDir;
 use testnet::http::Request;
-use testnet::netns::Netns;
+use testnet::netns::NetnsHandle;
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{run, until};
 use testnet::sys::temp_dir;
 
 #[test]
-fn a_segment_that_waits_for_the_disk_reaches_no_peer_and_holds_up_no_reader() {
-    let pair = Pair::new("cluster/log");
-    let Pair { quick, slow, .. } = &pair;
+fn a_segment_that_waits_for_the_disk_reaches_no_peer_and_blocks_no_reader() {
+    let pair = SlowDiskFixture::new("cluster/log");
+    let SlowDiskFixture { quick, slow, .. } = &pair;
     let gate = pair.stall();
     let unannounced = push(slow, "unannounced");
     pair.wait_for_sync_of(".log");
@@ -33,8 +33,8 @@ fn a_segment_that_waits_for_the_disk_reaches_no_peer_and_holds_up_no_reader() {
 }
 
 #[test]
-fn readers_are_answered_while_writers_wait_for_their_files() {
-    let pair = Pair::new("/");
+fn readers_are_served_while_writers_wait_for_their_files() {
+    let pair = SlowDiskFixture::new("/");
     let gate = pair.stall();
     let writers: [(&[&str], _); 4] = [
         (&["push", "main", &pair.stored], "outbox"),
@@ -69,7 +69,7 @@ fn readers_are_answered_while_writers_wait_for_their_files() {
 }
 
 /// Two members.
-struct Pair {
+struct SlowDiskFixture {
     quick: TestNode,
     slow: TestNode,
     /// A path that only the slow node stores.
@@ -78,9 +78,9 @@ struct Pair {
     dir: TempDir,
 }
 
-impl Pair {
+impl SlowDiskFixture {
     /// The syncs of files with `part` in their path can be stalled.
-    fn new(part: &str) -> Pair {
+    fn new(part: &str) -> SlowDiskFixture {
         let dir = temp_dir();
         let source = dir.path().join("slow_disk.c");
         let library = dir.path().join("slow_disk.so");
@@ -95,13 +95,13 @@ impl Pair {
         .succeeds();
 
         let config = format!("{ISOLATED}replicas = 1");
-        let quick = TestNode::founding(&config);
+        let quick = TestNode::start_founder(&config);
         // With one worker, any sync on it stops the node.
         let env = [
             ("LD_PRELOAD", library.to_str().unwrap()),
             ("TOKIO_WORKER_THREADS", "1"),
         ];
-        let slow = TestNode::on_host(Netns::machine(), &config, &env);
+        let slow = TestNode::on_host(NetnsHandle::machine(), &config, &env);
         let ticket = quick.run_ok(&["invite", "--write", "*"]).stdout;
         slow.run_ok(&["join", ticket.trim()]);
         until("the key of the cache", || {
@@ -110,7 +110,7 @@ impl Pair {
         let token = slow.issue_token("nix", &["--pull", "main"]);
         let stored = push(&slow, "stored");
         until("the announcement", || quick.view().paths == 1);
-        Pair {
+        SlowDiskFixture {
             quick,
             slow,
             stored,
@@ -135,12 +135,12 @@ impl Pair {
 
     /// Pushes a second path to the cluster, and reads from the slow node in every way.
     fn check_readers(&self) {
-        let Pair { quick, slow, .. } = self;
+        let SlowDiskFixture { quick, slow, .. } = self;
         let remote = push(quick, "remote");
         until("the peer's log", || slow.view().paths == 2);
-        slow.read_whole(&remote);
-        slow.read_whole(&self.stored);
-        quick.read_whole(&self.stored);
+        slow.read_complete(&remote);
+        slow.read_complete(&self.stored);
+        quick.read_complete(&self.stored);
         let with_token = Request::narinfo("main", &self.stored).token(&self.token);
         assert_eq!(slow.send(with_token).status, 200);
         assert_eq!(

@@ -1,18 +1,18 @@
 //! A clean stop right after a push, as in `attic-node push … && poweroff`.
 
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::in_parallel;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 const LEFT: &str = "stored only on this node";
 
 /// Pushes three paths to node 1, and stops it at once. Returns them, and the node's log.
-fn push_and_stop(cluster: &mut Cluster, len: usize) -> (Vec<Upload>, String) {
-    let uploads = Upload::many(&mut TestRng::for_test("stop"), "pushed", 3, len);
+fn push_and_stop(cluster: &mut ProcessCluster, len: usize) -> (Vec<SyntheticUpload>, String) {
+    let uploads = SyntheticUpload::many(&mut TestRng::for_test("stop"), "pushed", 3, len);
     for upload in &uploads {
         cluster[1].publish("main", upload);
     }
@@ -22,19 +22,19 @@ fn push_and_stop(cluster: &mut Cluster, len: usize) -> (Vec<Upload>, String) {
 
 #[test]
 fn paths_pushed_just_before_a_stop_are_served_by_the_other_members() {
-    let mut cluster = Cluster::on_loopback(3, "").join_all();
+    let mut cluster = ProcessCluster::on_loopback(3, "").join_all();
     let (uploads, log) = push_and_stop(&mut cluster, 100_000);
     assert!(!log.contains(LEFT), "{log}");
     for upload in uploads {
         until("the path to be served", || {
-            cluster[0].read(&upload.path()) == Served::Whole(upload.nar.clone())
+            cluster[0].read(&upload.path()) == NarReadResult::Complete(upload.nar.clone())
         });
     }
 }
 
 #[test]
 fn paths_are_announced_before_a_stop_also_if_no_copies_are_wanted() {
-    let mut cluster = Cluster::on_loopback(2, "[mesh]\nreplicas = 1").join_all();
+    let mut cluster = ProcessCluster::on_loopback(2, "[mesh]\nreplicas = 1").join_all();
     push_and_stop(&mut cluster, 1000);
     assert_eq!(cluster[0].view().paths, 3);
 }
@@ -42,7 +42,7 @@ fn paths_are_announced_before_a_stop_also_if_no_copies_are_wanted() {
 #[test]
 fn a_stop_counts_the_paths_that_no_member_took() {
     for is_frozen in [false, true] {
-        let mut cluster = Cluster::on_loopback(2, "").join_all();
+        let mut cluster = ProcessCluster::on_loopback(2, "").join_all();
         if is_frozen {
             cluster[0].freeze();
         } else {
@@ -57,7 +57,7 @@ fn a_stop_counts_the_paths_that_no_member_took() {
 #[test]
 fn a_stop_does_not_wait_for_slow_copies() {
     let config = "[mesh]\nupload-rate-max = \"256 KiB\"";
-    let mut cluster = Cluster::on_loopback(2, config).join_all();
+    let mut cluster = ProcessCluster::on_loopback(2, config).join_all();
     let (_, log) = push_and_stop(&mut cluster, 10 << 20);
     assert!(log.contains(LEFT), "{log}");
 }
@@ -65,7 +65,7 @@ fn a_stop_does_not_wait_for_slow_copies() {
 /// As the jobs of a CI matrix do.
 #[test]
 fn nodes_that_leave_together_do_not_count_on_each_other() {
-    let cluster = Cluster::joined_with_config(4, ONE_COPY);
+    let cluster = ProcessCluster::joined_with_config(4, ONE_COPY);
     let paths = [1, 2, 3].map(|node| {
         let paths = [0, 1, 2].map(|number| random_path(&format!("together-{node}-{number}"), 1000));
         cluster[node].push(&paths).succeeds();
@@ -76,6 +76,6 @@ fn nodes_that_leave_together_do_not_count_on_each_other() {
         cluster[node].run_ok(&["leave", "--no-confirm"])
     });
     for path in paths.as_flattened() {
-        cluster[0].read_whole(path);
+        cluster[0].read_complete(path);
     }
 }

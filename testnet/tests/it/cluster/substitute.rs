@@ -3,21 +3,21 @@
 use testnet::http::Request;
 use testnet::nix::random_path;
 
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 
-use super::all_answer;
+use super::wait_all_return;
 use crate::sharing::LONG_DEADLINE;
 use crate::support::{fetch_verified, root_and_leaf};
 
 #[test]
 fn nix_substitutes_a_closure_that_was_pushed_to_another_node() {
-    let cluster = Cluster::joined_with_config(2, ONE_COPY);
+    let cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
     let (root, leaf) = root_and_leaf("pushed-elsewhere");
     cluster[0].push(&[&root]).succeeds();
     for path in [&root, &leaf] {
-        all_answer(&cluster, &[1], path, 200);
+        wait_all_return(&cluster, &[1], path, 200);
     }
 
     let nix = cluster.nix(1, "main");
@@ -40,10 +40,10 @@ fn nix_substitutes_a_path_from_the_nix_store_of_another_member() {
 
 #[test]
 fn nix_on_this_machine_is_offered_the_plain_nar_of_a_members_path() {
-    let cluster = Cluster::joined_with_config(2, ONE_COPY);
+    let cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
     let path = random_path("plain-for-nix", 1000);
     cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1], &path, 200);
+    wait_all_return(&cluster, &[1], &path, 200);
     let compression =
         |node: usize, request| cluster[node].send(request).fields()["Compression"].clone();
     let of_nix = || Request::narinfo("main", &path).header("User-Agent", "curl/8.4.0 Nix/2.18.1");

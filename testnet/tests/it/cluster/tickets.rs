@@ -5,12 +5,12 @@ use std::fs;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::program::{start_reading, until};
 
 /// Asserts that node 1 cannot join with this ticket. Returns the error line.
 #[track_caller]
-fn refused(cluster: &Cluster, ticket: &str, hint: &str) -> String {
+fn assert_join_refused(cluster: &ProcessCluster, ticket: &str, hint: &str) -> String {
     let joined = cluster.join(1, ticket).exits_with(1).prints(hint);
     assert_eq!(joined.stdout, "");
     let info = cluster[1].run(&["cluster", "info"]).exits_with(1);
@@ -23,37 +23,37 @@ fn refused(cluster: &Cluster, ticket: &str, hint: &str) -> String {
 
 #[test]
 fn each_kind_of_bad_ticket_has_its_own_message() {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = ProcessCluster::new(4);
     let good = cluster.invite(0, &[]);
     let mut messages = BTreeSet::new();
     let copy = "hint: copy the whole ticket";
     let new = "hint: ask for a new ticket";
 
-    messages.insert(refused(&cluster, "hello", copy));
+    messages.insert(assert_join_refused(&cluster, "hello", copy));
     let damaged = &good[..good.len() - 1];
-    messages.insert(refused(&cluster, damaged, copy));
+    messages.insert(assert_join_refused(&cluster, damaged, copy));
 
     let brief = cluster.invite(0, &["--expires", "1s"]);
     let made = Instant::now();
     until("the ticket to expire", || {
         made.elapsed() > Duration::from_secs(2)
     });
-    messages.insert(refused(&cluster, &brief, new));
+    messages.insert(assert_join_refused(&cluster, &brief, new));
 
     cluster.join(2, &good).succeeds();
-    messages.insert(refused(&cluster, &good, new));
+    messages.insert(assert_join_refused(&cluster, &good, new));
 
     // A ticket whose issuer has moved to another cluster.
     cluster[3].run_ok(&["cluster", "init"]);
     let foreign = cluster.invite(3, &[]);
     cluster[3].run_ok(&["leave", "--no-confirm", "--delete-cluster-key"]);
     cluster[3].run_ok(&["cluster", "init"]);
-    messages.insert(refused(&cluster, &foreign, new));
+    messages.insert(assert_join_refused(&cluster, &foreign, new));
 
     let fresh = cluster.invite(0, &[]);
     cluster[0].kill();
     let reach = "hint: check that a node of the cluster is up";
-    messages.insert(refused(&cluster, &fresh, reach));
+    messages.insert(assert_join_refused(&cluster, &fresh, reach));
     assert_eq!(
         messages.len(),
         6,
@@ -69,7 +69,7 @@ fn each_kind_of_bad_ticket_has_its_own_message() {
 /// A node may reuse its ticket, because the first response may have been lost.
 #[test]
 fn a_ticket_is_not_used_up_by_the_same_node_twice() {
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     let ticket = cluster.invite(0, &["--uses", "1"]);
     cluster.join(1, &ticket).succeeds();
     cluster[1].run_ok(&["leave", "--no-confirm"]);
@@ -79,7 +79,7 @@ fn a_ticket_is_not_used_up_by_the_same_node_twice() {
 
 #[test]
 fn open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
-    let mut cluster = Cluster::joined(2);
+    let mut cluster = ProcessCluster::joined(2);
     let counted = cluster.invite(0, &[]);
     let open = cluster.invite(0, &["--open"]);
     let refused = cluster[1].run(&["invite"]).exits_with(1);
@@ -95,7 +95,7 @@ fn open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
 
 #[test]
 fn a_ticket_is_read_from_a_named_pipe() {
-    let cluster = Cluster::new(3);
+    let cluster = ProcessCluster::new(3);
     for (node, name) in [(1, "-"), (2, "/dev/stdin")] {
         let (reader, mut writer) = io::pipe().unwrap();
         writeln!(writer, "{}", cluster.invite(0, &[])).unwrap();
@@ -109,7 +109,7 @@ fn a_ticket_is_read_from_a_named_pipe() {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_ticket_does_not_stay_in_the_process_list() {
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     let ticket = cluster.invite(0, &[]);
     cluster[1].freeze();
     let join = cluster[1].cli().start(&["join", &ticket]);
@@ -124,7 +124,7 @@ fn a_ticket_does_not_stay_in_the_process_list() {
 
 #[test]
 fn a_withdrawn_ticket_admits_nobody_at_any_member_and_its_members_stay() {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = ProcessCluster::new(4);
     let open = cluster.invite(0, &["--open"]);
     let counted = cluster.invite(0, &["--uses", "2"]);
     for node in [1, 2] {
@@ -176,7 +176,7 @@ fn a_withdrawn_ticket_admits_nobody_at_any_member_and_its_members_stay() {
 
 #[test]
 fn revoke_names_the_open_ticket_and_peers_counts_those_who_left() {
-    let cluster = Cluster::new(3);
+    let cluster = ProcessCluster::new(3);
     let open = cluster.invite(0, &["--open"]);
     for node in [1, 2] {
         cluster.join(node, &open).succeeds();

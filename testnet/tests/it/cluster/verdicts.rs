@@ -3,17 +3,17 @@
 use std::fs;
 
 use serde_json::json;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::program::{run_on_terminal, until};
 
 #[test]
-fn only_an_administrator_sees_a_members_trouble_and_the_savings_of_all() {
-    let cluster = Cluster::joined(4);
+fn only_an_administrator_sees_a_members_problems_and_the_total_savings() {
+    let cluster = ProcessCluster::joined(4);
     let path = random_path("tool", 100_000);
     cluster[0].push(&[&path]).succeeds();
     for node in [1, 2] {
-        super::all_answer(&cluster, &[node], &path, 200);
+        super::wait_all_return(&cluster, &[node], &path, 200);
         cluster.nix(node, "main").realise(&[&path]).succeeds();
     }
     let queue = cluster[1].data_dir().join("queue");

@@ -7,7 +7,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use testnet::http::Connection;
 use testnet::node::TestNode;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 /// Sends `bytes`, and gives the status of the answer, or `None` when the connection is closed
 /// without one.
@@ -21,7 +21,7 @@ fn status_of(node: &TestNode, bytes: &[u8]) -> Option<u16> {
 }
 
 #[track_caller]
-fn still_serves(node: &TestNode, after: &str) {
+fn assert_still_serves(node: &TestNode, after: &str) {
     let response = node.get("/main/nix-cache-info");
     assert_eq!(response.status, 200, "after {after}");
 }
@@ -36,7 +36,7 @@ fn garbage_is_refused_or_closed() {
         let status = status_of(node, bytes);
         let is_refusal = |status| (400..=505).contains(&status) && status != 500;
         assert!(status.is_none_or(is_refusal), "{what}: {status:?}");
-        still_serves(node, &what);
+        assert_still_serves(node, &what);
     };
     check(&seed.bytes(4000));
     check(b"");
@@ -67,7 +67,7 @@ fn garbage_is_refused_or_closed() {
 fn a_graceful_stop_finishes_requests_in_flight() {
     let mut node = TestNode::start();
     let mut seed = TestRng::for_test("graceful");
-    let upload = Upload::random(&mut seed, "graceful", 8_000_000);
+    let upload = SyntheticUpload::random(&mut seed, "graceful", 8_000_000);
     node.publish("main", &upload);
     let address = node.address();
     let target = format!("/main/nar/{}.nar.zst", upload.nar_hash().nix32());
@@ -84,13 +84,13 @@ fn a_graceful_stop_finishes_requests_in_flight() {
 /// The test holds ten thousand sockets itself.
 fn raise_open_files() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let wanted = Rlimit {
+    let limit = Rlimit {
         current: maximum.map(|max| max.min(1 << 20)),
         maximum,
     };
-    setrlimit(Resource::Nofile, wanted).expect("raise the limit of open files");
-    let enough = wanted.current.is_none_or(|current| current > 10_100);
-    assert!(enough, "too few open files allowed: {wanted:?}");
+    setrlimit(Resource::Nofile, limit).expect("raise the limit of open files");
+    let enough = limit.current.is_none_or(|current| current > 10_100);
+    assert!(enough, "too few open files allowed: {limit:?}");
 }
 
 mod long {
@@ -99,7 +99,7 @@ mod long {
     use testnet::http::{Connection, Request};
     use testnet::node::TestNode;
 
-    use super::{raise_open_files, still_serves};
+    use super::{assert_still_serves, raise_open_files};
     use crate::support::{assert_memory_below, assert_within};
 
     /// Ten thousand idle clients: others are still served, memory stays bounded.
@@ -117,7 +117,7 @@ mod long {
             connections.push(connection);
         }
         let started = Instant::now();
-        still_serves(node, "10,000 connections");
+        assert_still_serves(node, "10,000 connections");
         assert_within(started, Duration::from_secs(5), "the request");
         // The newest connections still work: idle ones are closed first.
         for connection in connections.iter_mut().rev().take(100) {

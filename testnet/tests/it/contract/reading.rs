@@ -8,23 +8,23 @@ use testnet::http::Response;
 use testnet::node::TestNode;
 use testnet::seed::TestRng;
 use testnet::sys::in_parallel;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::{assert_serves, narinfo_status};
 
 /// A node whose cache `main` holds one path, whose NAR has several blocks.
-struct Filled {
+struct NodeWithPath {
     node: TestNode,
-    upload: Upload,
+    upload: SyntheticUpload,
 }
 
-impl Filled {
-    fn new(test: &str) -> Filled {
+impl NodeWithPath {
+    fn new(test: &str) -> NodeWithPath {
         let node = TestNode::start();
         let mut seed = TestRng::for_test(test);
-        let upload = Upload::random(&mut seed, "reading", 3_000_000);
+        let upload = SyntheticUpload::random(&mut seed, "reading", 3_000_000);
         node.publish("main", &upload);
-        Filled { node, upload }
+        NodeWithPath { node, upload }
     }
 
     fn get(&self, target: &str) -> Response {
@@ -40,7 +40,7 @@ impl Filled {
 /// A partial download can be resumed after a restart.
 #[test]
 fn nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
-    let mut filled = Filled::new("restart");
+    let mut filled = NodeWithPath::new("restart");
     let target = filled.nar_target();
     let before = filled.get(&target);
     filled.node.crash_and_restart();
@@ -50,7 +50,7 @@ fn nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
 
     let other = TestNode::start();
     let mut noise = TestRng::new(1);
-    other.publish("main", &Upload::file(&mut noise, "other", "other"));
+    other.publish("main", &SyntheticUpload::file(&mut noise, "other", "other"));
     other.publish("main", &filled.upload.clone().zstd());
     let elsewhere = other.get(&target);
     assert!(
@@ -62,22 +62,22 @@ fn nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
 /// A narinfo cached by a client never leads to different bytes.
 #[test]
 fn replacing_a_path_never_changes_what_an_old_url_gives() {
-    let filled = &Filled::new("naming");
+    let filled = &NodeWithPath::new("naming");
     let node = &filled.node;
     let old = &filled.upload;
     let old_target = filled.nar_target();
     let old_body = filled.get(&old_target).body;
     node.run_ok(&["rm", "main", &old.path()]);
-    let new = Upload::random(&mut TestRng::new(5), &old.name, 1000);
-    let new = Upload {
+    let new = SyntheticUpload::random(&mut TestRng::new(5), &old.name, 1000);
+    let new = SyntheticUpload {
         hash: old.hash.clone(),
         ..new
     };
     node.publish("main", &new);
     assert_serves(node, &new);
-    let answer = filled.get(&old_target);
+    let response = filled.get(&old_target);
     assert!(
-        answer.status == 404 || answer.body == old_body,
+        response.status == 404 || response.body == old_body,
         "the old URL gives other bytes"
     );
     node.run_ok(&["gc", "--full"]);
@@ -87,7 +87,7 @@ fn replacing_a_path_never_changes_what_an_old_url_gives() {
 /// Covers hits and misses during uploads, GC and verification.
 #[test]
 fn narinfo_p99_is_below_500_ms_while_the_node_works() {
-    let filled = &Filled::new("fallback_p99");
+    let filled = &NodeWithPath::new("fallback_p99");
     let hit = &filled.upload.narinfo_target("main");
     let done = &AtomicBool::new(false);
     let working = || !done.load(Ordering::Relaxed);
@@ -95,7 +95,7 @@ fn narinfo_p99_is_below_500_ms_while_the_node_works() {
         scope.spawn(|| {
             let mut seed = TestRng::new(17);
             while working() {
-                let upload = Upload::random(&mut seed, "busy", 4 << 20);
+                let upload = SyntheticUpload::random(&mut seed, "busy", 4 << 20);
                 filled.node.publish("main", &upload);
             }
         });
@@ -116,8 +116,8 @@ fn narinfo_p99_is_below_500_ms_while_the_node_works() {
 }
 
 /// Latencies of 500 narinfo requests, half of them hits.
-fn timed_narinfos(filled: &Filled, hit: &str, seed: &mut TestRng) -> Vec<Duration> {
-    let ask = |number: u64| {
+fn timed_narinfos(filled: &NodeWithPath, hit: &str, seed: &mut TestRng) -> Vec<Duration> {
+    let request = |number: u64| {
         let absent = attic_store::nixbase32::encode(&seed.bytes(20));
         let (target, status) = match number % 2 {
             0 => (hit.to_owned(), 200),
@@ -127,13 +127,13 @@ fn timed_narinfos(filled: &Filled, hit: &str, seed: &mut TestRng) -> Vec<Duratio
         assert_eq!(filled.get(&target).status, status, "{target}");
         started.elapsed()
     };
-    (0..500).map(ask).collect()
+    (0..500).map(request).collect()
 }
 
 /// A node that lost its packs behaves like an empty cache.
 #[test]
-fn and_s3_a_lost_pack_is_a_404_before_the_first_byte() {
-    let mut filled = Filled::new("s3");
+fn a_lost_pack_is_a_404_before_the_first_byte() {
+    let mut filled = NodeWithPath::new("s3");
     let nar = filled.nar_target();
     filled.node.kill();
     for pack in filled.node.packs() {

@@ -4,21 +4,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, large};
-use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
+use testnet::program::{self, is_large_run};
+use testnet::proxy::{FaultProxy, LoggedExchange, ProxyFault, RequestHead};
 use testnet::seed::TestRng;
 
 /// Downloads a path through a proxy that cuts the first `cuts` NAR responses. Returns the NAR
 /// requests and the full file size.
-fn download(test: &str, cuts: usize, after: u64) -> (Vec<Exchange>, u64) {
+fn download(test: &str, cuts: usize, after: u64) -> (Vec<LoggedExchange>, u64) {
     let node = TestNode::start();
-    let contents = TestRng::new(4).bytes(if large() { 1 << 30 } else { 24 << 20 });
+    let contents = TestRng::new(4).bytes(if is_large_run() { 1 << 30 } else { 24 << 20 });
     let path = NixClient::host().add_file(test, &contents);
     node.push(&[&path]).succeeds();
     let done = AtomicUsize::new(0);
     let proxy = FaultProxy::new(node.address(), move |head| {
         let cut = is_nar(head) && done.fetch_add(1, Ordering::Relaxed) < cuts;
-        Fault::CutAnswer(after).when(cut)
+        ProxyFault::CutAnswer(after).when(cut)
     });
     let nix = NixClient::fresh(&node, "main").substituter(&proxy.url("main"));
     nix.copy_from(&proxy.url("main"), &[&path]).succeeds();
@@ -27,12 +27,12 @@ fn download(test: &str, cuts: usize, after: u64) -> (Vec<Exchange>, u64) {
     (nar_requests(&proxy), node.file_size(&path))
 }
 
-fn nar_requests(proxy: &FaultProxy) -> Vec<Exchange> {
+fn nar_requests(proxy: &FaultProxy) -> Vec<LoggedExchange> {
     let log = proxy.log().into_iter();
     log.filter(|exchange| is_nar(&exchange.head)).collect()
 }
 
-fn is_nar(head: &Head) -> bool {
+fn is_nar(head: &RequestHead) -> bool {
     head.target.contains("/nar/") && head.method == "GET"
 }
 
@@ -46,7 +46,7 @@ fn check(test: &str, cuts: usize, after: u64) {
         assert_eq!(request.head.range, range, "{requests:#?}");
         let status = if number > 0 { 206 } else { 200 };
         assert_eq!(request.status, Some(status), "{requests:#?}");
-        position += request.answer_bytes;
+        position += request.response_bytes;
     }
     assert_eq!(position, file_size, "{requests:#?}");
 }
@@ -72,11 +72,11 @@ fn a_download_outlives_a_crash_of_the_node() {
     let first = AtomicBool::new(true);
     let proxy = FaultProxy::new(node.address(), move |head| {
         if !is_nar(head) {
-            Fault::None
+            ProxyFault::None
         } else if first.swap(false, Ordering::Relaxed) {
-            Fault::CutAnswer(5_000_000)
+            ProxyFault::CutAnswer(5_000_000)
         } else {
-            Fault::Hold
+            ProxyFault::Hold
         }
     });
     let nix = NixClient::fresh(&node, "main");
@@ -92,7 +92,7 @@ fn a_download_outlives_a_crash_of_the_node() {
     let [first, second] = requests.as_slice() else {
         panic!("two requests: {requests:#?}")
     };
-    assert_eq!(first.answer_bytes, 5_000_000, "{requests:#?}");
+    assert_eq!(first.response_bytes, 5_000_000, "{requests:#?}");
     assert_eq!(second.head.range.as_deref(), Some("bytes=5000000-"));
     assert_eq!(second.status, Some(206), "{requests:#?}");
 }

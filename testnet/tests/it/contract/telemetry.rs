@@ -4,7 +4,7 @@ use serde_json::Value;
 use testnet::node::TestNode;
 use testnet::seed::TestRng;
 use testnet::span_collector::SpanCollector;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 /// Each request has a span with its status. Spans contain no requested names.
 #[test]
@@ -12,7 +12,7 @@ fn spans_of_requests_reach_a_collector() {
     let collector = SpanCollector::serve();
     let config = format!("[log]\notlp-endpoint = {:?}\n", collector.url());
     let mut node = TestNode::with_config(&config);
-    let upload = Upload::random(&mut TestRng::for_test("metrics_spans"), "watched", 1000);
+    let upload = SyntheticUpload::random(&mut TestRng::for_test("metrics_spans"), "watched", 1000);
     node.publish("main", &upload);
     node.read(&upload.path());
     let absent = format!("/main/{}.ls", "0".repeat(32));

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use attic_store::NarHash;
 use testnet::http::{Connection, Request, Response};
-use testnet::nar::{Node, stream_file, tokens};
+use testnet::nar::{NarNode, stream_file, tokens};
 use testnet::node::TestNode;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 use zstd::zstd_safe::CParameter;
 
 use crate::support::{assert_memory_below, assert_serves, assert_within, narinfo_status};
@@ -17,16 +17,16 @@ fn put(node: &TestNode, target: &str, body: impl Into<Vec<u8>>) -> Response {
     node.send_as_admin(Request::put(target, body))
 }
 
-fn put_nar(node: &TestNode, upload: &Upload) -> Response {
+fn put_nar(node: &TestNode, upload: &SyntheticUpload) -> Response {
     node.send_as_admin(upload.put_nar("main"))
 }
 
-fn put_narinfo(node: &TestNode, upload: &Upload, narinfo: &str) -> Response {
+fn put_narinfo(node: &TestNode, upload: &SyntheticUpload, narinfo: &str) -> Response {
     put(node, &upload.narinfo_target("main"), narinfo)
 }
 
 /// Sends the head of a NAR upload, with these header lines.
-fn begin_put(node: &TestNode, upload: &Upload, headers: &str) -> Connection {
+fn begin_put(node: &TestNode, upload: &SyntheticUpload, headers: &str) -> Connection {
     let mut connection = node.connect();
     let url = upload.url();
     let token = node.token();
@@ -39,7 +39,7 @@ fn begin_put(node: &TestNode, upload: &Upload, headers: &str) -> Connection {
 
 /// Checks that the narinfo of a refused NAR is refused too, and that neither can be seen.
 #[track_caller]
-fn assert_unpublishable(node: &TestNode, upload: &Upload, what: &str) {
+fn assert_unpublishable(node: &TestNode, upload: &SyntheticUpload, what: &str) {
     assert_unpublishable_as(node, upload, &upload.narinfo(), upload.nar_hash(), what);
 }
 
@@ -47,7 +47,7 @@ fn assert_unpublishable(node: &TestNode, upload: &Upload, what: &str) {
 #[track_caller]
 fn assert_unpublishable_as(
     node: &TestNode,
-    upload: &Upload,
+    upload: &SyntheticUpload,
     narinfo: &str,
     nar_hash: NarHash,
     what: &str,
@@ -64,9 +64,9 @@ fn an_upload_becomes_visible_with_its_narinfo() {
     let node = &TestNode::start();
     let mut seed = TestRng::for_test("copying");
     for upload in [
-        Upload::file(&mut seed, "plain", "plain"),
-        Upload::file(&mut seed, "empty", "").zstd(),
-        Upload::random(&mut seed, "name+-._?=", 700_000).zstd(),
+        SyntheticUpload::file(&mut seed, "plain", "plain"),
+        SyntheticUpload::file(&mut seed, "empty", "").zstd(),
+        SyntheticUpload::random(&mut seed, "name+-._?=", 700_000).zstd(),
     ] {
         let url = format!("/main/{}", upload.url());
         assert_eq!(node.send(Request::head(&url)).status, 404);
@@ -96,19 +96,19 @@ fn an_upload_becomes_visible_with_its_narinfo() {
 fn invalid_nars_are_refused_and_leave_nothing() {
     let node = &TestNode::with_config("[store]\nnar-size-max = \"64 MiB\"\n");
     let mut seed = TestRng::for_test("lying_nars");
-    let file = Node::file(seed.bytes(300_000));
+    let file = NarNode::file(seed.bytes(300_000));
     let good = file.to_nar();
     let mut wrong_magic = good.clone();
     wrong_magic[12] ^= 1;
-    let mut padding = Node::file(*b"abc").to_nar();
+    let mut padding = NarNode::file(*b"abc").to_nar();
     let contents = padding.windows(3).position(|w| w == b"abc");
     padding[contents.expect("the contents are there") + 3] = 1;
     let mut huge_length = good[..96].to_vec();
     huge_length.extend_from_slice(&u64::MAX.to_le_bytes());
-    let pair = |a, b| Node::directory([(a, file.clone()), (b, file.clone())]).to_nar();
+    let pair = |a, b| NarNode::directory([(a, file.clone()), (b, file.clone())]).to_nar();
     // The double space stands for the empty string that follows `executable`.
     let executable_directory = tokens("nix-archive-1 ( type directory executable  )");
-    let named = |name: &'static str| Node::directory([(name, file.clone())]).to_nar();
+    let named = |name: &'static str| NarNode::directory([(name, file.clone())]).to_nar();
     let rows = [
         ("empty", Vec::new()),
         ("not a NAR", b"<html>It works!</html>".to_vec()),
@@ -128,18 +128,18 @@ fn invalid_nars_are_refused_and_leave_nothing() {
         ("a member with a NUL", named("a\0b")),
         ("an unknown type", tokens("nix-archive-1 ( type socket )")),
         ("executable out of place", executable_directory),
-        ("too deep", deep(100_000)),
+        ("too deep", deeply_nested_nar(100_000)),
     ];
     for (what, nar) in rows {
         for upload in [
-            Upload::of_nar(&mut seed, "lie", nar.clone()),
-            Upload::of_nar(&mut seed, "lie", nar).zstd(),
+            SyntheticUpload::of_nar(&mut seed, "lie", nar.clone()),
+            SyntheticUpload::of_nar(&mut seed, "lie", nar).zstd(),
         ] {
             put_nar(node, &upload).assert_refused(what);
             assert_unpublishable(node, &upload, what);
         }
     }
-    leaves_nothing(node);
+    assert_nothing_left(node);
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_decompression_bomb_is_refused_and_leaves_nothing() {
     let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
     let zeros = stream_file(1024, |_| {}, |bytes| encoder.write_all(bytes));
     let (nar_hash, nar_size) = zeros.unwrap();
-    let mut bomb = Upload::file(&mut TestRng::for_test("bomb"), "bomb", "").zstd();
+    let mut bomb = SyntheticUpload::file(&mut TestRng::for_test("bomb"), "bomb", "").zstd();
     bomb.file = encoder.finish().unwrap();
 
     let started = Instant::now();
@@ -158,15 +158,15 @@ fn a_decompression_bomb_is_refused_and_leaves_nothing() {
     let truthful = truthful.replace(&bomb.nar_hash().to_string(), &nar_hash.to_string());
     assert_unpublishable_as(node, &bomb, &truthful, nar_hash, "a bomb");
     assert_memory_below(node, 256 << 20);
-    leaves_nothing(node);
+    assert_nothing_left(node);
 }
 
 #[test]
 fn invalid_compression_is_refused_and_leaves_nothing() {
     let node = &TestNode::start();
     let mut seed = TestRng::for_test("lying_compression");
-    let honest = Upload::random(&mut seed, "lie", 300_000).zstd();
-    let with_file = |file: Vec<u8>| Upload {
+    let honest = SyntheticUpload::random(&mut seed, "lie", 300_000).zstd();
+    let with_file = |file: Vec<u8>| SyntheticUpload {
         file,
         ..honest.clone()
     };
@@ -194,13 +194,13 @@ fn invalid_compression_is_refused_and_leaves_nothing() {
         put(node, &target, honest.file.clone()).assert_refused(extension);
     }
     assert_memory_below(node, 256 << 20);
-    leaves_nothing(node);
+    assert_nothing_left(node);
 }
 
 #[test]
 fn bodies_are_framed_or_refused() {
     let node = &TestNode::start();
-    let upload = Upload::file(&mut TestRng::for_test("framing"), "framing", "framing");
+    let upload = SyntheticUpload::file(&mut TestRng::for_test("framing"), "framing", "framing");
     let len = upload.file.len();
     for framing in [
         "",
@@ -225,7 +225,7 @@ fn bodies_are_framed_or_refused() {
 #[test]
 fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
     let node = &TestNode::start();
-    let upload = Upload::file(&mut TestRng::for_test("encoding"), "encoding", "x");
+    let upload = SyntheticUpload::file(&mut TestRng::for_test("encoding"), "encoding", "x");
     put_nar(node, &upload);
     let body = zstd::encode_all(upload.narinfo().as_bytes(), 1).expect("compress");
     let request = Request::put(&upload.narinfo_target("main"), body)
@@ -244,7 +244,7 @@ fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
 
 /// Collects everything and checks that refused uploads left no bytes.
 #[track_caller]
-fn leaves_nothing(node: &TestNode) {
+fn assert_nothing_left(node: &TestNode) {
     let gc = node.api("gc", Some("{\"full\":true}"));
     assert_eq!(gc.status, 200, "{}", gc.text());
     let left = node.pack_bytes();
@@ -252,7 +252,7 @@ fn leaves_nothing(node: &TestNode) {
 }
 
 /// Directories in directories, written without recursion.
-fn deep(depth: usize) -> Vec<u8> {
+fn deeply_nested_nar(depth: usize) -> Vec<u8> {
     let open = "( type directory entry ( name d node ".repeat(depth);
     let close = " ) )".repeat(depth);
     tokens(&format!("nix-archive-1 {open}( type directory ){close}"))

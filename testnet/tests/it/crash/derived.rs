@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use testnet::node::{ISOLATED, TestNode};
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::files_below;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 /// Files that cannot be rebuilt: packs, keys and membership files.
 const IRREPLACEABLE: [&str; 8] = [
@@ -28,10 +28,10 @@ const WAYS: [&str; 5] = ["empty", "half", "zeros", "noise", "flipped"];
 #[test]
 fn damaged_rebuildable_files_do_not_prevent_startup() {
     let mut seed = TestRng::for_test("repairing derived");
-    let mut node = TestNode::founding(ISOLATED);
+    let mut node = TestNode::start_founder(ISOLATED);
     node.issue_token("somebody", &["--pull", "main"]);
     node.run_ok(&["invite"]);
-    let uploads = Upload::many(&mut seed, "derived", 8, 50_000);
+    let uploads = SyntheticUpload::many(&mut seed, "derived", 8, 50_000);
     for upload in &uploads {
         node.publish("main", upload);
     }
@@ -45,11 +45,15 @@ fn damaged_rebuildable_files_do_not_prevent_startup() {
         node.start_again();
         for upload in &uploads {
             let read = node.read(&upload.path());
-            assert_eq!(read, Served::Whole(upload.nar.clone()), "{way}");
+            assert_eq!(read, NarReadResult::Complete(upload.nar.clone()), "{way}");
         }
-        let more = Upload::random(&mut seed, "derived-more", 50_000);
+        let more = SyntheticUpload::random(&mut seed, "derived-more", 50_000);
         node.publish("main", &more);
-        assert_eq!(node.read(&more.path()), Served::Whole(more.nar), "{way}");
+        assert_eq!(
+            node.read(&more.path()),
+            NarReadResult::Complete(more.nar),
+            "{way}"
+        );
         assert!(node.stop().success(), "{way}");
     }
 }

@@ -5,19 +5,19 @@ use std::io::Write;
 use std::path::Path;
 use std::thread;
 
-use testnet::mount::Disk;
+use testnet::mount::MountedFileSystem;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::served::Served;
-use testnet::upload::Upload;
+use testnet::served::NarReadResult;
+use testnet::upload::SyntheticUpload;
 
-use crate::support::{assert_serves, offer};
+use crate::support::{assert_serves, try_publish};
 
 /// A node on a disk of 96 MiB.
-fn on_small_disk(config: &str) -> (Disk, TestNode) {
-    let disk = Disk::tmpfs(96 << 20);
+fn on_small_disk(config: &str) -> (MountedFileSystem, TestNode) {
+    let disk = MountedFileSystem::tmpfs(96 << 20);
     let config = format!("{config}[store]\npack-size = \"8 MiB\"\n");
     let node = TestNode::at(&disk.path().join("data"), &config);
     (disk, node)
@@ -27,15 +27,15 @@ fn on_small_disk(config: &str) -> (Disk, TestNode) {
 fn a_full_disk_refuses_writes_and_goes_on_reading() {
     let (_disk, mut node) = on_small_disk("");
     let mut seed = TestRng::for_test("full_disk");
-    let kept = Upload::random(&mut seed, "kept", 4 << 20);
-    let doomed = Upload::random(&mut seed, "doomed", 24 << 20);
+    let kept = SyntheticUpload::random(&mut seed, "kept", 4 << 20);
+    let doomed = SyntheticUpload::random(&mut seed, "doomed", 24 << 20);
     for upload in [&kept, &doomed] {
         node.publish("main", upload);
     }
     fill(&node, &mut seed);
     let large = NixClient::host().add_file("full-disk-large", &TestRng::new(77).bytes(128 << 20));
     node.push(&[&large]).exits_with(1).prints("space");
-    assert_eq!(node.read(&large), Served::Absent);
+    assert_eq!(node.read(&large), NarReadResult::Absent);
     assert_serves(&node, &kept);
     assert_eq!(node.get("/healthz").status, 200);
 
@@ -46,7 +46,7 @@ fn a_full_disk_refuses_writes_and_goes_on_reading() {
     // Removing and collecting need no space, and make some.
     node.run_ok(&["rm", "main", &doomed.path()]);
     node.run_ok(&["gc", "--full"]);
-    let after = Upload::random(&mut seed, "after", 8 << 20);
+    let after = SyntheticUpload::random(&mut seed, "after", 8 << 20);
     node.publish("main", &after);
     for upload in [&after, &kept] {
         assert_serves(&node, upload);
@@ -67,11 +67,11 @@ fn commands_find_a_node_that_has_started_on_a_full_disk() {
 /// Each pack has a pinned path, so none can be deleted without copying.
 #[test]
 fn a_lower_size_cap_frees_a_nearly_full_disk() {
-    let disk = Disk::tmpfs(96 << 20);
+    let disk = MountedFileSystem::tmpfs(96 << 20);
     let mut node = TestNode::at(&disk.path().join("data"), "");
     let mut seed = TestRng::for_test("lower_cap");
     for number in 0..6 {
-        let small = Upload::random(&mut seed, "small", 1000);
+        let small = SyntheticUpload::random(&mut seed, "small", 1000);
         node.publish("main", &small);
         node.run_ok(&[
             "pin",
@@ -80,7 +80,10 @@ fn a_lower_size_cap_frees_a_nearly_full_disk() {
             &format!("small-{number}"),
             &small.path(),
         ]);
-        node.publish("main", &Upload::random(&mut seed, "large", 10 << 20));
+        node.publish(
+            "main",
+            &SyntheticUpload::random(&mut seed, "large", 10 << 20),
+        );
     }
     node.stop();
     let gap = disk.path().join("gap");
@@ -91,7 +94,10 @@ fn a_lower_size_cap_frees_a_nearly_full_disk() {
     node.configure("[store]\nsize-cap = \"12 MiB\"\n");
     node.start_again();
     until("the store to shrink", || node.pack_bytes() <= 12 << 20);
-    node.publish("main", &Upload::random(&mut seed, "after", 1 << 20));
+    node.publish(
+        "main",
+        &SyntheticUpload::random(&mut seed, "after", 1 << 20),
+    );
 }
 
 /// Pushes cached paths again on a full disk. A standalone node writes nothing. A member must record
@@ -125,7 +131,7 @@ fn a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
     fill_to_the_last_byte(&foreign);
     let refused = node.push(&paths).exits_with(1);
     refused.prints("the node has no space left");
-    let is_there = |path: &String| matches!(node.read(path), Served::Whole(_));
+    let is_there = |path: &String| matches!(node.read(path), NarReadResult::Complete(_));
     assert!(paths.iter().all(is_there));
     std::fs::remove_file(&foreign).expect("make space");
     node.push(&paths).succeeds().prints("200 already cached");
@@ -137,14 +143,15 @@ fn a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
 fn a_disk_that_others_fill_costs_writes_and_nothing_else() {
     let (disk, mut node) = on_small_disk("");
     let mut seed = TestRng::for_test("foreign_full");
-    let kept = Upload::random(&mut seed, "kept", 4 << 20);
+    let kept = SyntheticUpload::random(&mut seed, "kept", 4 << 20);
     node.publish("main", &kept);
     let large = NixClient::host().add_file("foreign-full-large", &TestRng::new(78).bytes(1 << 20));
     let foreign = disk.path().join("foreign");
     for round in 0..4 {
-        let uploads = Upload::many(&mut seed, &format!("meanwhile-{round}"), 60, 20_000);
+        let uploads = SyntheticUpload::many(&mut seed, &format!("meanwhile-{round}"), 60, 20_000);
         let published = thread::scope(|scope| {
-            let publishing = scope.spawn(|| uploads.iter().map(|up| offer(&node, up)).collect());
+            let publishing =
+                scope.spawn(|| uploads.iter().map(|up| try_publish(&node, up)).collect());
             fill_to_the_last_byte(&foreign);
             let published: Vec<bool> = publishing.join().expect("uploads end");
             published
@@ -154,13 +161,13 @@ fn a_disk_that_others_fill_costs_writes_and_nothing_else() {
         }
         for (upload, published) in uploads.iter().zip(&published) {
             match node.read(&upload.path()) {
-                Served::Whole(nar) => assert_eq!(nar, upload.nar),
+                NarReadResult::Complete(nar) => assert_eq!(nar, upload.nar),
                 other => assert!(!published, "{}: {other:?}", upload.name),
             }
         }
         assert_serves(&node, &kept);
-        let late = Upload::random(&mut seed, "late", 1 << 20);
-        assert!(!offer(&node, &late), "there is no space");
+        let late = SyntheticUpload::random(&mut seed, "late", 1 << 20);
+        assert!(!try_publish(&node, &late), "there is no space");
         node.push(&[&large]).exits_with(1).prints("space");
         assert_eq!(node.get("/healthz").status, 200);
 
@@ -169,7 +176,7 @@ fn a_disk_that_others_fill_costs_writes_and_nothing_else() {
         fill_to_the_last_byte(&disk.path().join(format!("foreign-{round}")));
         node.start_again();
         assert_serves(&node, &kept);
-        assert!(!offer(&node, &late), "there is no space");
+        assert!(!try_publish(&node, &late), "there is no space");
         let removed = uploads.iter().zip(&published).find(|(_, taken)| **taken);
         if let Some((upload, _)) = removed {
             node.run_ok(&["rm", "main", &upload.path()]);
@@ -195,8 +202,8 @@ fn a_disk_that_others_fill_costs_writes_and_nothing_else() {
 pub(super) fn fill_to_the_last_byte(path: &Path) {
     let mut file = File::create(path).expect("create a file");
     for len in [1 << 20, 4096] {
-        let piece = vec![7; len];
-        while file.write(&piece).is_ok_and(|written| written > 0) {}
+        let block = vec![7; len];
+        while file.write(&block).is_ok_and(|written| written > 0) {}
     }
 }
 
@@ -205,12 +212,12 @@ pub(super) fn fill_to_the_last_byte(path: &Path) {
 fn fill(node: &TestNode, seed: &mut TestRng) {
     let mut refused = 0;
     for number in 0..60 {
-        let upload = Upload::random(seed, &format!("filler-{number}"), 4 << 20);
-        let answer = node.send_as_admin(upload.put_nar("main"));
-        if answer.is_accepted() {
+        let upload = SyntheticUpload::random(seed, &format!("filler-{number}"), 4 << 20);
+        let response = node.send_as_admin(upload.put_nar("main"));
+        if response.is_accepted() {
             continue;
         }
-        assert_eq!(answer.status, 507, "{}", answer.text());
+        assert_eq!(response.status, 507, "{}", response.text());
         refused += 1;
         if refused == 3 {
             return;

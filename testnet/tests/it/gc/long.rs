@@ -9,9 +9,9 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::{in_parallel, unix_time};
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::assert_serves;
 
@@ -36,7 +36,7 @@ fn the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
             let refusal = |number| {
                 let mut seed = TestRng::new(worker as u64 * 1000 + number);
                 let len = if number == 12 { 8 << 20 } else { 1 << 20 };
-                let upload = Upload::random(&mut seed, "filler", len);
+                let upload = SyntheticUpload::random(&mut seed, "filler", len);
                 Some(native::push(address, token, &upload).err()?.to_string())
             };
             (0..25).filter_map(refusal).collect::<Vec<_>>()
@@ -70,9 +70,9 @@ fn the_size_cap_is_never_exceeded_by_more_than_one_percent() {
     let mut highest = 0;
     let mut uploads = Vec::new();
     for number in 0..200 {
-        let upload = Upload::random(&mut seed, &format!("filler-{number}"), 1 << 20);
+        let upload = SyntheticUpload::random(&mut seed, &format!("filler-{number}"), 1 << 20);
         node.publish("main", &upload);
-        node.read_whole(&upload.path());
+        node.read_complete(&upload.path());
         highest = highest.max(node.disk_bytes());
         uploads.push(upload.path());
     }
@@ -84,7 +84,11 @@ fn the_size_cap_is_never_exceeded_by_more_than_one_percent() {
     );
     // Timestamps have one-second resolution, so the order is approximate.
     for path in &uploads[..100] {
-        assert_eq!(node.read(path), Served::Absent, "the oldest are evicted");
+        assert_eq!(
+            node.read(path),
+            NarReadResult::Absent,
+            "the oldest are evicted"
+        );
     }
 }
 
@@ -97,11 +101,11 @@ fn a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     let address = node.address();
     let token = &node.token();
     let mut seed = TestRng::for_test("capacity_larger");
-    let small = Upload::many(&mut seed, "small", 8, 1 << 20);
+    let small = SyntheticUpload::many(&mut seed, "small", 8, 1 << 20);
     for upload in &small {
         native::push(address, token, upload).expect("it fits");
     }
-    let large = Upload::random(&mut seed, "large", 40_000_000);
+    let large = SyntheticUpload::random(&mut seed, "large", 40_000_000);
     let refused = native::push(address, token, &large).expect_err("it cannot fit");
     assert!(refused.to_string().contains("space"), "{refused}");
     let put = node.send_as_admin(large.put_nar("main"));
@@ -109,14 +113,14 @@ fn a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     for upload in &small {
         assert_serves(&node, upload);
     }
-    let further = Upload::random(&mut seed, "further", 4 << 20);
+    let further = SyntheticUpload::random(&mut seed, "further", 4 << 20);
     native::push(address, token, &further).expect("there is space at once");
 
     let refused = native::push_unannounced(address, token, &large).expect_err("it cannot fit");
     assert!(refused.to_string().contains("space"), "{refused}");
     let bytes = node.disk_bytes();
     assert!(bytes <= CAP + CAP / 100, "{bytes}");
-    let last = Upload::random(&mut seed, "last", 4 << 20);
+    let last = SyntheticUpload::random(&mut seed, "last", 4 << 20);
     native::push(address, token, &last).expect("the session gives its space back");
     let bytes = node.disk_bytes();
     assert!(bytes <= CAP + CAP / 100, "{bytes}");
@@ -148,14 +152,14 @@ fn nix_copy_of_a_closure_larger_than_the_cap_fails() {
         assert_eq!(closure.len(), paths);
         (root, closure)
     };
-    let is_served = |path: &str| node.read(path) != Served::Absent;
+    let is_served = |path: &str| node.read(path) != NarReadResult::Absent;
 
     // Together, these closures exceed the cap.
     for turn in 0..4 {
         let (root, closure) = chain(&format!("fits-{turn}"), 4);
         copy(none, &root).succeeds();
         for path in &closure {
-            node.read_whole(path);
+            node.read_complete(path);
         }
         // Timestamps have one-second resolution, and the next closure must be newer.
         let used = unix_time().as_secs();

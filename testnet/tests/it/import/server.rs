@@ -11,18 +11,18 @@ use rusqlite::{Connection, params};
 use serde_json::json;
 use tempfile::TempDir;
 use testnet::http::Request;
-use testnet::nix::{KeyPair, NixClient, dump};
+use testnet::nix::{NixClient, NixKeyPair, dump};
 use testnet::s3::S3Access;
 use testnet::sys::{base_name, files_below, hash_part, temp_dir};
 
 /// A directory with `server.db` and `storage`.
-pub(super) struct AtticServer {
+pub(super) struct FakeAtticServer {
     dir: TempDir,
     pub(super) database: Connection,
 }
 
 /// An attic cache's settings.
-pub(super) struct Settings {
+pub(super) struct AtticCacheRow {
     pub(super) public: bool,
     pub(super) priority: i32,
     /// A JSON list.
@@ -30,9 +30,9 @@ pub(super) struct Settings {
     pub(super) retention_period: Option<i32>,
 }
 
-impl AtticServer {
+impl FakeAtticServer {
     /// An attic without caches. The database stays open, as in a running atticd.
-    pub(super) fn start() -> AtticServer {
+    pub(super) fn start() -> FakeAtticServer {
         let dir = temp_dir();
         fs::create_dir(dir.path().join("storage")).expect("make the storage");
         fs::write(dir.path().join("storage/VERSION"), "1").expect("write the version");
@@ -41,7 +41,7 @@ impl AtticServer {
             .pragma_update_and_check(None, "journal_mode", "wal", |row| row.get::<_, String>(0));
         assert_eq!(mode.expect("set the journal mode"), "wal");
         database.execute_batch(SCHEMA).expect("make the tables");
-        AtticServer { dir, database }
+        FakeAtticServer { dir, database }
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -62,7 +62,7 @@ impl AtticServer {
         self.dir
     }
 
-    pub(super) fn add_cache(&self, name: &str, key: &KeyPair, settings: &Settings) -> i64 {
+    pub(super) fn add_cache(&self, name: &str, key: &NixKeyPair, settings: &AtticCacheRow) -> i64 {
         let insert = "INSERT INTO cache (name, keypair, is_public, store_dir, priority, \
                       upstream_cache_key_names, created_at, retention_period) \
                       VALUES (?1, ?2, ?3, '/nix/store', ?4, ?5, ?6, ?7)";
@@ -123,11 +123,11 @@ impl AtticServer {
                 let put = Request::put(&format!("/{}/{name}", bucket.bucket), bytes).send(address);
                 assert_eq!(put.expect("the bucket answers").status, 200);
             }
-            let place = json!({ "S3": {
+            let location = json!({ "S3": {
                 "region": bucket.region, "bucket": bucket.bucket, "key": name,
             } });
             let update = "UPDATE chunk SET remote_file = ?1 WHERE remote_file_id = ?2";
-            let row = params![place.to_string(), format!("local:{name}")];
+            let row = params![location.to_string(), format!("local:{name}")];
             self.database.execute(update, row).expect("change a chunk");
             fs::remove_file(&file).expect("delete a file");
         }

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use tempfile::TempDir;
-use testnet::cluster::Network;
-use testnet::machine::Machine;
-use testnet::program::{self, Outcome, until};
+use testnet::cluster::SwitchedNetwork;
+use testnet::machine::DebianContainer;
+use testnet::program::{self, ProgramOutcome, until};
 use testnet::sys::temp_dir;
 
 use crate::docs::repository;
@@ -38,13 +38,13 @@ mod tutorial;
 mod workweek;
 
 /// A network without internet, whose machines find the program and its package in `/mnt`.
-struct Lab {
-    network: Network,
+struct MachineLab {
+    network: SwitchedNetwork,
     files: TempDir,
 }
 
-impl Lab {
-    fn new() -> Lab {
+impl MachineLab {
+    fn new() -> MachineLab {
         let files = temp_dir();
         fs::set_permissions(&files, Permissions::from_mode(0o755)).unwrap();
         let pack = r#"strip -o attic-node "$1"; "$0" ./attic-node "$(dpkg --print-architecture)" attic-node.deb"#;
@@ -55,36 +55,36 @@ impl Lab {
             .arg(program::attic_node())
             .env("DPKG_DEB_COMPRESSOR_TYPE", "none");
         program::run(command.current_dir(&files)).succeeds();
-        Lab {
-            network: Network::new(),
+        MachineLab {
+            network: SwitchedNetwork::new(),
             files,
         }
     }
 
-    fn bare_machine(&mut self) -> Machine {
-        Machine::boot(&mut self.network, self.files.path())
+    fn bare_machine(&mut self) -> DebianContainer {
+        DebianContainer::boot(&mut self.network, self.files.path())
     }
 
-    fn machine(&mut self) -> Machine {
+    fn machine(&mut self) -> DebianContainer {
         let machine = self.bare_machine();
         machine.root_ok("dpkg -i /mnt/attic-node.deb");
         machine
     }
 
-    fn machine_with_debians_nix(&mut self) -> Machine {
-        let machine = Machine::boot_with_debians_nix(&mut self.network, self.files.path());
+    fn machine_with_debians_nix(&mut self) -> DebianContainer {
+        let machine = DebianContainer::boot_with_debians_nix(&mut self.network, self.files.path());
         machine.root_ok("dpkg -i /mnt/attic-node.deb");
         machine
     }
 
-    fn machine_with(&mut self, version: &str) -> Machine {
+    fn machine_with(&mut self, version: &str) -> DebianContainer {
         let machine = self.machine();
         machine.use_nix(version);
         machine
     }
 }
 
-fn build(machine: &Machine, name: &str) -> String {
+fn build(machine: &DebianContainer, name: &str) -> String {
     printed(machine.user(&format!(
         "nix-build --no-substitute -E '{}'",
         derivation(name, "echo > $out")
@@ -92,28 +92,30 @@ fn build(machine: &Machine, name: &str) -> String {
 }
 
 #[track_caller]
-fn printed(outcome: Outcome) -> String {
+fn printed(outcome: ProgramOutcome) -> String {
     outcome.succeeds().stdout.trim().to_owned()
 }
 
 #[track_caller]
-fn shows(outcome: Outcome, text: &str) -> Outcome {
+fn wait_for_output(outcome: ProgramOutcome, text: &str) -> ProgramOutcome {
     assert!(outcome.stdout.contains(text), "no {text:?} in {outcome}");
     outcome
 }
 
 /// Waits until a machine's node knows a path, without involving its Nix daemon.
 #[track_caller]
-fn await_path(machine: &Machine, path: &str) {
-    let ask = format!(
+fn await_path(machine: &DebianContainer, path: &str) {
+    let curl = format!(
         "nix --extra-experimental-features nix-command path-info --store http://127.0.0.1:7745/main --option narinfo-cache-negative-ttl 0 {path}"
     );
-    until("the path to spread", || machine.user(&ask).status.success());
+    until("the path to spread", || {
+        machine.user(&curl).status.success()
+    });
 }
 
 /// Waits until an ordinary user of `machine` has fetched the path.
 #[track_caller]
-fn fetch(machine: &Machine, path: &str) {
+fn fetch(machine: &DebianContainer, path: &str) {
     await_path(machine, path);
     machine
         .user(&format!("nix-store --realise {path}"))
@@ -121,13 +123,13 @@ fn fetch(machine: &Machine, path: &str) {
 }
 
 /// Whether the system's settings trust this key.
-fn trusts(machine: &Machine, key: &str) -> bool {
+fn trusts(machine: &DebianContainer, key: &str) -> bool {
     let settings = machine.root("nix --extra-experimental-features nix-command show-config");
     printed(settings).contains(key)
 }
 
 /// Gives `main` a new key and ends the old one. Returns both, the old one first.
-fn replace_key(machine: &Machine) -> [String; 2] {
+fn replace_key(machine: &DebianContainer) -> [String; 2] {
     let current = || printed(machine.root("attic-node key show main | head -1"));
     let old = current();
     let name = old.split(':').next().unwrap();

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use attic_store::hash::NarHash;
 use serde_json::Value;
-use testnet::corpus::Closure;
-use testnet::nix::{KeyPair, NixClient, path_infos};
+use testnet::corpus::CorpusClosure;
+use testnet::nix::{NixClient, NixKeyPair, path_infos};
 use testnet::node::TestNode;
 use testnet::odd_paths;
 use testnet::sys::base_name;
@@ -102,11 +102,11 @@ fn compare(node: &TestNode, known: &Value) {
 #[test]
 fn every_field_of_every_path_is_the_one_that_nix_knows() {
     let host = NixClient::host();
-    let closure = Closure::load("S");
+    let closure = CorpusClosure::load("S");
     let signed = host
         .build("run \"metadata-fields\" ''echo x > $out''")
         .remove(0);
-    let key = KeyPair::generate("metadata-upstream-1");
+    let key = NixKeyPair::generate("metadata-upstream-1");
     host.sign(&signed, &key);
     let odd = odd_paths::add(&host);
     let mut roots: Vec<&str> = odd.iter().map(String::as_str).collect();

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use testnet::nix::{NixClient, built_path};
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::proxy::{FaultProxy, ProxyFault};
 use testnet::static_cache::StaticCache;
 use testnet::{program, tools};
 
@@ -34,7 +34,7 @@ fn check(bin: &Path) {
     let nars = AtomicUsize::new(0);
     let proxy = FaultProxy::new(other.address(), move |head| {
         let is_nar = head.target.starts_with("/nar/");
-        Fault::Status(502).when(is_nar && nars.fetch_add(1, Ordering::Relaxed) < 3)
+        ProxyFault::Status(502).when(is_nar && nars.fetch_add(1, Ordering::Relaxed) < 3)
     });
     let nix = NixClient::empty().substituter(&format!("http://{}", proxy.address()));
     let nix = nix.trusting(&other.key.public);

@@ -3,12 +3,12 @@
 use std::fs;
 
 use serde_json::Value;
-use testnet::browser::Browser;
-use testnet::cluster::Network;
-use testnet::garage::Garage;
+use testnet::browser::ChromiumTab;
+use testnet::cluster::SwitchedNetwork;
+use testnet::garage::GarageServer;
 use testnet::http::Request;
-use testnet::mount::Disk;
-use testnet::netns::Netns;
+use testnet::mount::MountedFileSystem;
+use testnet::netns::NetnsHandle;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon, until};
@@ -20,20 +20,20 @@ use crate::docs::repository;
 #[test]
 fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_and_with_chromium()
 {
-    let mut network = Network::new();
+    let mut network = SwitchedNetwork::new();
     let host = network.add_host();
-    let place = network.place(host);
+    let netns = network.netns(host);
     let dir = temp_dir();
-    let disk = Disk::tmpfs(2 << 30);
-    let mut garage = Garage::start_on(place.clone(), network.address(host));
+    let disk = MountedFileSystem::tmpfs(2 << 30);
+    let mut garage = GarageServer::start_on(netns.clone(), network.address(host));
     let config = garage.access().config() + "[http]\nlisten = \"127.0.0.1:0\"\n";
-    let mut member = TestNode::on_host(place.clone(), &config, &[]);
+    let mut member = TestNode::on_host(netns.clone(), &config, &[]);
     let upstream = format!(
         "[[upstream]]\nurl = {:?}\npublic-keys = [{:?}]",
         member.url("main"),
         member.public_key("main")
     );
-    let mut node = TestNode::on_host(place.clone(), &(config + &upstream), &[]);
+    let mut node = TestNode::on_host(netns.clone(), &(config + &upstream), &[]);
     node.stop();
     fs::remove_dir_all(node.data_dir()).unwrap();
     std::os::unix::fs::symlink(disk.path(), node.data_dir()).unwrap();
@@ -51,10 +51,10 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
     );
     fs::write(dir.path().join("prometheus.yml"), scrape).unwrap();
     let promtool =
-        |args: &[&str]| program::run(place.command("promtool").args(args).current_dir(&dir));
+        |args: &[&str]| program::run(netns.command("promtool").args(args).current_dir(&dir));
     promtool(&["check", "config", "prometheus.yml"]).succeeds();
     let prometheus = program::start(
-        place
+        netns
             .command("prometheus")
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
             .current_dir(&dir),
@@ -70,10 +70,10 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
         has_series(query);
     }
 
-    let browser = Browser::start(&place);
+    let browser = ChromiumTab::start(&netns);
     browser.open(&format!("http://{}/#overview", node.address()));
     let is_shown = |title: &str, alert: &str| {
-        browser.shows(title);
+        browser.wait_for_text(title);
         has_series(alert);
         soon(title, || {
             Some(node.run(&["status"]).stdout).filter(|text| text.contains(title))
@@ -97,7 +97,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
     );
     assert!(
         !browser
-            .shows("s3 check")
+            .wait_for_text("s3 check")
             .contains(&garage.access().endpoint)
     );
     garage.start_again();
@@ -130,7 +130,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
     assert!(!node.log().contains("ERROR"), "{}", node.log());
 
     node.kill();
-    browser.shows("The node does not answer");
+    browser.wait_for_text("The node does not answer");
     has_series("ALERTS{alertname='AtticNodeDown'}");
     prometheus.kill();
 }
@@ -165,7 +165,7 @@ fn queries() -> Vec<String> {
 }
 
 #[test]
-fn metrics_come_in_the_format_that_is_asked_for() {
+fn metrics_come_in_the_requested_format() {
     let node = TestNode::start();
     let open = "application/openmetrics-text";
     for (accept, kind) in [
@@ -173,9 +173,9 @@ fn metrics_come_in_the_format_that_is_asked_for() {
         (open, open),
         (&format!("{open};q=0.5,text/plain"), "text/plain"),
     ] {
-        let answer = node.send(Request::get("/metrics").header("Accept", accept));
-        assert!(answer.header("content-type").unwrap().starts_with(kind));
-        assert_eq!(answer.text().ends_with("# EOF\n"), kind == open);
+        let response = node.send(Request::get("/metrics").header("Accept", accept));
+        assert!(response.header("content-type").unwrap().starts_with(kind));
+        assert_eq!(response.text().ends_with("# EOF\n"), kind == open);
     }
     let lint = format!(
         "curl -sf --noproxy '*' {}/metrics | promtool check metrics",
@@ -206,10 +206,10 @@ fn status_names_a_clock_that_differs() {
         ("FAKETIME", "+10m"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let wrong = TestNode::on_host(Netns::machine(), ISOLATED, &ahead);
+    let wrong = TestNode::on_host(NetnsHandle::machine(), ISOLATED, &ahead);
     let alone = wrong.user_with(&[]).run_ok(&["status"]);
     alone.prints("clock is 10 minutes ahead of this machine's");
-    let right = TestNode::founding(ISOLATED);
+    let right = TestNode::start_founder(ISOLATED);
     wrong.run_ok(&["join", &right.run(&["invite"]).stdout]);
     let status = soon("the clocks to be compared", || {
         let text = right.run_ok(&["status"]).stdout;

@@ -9,12 +9,12 @@ use attic_store::bucket::conformance::find_violations;
 use attic_store::bucket::s3::{S3Bucket, S3Options, S3RetryPolicy};
 use attic_store::bucket::{Bucket, BucketError};
 use bytes::Bytes;
-use testnet::garage::Garage;
+use testnet::garage::GarageServer;
 use testnet::http::Request;
-use testnet::moto::Moto;
+use testnet::moto::MotoServer;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::proxy::{FaultProxy, ProxyFault};
 use testnet::s3::S3Access;
 
 /// Runs `work` on a runtime of its own.
@@ -28,7 +28,7 @@ fn bucket(options: S3Options) -> S3Bucket {
 }
 
 /// The usual options with few retries and a short timeout.
-fn impatient(access: &S3Access) -> S3Options {
+fn short_timeout_options(access: &S3Access) -> S3Options {
     let policy = S3RetryPolicy {
         tries_max: 2,
         pause_first: Duration::from_millis(1),
@@ -65,18 +65,18 @@ fn assert_conforms(access: &S3Access) {
 
 #[test]
 fn the_client_conforms_with_garage() {
-    assert_conforms(Garage::start().access());
+    assert_conforms(GarageServer::start().access());
 }
 
 #[test]
 fn the_client_conforms_with_moto() {
-    assert_conforms(Moto::start().access());
+    assert_conforms(MotoServer::start().access());
 }
 
 /// Moto supports S3's optional versioning.
 #[test]
 fn a_bucket_that_keeps_old_versions_is_found_out_with_moto() {
-    let moto = Moto::start();
+    let moto = MotoServer::start();
     let access = moto.access();
     let keeps_versions = || {
         let clients = [Arc::new(access.client()) as Arc<dyn Bucket>];
@@ -88,14 +88,14 @@ fn a_bucket_that_keeps_old_versions_is_found_out_with_moto() {
     let enabled = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                    <Status>Enabled</Status></VersioningConfiguration>";
     let target = format!("/{}?versioning", access.bucket);
-    let answer = Request::put(&target, enabled).send(access.address());
-    assert_eq!(answer.expect("an answer").status, 200);
+    let response = Request::put(&target, enabled).send(access.address());
+    assert_eq!(response.expect("an answer").status, 200);
     assert!(keeps_versions());
 }
 
 #[test]
 fn refusals_name_their_cause_with_garage() {
-    let garage = Garage::start();
+    let garage = GarageServer::start();
     let with = |change: fn(&mut S3Access)| {
         let mut access = garage.access().clone();
         change(&mut access);
@@ -127,14 +127,14 @@ fn refusals_name_their_cause_with_garage() {
 }
 
 #[test]
-fn a_write_whose_answer_is_lost_was_sent_once_and_is_there_with_garage() {
-    let garage = Garage::start();
+fn a_write_whose_response_is_lost_was_sent_once_and_is_there_with_garage() {
+    let garage = GarageServer::start();
     let proxy = FaultProxy::new(garage.access().address(), |head| {
         match head.method.as_str() {
-            "PUT" => Fault::LoseAnswer,
+            "PUT" => ProxyFault::LoseAnswer,
             // Cut the first GET to force a retry.
-            "GET" if head.number < 2 => Fault::CutAnswer(10),
-            _ => Fault::None,
+            "GET" if head.number < 2 => ProxyFault::CutAnswer(10),
+            _ => ProxyFault::None,
         }
     });
     let access = garage.access().through(&proxy);
@@ -155,7 +155,7 @@ fn a_write_whose_answer_is_lost_was_sent_once_and_is_there_with_garage() {
 
 #[test]
 fn a_server_that_hangs_or_dies_is_unreachable_and_comes_back_with_garage() {
-    let mut garage = Garage::start();
+    let mut garage = GarageServer::start();
     let access = garage.access().clone();
     let body = Bytes::from_static(b"kept");
     block_on(async {
@@ -168,7 +168,7 @@ fn a_server_that_hangs_or_dies_is_unreachable_and_comes_back_with_garage() {
 
     garage.freeze();
     block_on(async {
-        let bucket = bucket(impatient(&access));
+        let bucket = bucket(short_timeout_options(&access));
         let put = bucket.put("while-frozen", body.clone()).await;
         assert!(matches!(put, Err(BucketError::Unclear { .. })), "{put:?}");
         let get = bucket.get("before", 10).await;
@@ -184,7 +184,7 @@ fn a_server_that_hangs_or_dies_is_unreachable_and_comes_back_with_garage() {
 
     garage.kill();
     block_on(async {
-        let bucket = bucket(impatient(&access));
+        let bucket = bucket(short_timeout_options(&access));
         let put = bucket.put("while-dead", body.clone()).await;
         assert!(
             matches!(put, Err(BucketError::Unreachable { .. })),
@@ -201,8 +201,8 @@ fn a_server_that_hangs_or_dies_is_unreachable_and_comes_back_with_garage() {
 
 #[test]
 fn the_commands_show_a_path_in_the_bucket_and_when_its_pack_goes_with_garage() {
-    let garage = Garage::start();
-    let node = TestNode::founding(&garage.access().config());
+    let garage = GarageServer::start();
+    let node = TestNode::start_founder(&garage.access().config());
     let path = NixClient::host().add_file("within-the-grace", b"x");
     node.push_durably("main", &path);
     node.run_ok(&["ls", "main", "--cluster", "-l"])
@@ -216,7 +216,7 @@ fn the_commands_show_a_path_in_the_bucket_and_when_its_pack_goes_with_garage() {
 
 #[test]
 fn a_bucket_at_its_quota_is_freed_as_the_collection_advises_with_garage() {
-    let garage = Garage::start();
+    let garage = GarageServer::start();
     let bucket = &garage.access().bucket;
     let node = TestNode::with_config(&(garage.access().config() + "grace = \"0s\"\n"));
     node.run_ok(&["cluster", "init"]);

@@ -7,16 +7,16 @@
 use std::fs::{self, File};
 use std::time::{Duration, Instant};
 
-use testnet::cluster::Cluster;
-use testnet::garage::Garage;
-use testnet::moto::Moto;
+use testnet::cluster::ProcessCluster;
+use testnet::garage::GarageServer;
+use testnet::moto::MotoServer;
 use testnet::node::ISOLATED;
 use testnet::s3::S3Access;
 use testnet::seed::TestRng;
 use testnet::sys::env_number;
 use testnet::tools::has_garage;
 
-use self::model::{CACHES, Model, pick, sample};
+use self::model::{CACHES, ExpectedPaths, pick, sample};
 
 mod check;
 mod model;
@@ -24,25 +24,25 @@ mod work;
 
 #[test]
 fn nothing_is_lost_and_nothing_returns_without_a_bucket() {
-    Soak::start(TestRng::for_test("soak"), None).run();
+    SoakTest::start(TestRng::for_test("soak"), None).run();
 }
 
 #[test]
 fn nothing_is_lost_and_nothing_returns_with_s3() {
     let seed = TestRng::for_test("soak with a bucket");
     if has_garage() {
-        let garage = Garage::start();
-        Soak::start(seed, Some(garage.access())).run();
+        let garage = GarageServer::start();
+        SoakTest::start(seed, Some(garage.access())).run();
     } else {
-        let moto = Moto::start();
-        Soak::start(seed, Some(moto.access())).run();
+        let moto = MotoServer::start();
+        SoakTest::start(seed, Some(moto.access())).run();
     }
 }
 
-struct Soak {
-    cluster: Cluster,
+struct SoakTest {
+    cluster: ProcessCluster,
     seed: TestRng,
-    model: Model,
+    model: ExpectedPaths,
     config: String,
     has_bucket: bool,
     /// The members that run and are in the cluster now.
@@ -53,7 +53,7 @@ struct Soak {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum SoakEvent {
     PowerCut,
     Pause,
     Leave,
@@ -61,15 +61,15 @@ enum Event {
     ChangeKey,
 }
 
-impl Soak {
-    fn start(mut seed: TestRng, bucket: Option<&S3Access>) -> Soak {
+impl SoakTest {
+    fn start(mut seed: TestRng, bucket: Option<&S3Access>) -> SoakTest {
         let mut config = FREQUENT_GC.to_owned();
         if let Some(access) = bucket {
             config += &access.config().replace(ISOLATED, "");
         }
-        let mut soak = Soak {
-            cluster: Cluster::on_loopback(MEMBERS, &config),
-            model: Model::new(&mut seed),
+        let mut soak = SoakTest {
+            cluster: ProcessCluster::on_loopback(MEMBERS, &config),
+            model: ExpectedPaths::new(&mut seed),
             seed,
             config,
             has_bucket: bucket.is_some(),
@@ -102,7 +102,7 @@ impl Soak {
             let event = events.pop().expect("just filled");
             self.remove_oldest();
             self.work();
-            self.happen(event);
+            self.apply_event(event);
             self.settle();
             self.check();
             self.check_without(self.present[round % MEMBERS]);
@@ -117,18 +117,18 @@ impl Soak {
         self.end_the_day();
     }
 
-    fn happen(&mut self, event: Event) {
+    fn apply_event(&mut self, event: SoakEvent) {
         let mut others = self.present.clone();
         others.retain(|member| *member != STEADY);
         let member = pick(&mut self.seed, &others);
         others.retain(|other| *other != member);
         let second = pick(&mut self.seed, &others);
         match event {
-            Event::PowerCut => self.cut_power([member, second]),
-            Event::Pause => self.pause([member, second]),
-            Event::Leave => self.leave_and_rejoin(member),
-            Event::Replace => self.revoke_and_replace(member),
-            Event::ChangeKey => self.change_key(),
+            SoakEvent::PowerCut => self.cut_power([member, second]),
+            SoakEvent::Pause => self.pause([member, second]),
+            SoakEvent::Leave => self.leave_and_rejoin(member),
+            SoakEvent::Replace => self.revoke_and_replace(member),
+            SoakEvent::ChangeKey => self.change_key(),
         }
     }
 
@@ -290,7 +290,7 @@ impl Soak {
     }
 
     /// Prints what must level off in a long run.
-    fn report(&self, round: usize, event: Event) {
+    fn report(&self, round: usize, event: SoakEvent) {
         let node = &self.cluster[STEADY];
         let resident = node.metric("attic_node_process_resident_memory_bytes");
         self.say(&format!(
@@ -326,12 +326,12 @@ impl Soak {
 const MEMBERS: usize = 5;
 /// The administrator and keeper. It is never restarted, so that a leak shows in its memory.
 const STEADY: usize = 0;
-const EVENTS: [Event; 5] = [
-    Event::PowerCut,
-    Event::Pause,
-    Event::Leave,
-    Event::Replace,
-    Event::ChangeKey,
+const EVENTS: [SoakEvent; 5] = [
+    SoakEvent::PowerCut,
+    SoakEvent::Pause,
+    SoakEvent::Leave,
+    SoakEvent::Replace,
+    SoakEvent::ChangeKey,
 ];
 /// Removed paths would fill the disk in a long run.
 const FREQUENT_GC: &str = "[gc]\ninterval = \"1m\"\n";

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::Value;
-use testnet::browser::Browser;
-use testnet::cluster::{Cluster, Network};
+use testnet::browser::ChromiumTab;
+use testnet::cluster::{ProcessCluster, SwitchedNetwork};
 use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
@@ -13,29 +13,29 @@ use testnet::program::until;
 use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 use testnet::sys::{hash_part, temp_dir};
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::cluster::claims::await_claim;
 use crate::sharing::LONG_DEADLINE;
 
-pub(crate) fn picture(browser: &Browser, name: &str) {
-    browser.pictures(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
+pub(crate) fn picture(browser: &ChromiumTab, name: &str) {
+    browser.save_screenshots(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
 }
 
 #[test]
 fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
     let dir = temp_dir();
     let socket = dir.path().join("guest.sock").display().to_string();
-    let mut network = Network::new();
+    let mut network = SwitchedNetwork::new();
     let host = network.add_host();
     let variables = [("ATTIC_NODE_HTTP_GUEST_SOCKET", socket.as_str())];
-    let node = TestNode::on_host(network.place(host), "", &variables);
-    let browser = Browser::start(node.place());
+    let node = TestNode::on_host(network.netns(host), "", &variables);
+    let browser = ChromiumTab::start(node.netns());
     browser.open(&format!("http://localhost:{}", node.address().port()));
-    browser.shows("sudo cat /var/lib/attic-node/admin-token");
+    browser.wait_for_text("sudo cat /var/lib/attic-node/admin-token");
     picture(&browser, "first-visit");
     browser.press("Use this cache");
-    let text = browser.shows("sudo attic-node use main --system");
+    let text = browser.wait_for_text("sudo attic-node use main --system");
     assert!(!text.contains(&node.public_key("main")), "{text}");
     assert!(
         text.contains("attic-node status") && !text.contains("for a token"),
@@ -45,17 +45,17 @@ fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
 
 #[test]
 fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
-    let nodes = Cluster::new(2);
+    let nodes = ProcessCluster::new(2);
     let node = &nodes[0];
-    let browser = Browser::start(nodes[0].place());
+    let browser = ChromiumTab::start(nodes[0].netns());
     node.run_ok(&["cache", "create", "hidden", "--private"]);
     let press = |labels: [&str; 2]| labels.iter().for_each(|label| browser.press(label));
     let site = format!("http://localhost:{}", node.address().port());
     browser.open(&format!("{site}/hidden"));
-    browser.shows("No public cache is called");
+    browser.wait_for_text("No public cache is called");
     for page in ["/main/", "/#use"] {
         browser.open(&format!("{site}{page}"));
-        let text = browser.shows(&format!("extra-substituters = {site}/main\n"));
+        let text = browser.wait_for_text(&format!("extra-substituters = {site}/main\n"));
         assert!(
             text.contains(&node.public_key("main"))
                 && text.contains("This node is healthy")
@@ -64,93 +64,101 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     }
     picture(&browser, "use");
     browser.press("NixOS");
-    browser.shows("nix.settings");
+    browser.wait_for_text("nix.settings");
 
     browser.press("Sign in");
     browser.submit("Token", "wrong");
-    browser.shows("not the admin token");
+    browser.wait_for_text("not the admin token");
     picture(&browser, "sign-in");
     browser.submit("Token", &format!(" \"{}\" ", node.token()));
-    browser.shows("Nothing was pushed");
+    browser.wait_for_text("Nothing was pushed");
     assert_eq!(
-        browser.value("localStorage.length + document.cookie.length"),
+        browser.evaluate("localStorage.length + document.cookie.length"),
         0
     );
     let path = NixClient::host()
         .build(r#"run "editor-9.1" "echo ${run "libtext-2.4" "seq 99999 > $out"} > $out""#)
         .remove(0);
     node.push(&[&path]).succeeds();
-    browser.shows("editor-9.1");
-    browser.shows("would remove 0 paths");
+    browser.wait_for_text("editor-9.1");
+    browser.wait_for_text("would remove 0 paths");
     picture(&browser, "overview");
 
     browser.press("Paths");
     browser.submit("Name, hash", "EDIT 9");
-    assert!(!browser.shows("1 path shown").contains("libtext"));
+    assert!(!browser.wait_for_text("1 path shown").contains("libtext"));
     picture(&browser, "paths");
     browser.press("editor");
-    assert!(browser.shows("Stored by: this node").contains("libtext"));
-    browser.shows("Reference count: 0");
-    assert!(!browser.shows("Pushed by: ").contains("unknown"));
+    assert!(
+        browser
+            .wait_for_text("Stored by: this node")
+            .contains("libtext")
+    );
+    browser.wait_for_text("Reference count: 0");
+    assert!(!browser.wait_for_text("Pushed by: ").contains("unknown"));
     browser.submit("Name of the pin", "release");
-    browser.shows("Unpin");
+    browser.wait_for_text("Unpin");
     assert_eq!(
         node.cli().json(&["pin", "list", "main"])[0]["name"],
         "release"
     );
     picture(&browser, "path");
     press(["Delete", "Yes"]);
-    browser.shows("unpin it first");
+    browser.wait_for_text("unpin it first");
     browser.press("Unpin");
-    browser.shows("A pin protects");
+    browser.wait_for_text("A pin protects");
     press(["Delete", "Yes"]);
-    browser.shows("No path matches");
+    browser.wait_for_text("No path matches");
 
     press(["Machines", "Make a ticket"]);
-    browser.shows("sudo attic-node install attic1");
-    browser.shows("1 more");
-    let ticket = browser.value("document.querySelector('pre').textContent");
+    browser.wait_for_text("sudo attic-node install attic1");
+    browser.wait_for_text("1 more");
+    let ticket = browser.evaluate("document.querySelector('pre').textContent");
     nodes.join(1, ticket.as_str().unwrap()).succeeds();
-    browser.shows("connected");
-    assert!(browser.shows("this machine").contains("administrator"));
+    browser.wait_for_text("connected");
+    assert!(
+        browser
+            .wait_for_text("this machine")
+            .contains("administrator")
+    );
     browser.press("Rights");
     picture(&browser, "rights");
     browser.submit("Writes", "main");
-    browser.shows("writes main");
+    browser.wait_for_text("writes main");
     nodes.wait_writable(1, "main");
     picture(&browser, "machines");
     press(["Revoke", "Yes"]);
     assert!(
         browser
-            .shows("This is the only machine")
+            .wait_for_text("This is the only machine")
             .contains("key rotate main")
     );
 
     let markup = "<img src=x onerror=alert(1)>";
     browser.press("Tokens");
     browser.submit("Person or job", markup);
-    browser.shows(markup);
+    browser.wait_for_text(markup);
     picture(&browser, "tokens");
     assert_eq!(
-        browser.value(
+        browser.evaluate(
             "performance.getEntriesByType('resource').every((file) => file.name.startsWith(origin))"
         ),
         true
     );
     press(["Revoke", "Yes"]);
-    browser.shows("revoked");
+    browser.wait_for_text("revoked");
 
     press(["Sign out", "Sign in"]);
     // A health check from before the sign-in is answered after it.
-    browser.value(HOLD_ANSWERS_WITHOUT_TOKEN);
+    browser.evaluate(STALL_RESPONSES_WITHOUT_TOKEN);
     until("a health check", || {
-        browser.value("'release' in window") == true
+        browser.evaluate("'release' in window") == true
     });
     browser.submit("Token", &node.issue_token("reader", &["--pull", "main"]));
-    browser.shows("libtext");
-    browser.value("release()");
+    browser.wait_for_text("libtext");
+    browser.evaluate("release()");
     browser.press("libtext");
-    let text = browser.shows("Stored by");
+    let text = browser.wait_for_text("Stored by");
     assert!(
         ["Delete", "Pins", "Machines"]
             .iter()
@@ -161,19 +169,19 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
 
 #[test]
 fn the_overview_shows_who_builds_what_this_machine_waits_for() {
-    let nodes = Cluster::joined_with_config(2, "[mesh]\nname = \"anna\"");
+    let nodes = ProcessCluster::joined_with_config(2, "[mesh]\nname = \"anna\"");
     let node = &nodes[0];
-    let browser = Browser::start(nodes[0].place());
+    let browser = ChromiumTab::start(nodes[0].netns());
     browser.open(&format!("http://localhost:{}", node.address().port()));
     browser.submit("Token", &node.token());
     assert!(
         !browser
-            .shows("Saved in the last seven days")
+            .wait_for_text("Saved in the last seven days")
             .contains("Builds under way")
     );
     until("the build to be listed", || {
         await_claim(&nodes[1], node, "main");
-        let text = browser.shows("Saved in the last seven days");
+        let text = browser.wait_for_text("Saved in the last seven days");
         text.contains("editor-9.2\tanna")
     });
     picture(&browser, "builds");
@@ -195,40 +203,40 @@ fn the_overview_shows_the_mesh_and_its_traffic_to_the_admin() {
         assert!(about["machine"].is_null() && about["cluster"].is_null());
     }
 
-    let browser = Browser::start(node.place());
+    let browser = ChromiumTab::start(node.netns());
     browser.open(&format!(
         "http://localhost:{}/#overview",
         node.address().port()
     ));
     browser.submit("Token", &node.token());
-    browser.shows(&format!("anna\nin cluster {}", node.view().name));
-    browser.shows("shares\nkeeps all\n2 of 2 connected");
+    browser.wait_for_text(&format!("anna\nin cluster {}", node.view().name));
+    browser.wait_for_text("shares\nkeeps all\n2 of 2 connected");
     let has = |selector: &str| {
-        browser.value(&format!("document.querySelector('{selector}') !== null")) == true
+        browser.evaluate(&format!("document.querySelector('{selector}') !== null")) == true
     };
-    browser.value(NOTE_INCOMING_FLOW);
+    browser.evaluate(NOTE_INCOMING_FLOW);
     assert_eq!(node.get(&nar).status, 200);
     until("a flow from the server", || {
-        browser.value("window.hasFlowed") == true
+        browser.evaluate("window.hasFlowed") == true
     });
     until("the plot", || has(".plot .nix_stores"));
     picture(&browser, "mesh");
     sharing.nodes[1].stop();
-    browser.shows("1 of 2 connected");
+    browser.wait_for_text("1 of 2 connected");
     assert!(has(".box.away .keeps_all") && !has(".box.away .shares_store"));
 }
 
 #[test]
 fn many_members_are_grouped_by_route_and_their_names_stay_text() {
     let node = TestNode::start();
-    let browser = Browser::start(node.place());
+    let browser = ChromiumTab::start(node.netns());
     browser.open(&format!(
         "http://localhost:{}/#overview",
         node.address().port()
     ));
-    browser.value(ANSWER_WITH_FORTY_MEMBERS);
+    browser.evaluate(RESPOND_WITH_FORTY_MEMBERS);
     browser.submit("Token", &node.token());
-    let text = browser.shows("40 of 40 connected");
+    let text = browser.wait_for_text("40 of 40 connected");
     for part in [
         "28 machines\nthrough <b>1</b>",
         "and 4 more",
@@ -251,10 +259,10 @@ fn paths_are_listed_page_by_page() {
     for number in 0..120 {
         node.publish(
             "main",
-            &Upload::random(&mut seed, &format!("package-{number}"), 10),
+            &SyntheticUpload::random(&mut seed, &format!("package-{number}"), 10),
         );
     }
-    let browser = Browser::start(node.place());
+    let browser = ChromiumTab::start(node.netns());
     browser.open(&format!(
         "http://localhost:{}/#paths",
         node.address().port()
@@ -262,7 +270,7 @@ fn paths_are_listed_page_by_page() {
     browser.submit("Token", &node.token());
     let mut names = BTreeSet::new();
     for page in 1.. {
-        let text = browser.shows(&format!("on page {page}"));
+        let text = browser.wait_for_text(&format!("on page {page}"));
         names.extend(
             text.split_whitespace()
                 .filter(|word| word.starts_with("package-"))
@@ -275,7 +283,7 @@ fn paths_are_listed_page_by_page() {
     }
     assert_eq!(names.len(), 120);
     browser.press("Previous page");
-    browser.shows("Next page");
+    browser.wait_for_text("Next page");
     picture(&browser, "pages");
 }
 
@@ -295,13 +303,13 @@ fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
         &format!("caches/hidden/namesakes/{:032}-hidden-plan", 0),
     ] {
         let request = || Request::get(&format!("/_node/v1/{route}"));
-        let answers = [
+        let responses = [
             request(),
             request().token(&outsider),
             request().token(&reader),
         ];
         assert_eq!(
-            answers.map(|request| node.send(request).text().contains("hidden")),
+            responses.map(|request| node.send(request).text().contains("hidden")),
             [false, false, true],
             "{route}"
         );
@@ -331,7 +339,7 @@ fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
 }
 
 /// The answer is read beforehand, so the page has handled it when `release()` returns to the driver.
-const HOLD_ANSWERS_WITHOUT_TOKEN: &str = "((send) => window.fetch = async (url, options) => {
+const STALL_RESPONSES_WITHOUT_TOKEN: &str = "((send) => window.fetch = async (url, options) => {
     const response = await send(url, options);
     if (options.headers.Authorization) return response;
     const text = await response.text();
@@ -339,7 +347,7 @@ const HOLD_ANSWERS_WITHOUT_TOKEN: &str = "((send) => window.fetch = async (url, 
     return { ok: true, text: async () => text };
 })(fetch) && null";
 
-const ANSWER_WITH_FORTY_MEMBERS: &str = "((send) => window.fetch = async (url, options) => {
+const RESPOND_WITH_FORTY_MEMBERS: &str = "((send) => window.fetch = async (url, options) => {
     if (!url.includes('peers')) return send(url, options);
     return Response.json(Array.from({ length: 40 }, (_, at) => ({
         node: `id${at}`, name: `<b>${at}</b>`, is_self: at === 0, state: 'connected',

@@ -7,55 +7,55 @@ use std::env;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use testnet::corpus::Closure;
+use testnet::corpus::CorpusClosure;
 use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::odd_paths;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::proxy::FaultProxy;
 use testnet::static_cache::StaticCache;
-use testnet::tools::{self, NewerNix};
+use testnet::tools::{self, NewerNixInstallation};
 
-use crate::substitute::{Fill, inspect};
+use crate::substitute::{FillMethod, inspect};
 use crate::support::chroot_store_with;
 use crate::upstream::config;
 
 /// A Nix that `newer-nix.sh` unpacked.
 #[derive(Debug)]
-struct Newer {
+struct NewerNixRunner {
     bin: PathBuf,
 }
 
-impl Newer {
+impl NewerNixRunner {
     #[track_caller]
-    fn all() -> impl Iterator<Item = Newer> {
-        let announce = |NewerNix { version, bin }| {
+    fn all() -> impl Iterator<Item = NewerNixRunner> {
+        let announce = |NewerNixInstallation { version, bin }| {
             eprintln!("Nix {version}");
-            Newer { bin }
+            NewerNixRunner { bin }
         };
         tools::newer_nix().into_iter().map(announce)
     }
 
     /// Runs one of its programs with the configuration, the caches and the store of `nix`.
     #[track_caller]
-    fn run(&self, nix: &NixClient, program: &str, args: &[&str]) -> Outcome {
-        let of_machine = nix.physical("/") == Path::new("/");
+    fn run(&self, nix: &NixClient, program: &str, args: &[&str]) -> ProgramOutcome {
+        let of_machine = nix.physical_path("/") == Path::new("/");
         assert!(!of_machine, "a newer Nix would change the machine's store");
         let program = self.bin.join(program);
         nix.run(program.to_str().expect("a folder named in UTF-8"), args)
     }
 
     #[track_caller]
-    fn run_ok(&self, nix: &NixClient, program: &str, args: &[&str]) -> Outcome {
+    fn run_ok(&self, nix: &NixClient, program: &str, args: &[&str]) -> ProgramOutcome {
         self.run(nix, program, args).succeeds()
     }
 
     /// Runs `attic-node push main --store …` as a user whose `nix` is this one.
     #[track_caller]
-    fn push(&self, node: &TestNode, source: &NixClient, roots: &[&str]) -> Outcome {
+    fn push(&self, node: &TestNode, source: &NixClient, roots: &[&str]) -> ProgramOutcome {
         let mut command = node.cli().command(&["push", "main", "--store"]);
         command
-            .arg(source.physical("/"))
+            .arg(source.physical_path("/"))
             .args(roots)
             .env("PATH", self.search_path())
             .env("NIX_CONFIG", "build-users-group =");
@@ -86,12 +86,12 @@ impl Newer {
 
 /// A node filled with the closures of `roots` using `newer`.
 #[track_caller]
-fn filled(newer: &Newer, fill: Fill, roots: &[&str]) -> TestNode {
+fn filled(newer: &NewerNixRunner, fill: FillMethod, roots: &[&str]) -> TestNode {
     let node = TestNode::start();
     let source = chroot_store_with(roots);
     match fill {
-        Fill::Push => drop(newer.push(&node, &source, roots).succeeds()),
-        Fill::Copy(compression) => {
+        FillMethod::Push => drop(newer.push(&node, &source, roots).succeeds()),
+        FillMethod::Copy(compression) => {
             let source = source.authorised(&node);
             let url = format!("{}?compression={compression}", node.url("main"));
             newer.run_ok(&source, "nix", &with(&["copy", "--to", &url], roots));
@@ -102,55 +102,55 @@ fn filled(newer: &Newer, fill: Fill, roots: &[&str]) -> TestNode {
 
 /// Fills a node with closure S and the odd paths. Then copies everything from it into an empty
 /// store, and substitutes everything into another; compares every hash and every byte.
-fn check(fill: Fill) {
-    for newer in Newer::all() {
+fn check(fill: FillMethod) {
+    for newer in NewerNixRunner::all() {
         let host = NixClient::host();
-        let closure = Closure::load("S");
+        let closure = CorpusClosure::load("S");
         let odd = odd_paths::add(&host);
         let odd: Vec<&str> = odd.iter().map(String::as_str).collect();
         let roots = with(&odd, &[&closure.root]);
         let all: Vec<&str> = closure.all().chain(odd.iter().copied()).collect();
         let node = filled(&newer, fill, &roots);
-        let wanted = host.nar_hashes(&all);
+        let expected = host.nar_hashes(&all);
 
         let copied = NixClient::fresh(&node, "main");
         let url = node.url("main");
         newer.run_ok(&copied, "nix", &with(&["copy", "--from", &url], &roots));
-        assert_eq!(newer.nar_hashes(&copied, &all), wanted);
+        assert_eq!(newer.nar_hashes(&copied, &all), expected);
         newer.verify_store(&copied);
 
         let realised = NixClient::fresh(&node, "main");
         newer.run_ok(&realised, "nix-store", &with(&["--realise"], &roots));
-        assert_eq!(newer.nar_hashes(&realised, &all), wanted);
+        assert_eq!(newer.nar_hashes(&realised, &all), expected);
         newer.verify_store(&realised);
     }
 }
 
 #[test]
 fn nix_reads_what_is_pushed_from_its_store() {
-    check(Fill::Push);
+    check(FillMethod::Push);
 }
 
 #[test]
 fn nix_reads_what_it_uploads_as_zstd() {
-    check(Fill::Copy("zstd"));
+    check(FillMethod::Copy("zstd"));
 }
 
 #[test]
 fn nix_reads_what_it_uploads_uncompressed() {
-    check(Fill::Copy("none"));
+    check(FillMethod::Copy("none"));
 }
 
 /// The slow compressions, on paths that are small.
 #[test]
 fn nix_reads_what_it_uploads_in_older_compressions() {
-    for newer in Newer::all() {
+    for newer in NewerNixRunner::all() {
         let host = NixClient::host();
         let odd = odd_paths::add(&host);
         let odd: Vec<&str> = odd.iter().map(String::as_str).collect();
         for compression in ["xz", "bzip2", "gzip"] {
             eprintln!("{compression}");
-            let node = filled(&newer, Fill::Copy(compression), &odd);
+            let node = filled(&newer, FillMethod::Copy(compression), &odd);
             let nix = NixClient::fresh(&node, "main");
             newer.run_ok(&nix, "nix-store", &with(&["--realise"], &odd));
             assert_eq!(newer.nar_hashes(&nix, &odd), host.nar_hashes(&odd));
@@ -162,10 +162,10 @@ fn nix_reads_what_it_uploads_in_older_compressions() {
 /// A second push and a second upload find everything there.
 #[test]
 fn nix_publishes_twice_without_complaint() {
-    for newer in Newer::all() {
-        let closure = Closure::load("S");
+    for newer in NewerNixRunner::all() {
+        let closure = CorpusClosure::load("S");
         let roots = [closure.root.as_str()];
-        let node = filled(&newer, Fill::Push, &roots);
+        let node = filled(&newer, FillMethod::Push, &roots);
         let stored = node.pack_bytes();
         let source = chroot_store_with(&roots).authorised(&node);
         newer.push(&node, &source, &roots).succeeds();
@@ -178,10 +178,10 @@ fn nix_publishes_twice_without_complaint() {
 /// `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
 #[test]
 fn nix_looks_into_the_node_without_downloading_all_of_it() {
-    for newer in Newer::all() {
-        let closure = Closure::load("S");
+    for newer in NewerNixRunner::all() {
+        let closure = CorpusClosure::load("S");
         let root = closure.root.as_str();
-        let node = filled(&newer, Fill::Push, &[root]);
+        let node = filled(&newer, FillMethod::Push, &[root]);
         let nix = NixClient::fresh(&node, "main");
         inspect(&node, &closure, |args| newer.run(&nix, "nix", args));
     }
@@ -190,7 +190,7 @@ fn nix_looks_into_the_node_without_downloading_all_of_it() {
 /// An upstream NAR URL cached by a newer Nix still works after the node restarts.
 #[test]
 fn nix_comes_back_for_a_nar_after_a_restart() {
-    for newer in Newer::all() {
+    for newer in NewerNixRunner::all() {
         let upstream = StaticCache::serve("upstream-1");
         let path = &random_path("mirror-newer", 1_000_000);
         upstream.add(&[path], "xz");
@@ -225,9 +225,9 @@ fn nix_comes_back_for_a_nar_after_a_restart() {
 
 #[test]
 fn a_nix_that_trusts_no_key_takes_nothing() {
-    for newer in Newer::all() {
+    for newer in NewerNixRunner::all() {
         let path = built_path("untrusted", "echo x > $out");
-        let node = filled(&newer, Fill::Push, &[&path]);
+        let node = filled(&newer, FillMethod::Push, &[&path]);
         let nix = NixClient::fresh(&node, "main").trusting("");
         let url = node.url("main");
         newer

@@ -18,17 +18,17 @@ use attic_store::bucket::{Bucket, BucketOp};
 use bytes::Bytes;
 use data_encoding::BASE64;
 use testnet::cluster::ONE_COPY;
-use testnet::corpus::Closure;
-use testnet::garage::Garage;
+use testnet::corpus::CorpusClosure;
+use testnet::garage::GarageServer;
 use testnet::http::Request;
-use testnet::moto::Moto;
-use testnet::netns::Netns;
+use testnet::moto::MotoServer;
+use testnet::netns::NetnsHandle;
 use testnet::nix::{NixClient, random_path};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, large, soon, until};
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::program::{self, ProgramOutcome, is_large_run, soon, until};
+use testnet::proxy::{FaultProxy, ProxyFault};
 use testnet::s3::S3Access;
-use testnet::secrets::Secrets;
+use testnet::secrets::SecretScanner;
 use testnet::static_cache::StaticCache;
 use testnet::sys::hash_part;
 use testnet::sys::in_parallel;
@@ -43,35 +43,35 @@ mod only_link;
 mod replaced;
 
 /// Garage or, where it is not installed, moto.
-enum Server {
-    Garage(Garage),
-    Moto(Moto),
+enum S3Server {
+    Garage(GarageServer),
+    Moto(MotoServer),
 }
 
-impl Server {
+impl S3Server {
     #[track_caller]
-    fn start() -> Server {
+    fn start() -> S3Server {
         if has_garage() {
-            Server::Garage(Garage::start())
+            S3Server::Garage(GarageServer::start())
         } else {
-            Server::Moto(Moto::start())
+            S3Server::Moto(MotoServer::start())
         }
     }
 
     /// Starts a server on this host and address.
     #[track_caller]
-    fn start_on(place: &Netns, address: IpAddr) -> Server {
+    fn start_on(netns: &NetnsHandle, address: IpAddr) -> S3Server {
         if has_garage() {
-            Server::Garage(Garage::start_on(place.clone(), address))
+            S3Server::Garage(GarageServer::start_on(netns.clone(), address))
         } else {
-            Server::Moto(Moto::start_on(place, address))
+            S3Server::Moto(MotoServer::start_on(netns, address))
         }
     }
 
     fn access(&self) -> &S3Access {
         match self {
-            Server::Garage(garage) => garage.access(),
-            Server::Moto(moto) => moto.access(),
+            S3Server::Garage(garage) => garage.access(),
+            S3Server::Moto(moto) => moto.access(),
         }
     }
 }
@@ -100,7 +100,7 @@ fn rebuild(founder: TestNode, config: &str, cache: &str) -> TestNode {
 }
 
 /// Pushes a path, and waits at most `timeout` for the bucket to have it.
-fn push_within(node: &TestNode, timeout: &str, path: &str) -> Outcome {
+fn push_within(node: &TestNode, timeout: &str, path: &str) -> ProgramOutcome {
     let mut push = node.cli().push_command(&[path]);
     program::run(push.args(["--wait", "durable", "--wait-timeout", timeout]))
 }
@@ -158,7 +158,9 @@ fn contents(access: &S3Access, cluster: ClusterId) -> Vec<BTreeSet<[u8; 32]>> {
         for key in list(&client, &format!("{cluster}/{PACKS}")).await {
             let pack = client.get(&key, 1 << 30).await.expect("a pack");
             match read_pack_end(pack.len() as u64, &pack) {
-                ParsedPackEnd::Complete(whole) => contents.push(whole.keys().copied().collect()),
+                ParsedPackEnd::Complete(entries) => {
+                    contents.push(entries.keys().copied().collect())
+                }
                 other => panic!("{key}: {other:?}"),
             }
         }
@@ -189,7 +191,7 @@ fn assert_secret(access: &S3Access, cluster: ClusterId, key_file: &str) {
     let (_, text) = key_file.trim().split_once(':').expect("a name and a key");
     let bytes = BASE64.decode(text.as_bytes()).expect("base64");
     // The first half is the secret; the second is the public key.
-    let secrets = Secrets::new().with("text", &text.as_bytes()[..40]);
+    let secrets = SecretScanner::new().with("text", &text.as_bytes()[..40]);
     let secrets = secrets.with("bytes", &bytes[..32]);
     for (object, key) in objects(access, cluster) {
         let found = secrets.in_bytes(&object);
@@ -201,10 +203,10 @@ fn assert_secret(access: &S3Access, cluster: ClusterId, key_file: &str) {
 /// path with Nix.
 #[test]
 fn a_closure_outlives_every_node() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
-    let closure = Closure::load("S");
-    let keeper = TestNode::founding(&access.config());
+    let closure = CorpusClosure::load("S");
+    let keeper = TestNode::start_founder(&access.config());
     keeper.push_durably("main", &closure.root);
     let (there, named) = packs(access, keeper.view().cluster);
     assert_eq!(there, named, "no pack is lost, and none is leaked");
@@ -229,19 +231,19 @@ fn a_closure_outlives_every_node() {
 #[test]
 fn a_private_cache_outlives_every_node() {
     const VAULT: &str = "geheimfach-7q";
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
-    let keeper = TestNode::founding(&access.config());
+    let keeper = TestNode::start_founder(&access.config());
     keeper.run_ok(&["cache", "create", VAULT, "--private"]);
     let path = random_path("durability-geheim", 300_000);
     keeper.push_durably(VAULT, &path);
     let narinfo = |node: &TestNode| {
-        let answer = node.send_as_admin(Request::narinfo(VAULT, &path));
-        (answer.status == 200).then(|| answer.fields())
+        let response = node.send_as_admin(Request::narinfo(VAULT, &path));
+        (response.status == 200).then(|| response.fields())
     };
     let before = narinfo(&keeper).expect("it is there");
 
-    let mut secrets = Secrets::new()
+    let mut secrets = SecretScanner::new()
         .with_name(&path)
         .with("name of the cache", VAULT.as_bytes());
     for keys in ["cluster/owners", "cluster/readers"] {
@@ -302,9 +304,9 @@ fn copy(node: &TestNode, cache: &str, path: &str) -> NixClient {
 /// restart the path becomes durable, and no pack is lost or leaked.
 #[test]
 fn killed_at_any_request_it_loses_and_leaks_nothing() {
-    let server = Server::start();
+    let server = S3Server::start();
     let path = random_path("durability-kill", 300_000);
-    for fault in [Fault::Hold, Fault::LoseAnswer] {
+    for fault in [ProxyFault::Hold, ProxyFault::LoseAnswer] {
         for at in 0.. {
             let seen = Arc::new(AtomicUsize::new(0));
             let counting = Arc::clone(&seen);
@@ -313,7 +315,7 @@ fn killed_at_any_request_it_loses_and_leaks_nothing() {
                 let is_probe = head.target.contains("check/none");
                 fault.when(!is_probe && counting.fetch_add(1, Ordering::SeqCst) == at)
             });
-            let mut keeper = TestNode::founding(&server.access().through(&proxy).config());
+            let mut keeper = TestNode::start_founder(&server.access().through(&proxy).config());
             keeper.push(&[&path]).succeeds();
             let is_reached = || seen.load(Ordering::SeqCst) > at;
             let is_durable = || {
@@ -330,8 +332,8 @@ fn killed_at_any_request_it_loses_and_leaks_nothing() {
             // The held request is never delivered: its connection dies with the node.
             keeper.crash_and_restart();
             // Check before pushing again, which would mask a loss.
-            let answer = keeper.narinfo("main", &path);
-            assert_eq!(answer.status, 200, "{fault:?} at request {at}");
+            let response = keeper.narinfo("main", &path);
+            assert_eq!(response.status, 200, "{fault:?} at request {at}");
             push_within(&keeper, "60s", &path).succeeds();
             let (there, named) = packs(server.access(), keeper.view().cluster);
             assert_eq!(there, named, "{fault:?} at request {at}");
@@ -342,9 +344,9 @@ fn killed_at_any_request_it_loses_and_leaks_nothing() {
 /// Pushes and reads continue during an S3 outage. `--wait durable` fails with the reason.
 #[test]
 fn an_outage_delays_and_breaks_nothing_with_garage() {
-    let mut garage = Garage::start();
+    let mut garage = GarageServer::start();
     let access = garage.access().clone();
-    let keeper = TestNode::founding(&access.config());
+    let keeper = TestNode::start_founder(&access.config());
     let path = random_path("durability-outage", 300_000);
     garage.kill();
     let waited = push_within(&keeper, "3s", &path).exits_with(1);
@@ -374,9 +376,9 @@ fn an_outage_delays_and_breaks_nothing_with_garage() {
 /// A non-keeper reads from the bucket but never writes to it.
 #[test]
 fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
-    let mut keeper = TestNode::founding(&access.config());
+    let mut keeper = TestNode::start_founder(&access.config());
     let member = TestNode::with_config(&access.config());
     let ticket = keeper.run_ok(&["invite"]).stdout;
     member.run_ok(&["join", ticket.trim()]);
@@ -399,13 +401,13 @@ fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
 /// of the earlier ones.
 #[test]
 fn a_path_comes_from_the_nearest_that_has_it() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
     let upstream = StaticCache::serve("lookup-1");
     let proxy = FaultProxy::clean(upstream.address());
     let upstreams = upstream::config(&[(&proxy, &*upstream.key.public)]);
     let config = one_copy(access) + &upstreams;
-    let mut keeper = TestNode::founding(&config);
+    let mut keeper = TestNode::start_founder(&config);
     let [other, node] = [(); 2].map(|()| TestNode::with_config(&config));
     let invite = ["invite", "--write", "*", "--uses", "2"];
     let ticket = keeper.run_ok(&invite).stdout;
@@ -442,13 +444,13 @@ fn a_path_comes_from_the_nearest_that_has_it() {
             before.map(|before| before + 1.0),
             "{source}"
         );
-        let asked = proxy
+        let requests = proxy
             .requests(&format!("{}.narinfo", hash_part(path)))
             .len();
         if source == "upstream" {
-            assert_eq!(asked, 1);
+            assert_eq!(requests, 1);
         } else {
-            assert!(asked <= usize::from(was_slow), "{source}: {asked}");
+            assert!(requests <= usize::from(was_slow), "{source}: {requests}");
         }
     }
     let absent = "/main/00000000000000000000000000000000.narinfo";
@@ -458,7 +460,7 @@ fn a_path_comes_from_the_nearest_that_has_it() {
 /// Error reporting for bad credentials and a missing bucket.
 #[test]
 fn bucket_refusals_are_reported_with_garage() {
-    let garage = Garage::start();
+    let garage = GarageServer::start();
     let good = garage.access();
     let wrong_secret = S3Access {
         secret: "0".repeat(64),
@@ -469,7 +471,7 @@ fn bucket_refusals_are_reported_with_garage() {
         ..good.clone()
     };
     for (access, word) in [(wrong_secret, "refuses access"), (no_bucket, "nowhere")] {
-        let keeper = TestNode::founding(&access.config());
+        let keeper = TestNode::start_founder(&access.config());
         let path = random_path("durability-refusal", 3_000);
         push_within(&keeper, "2s", &path).exits_with(1);
         let status = keeper.run_ok(&["status"]);
@@ -477,7 +479,7 @@ fn bucket_refusals_are_reported_with_garage() {
         assert!(!status.stdout.contains(&access.secret));
         keeper.run(&["s3", "check"]).exits_with(1);
     }
-    let keeper = TestNode::founding(&good.config());
+    let keeper = TestNode::start_founder(&good.config());
     let check = keeper.run_ok(&["s3", "check"]);
     assert!(!check.stdout.contains('❌'), "{}", check.stdout);
 }
@@ -485,9 +487,9 @@ fn bucket_refusals_are_reported_with_garage() {
 /// Without peers, damaged NARs are repaired from the bucket.
 #[test]
 fn verify_repair_reads_from_the_bucket() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
-    let keeper = TestNode::founding(&access.config());
+    let keeper = TestNode::start_founder(&access.config());
     let path = random_path("repairing-bucket", 6_000_000);
     let cli = keeper.cli();
     keeper.push_durably("main", &path);
@@ -501,24 +503,24 @@ fn verify_repair_reads_from_the_bucket() {
     assert!(found.stdout.contains("\"damaged_nars\":1"), "{found}");
     let healed = cli.run_ok(&["verify", "--repair", "--json"]);
     assert!(healed.stdout.contains("\"healed_nars\":1"), "{healed}");
-    keeper.read_whole(&path);
+    keeper.read_complete(&path);
 }
 
 /// Nodes that fetch the same cold path at once split the bucket reads. In large tests, the
 /// path is 1 GiB.
 #[test]
 fn six_nodes_share_the_reading_of_the_bucket() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
     let proxy = FaultProxy::clean(server.access().address());
     let config = one_copy(&access.through(&proxy));
-    let mut keeper = TestNode::founding(&config);
+    let mut keeper = TestNode::start_founder(&config);
     let ticket = keeper.run_ok(&["invite", "--uses", "6"]);
     let members = [(); 6].map(|()| TestNode::with_config(&config));
     for member in &members {
         member.run_ok(&["join", ticket.stdout.trim()]);
     }
-    let len = if large() { 1 << 30 } else { 64 << 20 };
+    let len = if is_large_run() { 1 << 30 } else { 64 << 20 };
     let path = random_path("crowd-bucket", len);
     keeper.push_durably("main", &path);
     let objects = keeper.status().bucket.expect("a bucket").objects;
@@ -531,9 +533,9 @@ fn six_nodes_share_the_reading_of_the_bucket() {
     }
     keeper.kill();
     proxy.clear_log();
-    in_parallel(0..6, |member| members[member].read_whole(&path).len());
+    in_parallel(0..6, |member| members[member].read_complete(&path).len());
     let of_packs = proxy.requests(PACKS).into_iter();
-    let read: u64 = of_packs.map(|exchange| exchange.answer_bytes).sum();
+    let read: u64 = of_packs.map(|exchange| exchange.response_bytes).sum();
     let ratio = read as f64 / len as f64;
     println!("=> read {ratio:.2} times");
     // Without sharing, the ratio is 6. Peers stalled by a busy machine are rightly skipped, so only
@@ -545,9 +547,9 @@ fn six_nodes_share_the_reading_of_the_bucket() {
 /// alone.
 #[test]
 fn bucket_gc_deletes_only_unneeded_packs() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
-    let node = TestNode::founding(&no_grace(access));
+    let node = TestNode::start_founder(&no_grace(access));
     let cluster = node.view().cluster;
     let cli = node.cli();
     // Use different lengths, or the two single-file listings would be identical and deduplicated.
@@ -585,7 +587,7 @@ fn bucket_gc_deletes_only_unneeded_packs() {
 /// Whichever request or response of a GC run is lost, the next run finishes the job.
 #[test]
 fn an_interrupted_gc_is_finished_by_the_next_run() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
     // Counts down to the faulty request. The response and the request itself are lost alternately.
     let fuse = Arc::new(AtomicUsize::new(usize::MAX));
@@ -597,12 +599,12 @@ fn an_interrupted_gc_is_finished_by_the_next_run() {
             (counts && left != usize::MAX).then(|| left.wrapping_sub(1))
         });
         match left {
-            Ok(0) if head.number % 2 == 0 => Fault::LoseAnswer,
-            Ok(0) => Fault::Close,
-            Ok(_) | Err(_) => Fault::None,
+            Ok(0) if head.number % 2 == 0 => ProxyFault::LoseAnswer,
+            Ok(0) => ProxyFault::Close,
+            Ok(_) | Err(_) => ProxyFault::None,
         }
     });
-    let node = TestNode::founding(&no_grace(&access.through(&proxy)));
+    let node = TestNode::start_founder(&no_grace(&access.through(&proxy)));
     let cli = node.cli();
     let view = node.view();
     let kept = random_path("collecting-kept", 200_000);
@@ -628,26 +630,26 @@ fn an_interrupted_gc_is_finished_by_the_next_run() {
     }
     println!("=> {broken} of 24 were broken off");
     // Most requests are retried, and background requests shift the one that the fault hits.
-    let faults = proxy.count(Fault::LoseAnswer) + proxy.count(Fault::Close);
+    let faults = proxy.count(ProxyFault::LoseAnswer) + proxy.count(ProxyFault::Close);
     assert!(faults > 3, "{faults}");
     assert!(broken > 0, "no collection was broken off");
-    node.read_whole(&kept);
+    node.read_complete(&kept);
     cli.run_ok(&["s3", "gc"]);
 }
 
 /// One keeper runs GC just as another starts to reference a previously unneeded pack.
 #[test]
 fn a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
     let is_armed = Arc::new(AtomicUsize::new(0));
     let armed = Arc::clone(&is_armed);
     // Once armed, hold the first journal write.
     let proxy = FaultProxy::new(server.access().address(), move |head| {
         let is_entry = head.method == "PUT" && head.target.contains(JOURNALS);
-        Fault::Hold.when(is_entry && armed.swap(0, Ordering::SeqCst) == 1)
+        ProxyFault::Hold.when(is_entry && armed.swap(0, Ordering::SeqCst) == 1)
     });
-    let one = TestNode::founding(&no_grace(access));
+    let one = TestNode::start_founder(&no_grace(access));
     let two = TestNode::with_config(&no_grace(&access.through(&proxy)));
     let ticket = ["invite", "--role", "keeper", "--write", "*"];
     let ticket = one.run_ok(&ticket).stdout;
@@ -687,9 +689,9 @@ fn a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
 /// throughout.
 #[test]
 fn a_sparse_pack_is_repacked() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
-    let node = TestNode::founding(&no_grace(access));
+    let node = TestNode::start_founder(&no_grace(access));
     let cluster = node.view().cluster;
     let cli = node.cli();
     let built = "let shared = run \"sweep-shared\" ''head -c 900000 /dev/urandom > $out''; \
@@ -715,7 +717,7 @@ fn a_sparse_pack_is_repacked() {
     });
     until("the pack to be gone", || {
         cli.run_ok(&["s3", "gc", "--force"]);
-        node.read_whole(&little);
+        node.read_complete(&little);
         let there = packs(access, cluster).0;
         there.is_disjoint(&of_big) && would().0 == 0
     });
@@ -728,9 +730,9 @@ fn a_sparse_pack_is_repacked() {
 /// A keeper reports lost packs, stops deleting, and rewrites them from the nodes' copies.
 #[test]
 fn packs_that_the_bucket_has_lost_are_written_again() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
-    let node = TestNode::founding(&no_grace(access));
+    let node = TestNode::start_founder(&no_grace(access));
     let cluster = node.view().cluster;
     let cli = node.cli();
     let build = |name| random_path(name, 2_000_000);
@@ -767,9 +769,9 @@ fn packs_that_the_bucket_has_lost_are_written_again() {
 /// while the damaged pack still exists.
 #[test]
 fn corrupt_packs_in_the_bucket_are_rewritten() {
-    let server = Server::start();
+    let server = S3Server::start();
     let access = server.access();
-    let keeper = TestNode::founding(&(access.config() + "scrub-period = \"2s\"\n"));
+    let keeper = TestNode::start_founder(&(access.config() + "scrub-period = \"2s\"\n"));
     let path = random_path("repairing-decay", 3_000_000);
     keeper.push_durably("main", &path);
     let cluster = keeper.view().cluster;

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value, json};
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{NixClient, NixKeyPair};
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::{self, Outcome, until};
+use testnet::program::{self, ProgramOutcome, until};
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::unix_time;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::{fresh_path, root_and_leaf};
 
@@ -18,7 +18,7 @@ use crate::support::{fresh_path, root_and_leaf};
 fn paths_are_listed_measured_and_removed() {
     let node = &TestNode::start();
     let mut seed = TestRng::for_test("removal");
-    let uploads = Upload::many(&mut seed, "listed", 5, 50_000);
+    let uploads = SyntheticUpload::many(&mut seed, "listed", 5, 50_000);
     for upload in &uploads {
         node.publish("main", upload);
     }
@@ -33,9 +33,9 @@ fn paths_are_listed_measured_and_removed() {
     cli.run_ok(&["rm", "--dry-run", "main", &doomed])
         .prints("listed-2");
     // A dry run removes nothing.
-    node.read_whole(&doomed);
+    node.read_complete(&doomed);
     cli.run_ok(&["rm", "main", &doomed]);
-    assert_eq!(node.read(&doomed), Served::Absent, "gone at once");
+    assert_eq!(node.read(&doomed), NarReadResult::Absent, "gone at once");
     let listed = cli.run_ok(&["ls", "main"]);
     assert!(!listed.stdout.contains(&doomed), "{listed}");
     assert_eq!(listed.stdout.matches("listed-").count(), 4);
@@ -55,7 +55,7 @@ fn changes_are_reported_in_json() {
     assert_eq!(key["public_key"], made["public_key"]);
     let key = cli.json(&["key", "rotate", "other", "--no-confirm"]);
     assert_eq!(key["old_public_keys"][0], made["public_key"]);
-    let upload = Upload::random(&mut TestRng::for_test("removal_json"), "pinned", 5_000);
+    let upload = SyntheticUpload::random(&mut TestRng::for_test("removal_json"), "pinned", 5_000);
     node.publish("main", &upload);
     let pin = cli.json(&["pin", "add", "main", "keep", &upload.path()]);
     let pinned = pin["path"].as_str().expect("a path");
@@ -72,18 +72,18 @@ fn changes_are_reported_in_json() {
 
 /// `du` counts what was uploaded, byte for byte.
 #[track_caller]
-fn assert_usage(node: &TestNode, uploads: &[Upload]) {
+fn assert_usage(node: &TestNode, uploads: &[SyntheticUpload]) {
     let cli = node.cli();
     let file_bytes: u64 = uploads.iter().map(|up| node.file_size(&up.hash)).sum();
     let nar_bytes: usize = uploads.iter().map(|upload| upload.nar.len()).sum();
     let usage = cli.json(&["du"]);
     let none = json!({ "paths": 0, "file_bytes": 0 });
     let all = json!({ "paths": uploads.len(), "file_bytes": file_bytes });
-    let wanted = json!([{
+    let expected = json!([{
         "name": "main", "paths": uploads.len(), "nar_bytes": nar_bytes, "file_bytes": file_bytes,
         "reasons": { "pushed": all, "fetched": none, "copies": none, "is_estimate": false },
     }]);
-    assert_eq!(usage["caches"], wanted);
+    assert_eq!(usage["caches"], expected);
     assert_eq!(usage["store"]["disk_bytes"], node.usage().store.disk_bytes);
     let on_disk = usage["store"]["disk_bytes"].as_u64().expect("a number");
     assert!(
@@ -95,7 +95,7 @@ fn assert_usage(node: &TestNode, uploads: &[Upload]) {
     let empty = json!({ "name": "empty", "paths": 0, "nar_bytes": 0, "file_bytes": 0,
         "reasons": { "pushed": none, "fetched": none, "copies": none, "is_estimate": false },
     });
-    assert_eq!(cli.json(&["du"])["caches"], json!([empty, wanted[0]]));
+    assert_eq!(cli.json(&["du"])["caches"], json!([empty, expected[0]]));
     assert_eq!(cli.json(&["du", "empty"])["caches"], json!([empty]));
     let row = format!("main       {}", uploads.len());
     cli.run_ok(&["du", "main"]).prints(&row);
@@ -104,10 +104,10 @@ fn assert_usage(node: &TestNode, uploads: &[Upload]) {
 }
 
 /// References: root -> (leaf, shared), other -> shared.
-fn family(node: &TestNode) -> [Upload; 4] {
+fn family(node: &TestNode) -> [SyntheticUpload; 4] {
     let mut seed = TestRng::for_test("family");
-    let mut make = |name: &str, references: &[&Upload]| {
-        let mut upload = Upload::random(&mut seed, name, 10_000);
+    let mut make = |name: &str, references: &[&SyntheticUpload]| {
+        let mut upload = SyntheticUpload::random(&mut seed, name, 10_000);
         upload.references = references.iter().map(|upload| upload.base_name()).collect();
         upload.references.sort();
         node.publish("main", &upload);
@@ -121,7 +121,7 @@ fn family(node: &TestNode) -> [Upload; 4] {
 }
 
 /// Names of the members of [`family`] in what a command listed, sorted.
-fn members(outcome: &Outcome) -> Vec<&str> {
+fn members(outcome: &ProgramOutcome) -> Vec<&str> {
     let parts = outcome.lines().map(|line| line.rsplit_once("-family-"));
     let mut names: Vec<&str> = parts.map(|parts| parts.expect("a member").1).collect();
     names.sort_unstable();
@@ -130,7 +130,7 @@ fn members(outcome: &Outcome) -> Vec<&str> {
 
 #[test]
 fn rm_names_the_paths_that_need_the_removed_one() {
-    for node in [TestNode::start(), TestNode::founding(ISOLATED)] {
+    for node in [TestNode::start(), TestNode::start_founder(ISOLATED)] {
         let [root, leaf, _, other] = family(&node);
         let is_shared = node.status().cluster.is_some();
         if is_shared {
@@ -164,19 +164,19 @@ fn rm_takes_the_closure_and_forces_pins() {
     let kept = kept.prints(&format!("kept {}: pin keep needs it", root.base_name()));
     kept.prints("error: 1 path kept by a pin; see `pin rm` and --force");
     let reply = cli.json(&[&closure[..], &["--force"]].concat());
-    let mut wanted = [root.base_name(), leaf.base_name()];
-    wanted.sort();
-    assert_eq!(reply["removed"], json!(wanted));
+    let mut expected = [root.base_name(), leaf.base_name()];
+    expected.sort();
+    assert_eq!(reply["removed"], json!(expected));
     assert_eq!(reply["absent"], json!([]));
     assert_eq!(reply["pinned"], json!([]));
-    for (upload, whole) in [
+    for (upload, is_kept) in [
         (&root, false),
         (&leaf, false),
         (&shared, true),
         (&other, true),
     ] {
-        let served = matches!(node.read(&upload.path()), Served::Whole(_));
-        assert_eq!(served, whole, "{}", upload.name);
+        let served = matches!(node.read(&upload.path()), NarReadResult::Complete(_));
+        assert_eq!(served, is_kept, "{}", upload.name);
     }
 }
 
@@ -248,11 +248,11 @@ fn caches_are_created_configured_and_destroyed() {
     let info = node.get("/second/nix-cache-info").text();
     assert!(info.contains("Priority: 41\n"), "{info}");
 
-    let upload = Upload::file(&mut TestRng::for_test("caches"), "second", "x");
+    let upload = SyntheticUpload::file(&mut TestRng::for_test("caches"), "second", "x");
     node.publish("second", &upload);
     assert_eq!(
         node.read(&upload.path()),
-        Served::Absent,
+        NarReadResult::Absent,
         "caches do not share paths"
     );
 
@@ -278,9 +278,9 @@ fn configuring_one_thing_changes_one_thing() {
     let before = cli.json(&["cache", "info", "main"]);
     cli.run_ok(&["cache", "configure", "main", "--public"]);
     let after = cli.json(&["cache", "info", "main"]);
-    let mut wanted = before.clone();
-    wanted["public"] = true.into();
-    assert_eq!(after, wanted);
+    let mut expected = before.clone();
+    expected["public"] = true.into();
+    assert_eq!(after, expected);
     assert_eq!(after["priority"], 7);
 }
 
@@ -305,15 +305,16 @@ fn keys_are_shown_imported_and_rotated() {
         .prints(&node.public_key("main"));
     let mut seed = TestRng::for_test("keys");
     let mut publish = || {
-        let upload = Upload::random(&mut seed, "signed", 1000);
+        let upload = SyntheticUpload::random(&mut seed, "signed", 1000);
         node.publish("main", &upload);
         upload
     };
-    let signatures = |upload: &Upload| node.narinfo("main", &upload.hash).fields()["Sig"].clone();
+    let signatures =
+        |upload: &SyntheticUpload| node.narinfo("main", &upload.hash).fields()["Sig"].clone();
     let first = publish();
     let by_first_key = signatures(&first);
 
-    let imported = KeyPair::generate("imported-1");
+    let imported = NixKeyPair::generate("imported-1");
     cli.run_ok(&["key", "import", "main", &imported.secret_file()]);
     assert_eq!(node.public_key("main"), imported.public);
     assert!(
@@ -340,8 +341,8 @@ fn keys_are_shown_imported_and_rotated() {
 fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
     let node = TestNode::start();
     let cli = node.cli();
-    let own = KeyPair::generate("own-1");
-    let required = KeyPair::generate("required-1");
+    let own = NixKeyPair::generate("own-1");
+    let required = NixKeyPair::generate("required-1");
     let key_file = own.secret_file();
     let create = ["cache", "create", "strict", "--key-file", &key_file];
     cli.run_ok(&[&create[..], &["--require-signed-by", &required.public]].concat());
@@ -384,7 +385,7 @@ fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
 #[test]
 fn a_key_is_imported_from_standard_input() {
     let node = TestNode::start();
-    let imported = KeyPair::generate("piped-1");
+    let imported = NixKeyPair::generate("piped-1");
     let mut import = node.cli().command(&["key", "import", "main", "-"]);
     let file = File::open(imported.secret_file()).expect("open a key");
     let outcome = program::start_reading(&mut import, file.into())

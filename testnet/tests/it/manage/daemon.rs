@@ -5,23 +5,23 @@ use std::process::Command;
 
 use tempfile::TempDir;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, Running, until};
+use testnet::program::{self, ProgramOutcome, RunningProgram, until};
 use testnet::seed::TestRng;
 use testnet::sys::temp_dir;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 /// A private Nix daemon on the host store that does not trust the test's user.
-struct Daemon {
+struct UntrustingNixDaemon {
     dir: TempDir,
-    process: Option<Running>,
+    process: Option<RunningProgram>,
 }
 
-impl Daemon {
-    fn start() -> Daemon {
+impl UntrustingNixDaemon {
+    fn start() -> UntrustingNixDaemon {
         let dir = temp_dir();
         let conf = "build-users-group =\nsubstituters =\ntrusted-users = nobody\n";
         fs::write(dir.path().join("nix.conf"), conf).expect("write nix.conf");
-        let mut daemon = Daemon { dir, process: None };
+        let mut daemon = UntrustingNixDaemon { dir, process: None };
         daemon.start_again();
         daemon
     }
@@ -53,7 +53,7 @@ impl Daemon {
     }
 }
 
-impl Drop for Daemon {
+impl Drop for UntrustingNixDaemon {
     fn drop(&mut self) {
         if let Some(process) = self.process.take() {
             process.terminate();
@@ -65,8 +65,8 @@ impl Drop for Daemon {
 #[test]
 fn use_reports_whether_the_daemon_applies_the_setting() {
     let node = TestNode::start();
-    let mut daemon = Daemon::start();
-    let use_main = |daemon: &Daemon| -> Outcome {
+    let mut daemon = UntrustingNixDaemon::start();
+    let use_main = |daemon: &UntrustingNixDaemon| -> ProgramOutcome {
         program::run(daemon.reach(&mut node.cli().command(&["use", "main"])))
     };
     let untrusted = use_main(&daemon)
@@ -101,9 +101,9 @@ fn use_reports_whether_the_daemon_applies_the_setting() {
 #[test]
 fn the_bytes_served_survive_a_restart() {
     let mut node = TestNode::start();
-    let upload = Upload::random(&mut TestRng::new(1), "counted", 1000);
+    let upload = SyntheticUpload::random(&mut TestRng::new(1), "counted", 1000);
     node.publish("main", &upload);
-    node.read_whole(&upload.path());
+    node.read_complete(&upload.path());
     let before = node.status();
     assert!(before.sent.local > 1000);
     node.stop();

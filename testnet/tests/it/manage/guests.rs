@@ -4,19 +4,19 @@ use tempfile::TempDir;
 use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::sys::temp_dir;
 
 /// A user without a data directory.
-struct Guest<'a> {
+struct GuestUser<'a> {
     node: &'a TestNode,
     token: Option<String>,
     nowhere: TempDir,
 }
 
-impl Guest<'_> {
+impl GuestUser<'_> {
     #[track_caller]
-    fn run(&self, args: &[&str]) -> Outcome {
+    fn run(&self, args: &[&str]) -> ProgramOutcome {
         let user = self.node.user_with(&[]);
         let mut command = user.command(args);
         command.env("ATTIC_NODE_DATA_DIR", self.nowhere.path()).env(
@@ -32,8 +32,8 @@ impl Guest<'_> {
 
 /// A guest of `node` whose token has these rights. No token if `rights` is empty.
 #[track_caller]
-fn guest<'a>(node: &'a TestNode, rights: &[&str]) -> Guest<'a> {
-    Guest {
+fn guest<'a>(node: &'a TestNode, rights: &[&str]) -> GuestUser<'a> {
+    GuestUser {
         node,
         token: (!rights.is_empty()).then(|| node.issue_token("guest", rights)),
         nowhere: temp_dir(),
@@ -99,16 +99,16 @@ fn a_guest_does_what_the_token_allows() {
             &["cache", "destroy", "made", "--no-confirm"],
         ),
     ];
-    for (right, verb) in rows {
+    for (right, subcommand) in rows {
         let pattern = "ma*";
         let others = all.into_iter().filter(|other| *other != right);
         // The cache is public, so reads succeed without the right.
         if right != "--pull" {
             let others: Vec<&str> = others.flat_map(|other| [other, pattern]).collect();
-            let refused = guest(&node, &others).run(verb).fails();
+            let refused = guest(&node, &others).run(subcommand).fails();
             refused.prints("the token does not allow");
         }
-        guest(&node, &[right, pattern]).run(verb).succeeds();
+        guest(&node, &[right, pattern]).run(subcommand).succeeds();
     }
     // Only the node's admin may set quotas.
     let tenant = guest(&node, &["--configure-cache", "*", "--create-cache", "*"]);
@@ -117,9 +117,9 @@ fn a_guest_does_what_the_token_allows() {
         .run(&quota)
         .fails()
         .prints("the token does not allow");
-    let roomy = ["cache", "create", "roomy", "--quota", "1TiB"];
+    let create_large = ["cache", "create", "roomy", "--quota", "1TiB"];
     tenant
-        .run(&roomy)
+        .run(&create_large)
         .fails()
         .prints("the token does not allow");
 }
@@ -146,7 +146,7 @@ fn a_node_accepts_the_host_of_its_public_url() {
     let node = TestNode::with_config("[http]\npublic-url = \"https://cache.example.org\"\n");
     for (host, status) in [("cache.example.org", 200), ("other.example.org", 421)] {
         let info = Request::get("/main/nix-cache-info").header("host", host);
-        let answer = node.send(info);
-        assert_eq!(answer.status, status, "{host}");
+        let response = node.send(info);
+        assert_eq!(response.status, status, "{host}");
     }
 }

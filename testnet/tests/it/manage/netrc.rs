@@ -8,18 +8,18 @@ use serde_json::json;
 use tempfile::TempDir;
 use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::sys::temp_dir;
 
 /// A node with the private caches `a` and `b`, on a machine whose Nix has its settings in `etc`.
-struct Setup {
+struct NetrcFixture {
     node: TestNode,
     etc: TempDir,
     path: String,
 }
 
-impl Setup {
-    fn new() -> Setup {
+impl NetrcFixture {
+    fn new() -> NetrcFixture {
         let node = TestNode::start();
         let etc = temp_dir();
         let path = built_path("netrc", "echo x > $out");
@@ -32,7 +32,7 @@ impl Setup {
             etc.path().display()
         );
         fs::write(etc.path().join("nix.conf"), conf).expect("write nix.conf");
-        Setup { node, etc, path }
+        NetrcFixture { node, etc, path }
     }
 
     fn netrc(&self) -> PathBuf {
@@ -40,7 +40,7 @@ impl Setup {
     }
 
     #[track_caller]
-    fn run(&self, args: &[&str], token: &str) -> Outcome {
+    fn run(&self, args: &[&str], token: &str) -> ProgramOutcome {
         let mut command = self.node.cli().command(args);
         command
             .env("NIX_CONF_DIR", self.etc.path())
@@ -61,8 +61,8 @@ impl Setup {
 }
 
 #[test]
-fn nix_reads_a_private_cache_whatever_its_netrc_held() {
-    let setup = Setup::new();
+fn nix_reads_a_private_cache_whatever_its_netrc_contained() {
+    let setup = NetrcFixture::new();
     for before in [
         None,
         Some("machine 127.0.0.2 login me password mine"),
@@ -89,8 +89,8 @@ fn nix_reads_a_private_cache_whatever_its_netrc_held() {
 
 #[test]
 fn the_token_may_only_pull_the_caches_in_use() {
-    let mut setup = Setup::new();
-    let rights = |setup: &Setup| {
+    let mut setup = NetrcFixture::new();
+    let rights = |setup: &NetrcFixture| {
         setup.node.cli().json(&["token", "inspect", &setup.token()])["caches"].clone()
     };
     setup.run(&["use", "main"], "");
@@ -115,7 +115,7 @@ fn the_token_may_only_pull_the_caches_in_use() {
 
 #[test]
 fn nix_gets_a_given_token_only_if_it_can_do_nothing_but_pull() {
-    let setup = Setup::new();
+    let setup = NetrcFixture::new();
     let writer = setup
         .node
         .issue_token("ci", &["--pull", "a", "--push", "a"]);

@@ -81,7 +81,7 @@ fn the_command_line_speaks_over_the_unix_socket() {
     over(&["push", "main", &path])
         .succeeds()
         .prints("on \"local\"");
-    node.read_whole(&path);
+    node.read_complete(&path);
     fs::remove_file(&socket).expect("remove the socket");
     over(&["status"])
         .exits_with(1)

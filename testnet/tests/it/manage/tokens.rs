@@ -4,10 +4,10 @@ use std::fs;
 
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::sys::{base_name, temp_dir};
 
-fn revoke(node: &TestNode, which: &[&str]) -> Outcome {
+fn revoke(node: &TestNode, which: &[&str]) -> ProgramOutcome {
     node.run_ok(&[&["token", "revoke", "--no-confirm"], which].concat())
 }
 
@@ -31,7 +31,7 @@ fn a_subject_from_a_file_with_crlf_is_the_clean_one() {
     let token = node.issue_token("ci\r", &["--push", "main"]);
     node.run_ok(&["token", "list"]).prints("  ci  ");
     let path = nix.add_file("file", b"x");
-    let root = nix.physical("/");
+    let root = nix.physical_path("/");
     let mut push = node.cli().push_command(&[&path]);
     program::run(
         push.arg("--store")

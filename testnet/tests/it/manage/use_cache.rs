@@ -5,17 +5,17 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 
 use serde_json::json;
-use testnet::cli::Cli;
-use testnet::nix::{KeyPair, NixClient, built_path};
+use testnet::cli::CliUser;
+use testnet::nix::{NixClient, NixKeyPair, built_path};
 use testnet::node::TestNode;
 use testnet::program::{self, soon};
 use testnet::sys::temp_dir;
 
-fn nix_conf(cli: &Cli) -> Option<String> {
+fn nix_conf(cli: &CliUser) -> Option<String> {
     fs::read_to_string(cli.user_config().join("nix/nix.conf")).ok()
 }
 
-fn write_nix_conf(cli: &Cli, text: &str) -> PathBuf {
+fn write_nix_conf(cli: &CliUser, text: &str) -> PathBuf {
     let file = cli.user_config().join("nix/nix.conf");
     fs::create_dir_all(file.parent().expect("a directory")).expect("make a directory");
     fs::write(&file, text).expect("write nix.conf");
@@ -201,11 +201,11 @@ fn nixos_prints_a_module_and_changes_nothing() {
     let nix = NixClient::empty();
     let strict = ["--eval", "--strict", "--json", "--expr", &printed.stdout];
     let module = nix.run_ok("nix-instantiate", &strict).json();
-    let wanted = json!({ "nix": { "settings": {
+    let expected = json!({ "nix": { "settings": {
         "extra-substituters": [node.url("main")],
         "extra-trusted-public-keys": [node.public_key("main")],
     } } });
-    assert_eq!(module, wanted);
+    assert_eq!(module, expected);
 }
 
 #[test]
@@ -242,10 +242,10 @@ fn a_substituter_written_by_hand_is_recognised() {
 fn substituters_that_are_switched_off_are_named() {
     let node = TestNode::start();
     let file = write_nix_conf(node.cli(), "substitute = false\n");
-    let remedy = format!("`substitute = false` from {}:1", file.display());
-    let used = node.run(&["use", "main"]).exits_with(1).prints(&remedy);
+    let hint = format!("`substitute = false` from {}:1", file.display());
+    let used = node.run(&["use", "main"]).exits_with(1).prints(&hint);
     assert!(!used.stderr.contains('✅'), "{used}");
-    node.run(&["doctor"]).exits_with(1).prints(&remedy);
+    node.run(&["doctor"]).exits_with(1).prints(&hint);
 }
 
 #[test]
@@ -260,9 +260,9 @@ fn the_error_of_nix_about_its_settings_is_passed_on() {
 }
 
 #[test]
-fn text_that_nix_conf_cannot_hold_is_refused() {
+fn text_that_nix_conf_cannot_express_is_refused() {
     let node = TestNode::start();
-    let key = KeyPair::generate("team#1");
+    let key = NixKeyPair::generate("team#1");
     node.run_ok(&["key", "import", "main", &key.secret_file()]);
     for args in [&["use", "main"][..], &["use", "main", "--print"]] {
         node.run(args).fails().prints("cannot hold the key");

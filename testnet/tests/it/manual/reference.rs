@@ -59,9 +59,13 @@ fn add_help(command: &Command, words: &str, text: &mut String) {
     }
     text.truncate(text.trim_end().len());
     *text += "\n```\n";
-    for verb in command.get_subcommands() {
-        if !verb.is_hide_set() && verb.get_name() != "help" {
-            add_help(verb, &format!("{words} {}", verb.get_name()), text);
+    for subcommand in command.get_subcommands() {
+        if !subcommand.is_hide_set() && subcommand.get_name() != "help" {
+            add_help(
+                subcommand,
+                &format!("{words} {}", subcommand.get_name()),
+                text,
+            );
         }
     }
 }

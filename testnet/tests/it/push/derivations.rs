@@ -1,23 +1,23 @@
 //! Derivations with several outputs, of which a build needs only some.
 
-use testnet::cli::Cli;
+use testnet::cli::CliUser;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::Outcome;
+use testnet::program::ProgramOutcome;
 use testnet::sys::unix_time;
 
 use crate::support::narinfo_status;
 
 /// An application that needs the output `out` of a library, but not its `doc`.
-struct Project {
+struct MultiOutputProject {
     app: String,
     library: String,
     out: String,
     doc: String,
 }
 
-impl Project {
-    fn built() -> Project {
+impl MultiOutputProject {
+    fn built() -> MultiOutputProject {
         let nix = NixClient::host();
         let salt = unix_time().as_nanos();
         let library = format!(
@@ -30,7 +30,7 @@ impl Project {
         let mut outputs = nix.query("--outputs", &[&library]);
         outputs.sort_by_key(|path| path.ends_with("-doc"));
         let [out, doc] = outputs.try_into().unwrap();
-        Project {
+        MultiOutputProject {
             app: nix.instantiate(&app),
             library,
             out,
@@ -39,7 +39,7 @@ impl Project {
     }
 }
 
-fn user_who_builds(node: &TestNode) -> Cli {
+fn user_who_builds(node: &TestNode) -> CliUser {
     let settings = "build-users-group =\nsandbox = false\nsubstituters =";
     node.user_with(&[
         ("ATTIC_NODE_TOKEN", &node.token()),
@@ -50,7 +50,7 @@ fn user_who_builds(node: &TestNode) -> Cli {
 #[test]
 fn a_build_closure_has_only_the_outputs_that_the_build_uses() {
     let node = TestNode::start();
-    let project = Project::built();
+    let project = MultiOutputProject::built();
     let push = ["push", "main", &project.app, "--build-closure"];
     user_who_builds(&node).run_ok(&push);
     assert_eq!(narinfo_status(&node, &project.out), 200);
@@ -65,10 +65,10 @@ fn a_build_closure_has_only_the_outputs_that_the_build_uses() {
 #[test]
 fn doctor_looks_for_the_outputs_that_nix_wants() {
     let node = TestNode::start();
-    let project = Project::built();
+    let project = MultiOutputProject::built();
     node.push(&[&project.out]).succeeds();
     let doctor = |outputs: &str| node.run(&["doctor", &format!("{}{outputs}", project.library)]);
-    let misses_doc = |outcome: Outcome| outcome.stdout.contains("Nobody offers library-doc");
+    let misses_doc = |outcome: ProgramOutcome| outcome.stdout.contains("Nobody offers library-doc");
     for outputs in ["", "!out", "^out"] {
         assert!(
             doctor(outputs).stdout.contains("serves library"),

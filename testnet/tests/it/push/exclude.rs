@@ -1,18 +1,18 @@
 //! `--exclude` and `--size-max` keep paths and their referrers out of the cache.
 
-use testnet::cluster::Cluster;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::cluster::ProcessCluster;
+use testnet::nix::{NixClient, NixKeyPair};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, until};
+use testnet::program::{self, ProgramOutcome, until};
 use testnet::seed::TestRng;
 use testnet::sys::{base_name, unix_time};
 
-use crate::push::registered::Registered;
+use crate::push::registered::HandWrittenStore;
 use crate::support::{json_lines, narinfo_status, root_and_leaf};
 
 /// Four paths, each of which refers to the one before. `path-1` has 2 MiB.
-fn chain() -> Registered {
-    let mut store = Registered::new();
+fn chain() -> HandWrittenStore {
+    let mut store = HandWrittenStore::new();
     store.add(&[], "library");
     store.add(&[0], TestRng::new(1).bytes(2 << 20));
     store.add(&[1], "script");
@@ -21,7 +21,12 @@ fn chain() -> Registered {
     store
 }
 
-fn push(store: &Registered, node: &TestNode, number: usize, options: &[&str]) -> Outcome {
+fn push(
+    store: &HandWrittenStore,
+    node: &TestNode,
+    number: usize,
+    options: &[&str],
+) -> ProgramOutcome {
     let paths = &store.paths[number..=number];
     store
         .start_push(node.cli(), "main", paths, options)
@@ -29,7 +34,7 @@ fn push(store: &Registered, node: &TestNode, number: usize, options: &[&str]) ->
         .succeeds()
 }
 
-fn statuses(store: &Registered, node: &TestNode) -> Vec<u16> {
+fn statuses(store: &HandWrittenStore, node: &TestNode) -> Vec<u16> {
     store
         .paths
         .iter()
@@ -66,7 +71,7 @@ fn a_referrer_is_excluded_without_its_closure_too_until_the_cache_has_the_path()
 
 #[test]
 fn a_path_that_another_member_has_is_not_sent_and_keeps_no_referrer_out() {
-    let nodes = Cluster::joined_with_config(2, "[mesh]\nreplicas = 1\n");
+    let nodes = ProcessCluster::joined_with_config(2, "[mesh]\nreplicas = 1\n");
     nodes.wait_writable(1, "main");
     let store = chain();
     push(&store, &nodes[0], 1, &[]);
@@ -83,7 +88,7 @@ fn a_path_that_another_member_has_is_not_sent_and_keeps_no_referrer_out() {
 #[test]
 fn a_path_of_an_upstream_keeps_no_referrer_out() {
     let node = TestNode::start();
-    let key = KeyPair::generate("upstream-1");
+    let key = NixKeyPair::generate("upstream-1");
     node.run_ok(&[
         "cache",
         "configure",

@@ -5,13 +5,13 @@ use std::fs;
 use std::io::{Seek, Write};
 
 use serde_json::json;
-use testnet::corpus::Closure;
+use testnet::corpus::CorpusClosure;
 use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::program;
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::proxy::{FaultProxy, ProxyFault};
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::base_name;
 
 use crate::support::{chroot_store_with, json_lines, root_and_leaf};
@@ -19,30 +19,30 @@ use crate::support::{chroot_store_with, json_lines, root_and_leaf};
 #[test]
 fn a_push_finishes_although_every_third_request_fails() {
     let node = TestNode::with_config("[push]\nbody-max = \"1 MiB\"\n");
-    let closure = Closure::load("S");
+    let closure = CorpusClosure::load("S");
     let proxy = FaultProxy::seeded(node.address(), TestRng::for_test("faulty"), 0.3);
     node.cli_through(&proxy).push(&[&closure.root]).succeeds();
     let all = proxy.log().len();
-    let faults = all - proxy.count(Fault::None);
+    let faults = all - proxy.count(ProxyFault::None);
     // Far enough below 30 % that chance does not fail the test.
     assert!(faults * 8 > all, "{faults} of {all} requests failed");
     for path in closure.all() {
-        node.read_whole(path);
+        node.read_complete(path);
     }
 }
 
 /// Every other response is lost after the node has acted. Retries must be safe.
 #[test]
-fn lost_answers_do_no_harm() {
+fn lost_responses_do_no_harm() {
     let node = TestNode::start();
     let proxy = FaultProxy::new(node.address(), |head| match head.number % 2 {
-        0 => Fault::LoseAnswer,
-        _ => Fault::None,
+        0 => ProxyFault::LoseAnswer,
+        _ => ProxyFault::None,
     });
     let contents = TestRng::new(55).bytes(3 << 20);
     let path = NixClient::host().add_file("faulty-lost-answers", &contents);
     node.cli_through(&proxy).push(&[&path]).succeeds();
-    node.read_whole(&path);
+    node.read_complete(&path);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn exit_codes_distinguish_success_failure_and_misuse() {
         .exits_with(1);
     let events = json_lines(&failed);
     let small_name = base_name(&small);
-    let wanted = [
+    let expected = [
         json!({
             "event": "plan", "cache": "main", "send": 0, "cached": 1, "upstream": 0,
             "too_large": 1,
@@ -80,9 +80,9 @@ fn exit_codes_distinguish_success_failure_and_misuse() {
         json!({ "event": "path", "path": large_name, "status": "failed", "reason": reason }),
         json!({ "event": "done", "pushed": 0, "failed": 1, "cached": 1, "upstream": 0 }),
     ];
-    assert_eq!(events, wanted, "{failed}");
-    node.read_whole(&small);
-    assert_eq!(node.read(&large), Served::Absent);
+    assert_eq!(events, expected, "{failed}");
+    node.read_complete(&small);
+    assert_eq!(node.read(&large), NarReadResult::Absent);
     let cli = node.cli();
     cli.run(&["push"]).exits_with(2);
     cli.run(&["push", "main", "--no-such-flag"]).exits_with(2);
@@ -112,8 +112,8 @@ fn invalid_arguments_do_not_block_other_paths() {
 
     let dry = push(&["--dry-run"]).prints("2 paths to push, 0 to skip; nothing was pushed");
     let listed: Vec<&str> = dry.lines().take(2).collect();
-    let wanted = unusable.map(|(name, reason)| format!("fail {name}: {reason}"));
-    assert_eq!(listed, wanted, "{dry}");
+    let expected = unusable.map(|(name, reason)| format!("fail {name}: {reason}"));
+    assert_eq!(listed, expected, "{dry}");
     dry.prints("error: 2 paths cannot be pushed");
     let none = node.push(&arguments[1..]).exits_with(1);
     none.prints("error: 2 of 2 paths not pushed")
@@ -134,7 +134,7 @@ fn invalid_arguments_do_not_block_other_paths() {
         let listed = format!("not pushed: {name}: {reason}\n");
         assert!(pushed.stderr.contains(&listed), "{pushed}");
     }
-    node.read_whole(&root);
+    node.read_complete(&root);
     assert_eq!(node.usage().caches[0].paths, 2);
 
     let again = push(&["--json"]);
@@ -151,14 +151,14 @@ fn invalid_arguments_do_not_block_other_paths() {
 
 /// A registered path whose files are missing fails only itself and its referrers.
 #[test]
-fn a_closure_with_a_hole_costs_only_its_root() {
+fn a_closure_with_a_missing_path_fails_only_its_root() {
     let node = TestNode::start();
     let host = NixClient::host();
     let (root, leaf) = root_and_leaf("faulty-hole");
     let other = host.add_file("faulty-hole-other", b"other");
     let holed = chroot_store_with(&[&root, &other]);
-    let store = holed.physical("/").display().to_string();
-    fs::remove_file(holed.physical(&leaf)).expect("remove a path's file");
+    let store = holed.physical_path("/").display().to_string();
+    fs::remove_file(holed.physical_path(&leaf)).expect("remove a path's file");
     let pushed = node
         .run(&["push", "main", "--store", &store, &root, &other])
         .exits_with(1);
@@ -169,7 +169,7 @@ fn a_closure_with_a_hole_costs_only_its_root() {
             "not pushed: {root_name}: it refers to {leaf_name}, which was not pushed"
         ))
         .prints("error: 2 of 3 paths not pushed");
-    node.read_whole(&other);
+    node.read_complete(&other);
     assert_eq!(node.usage().caches[0].paths, 1);
 }
 
@@ -191,8 +191,8 @@ fn the_other_paths_of_a_push_become_visible() {
     );
     failed.prints("error: 1 of 20 paths not pushed");
     for path in &paths {
-        let whole = matches!(node.read(path), Served::Whole(_));
-        assert_eq!(whole, !path.ends_with("faulty-partial-7"), "{path}");
+        let is_complete = matches!(node.read(path), NarReadResult::Complete(_));
+        assert_eq!(is_complete, !path.ends_with("faulty-partial-7"), "{path}");
     }
 }
 
@@ -208,19 +208,19 @@ fn a_pushed_path_can_be_read_at_once() {
         // Request the path too early: the node must not cache the miss.
         nix.realise(&[&path]).fails();
         node.push(&[&path]).succeeds();
-        node.read_whole(&path);
+        node.read_complete(&path);
         nix.realise(&[&path]).succeeds();
     }
 }
 
 #[test]
-fn a_removal_whose_answer_is_lost_succeeds() {
+fn a_removal_whose_response_is_lost_succeeds() {
     let node = TestNode::start();
     let path = NixClient::host().add_file("lost-removal", b"removed once");
     node.push(&[&path]).succeeds();
     let proxy = FaultProxy::new(node.address(), |head| match head.number {
-        0 => Fault::LoseAnswer,
-        _ => Fault::None,
+        0 => ProxyFault::LoseAnswer,
+        _ => ProxyFault::None,
     });
     let cli = node.cli_through(&proxy);
     cli.run_ok(&["rm", "main", &path]);

@@ -7,22 +7,22 @@ use attic_store::hash::ChunkId;
 use data_encoding::HEXLOWER;
 use serde_json::json;
 use testnet::http::Request;
-use testnet::mount::Disk;
+use testnet::mount::MountedFileSystem;
 use testnet::native;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::proxy::FaultProxy;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 use tokio::runtime::Runtime;
 
-use crate::push::registered::Registered;
+use crate::push::registered::HandWrittenStore;
 use crate::support::{assert_serves, json_lines};
 
 #[test]
-fn whole_paths_are_committed_references_first_when_the_disk_fills_up() {
+fn complete_paths_are_committed_references_first_when_the_disk_fills_up() {
     let mut seed = TestRng::new(5);
-    let mut store = Registered::new();
+    let mut store = HandWrittenStore::new();
     for number in 0..120 {
         let references = if number % 3 == 0 {
             vec![]
@@ -33,7 +33,7 @@ fn whole_paths_are_committed_references_first_when_the_disk_fills_up() {
     }
     store.register();
     for jobs in ["1", "5"] {
-        let disk = Disk::tmpfs(32 << 20);
+        let disk = MountedFileSystem::tmpfs(32 << 20);
         let config = "[store]\npack-size = \"4 MiB\"\n";
         let node = TestNode::at(&disk.path().join("data"), config);
         let failed = store.push(node.cli(), &["--jobs", jobs]).exits_with(1);
@@ -50,7 +50,7 @@ fn whole_paths_are_committed_references_first_when_the_disk_fills_up() {
 
 #[test]
 fn a_push_fits_a_quota_of_its_size_and_not_a_byte_less() {
-    let store = Registered::one_file(TestRng::new(6).bytes(300_000));
+    let store = HandWrittenStore::one_file(TestRng::new(6).bytes(300_000));
     let node = TestNode::start();
     let push_within = |quota: u64| {
         node.run_ok(&["cache", "configure", "main", "--quota", &quota.to_string()]);
@@ -64,9 +64,9 @@ fn a_push_fits_a_quota_of_its_size_and_not_a_byte_less() {
 
 #[test]
 fn a_large_closure_is_planned_in_parts_that_share_a_session() {
-    let mut store = Registered::new();
+    let mut store = HandWrittenStore::new();
     for _ in 0..20_000 {
-        store.add_hollow("many");
+        store.add_without_file("many");
     }
     store.register();
     let node = TestNode::start();
@@ -85,9 +85,9 @@ fn a_large_closure_is_planned_in_parts_that_share_a_session() {
 fn a_chunk_list_that_is_longer_than_a_body_arrives_in_order_even_if_repeated() {
     let mut seed = TestRng::new(7);
     let node = TestNode::start();
-    let stored = Upload::random(&mut seed, "stored", 4 << 20);
+    let stored = SyntheticUpload::random(&mut seed, "stored", 4 << 20);
     node.publish("main", &stored);
-    let twin = Upload::of_nar(&mut seed, "twin", stored.nar);
+    let twin = SyntheticUpload::of_nar(&mut seed, "twin", stored.nar);
     let info = native::info(&twin);
     let paths = [json!({ "hash": twin.hash, "nar_hash": info.nar_hash })];
     let plan = json!({ "cache": "main", "paths": paths });
@@ -129,13 +129,13 @@ fn a_chunk_list_that_is_longer_than_a_body_arrives_in_order_even_if_repeated() {
 
 #[test]
 fn a_path_with_too_many_references_to_announce_is_pushed_and_reported_each_time() {
-    let mut store = Registered::new();
+    let mut store = HandWrittenStore::new();
     let name = "n".repeat(200);
-    let references: Vec<usize> = (0..8000).map(|_| store.add_hollow(&name)).collect();
+    let references: Vec<usize> = (0..8000).map(|_| store.add_without_file(&name)).collect();
     let short = store.add(&[], "short");
     let long = store.add(&references, "long");
     store.register();
-    let node = TestNode::founding(ISOLATED);
+    let node = TestNode::start_founder(ISOLATED);
     until("the cache to be shared", || node.view().caches.len() == 1);
     let paths = &store.paths[short..=long];
     for status in ["pushed", "cached"] {

@@ -3,15 +3,15 @@
 use std::fs;
 use std::process::Command;
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
 use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::program::{self, until};
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::proxy::{FaultProxy, ProxyFault};
 use testnet::sys::{base_name, temp_dir, unix_time};
 
-use crate::push::registered::Registered;
+use crate::push::registered::HandWrittenStore;
 use crate::support::{chroot_store_with, json_lines};
 
 /// A freshly built host path and its derivation. The build prints `line`.
@@ -26,8 +26,8 @@ fn built(name: &str, line: &str, compress_log: &str) -> (String, String) {
 /// `GET` of the log of a derivation: status and text.
 fn log(node: &TestNode, derivation: &str) -> (u16, String) {
     let name = base_name(derivation);
-    let answer = node.get(&format!("/main/log/{name}"));
-    (answer.status, answer.text())
+    let response = node.get(&format!("/main/log/{name}"));
+    (response.status, response.text())
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn nix_log_shows_the_log_of_a_pushed_path() {
 
 #[test]
 fn a_log_from_another_member_counts_as_bytes_from_a_peer() {
-    let cluster = Cluster::on_loopback(2, "").join_all();
+    let cluster = ProcessCluster::on_loopback(2, "").join_all();
     let target = format!("/main/log/{}-hello.drv", "0".repeat(32));
     let put = cluster[0].send_as_admin(Request::put(&target, "built"));
     put.assert_accepted();
@@ -81,7 +81,7 @@ fn logs_are_skipped_when_disabled_or_not_found() {
 
 /// An unreadable log causes a warning, and the path is still pushed.
 #[test]
-fn an_unreadable_log_costs_no_path() {
+fn an_unreadable_log_fails_no_path() {
     let (path, derivation) = built("extras-unreadable", "lost", "true");
     let base = base_name(&derivation);
     let dir = temp_dir();
@@ -103,7 +103,7 @@ fn an_unreadable_log_costs_no_path() {
 fn a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
     let (path, derivation) = built("extras-chroot", "logged outside", "true");
     let nix = chroot_store_with(&[&path]);
-    let root = nix.physical("/");
+    let root = nix.physical_path("/");
     let root = root.to_str().expect("UTF-8").trim_end_matches('/');
     let base = base_name(&derivation);
     let folder = format!("{root}/nix/var/log/nix/drvs/{}", &base[..2]);
@@ -144,8 +144,8 @@ fn debug_information_of_a_pushed_path_is_found_by_its_build_id() {
 }
 
 /// Two outputs of a local build whose name must be escaped in a URL, and a path built elsewhere.
-fn outputs_with_one_log() -> Registered {
-    let mut store = Registered::new();
+fn outputs_with_one_log() -> HandWrittenStore {
+    let mut store = HandWrittenStore::new();
     for (number, name) in ["a", "a", "b"].into_iter().enumerate() {
         store.add(&[], format!("output {number}"));
         store.set_deriver(number, &format!("{}-{name}?=.drv", "0".repeat(32)));
@@ -172,11 +172,11 @@ fn the_log_of_a_derivation_is_sent_once_under_its_escaped_name() {
 }
 
 #[test]
-fn a_refused_log_is_reported_once_and_costs_no_path() {
+fn a_refused_log_is_reported_once_and_fails_no_path() {
     let store = outputs_with_one_log();
     let node = TestNode::start();
     let proxy = FaultProxy::new(node.address(), |head| {
-        Fault::LateStatus(507).when(head.target.contains("/log/"))
+        ProxyFault::LateStatus(507).when(head.target.contains("/log/"))
     });
     proxy.release();
     let pushed = store.push(&node.cli_through(&proxy), &[]).succeeds();

@@ -8,7 +8,7 @@ use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program;
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::{base_name, temp_dir};
 
 use crate::support::{json_lines, root_and_leaf};
@@ -50,14 +50,14 @@ fn json_events_name_every_path() {
     let [plan, ends @ .., done] = events.as_slice() else {
         panic!("a plan, and how it ended: {outcome}")
     };
-    let wanted = json!({
+    let expected = json!({
         "event": "plan", "cache": "main", "send": 2, "cached": 0, "upstream": 0, "too_large": 0,
     });
-    assert_eq!(*plan, wanted);
-    let wanted = json!({
+    assert_eq!(*plan, expected);
+    let expected = json!({
         "event": "done", "pushed": 2, "failed": 0, "cached": 0, "upstream": 0,
     });
-    assert_eq!(*done, wanted);
+    assert_eq!(*done, expected);
     assert_eq!(ends.len(), 2, "{outcome}");
     for (path, size) in paths.iter().zip([200_000, 3]) {
         let end = ends.iter().find(|end| end["path"] == base_name(path));
@@ -94,10 +94,10 @@ fn the_deduplicated_share_is_reported() {
     let shared = TestRng::new(67).bytes(6 << 20);
     let own = TestRng::new(68).bytes(2 << 20);
     let host = NixClient::host();
-    let whole = host.add_file("output-share-all", &shared);
-    let same = host.build(&format!("run \"output-share-same\" ''cp {whole} $out''"));
+    let full = host.add_file("output-share-all", &shared);
+    let same = host.build(&format!("run \"output-share-same\" ''cp {full} $out''"));
     let part = host.add_file("output-share-part", &[shared.as_slice(), &own].concat());
-    node.push(&[&whole]).succeeds();
+    node.push(&[&full]).succeeds();
     let name = base_name(&same[0]);
     node.run_ok(&["push", "main", "--no-closure", &same[0]])
         .prints(&format!("✅ {name} (deduplicated)"));
@@ -136,7 +136,7 @@ fn a_dry_run_explains_every_path() {
     let dry = node.run(&push).exits_with(1);
     let mut lines: Vec<&str> = dry.lines().collect();
     lines.sort_unstable();
-    let mut wanted = [
+    let mut expected = [
         format!("skip {} (195.42 KiB): already in cache main", names[0]),
         format!("push {} (120 B): not in cache main", names[1]),
         format!(
@@ -144,17 +144,17 @@ fn a_dry_run_explains_every_path() {
             names[2]
         ),
     ];
-    wanted.sort_unstable();
-    assert_eq!(lines, wanted, "{dry}");
+    expected.sort_unstable();
+    assert_eq!(lines, expected, "{dry}");
     let dry = dry.prints("1 path to push, 1 to skip; nothing was pushed");
     dry.prints("1 path cannot be pushed");
 
     let dry = node.run(&[&push[..], &["--json"]].concat()).exits_with(1);
     let events = json_lines(&dry);
-    let wanted = json!({
+    let expected = json!({
         "event": "plan", "cache": "main", "send": 1, "cached": 1, "upstream": 0, "too_large": 1,
     });
-    assert_eq!(events[0], wanted);
+    assert_eq!(events[0], expected);
     let reason = |name: &str| {
         let event = events.iter().find(|event| event["path"] == name);
         let event = event.unwrap_or_else(|| panic!("{name}: {dry}"));
@@ -179,7 +179,7 @@ fn a_dry_run_sends_nothing() {
     for path in &paths {
         assert!(dry.stdout.contains(base_name(path)), "{path}: {dry}");
     }
-    assert_eq!(node.read(&paths[0]), Served::Absent);
+    assert_eq!(node.read(&paths[0]), NarReadResult::Absent);
     assert_eq!(node.usage().store.chunks, 0);
 }
 
@@ -195,7 +195,7 @@ fn paths_may_come_on_standard_input() {
     let list = Stdio::from(File::open(list).expect("open the list"));
     program::start_reading(&mut command, list).wait().succeeds();
     for path in &paths {
-        node.read_whole(path);
+        node.read_complete(path);
     }
 }
 

@@ -1,13 +1,13 @@
 //! Paths with a valid upstream signature are skipped.
 
-use testnet::nix::{KeyPair, NixClient};
+use testnet::nix::{NixClient, NixKeyPair};
 use testnet::node::TestNode;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 
 use crate::support::fresh_path;
 
 /// A path signed with `key`, new at each run: signatures stay in the store.
-fn signed(name: &str, key: &KeyPair) -> String {
+fn signed(name: &str, key: &NixKeyPair) -> String {
     let host = NixClient::host();
     let path = fresh_path(&host, name);
     host.sign(&path, key);
@@ -15,9 +15,9 @@ fn signed(name: &str, key: &KeyPair) -> String {
 }
 
 /// A node whose cache `main` skips the paths signed by a key, and that key.
-fn skipping() -> (TestNode, KeyPair) {
+fn skipping() -> (TestNode, NixKeyPair) {
     let node = TestNode::start();
-    let upstream = KeyPair::generate("upstream-1");
+    let upstream = NixKeyPair::generate("upstream-1");
     let key = &upstream.public;
     node.run_ok(&["cache", "configure", "main", "--skip-signed-by", key]);
     (node, upstream)
@@ -27,7 +27,7 @@ fn skipping() -> (TestNode, KeyPair) {
 fn only_a_valid_signature_counts_as_upstream() {
     let (node, upstream) = skipping();
     let cli = node.cli();
-    let impostor = KeyPair::generate("upstream-1");
+    let impostor = NixKeyPair::generate("upstream-1");
     let genuine = signed("policy-genuine", &upstream);
     let forged = signed("policy-forged", &impostor);
 
@@ -37,14 +37,14 @@ fn only_a_valid_signature_counts_as_upstream() {
             "hint: 1 path not pushed, because Nix can fetch paths signed by upstream-1 elsewhere",
         )
         .prints("--ignore-upstream-cache-filter");
-    assert_eq!(node.read(&genuine), Served::Absent);
+    assert_eq!(node.read(&genuine), NarReadResult::Absent);
     // The key's name is not enough.
-    node.read_whole(&forged);
+    node.read_complete(&forged);
 
     cli.run_ok(&["cache", "configure", "main", "--cache-everything=true"]);
     node.push(&[&genuine]).succeeds();
     // The cache wants everything.
-    node.read_whole(&genuine);
+    node.read_complete(&genuine);
 }
 
 #[test]

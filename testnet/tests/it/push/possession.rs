@@ -16,22 +16,22 @@ use testnet::node::TestNode;
 use testnet::program;
 use testnet::proxy::FaultProxy;
 use testnet::seed::TestRng;
-use testnet::served::Served;
-use testnet::upload::Upload;
+use testnet::served::NarReadResult;
+use testnet::upload::SyntheticUpload;
 
 use super::directory;
 use crate::support::assert_serves;
 
 /// A client that speaks the push API by hand.
-struct Pusher<'a> {
+struct RawPushClient<'a> {
     node: &'a TestNode,
     token: String,
 }
 
-impl Pusher<'_> {
-    fn admin(node: &TestNode) -> Pusher<'_> {
+impl RawPushClient<'_> {
+    fn admin(node: &TestNode) -> RawPushClient<'_> {
         let token = node.token();
-        Pusher { node, token }
+        RawPushClient { node, token }
     }
 
     fn post(&self, route: &str, body: Vec<u8>) -> Response {
@@ -40,7 +40,7 @@ impl Pusher<'_> {
     }
 
     /// Opens a push of `upload` to `cache`.
-    fn plan(&self, upload: &Upload, cache: &str) -> SessionGrant {
+    fn plan(&self, upload: &SyntheticUpload, cache: &str) -> SessionGrant {
         let info = info(upload);
         let path = PlanPath {
             hash: *info.path.hash(),
@@ -58,7 +58,7 @@ impl Pusher<'_> {
     fn commit(
         &self,
         grant: &SessionGrant,
-        upload: &Upload,
+        upload: &SyntheticUpload,
         ids: &[ChunkId],
         proof: Option<String>,
     ) -> CommitOutcome {
@@ -106,9 +106,9 @@ fn prove(grant: &SessionGrant, chunks: &[Vec<u8>]) -> String {
 fn knowing_every_hash_is_not_possession() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
-    let pusher = Pusher::admin(node);
+    let pusher = RawPushClient::admin(node);
     let mut seed = TestRng::for_test("secrecy");
-    let upload = Upload::random(&mut seed, "secret", 2_000_000);
+    let upload = SyntheticUpload::random(&mut seed, "secret", 2_000_000);
     node.publish("private", &upload);
     let chunks = chunks(&upload.nar);
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
@@ -142,7 +142,7 @@ fn knowing_every_hash_is_not_possession() {
             matches!(outcome, CommitOutcome::Rejected { .. }),
             "{what}: {outcome:?}"
         );
-        assert_eq!(node.read(&upload.path()), Served::Absent, "{what}");
+        assert_eq!(node.read(&upload.path()), NarReadResult::Absent, "{what}");
     }
     let proof = prove(&grant, &chunks);
     let outcome = pusher.commit(&grant, &upload, &ids, Some(proof));
@@ -156,17 +156,18 @@ fn knowing_every_hash_is_not_possession() {
 /// A private path's chunks are reported as missing to a client with a token for another cache,
 /// until it proves possession.
 #[test]
-fn a_token_reveals_no_chunk_that_its_holder_lacks() {
+fn a_token_reveals_no_chunk_that_its_user_does_not_have() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
-    let upload = Upload::random(&mut TestRng::for_test("secrecy_token"), "secret", 2_000_000);
+    let upload =
+        SyntheticUpload::random(&mut TestRng::for_test("secrecy_token"), "secret", 2_000_000);
     node.publish("private", &upload);
     let chunks = chunks(&upload.nar);
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
     let all: Vec<u32> = (0..).zip(&ids).map(|(at, _)| at).collect();
 
     let token = push_token(node);
-    let pusher = Pusher { node, token };
+    let pusher = RawPushClient { node, token };
     let earlier = key(&pusher.plan(&upload, "main"));
     let grant = pusher.plan(&upload, "main");
     assert!(grant.prove_chunks);
@@ -174,9 +175,9 @@ fn a_token_reveals_no_chunk_that_its_holder_lacks() {
         let proof = |(at, id): (usize, &ChunkId)| ChunkProof::new(challenge, *id, &plain(at));
         let proofs: Vec<_> = ids.iter().enumerate().map(proof).collect();
         let route = format!("push/{}/missing", grant.id);
-        let answer = pusher.post(&route, encode_proofs(&proofs));
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        parse_bitmap(&answer.body, ids.len()).expect("a bitmap")
+        let response = pusher.post(&route, encode_proofs(&proofs));
+        assert_eq!(response.status, 200, "{}", response.text());
+        parse_bitmap(&response.body, ids.len()).expect("a bitmap")
     };
     let challenge = key(&grant);
     let guesses = [
@@ -222,17 +223,17 @@ fn a_push_with_a_token_sends_only_what_is_missing() {
     program::run(push.env("ATTIC_NODE_TOKEN", push_token(&node))).succeeds();
     let sent = proxy.request_bytes();
     assert!(sent < 4 << 20, "{sent} bytes: {:?}", proxy.summary());
-    node.read_whole(&after);
+    node.read_complete(&after);
 }
 
 /// The chunks must add up to the announced NAR.
 #[test]
 fn a_commit_that_lies_about_its_nar_is_rejected() {
     let node = &TestNode::start();
-    let pusher = Pusher::admin(node);
+    let pusher = RawPushClient::admin(node);
     let mut seed = TestRng::for_test("lying_commit");
-    let upload = Upload::random(&mut seed, "announced", 900_000);
-    let other = Upload::random(&mut seed, "other", 900_000);
+    let upload = SyntheticUpload::random(&mut seed, "announced", 900_000);
+    let other = SyntheticUpload::random(&mut seed, "other", 900_000);
     node.publish("main", &other);
     let chunks = chunks(&other.nar);
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
@@ -242,7 +243,7 @@ fn a_commit_that_lies_about_its_nar_is_rejected() {
         matches!(outcome, CommitOutcome::Rejected { .. }),
         "{outcome:?}"
     );
-    assert_eq!(node.read(&upload.path()), Served::Absent);
+    assert_eq!(node.read(&upload.path()), NarReadResult::Absent);
 
     let unknown = [ChunkId::of(b"nobody has this")];
     let outcome = pusher.commit(&grant, &upload, &unknown, None);
@@ -256,8 +257,8 @@ fn a_commit_that_lies_about_its_nar_is_rejected() {
 #[test]
 fn the_push_api_needs_the_token() {
     let node = &TestNode::start();
-    let upload = Upload::file(&mut TestRng::for_test("push_token"), "x", "x");
-    let pusher = Pusher::admin(node);
+    let upload = SyntheticUpload::file(&mut TestRng::for_test("push_token"), "x", "x");
+    let pusher = RawPushClient::admin(node);
     let grant = pusher.plan(&upload, "main");
     for route in ["missing", "commit"] {
         for token in ["", "wrong"] {

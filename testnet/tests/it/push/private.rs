@@ -2,16 +2,16 @@
 
 use std::fs;
 
-use testnet::nix::{KeyPair, NixClient, built_path};
+use testnet::nix::{NixClient, NixKeyPair, built_path};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome};
+use testnet::program::{self, ProgramOutcome};
 use testnet::sys::{base_name, unix_time};
 
 use crate::support::{fresh_path, narinfo_status};
 
 /// Creates the private cache `team`, and returns its key.
-fn create_team(node: &TestNode) -> KeyPair {
-    let key = KeyPair::generate("team-1");
+fn create_team(node: &TestNode) -> NixKeyPair {
+    let key = NixKeyPair::generate("team-1");
     let file = key.secret_file();
     node.run_ok(&["cache", "create", "team", "--private", "--key-file", &file]);
     key
@@ -39,12 +39,12 @@ fn enqueue(node: &TestNode, paths: &[&str]) {
     .succeeds();
 }
 
-fn flush(node: &TestNode, cache: &str) -> Outcome {
+fn flush(node: &TestNode, cache: &str) -> ProgramOutcome {
     node.run(&["queue", "flush", cache])
 }
 
 #[test]
-fn the_queue_holds_a_private_path_and_its_referrers_until_it_is_pushed_by_hand() {
+fn the_queue_holds_back_a_private_path_and_its_referrers_until_it_is_pushed_by_hand() {
     let node = TestNode::start();
     create_team(&node);
     let (app, library) = app_and_library();
@@ -68,7 +68,7 @@ fn the_queue_holds_a_private_path_and_its_referrers_until_it_is_pushed_by_hand()
 }
 
 #[test]
-fn a_private_signature_holds_a_path_for_any_token_and_after_the_end_of_its_key() {
+fn a_private_signature_holds_a_path_back_for_any_token_and_after_the_end_of_its_key() {
     let node = TestNode::start();
     let (app, library) = app_and_library();
     NixClient::host().sign(&library, &create_team(&node));
@@ -114,7 +114,7 @@ fn paths_that_an_earlier_version_stored_stay_private_after_their_cache_is_destro
 fn a_push_to_a_public_cache_frees_a_path_and_its_signature_does_not() {
     let node = TestNode::start();
     create_team(&node);
-    let key = KeyPair::generate("open-1");
+    let key = NixKeyPair::generate("open-1");
     node.run_ok(&["cache", "create", "open", "--key-file", &key.secret_file()]);
     let (app, library) = app_and_library();
     NixClient::host().sign(&library, &key);
@@ -123,12 +123,12 @@ fn a_push_to_a_public_cache_frees_a_path_and_its_signature_does_not() {
     flush(&node, "main").exits_with(1);
     node.run_ok(&["push", "open", &library]);
     flush(&node, "main").succeeds();
-    node.read_whole(&app);
+    node.read_complete(&app);
 }
 
 #[test]
-fn nothing_is_held_from_a_private_cache_or_with_a_public_signature() {
-    let nixos = KeyPair::generate("public-1");
+fn nothing_is_held_back_from_a_private_cache_or_with_a_public_signature() {
+    let nixos = NixKeyPair::generate("public-1");
     let node = TestNode::with_config(&format!(
         "[nix-store]\npublic-keys = [{:?}]\n",
         nixos.public
@@ -140,7 +140,7 @@ fn nothing_is_held_from_a_private_cache_or_with_a_public_signature() {
     NixClient::host().sign(&library, &nixos);
     enqueue(&node, &[&app]);
     flush(&node, "main").succeeds();
-    node.read_whole(&app);
+    node.read_complete(&app);
 }
 
 #[test]

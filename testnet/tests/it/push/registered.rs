@@ -9,29 +9,29 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use attic_store::hash::ChunkId;
-use testnet::cli::Cli;
+use testnet::cli::CliUser;
 use testnet::native;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, Running};
+use testnet::program::{self, ProgramOutcome, RunningProgram};
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::{assert_serves, json_lines};
 
 /// A chroot store. Its paths are numbered from 0.
-pub(super) struct Registered {
+pub(super) struct HandWrittenStore {
     nix: NixClient,
     seed: TestRng,
-    pub(super) paths: Vec<Upload>,
+    pub(super) paths: Vec<SyntheticUpload>,
     derivers: BTreeMap<usize, String>,
 }
 
-impl Registered {
-    pub(super) fn new() -> Registered {
+impl HandWrittenStore {
+    pub(super) fn new() -> HandWrittenStore {
         let nix = NixClient::empty();
-        fs::create_dir_all(nix.physical("/nix/store")).expect("make a store");
-        Registered {
+        fs::create_dir_all(nix.physical_path("/nix/store")).expect("make a store");
+        HandWrittenStore {
             nix,
             seed: TestRng::new(1),
             paths: Vec::new(),
@@ -40,16 +40,16 @@ impl Registered {
     }
 
     /// A registered store with one path.
-    pub(super) fn one_file(contents: impl Into<Vec<u8>>) -> Registered {
-        let mut store = Registered::new();
+    pub(super) fn one_file(contents: impl Into<Vec<u8>>) -> HandWrittenStore {
+        let mut store = HandWrittenStore::new();
         store.add(&[], contents);
         store.register();
         store
     }
 
     /// A registered chain of small paths, then of large paths that share most of their data.
-    pub(super) fn mixed() -> Registered {
-        let mut store = Registered::new();
+    pub(super) fn mixed() -> HandWrittenStore {
+        let mut store = HandWrittenStore::new();
         let mut last = store.add(&[], "first");
         for number in 0..100 {
             last = store.add(&[last], format!("small {number}").repeat(number));
@@ -67,7 +67,8 @@ impl Registered {
     pub(super) fn add(&mut self, references: &[usize], contents: impl Into<Vec<u8>>) -> usize {
         let contents: Vec<u8> = contents.into();
         let number = self.paths.len();
-        let mut path = Upload::file(&mut self.seed, &format!("path-{number}"), &contents[..]);
+        let mut path =
+            SyntheticUpload::file(&mut self.seed, &format!("path-{number}"), &contents[..]);
         path.references = references
             .iter()
             .map(|reference| self.paths[*reference].base_name())
@@ -78,8 +79,9 @@ impl Registered {
     }
 
     /// Adds a path that Nix knows but that has no file, and returns its number.
-    pub(super) fn add_hollow(&mut self, name: &str) -> usize {
-        self.paths.push(Upload::file(&mut self.seed, name, "x"));
+    pub(super) fn add_without_file(&mut self, name: &str) -> usize {
+        self.paths
+            .push(SyntheticUpload::file(&mut self.seed, name, "x"));
         self.paths.len() - 1
     }
 
@@ -107,29 +109,29 @@ impl Registered {
     }
 
     pub(super) fn root(&self) -> PathBuf {
-        self.nix.physical("/")
+        self.nix.physical_path("/")
     }
 
     /// The file of a path.
     pub(super) fn location(&self, number: usize) -> PathBuf {
-        self.nix.physical(&self.paths[number].path())
+        self.nix.physical_path(&self.paths[number].path())
     }
 
     /// Pushes all paths to `main`, with `--json` and `options`.
-    pub(super) fn push(&self, cli: &Cli, options: &[&str]) -> Outcome {
+    pub(super) fn push(&self, cli: &CliUser, options: &[&str]) -> ProgramOutcome {
         self.start_push(cli, "main", &self.paths, options).wait()
     }
 
     pub(super) fn start_push(
         &self,
-        cli: &Cli,
+        cli: &CliUser,
         cache: &str,
-        paths: &[Upload],
+        paths: &[SyntheticUpload],
         options: &[&str],
-    ) -> Running {
+    ) -> RunningProgram {
         let mut command = cli.command(&["push", cache, "--json", "--stdin"]);
         command.args(options).arg("--store").arg(self.root());
-        let paths: Vec<String> = paths.iter().map(Upload::path).collect();
+        let paths: Vec<String> = paths.iter().map(SyntheticUpload::path).collect();
         start_reading_lines(&mut command, &paths)
     }
 
@@ -148,7 +150,11 @@ impl Registered {
     /// its references, and `main` serves those that were pushed and no others. Returns the reasons
     /// of the failed paths by number.
     #[track_caller]
-    pub(super) fn failures(&self, node: &TestNode, push: &Outcome) -> BTreeMap<usize, String> {
+    pub(super) fn failures(
+        &self,
+        node: &TestNode,
+        push: &ProgramOutcome,
+    ) -> BTreeMap<usize, String> {
         let mut events = json_lines(push);
         events.retain(|event| event["event"] == "path");
         let mut pushed = BTreeSet::new();
@@ -175,14 +181,14 @@ impl Registered {
         failures
     }
 
-    /// Like [`failures`](Registered::failures), for a push that must have none.
+    /// Like [`failures`](HandWrittenStore::failures), for a push that must have none.
     #[track_caller]
-    pub(super) fn assert_arrived(&self, node: &TestNode, push: &Outcome) {
+    pub(super) fn assert_arrived(&self, node: &TestNode, push: &ProgramOutcome) {
         assert_eq!(self.failures(node, push), BTreeMap::new());
     }
 }
 
-fn start_reading_lines(command: &mut Command, lines: &[String]) -> Running {
+fn start_reading_lines(command: &mut Command, lines: &[String]) -> RunningProgram {
     let mut file = tempfile::tempfile().expect("make a file");
     let text = lines.join("\n") + "\n";
     file.write_all(text.as_bytes()).expect("write the lines");

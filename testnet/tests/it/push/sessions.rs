@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use testnet::http::Request;
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::proxy::{Fault, FaultProxy, Head};
+use testnet::proxy::{FaultProxy, ProxyFault, RequestHead};
 use testnet::seed::TestRng;
 
-use crate::push::registered::Registered;
+use crate::push::registered::HandWrittenStore;
 use crate::support::json_lines;
 
 /// Chunks that reached the node, counting repeats.
@@ -18,11 +18,11 @@ fn chunks_received(node: &TestNode) -> u64 {
     chunks.expect("a counter") as u64
 }
 
-fn is_chunks(head: &Head) -> bool {
+fn is_chunks(head: &RequestHead) -> bool {
     head.target.ends_with("/chunks")
 }
 
-fn is_commit(head: &Head) -> bool {
+fn is_commit(head: &RequestHead) -> bool {
     head.target.ends_with("/commit")
 }
 
@@ -30,15 +30,15 @@ fn is_commit(head: &Head) -> bool {
 /// request meets `fault`.
 fn losing_session(
     node: &TestNode,
-    fault: Fault,
-    is_last: impl Fn(&Head) -> bool + Send + Sync + 'static,
+    fault: ProxyFault,
+    is_last: impl Fn(&RequestHead) -> bool + Send + Sync + 'static,
 ) -> FaultProxy {
     let address = node.address();
     let token = node.token();
     let is_lost = AtomicBool::new(false);
     FaultProxy::new(address, move |head| {
         if !is_last(head) || is_lost.swap(true, Ordering::SeqCst) {
-            return Fault::None;
+            return ProxyFault::None;
         }
         let (session, _) = head.target.rsplit_once('/').expect("a route of a session");
         let end = Request::new("DELETE", session).token(&token);
@@ -53,7 +53,7 @@ fn plan_count(proxy: &FaultProxy) -> usize {
 
 #[test]
 fn chunks_that_paths_share_are_sent_once_in_short_bodies() {
-    let store = Registered::mixed();
+    let store = HandWrittenStore::mixed();
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
     let pushed = store.push(&node.cli_through(&proxy), &[]).succeeds();
@@ -71,7 +71,7 @@ fn chunks_that_paths_share_are_sent_once_in_short_bodies() {
 
 #[test]
 fn chunks_of_another_cache_are_proven_instead_of_sent() {
-    let store = Registered::mixed();
+    let store = HandWrittenStore::mixed();
     let node = TestNode::start();
     node.run_ok(&["cache", "create", "other"]);
     let first = store.start_push(node.cli(), "other", &store.paths, &[]);
@@ -84,12 +84,12 @@ fn chunks_of_another_cache_are_proven_instead_of_sent() {
 
 #[test]
 fn a_push_whose_session_is_lost_goes_on_and_sends_few_chunks_again() {
-    let store = Registered::mixed();
+    let store = HandWrittenStore::mixed();
     let chunks = store.chunk_count();
     for commits_before in [0, 1, 3] {
         let node = TestNode::start();
         let commits = AtomicUsize::new(0);
-        let proxy = losing_session(&node, Fault::None, move |head| {
+        let proxy = losing_session(&node, ProxyFault::None, move |head| {
             is_commit(head) && commits.fetch_add(1, Ordering::SeqCst) == commits_before
         });
         let pushed = store.push(&node.cli_through(&proxy), &[]).succeeds();
@@ -103,10 +103,10 @@ fn a_push_whose_session_is_lost_goes_on_and_sends_few_chunks_again() {
 
 /// Other requests find the session gone before the refusal that has ended it arrives.
 #[test]
-fn a_refusal_for_lack_of_space_takes_precedence_over_a_lost_session() {
-    let store = Registered::one_file(TestRng::new(3).bytes(20 << 20));
+fn an_out_of_space_refusal_takes_precedence_over_a_lost_session() {
+    let store = HandWrittenStore::one_file(TestRng::new(3).bytes(20 << 20));
     let node = TestNode::start();
-    let proxy = losing_session(&node, Fault::LateStatus(507), is_chunks);
+    let proxy = losing_session(&node, ProxyFault::LateStatus(507), is_chunks);
     let cli = node.cli_through(&proxy);
     let push = store.start_push(&cli, "main", &store.paths, &[]);
     until("a request to find the session gone", || {
@@ -122,7 +122,7 @@ fn a_refusal_for_lack_of_space_takes_precedence_over_a_lost_session() {
 
 #[test]
 fn chunks_that_a_commit_finds_missing_are_sent_again() {
-    let store = Registered::mixed();
+    let store = HandWrittenStore::mixed();
     let node = TestNode::start();
     let uploads = AtomicUsize::new(0);
     let proxy = FaultProxy::new(node.address(), move |head| {
@@ -135,7 +135,7 @@ fn chunks_that_a_commit_finds_missing_are_sent_again() {
 
 #[test]
 fn a_path_fails_if_its_chunks_keep_getting_lost() {
-    let store = Registered::one_file("x");
+    let store = HandWrittenStore::one_file("x");
     let node = TestNode::start();
     let proxy = FaultProxy::new(node.address(), |head| LOSE_CHUNKS.when(is_chunks(head)));
     let failed = store.push(&node.cli_through(&proxy), &[]).exits_with(1);
@@ -146,7 +146,7 @@ fn a_path_fails_if_its_chunks_keep_getting_lost() {
 #[test]
 fn each_damaged_path_has_its_own_reason_and_fails_only_its_referrers() {
     let mut seed = TestRng::new(4);
-    let mut store = Registered::new();
+    let mut store = HandWrittenStore::new();
     let good = store.add(&[], "good");
     let refused = store.add(&[], seed.bytes(3 << 20));
     let referrer = store.add(&[refused, good], seed.bytes(3 << 20));
@@ -178,4 +178,4 @@ fn each_damaged_path_has_its_own_reason_and_fails_only_its_referrers() {
 }
 
 /// The client is told that its chunks have arrived, and the node never sees them.
-const LOSE_CHUNKS: Fault = Fault::Swallow(r#"{"chunks":0}"#);
+const LOSE_CHUNKS: ProxyFault = ProxyFault::Swallow(r#"{"chunks":0}"#);

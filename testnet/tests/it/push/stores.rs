@@ -8,8 +8,8 @@ use std::process::Command;
 
 use attic_store::NarHash;
 use data_encoding::HEXLOWER;
-use testnet::cluster::Cluster;
-use testnet::nix::{NixClient, debians, dump, random_path};
+use testnet::cluster::ProcessCluster;
+use testnet::nix::{NixClient, debian_program, dump, random_path};
 use testnet::node::TestNode;
 use testnet::program;
 use testnet::sys::{base_name, temp_dir};
@@ -17,7 +17,7 @@ use testnet::sys::{base_name, temp_dir};
 /// A Nix that never saw the output finds it by its realisation: another build of it would give another path.
 #[test]
 fn outputs_of_content_addressed_derivations_are_not_built_again() {
-    let cluster = Cluster::joined_with_config(2, "[mesh]\ndeadline = \"5s\"\n");
+    let cluster = ProcessCluster::joined_with_config(2, "[mesh]\ndeadline = \"5s\"\n");
     let node = &cluster[0];
     let expression = "derivation { name = \"ca\"; system = builtins.currentSystem; builder = \"/bin/sh\"; \
                       args = [ \"-c\" \"read -r x < /proc/sys/kernel/random/uuid; echo $x > $out\" ]; \
@@ -116,7 +116,7 @@ fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
     let pushed = add("pushed");
     assert!(dir.path().join(format!("my store{pushed}")).exists());
     program::run(&mut command(node.cli().push_command(&[&pushed]))).succeeds();
-    node.read_whole(&pushed);
+    node.read_complete(&pushed);
 
     let watch = program::start(&mut command(node.cli().command(&["watch-store", "main"])));
     watch.wait_for_stderr("Pushing new store paths");
@@ -124,7 +124,7 @@ fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
     let to = dir.path().join("my store").display().to_string();
     NixClient::host().run_ok("nix", &["copy", "--no-check-sigs", "--to", &to, &watched]);
     watch.terminate().succeeds();
-    node.read_whole(&watched);
+    node.read_complete(&watched);
 }
 
 /// Two builds of one derivation have the same path.
@@ -133,14 +133,15 @@ fn a_path_that_is_also_in_the_usual_store_is_read_from_the_store_in_the_settings
     let node = TestNode::start();
     let own = NixClient::empty();
     let path = random_path("twice", 1000);
-    let root = own.physical("/");
+    let root = own.physical_path("/");
     let root = root.display().to_string();
     let copy = ["copy", "--no-check-sigs", "--to", &root, &path];
     NixClient::host().run_ok("nix", &copy);
-    let file = own.physical(&path);
+    let file = own.physical_path(&path);
     fs::write(&file, [7; 1000]).expect("change the path");
     let nar = dump(&file.display().to_string());
-    let database = rusqlite::Connection::open(own.physical("/nix/var/nix/db/db.sqlite")).unwrap();
+    let database =
+        rusqlite::Connection::open(own.physical_path("/nix/var/nix/db/db.sqlite")).unwrap();
     let hash = format!("sha256:{}", HEXLOWER.encode(NarHash::of(&nar).as_bytes()));
     database
         .execute("UPDATE ValidPaths SET hash = ?", [hash])
@@ -148,7 +149,7 @@ fn a_path_that_is_also_in_the_usual_store_is_read_from_the_store_in_the_settings
 
     let mut push = node.cli().push_command(&[&path]);
     program::run(push.env("NIX_CONFIG", format!("store = {root}"))).succeeds();
-    assert!(node.read_whole(&path) == nar);
+    assert!(node.read_complete(&path) == nar);
 }
 
 #[test]
@@ -197,7 +198,7 @@ fn an_output_of_a_flake_is_pushed_by_its_name() {
     node.push(&[&name]).succeeds();
     let printed = NixClient::host().run_ok("nix", &["path-info", &name]);
     let path = printed.stdout.trim();
-    node.read_whole(path);
+    node.read_complete(path);
 }
 
 #[test]
@@ -209,7 +210,7 @@ fn a_push_warns_of_a_path_that_newer_versions_of_nix_cannot_fetch() {
         fs::create_dir_all(root.join(vec!["d"; levels].join("/"))).expect("make a tree");
         let args = ["--add", root.to_str().expect("UTF-8")];
         NixClient::host()
-            .run_ok(&debians("nix-store"), &args)
+            .run_ok(&debian_program("nix-store"), &args)
             .into_lines()
             .remove(0)
     });

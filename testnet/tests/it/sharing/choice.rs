@@ -3,7 +3,7 @@
 use std::fs;
 
 use attic_node_core::api::sharing::ShareState;
-use testnet::nix::KeyPair;
+use testnet::nix::NixKeyPair;
 use testnet::program::{soon, until};
 use testnet::sharing::SharingCluster;
 use testnet::sys::temp_dir;
@@ -22,7 +22,7 @@ fn only_paths_with_a_public_signature_are_offered() {
     hidden.extend(
         ["unsigned", "foreign", "forged"].map(|name| sharing.stores[0].add_file(name, b"x")),
     );
-    sharing.stores[0].sign(&hidden[4], &KeyPair::generate("employer-1"));
+    sharing.stores[0].sign(&hidden[4], &NixKeyPair::generate("employer-1"));
     let path = sharing.install(&[0], "tool-1.0", b"x");
     for dry_run in [
         ["share", "on", "--dry-run"],
@@ -30,13 +30,13 @@ fn only_paths_with_a_public_signature_are_offered() {
     ] {
         assert_eq!(sharing.nodes[0].run_ok(&dry_run).stdout.trim(), path);
     }
-    sharing.stores[0].sign(&hidden[5], &KeyPair::generate("public-1"));
+    sharing.stores[0].sign(&hidden[5], &NixKeyPair::generate("public-1"));
     sharing.await_offer(1, 1, &sharing.install(&[0], "last", b"x"));
     for path in hidden {
         assert_eq!(sharing.look_up(1, "main", &path), None, "{path}");
     }
 
-    let root = sharing.stores[0].physical("/");
+    let root = sharing.stores[0].physical_path("/");
     sharing.nodes[1].run_ok(&["push", "main", &path, "--store", root.to_str().unwrap()]);
     sharing.nodes[1].run_ok(&["quarantine", "main", &path]);
     until("the quarantine to cover stores", || {
@@ -46,7 +46,7 @@ fn only_paths_with_a_public_signature_are_offered() {
 
 #[test]
 fn a_node_whose_exclusion_can_match_nothing_runs_and_offers_nothing() {
-    let sharing = SharingCluster::apart(&["exclude = ['secret-*, payroll-*']"]);
+    let sharing = SharingCluster::unjoined(&["exclude = ['secret-*, payroll-*']"]);
     sharing.install(&[0], "secret-plan", b"x");
     let node = &sharing.nodes[0];
     assert_eq!(node.run_ok(&["share", "on", "--dry-run"]).stdout, "");
@@ -57,8 +57,8 @@ fn a_node_whose_exclusion_can_match_nothing_runs_and_offers_nothing() {
 
 #[test]
 fn a_path_of_a_private_cache_is_offered_to_its_readers_alone() {
-    let sharing = SharingCluster::apart(&[LONG_DEADLINE; 3]);
-    let key = KeyPair::generate("team-1");
+    let sharing = SharingCluster::unjoined(&[LONG_DEADLINE; 3]);
+    let key = NixKeyPair::generate("team-1");
     for (node, readable) in [(1, "*"), (2, "main")] {
         sharing
             .nodes
@@ -98,10 +98,10 @@ fn a_path_that_public_caches_have_signed_is_offered_for_them_while_the_key_is_va
     let names = ["tool", "removed", "secret-plan", "source", "forged"];
     let [tool, removed, secret, source, forged] = names.map(|name| store.add_file(name, b"x"));
     for cache in ["one", "two"] {
-        let key = KeyPair::generate(&format!("{cache}-1"));
+        let key = NixKeyPair::generate(&format!("{cache}-1"));
         let file = key.secret_file();
         sharing.nodes[0].run_ok(&["cache", "create", cache, "--key-file", &file]);
-        store.sign(&forged, &KeyPair::generate(&format!("{cache}-1")));
+        store.sign(&forged, &NixKeyPair::generate(&format!("{cache}-1")));
         for path in [&secret, &source, &removed, &tool] {
             store.sign(path, &key);
         }
@@ -114,7 +114,7 @@ fn a_path_that_public_caches_have_signed_is_offered_for_them_while_the_key_is_va
         assert_eq!(sharing.look_up(0, "one", path), None, "{path}");
     }
 
-    let root = store.physical("/");
+    let root = store.physical_path("/");
     sharing.nodes[0].run_ok(&["push", "one", &removed, "--store", root.to_str().unwrap()]);
     sharing.nodes[0].run_ok(&["quarantine", "one", &removed]);
     until("the removal to end the offer", || {
@@ -141,7 +141,7 @@ fn sharing_pauses_by_hand_and_by_a_hook_and_each_direction_can_be_off() {
         &format!("take = false\npause-when = 'test -e {battery:?}'\n{LONG_DEADLINE}"),
         LONG_DEADLINE,
     ]);
-    let [path, other] = [0, 1].map(|owner| sharing.install(&[owner], "tool", &[owner as u8]));
+    let [path, other] = [0, 1].map(|sharer| sharing.install(&[sharer], "tool", &[sharer as u8]));
     sharing.await_status(1, |status| status.offer.paths == 1);
     let url = sharing.await_offer(1, 1, &path);
     assert_eq!(sharing.look_up(0, "main", &other), None);
@@ -176,7 +176,7 @@ fn doctor_names_a_missing_key_and_reveals_no_excluded_path() {
     sharing.nodes[1].configure("");
     sharing.nodes[1].start_again();
     sharing.nodes.wait_connected(&[0, 1]);
-    for (path, verdict) in [
+    for (path, diagnosis) in [
         (&secret, "Nobody offers secret-plan"),
         (&source, "it is a source or a download"),
         (&tool, "this node trusts none of its keys: public-1"),
@@ -184,6 +184,6 @@ fn doctor_names_a_missing_key_and_reveals_no_excluded_path() {
         sharing.nodes[1]
             .run(&["doctor", path])
             .exits_with(1)
-            .prints(verdict);
+            .prints(diagnosis);
     }
 }

@@ -32,7 +32,7 @@ fn status_for_guest(sharing: &SharingCluster, path: &str) -> u16 {
 
 #[test]
 fn a_guest_gets_what_its_host_offers_and_nothing_else() {
-    let sharing = SharingCluster::apart(&[&open_config()]);
+    let sharing = SharingCluster::unjoined(&[&open_config()]);
     let node = &sharing.nodes[0];
     let unsigned = sharing.stores[0].add_file("unsigned", b"a");
     let excluded = sharing.install(&[0], "deploy-secret-1", b"b");
@@ -68,7 +68,7 @@ fn a_path_that_is_damaged_on_the_host_comes_from_a_colleague() {
 
     let file = File::options()
         .write(true)
-        .open(sharing.stores[0].physical(&path));
+        .open(sharing.stores[0].physical_path(&path));
     file.unwrap().write_all_at(b"decay", 2 << 20).unwrap();
     let guest = guest_of(&sharing);
     guest.realise(&[&path]).succeeds();

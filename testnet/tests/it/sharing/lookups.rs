@@ -10,7 +10,7 @@ use super::LONG_DEADLINE;
 
 #[test]
 fn the_first_lookup_after_a_join_or_restart_finds_a_members_store() {
-    let mut sharing = SharingCluster::apart(&[LONG_DEADLINE; 2]);
+    let mut sharing = SharingCluster::unjoined(&[LONG_DEADLINE; 2]);
     let path = sharing.install(&[0], "tool", b"x");
     let ticket = sharing.nodes.invite(0, &[]);
     sharing.await_status(0, |status| status.offer.paths == 1);
@@ -36,8 +36,8 @@ fn each_of_many_concurrent_lookups_gets_its_own_path_until_that_is_collected() {
             let mut client = sharing.nodes[1].connect();
             scope.spawn(move || {
                 for path in paths.iter().cycle().take(20) {
-                    let answer = client.send(&Request::narinfo("main", path)).unwrap();
-                    assert_eq!(answer.fields().get("StorePath"), Some(path));
+                    let response = client.send(&Request::narinfo("main", path)).unwrap();
+                    assert_eq!(response.fields().get("StorePath"), Some(path));
                 }
             });
         }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use attic_node_core::api::diagnosis::{PathDiagnosis, ServedPath};
 use tempfile::TempDir;
-use testnet::cluster::Network;
+use testnet::cluster::SwitchedNetwork;
 use testnet::http::Request;
-use testnet::nginx::Nginx;
-use testnet::nix::{KeyPair, NixClient, random_path};
+use testnet::nginx::NginxServer;
+use testnet::nix::{NixClient, NixKeyPair, random_path};
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::sys::{hash_part, temp_dir};
@@ -16,45 +16,45 @@ use testnet::sys::{hash_part, temp_dir};
 use super::{LONG_DEADLINE, noise};
 
 /// A member that shares its Nix store.
-struct Machine {
+struct SharingMember {
     node: TestNode,
     nix: NixClient,
 }
 
-struct World {
-    laptop: Machine,
-    colleague: Machine,
-    server: Nginx,
+struct PublicCacheFixture {
+    laptop: SharingMember,
+    colleague: SharingMember,
+    server: NginxServer,
     server_host: usize,
     colleague_host: usize,
     /// That of the public cache.
-    key: KeyPair,
+    key: NixKeyPair,
     /// The files of the public cache, and the laptop's nix.conf.
     dir: TempDir,
-    network: Network,
+    network: SwitchedNetwork,
 }
 
-impl World {
-    fn new() -> World {
-        World::with_laptop(|_, _| String::new())
+impl PublicCacheFixture {
+    fn new() -> PublicCacheFixture {
+        PublicCacheFixture::with_laptop(|_, _| String::new())
     }
 
     /// `tables` continues the laptop's `[pull-through]`, given the public cache's URL and key.
-    fn with_laptop(tables: impl Fn(&str, &str) -> String) -> World {
-        let mut network = Network::new();
+    fn with_laptop(tables: impl Fn(&str, &str) -> String) -> PublicCacheFixture {
+        let mut network = SwitchedNetwork::new();
         let [home, office, public] = [(); 3].map(|()| network.add_host());
         let dir = temp_dir();
         let info = "StoreDir: /nix/store\nPriority: 40\n";
         fs::write(dir.path().join("nix-cache-info"), info).unwrap();
         let ip = network.address(public);
-        let key = KeyPair::generate(&format!("{ip}-1"));
+        let key = NixKeyPair::generate(&format!("{ip}-1"));
         let server = network
-            .place(public)
-            .enter(|| Nginx::serve_at(ip, dir.path()));
+            .netns(public)
+            .enter(|| NginxServer::serve_at(ip, dir.path()));
         let env = [("NIX_CONF_DIR", dir.path().to_str().unwrap())];
         let tables = tables(&server.url(), &key.public);
-        let mut laptop = Machine::start(&network, home, &key, &tables, &env);
-        let colleague = Machine::start(&network, office, &key, "", &[]);
+        let mut laptop = SharingMember::start(&network, home, &key, &tables, &env);
+        let colleague = SharingMember::start(&network, office, &key, "", &[]);
         laptop.join(&colleague);
         let urls = format!("{} {}", laptop.node.url("main"), server.url());
         let keys = format!("{} {}", laptop.node.public_key("main"), key.public);
@@ -62,7 +62,7 @@ impl World {
         let conf =
             format!("build-users-group =\nsubstituters = {urls}\ntrusted-public-keys = {keys}\n");
         fs::write(dir.path().join("nix.conf"), conf).unwrap();
-        World {
+        PublicCacheFixture {
             laptop,
             colleague,
             server,
@@ -99,7 +99,7 @@ impl World {
         let nix = NixClient::empty();
         let path = self.install(&nix, name, len);
         self.publish(&nix, &path);
-        let root = nix.physical("/");
+        let root = nix.physical_path("/");
         let push = ["push", "main", &path, "--store", root.to_str().unwrap()];
         self.colleague.node.run_ok(&push);
         self.until_found(&path);
@@ -165,24 +165,24 @@ impl World {
     }
 }
 
-impl Machine {
+impl SharingMember {
     fn start(
-        network: &Network,
+        network: &SwitchedNetwork,
         host: usize,
-        key: &KeyPair,
+        key: &NixKeyPair,
         tables: &str,
         env: &[(&str, &str)],
-    ) -> Machine {
-        let nix = NixClient::empty().at(network.place(host));
+    ) -> SharingMember {
+        let nix = NixClient::empty().in_netns(network.netns(host));
         let sharing = nix.sharing_config(key);
         let config = format!(
             "{LONG_DEADLINE}mdns = false\n{sharing}[pull-through]\ndeadline = '20s'\n{tables}\n"
         );
-        let node = TestNode::on_host(network.place(host), &config, env);
-        Machine { node, nix }
+        let node = TestNode::on_host(network.netns(host), &config, env);
+        SharingMember { node, nix }
     }
 
-    fn join(&self, other: &Machine) {
+    fn join(&self, other: &SharingMember) {
         let ticket = other.node.run_ok(&["invite"]).stdout;
         self.node.run_ok(&["join", ticket.trim()]);
     }
@@ -190,10 +190,10 @@ impl Machine {
 
 #[test]
 fn the_public_cache_outruns_a_slow_store_and_nothing_of_it_is_kept() {
-    let world = World::new();
+    let world = PublicCacheFixture::new();
     let path = world.shared_package("tool-1.0", LARGE);
     world.slow_down(world.colleague_host);
-    let Machine { node, nix } = &world.laptop;
+    let SharingMember { node, nix } = &world.laptop;
     let fetched = nix.realise(&[&path]).succeeds();
     assert!(!fetched.stderr.contains(&world.server.url()));
     fetched.prints(&format!("from '{}'", node.url("main")));
@@ -203,7 +203,7 @@ fn the_public_cache_outruns_a_slow_store_and_nothing_of_it_is_kept() {
 
 #[test]
 fn an_upstream_outruns_a_slow_neighbour() {
-    let world = World::with_laptop(|url, key| {
+    let world = PublicCacheFixture::with_laptop(|url, key| {
         format!("[[upstream]]\nurl = '{url}'\npublic-keys = ['{key}']")
     });
     let path = world.pushed_package("tool-1.0", LARGE);
@@ -214,7 +214,7 @@ fn an_upstream_outruns_a_slow_neighbour() {
 
 #[test]
 fn a_colleague_stays_the_source_beside_a_slower_public_cache() {
-    let world = World::new();
+    let world = PublicCacheFixture::new();
     let path = world.shared_package("tool-1.0", LARGE);
     world.network.limit(world.colleague_host, Some(5_000_000));
     world.slow_down(world.server_host);
@@ -225,7 +225,7 @@ fn a_colleague_stays_the_source_beside_a_slower_public_cache() {
 #[test]
 fn a_range_goes_on_from_the_other_side_when_one_is_cut_off() {
     for is_lid in [true, false] {
-        let world = World::new();
+        let world = PublicCacheFixture::new();
         let path = world.pushed_package("tool-1.0", LARGE);
         let nar = fs::read(world.public_nar(&path)).unwrap();
         let (first, second) = if is_lid {
@@ -250,7 +250,7 @@ fn a_range_goes_on_from_the_other_side_when_one_is_cut_off() {
 
 #[test]
 fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why() {
-    let world = World::new();
+    let world = PublicCacheFixture::new();
     let [wrong, lost, down, remembered, last] = [1, 2, 3, 4, 5]
         .map(|number| world.pushed_package(&format!("tool-{number}"), SMALL + number));
     world.pause_colleague(&wrong);
@@ -266,7 +266,7 @@ fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why()
     world.laptop.nix.realise(&[&wrong, &lost]).succeeds();
     assert!(world.served(&remembered).other_source.is_some());
     drop(world.server);
-    node.read_whole(&down);
+    node.read_complete(&down);
     // The first lookup fails. The second needs no request, and must not hide that.
     for path in [&last, &remembered] {
         node.run(&["doctor", path])
@@ -277,7 +277,7 @@ fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why()
 
 #[test]
 fn a_served_narinfo_outlives_its_holder_for_this_machine_while_nix_conf_agrees() {
-    let mut world = World::new();
+    let mut world = PublicCacheFixture::new();
     let shared = world.shared_package("tool-1.0", SMALL);
     let request = world.nar_request(&shared);
     world.stop_colleague();
@@ -306,7 +306,7 @@ fn a_served_narinfo_outlives_its_holder_for_this_machine_while_nix_conf_agrees()
 
 #[test]
 fn the_public_cache_does_not_bring_a_removed_path_back() {
-    let world = World::new();
+    let world = PublicCacheFixture::new();
     let path = world.pushed_package("tool-1.0", SMALL);
     let request = world.nar_request(&path);
     world.colleague.node.run_ok(&["rm", "main", &path]);
@@ -317,9 +317,9 @@ fn the_public_cache_does_not_bring_a_removed_path_back() {
 
 #[test]
 fn the_public_cache_is_no_source_without_its_signature_or_if_it_is_turned_off() {
-    let off = World::with_laptop(|_, _| "public-caches = false".to_owned());
+    let off = PublicCacheFixture::with_laptop(|_, _| "public-caches = false".to_owned());
     let signed = off.shared_package("tool-1.0", SMALL);
-    let on = World::new();
+    let on = PublicCacheFixture::new();
     let own = random_path("own-build", SMALL);
     on.colleague.node.push(&[&own]).succeeds();
     on.until_found(&own);

@@ -2,17 +2,17 @@
 
 use serde_json::Value;
 use testnet::http::Request;
-use testnet::nix::KeyPair;
+use testnet::nix::NixKeyPair;
 use testnet::program::until;
 use testnet::sharing::SharingCluster;
 use testnet::sys::hash_part;
 
 #[test]
 fn the_admin_alone_finds_the_builds_that_are_offered() {
-    let sharing = SharingCluster::apart(&["exclude = ['*-secret']"]);
+    let sharing = SharingCluster::unjoined(&["exclude = ['*-secret']"]);
     let node = &sharing.nodes[0];
     let store = &sharing.stores[0];
-    let key = KeyPair::generate("team-1");
+    let key = NixKeyPair::generate("team-1");
     node.run_ok(&["cache", "create", "team", "--key-file", &key.secret_file()]);
     sharing.nodes.invite(0, &[]);
     let [_, pushed, shared] = ["tool-secret", "tool-pushed", "tool-shared"].map(|name| {
@@ -20,7 +20,7 @@ fn the_admin_alone_finds_the_builds_that_are_offered() {
         store.sign(&path, &key);
         path
     });
-    let root = store.physical("/");
+    let root = store.physical_path("/");
     node.run_ok(&["push", "team", &pushed, "--store", root.to_str().unwrap()]);
     let search = |query: &str| -> Vec<(String, bool)> {
         let found: Value = node.api_get(&format!("caches/team/search?q={query}"));
@@ -45,8 +45,8 @@ fn the_admin_alone_finds_the_builds_that_are_offered() {
         until(route, || {
             node.send_as_admin(request()).text().contains("tool-shared")
         });
-        let answer = node.send(request().token(&reader));
-        assert!(!answer.text().contains("tool-shared"), "{route}");
+        let response = node.send(request().token(&reader));
+        assert!(!response.text().contains("tool-shared"), "{route}");
     }
 
     node.run_ok(&["quarantine", "team", &pushed]);

@@ -5,7 +5,7 @@ use std::thread;
 use testnet::http::Request;
 use testnet::nix::{NixClient, random_path};
 use testnet::program::{self, until};
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sharing::SharingCluster;
 
 use super::{LONG_DEADLINE, damage, noise};
@@ -16,7 +16,7 @@ fn a_url_serves_ranges_outlasts_a_restart_and_takes_no_disk() {
     let path = sharing.install(&[0], "tool-1.0", &noise(2 << 20));
     let url = sharing.await_offer(1, 1, &path);
     let packs = [0, 1].map(|node| sharing.nodes[node].pack_bytes());
-    let nar = sharing.nodes[1].read_whole(&path);
+    let nar = sharing.nodes[1].read_complete(&path);
     sharing.await_status(1, |status| status.taken_bytes >> 20 == 2);
     sharing.await_status(0, |status| status.served_bytes == nar.len() as u64);
     assert_eq!([0, 1].map(|node| sharing.nodes[node].pack_bytes()), packs);
@@ -47,7 +47,7 @@ fn damage_reaches_no_client_and_is_named_and_repaired_from_another_store() {
     // Or all pieces might come from the intact copy.
     sharing.nodes[1].freeze();
     thread::scope(|scope| {
-        scope.spawn(|| sharing.nodes[2].read_whole(&path));
+        scope.spawn(|| sharing.nodes[2].read_complete(&path));
         until("damaged bytes to be sent", || {
             sharing.status(0).served_bytes > 0
         });
@@ -66,27 +66,33 @@ fn damage_reaches_no_client_and_is_named_and_repaired_from_another_store() {
     sharing.await_status(0, |status| status.offer.damaged.is_empty());
 
     // Node 1 has hashed the path by now.
-    (0..2).for_each(|owner| damage(&sharing, owner, &path));
-    assert!(matches!(sharing.nodes[2].read(&path), Served::Absent));
+    (0..2).for_each(|sharer| damage(&sharing, sharer, &path));
+    assert!(matches!(
+        sharing.nodes[2].read(&path),
+        NarReadResult::Absent
+    ));
     sharing.await_status(1, |status| status.offer.damaged.len() == 1);
 }
 
 #[test]
-fn damage_in_the_only_copy_is_a_miss_and_is_sent_only_if_the_nar_is_held_back() {
-    for (len, is_held_back) in [(2 << 20, true), (65 << 20, false)] {
+fn damage_in_the_only_copy_is_a_miss_and_is_sent_only_if_the_nar_is_withheld() {
+    for (len, is_withheld) in [(2 << 20, true), (65 << 20, false)] {
         let builds = format!("share-local-builds = true\nshare-sources = true\n{LONG_DEADLINE}");
         let sharing = SharingCluster::new(&[&builds, LONG_DEADLINE]);
         let path = sharing.stores[0].add_file("tool-1.0", &vec![7; len]);
-        let database = sharing.stores[0].physical("/nix/var/nix/db/db.sqlite");
+        let database = sharing.stores[0].physical_path("/nix/var/nix/db/db.sqlite");
         let database = rusqlite::Connection::open(database).unwrap();
         database
             .execute("UPDATE ValidPaths SET ultimate = 1", [])
             .unwrap();
         sharing.await_offer(1, 1, &path);
         damage(&sharing, 0, &path);
-        assert!(matches!(sharing.nodes[1].read(&path), Served::Absent));
+        assert!(matches!(
+            sharing.nodes[1].read(&path),
+            NarReadResult::Absent
+        ));
         sharing.await_status(0, |status| status.offer.damaged.len() == 1);
-        assert_eq!(sharing.status(0).served_bytes > 0, is_held_back);
+        assert_eq!(sharing.status(0).served_bytes > 0, is_withheld);
         assert!(!sharing.nodes[1].log().contains("peer banned"));
     }
 }
@@ -102,7 +108,10 @@ fn a_large_publicly_signed_path_is_sent_at_once_and_its_damage_breaks_one_fetch(
     let mut client = sharing.nodes[1].connect();
     client.begin_download(&url);
     assert!(client.read_body((65 << 20) + 112).is_err());
-    assert!(matches!(sharing.nodes[1].read(&path), Served::Absent));
+    assert!(matches!(
+        sharing.nodes[1].read(&path),
+        NarReadResult::Absent
+    ));
     sharing.await_status(0, |status| status.offer.damaged.len() == 1);
     assert!(!sharing.nodes[1].log().contains("peer banned"));
 
@@ -122,9 +131,9 @@ fn a_large_nar_comes_from_two_stores_and_outlasts_the_sleep_of_one() {
     let mut client = sharing.nodes[2].connect();
     // One owner may still be checking the NAR when the other has sent all of it.
     until("both stores to send", || {
-        let before = [0, 1].map(|owner| sharing.status(owner).served_bytes);
+        let before = [0, 1].map(|sharer| sharing.status(sharer).served_bytes);
         client.download(&url);
-        (0..2).all(|owner| sharing.status(owner).served_bytes > before[owner])
+        (0..2).all(|sharer| sharing.status(sharer).served_bytes > before[sharer])
     });
     client.begin_download(&url);
     sharing.nodes[0].freeze();
@@ -132,7 +141,7 @@ fn a_large_nar_comes_from_two_stores_and_outlasts_the_sleep_of_one() {
 }
 
 #[test]
-fn a_copy_is_kept_on_request_and_the_upload_limit_holds() {
+fn a_copy_is_kept_on_request_and_the_upload_limit_applies() {
     let sharing = SharingCluster::new(&[
         &format!("{LONG_DEADLINE}upload-rate-max = \"1 MiB\""),
         &format!("keep-copies = true\n{LONG_DEADLINE}"),
@@ -140,7 +149,7 @@ fn a_copy_is_kept_on_request_and_the_upload_limit_holds() {
     let path = sharing.install(&[0], "tool-1.0", &noise(2 << 20));
     sharing.await_offer(1, 1, &path);
     let started = std::time::Instant::now();
-    sharing.nodes[1].read_whole(&path);
+    sharing.nodes[1].read_complete(&path);
     assert!(started.elapsed().as_secs() >= 1);
     until("the copy to be stored", || {
         sharing.nodes[1].run(&["ls", "main"]).stdout.trim() == path
@@ -176,19 +185,19 @@ fn a_push_and_a_slow_download_take_chunks_from_an_older_build() {
         &endpoint,
         "--store",
     ]);
-    program::run(push.arg(builder.physical("/"))).succeeds();
+    program::run(push.arg(builder.physical_path("/"))).succeeds();
     let received = sharing.nodes[0].metric("attic_node_push_received_bytes_total");
     assert!(received.unwrap() < 1e6);
 
     let other = random_path("measures-the-link", 5 << 20);
     sharing.nodes[0].push(&[&other]).succeeds();
     sharing.await_offer(1, 1, &other);
-    sharing.nodes[1].read_whole(&other);
+    sharing.nodes[1].read_complete(&other);
 
     for (node, sources, reuses) in [(1, 1, true), (2, 2, false)] {
         sharing.await_offer(node, sources, &path);
         let before = sharing.nodes[node].cluster_metric("bulk_received_bytes");
-        sharing.nodes[node].read_whole(&path);
+        sharing.nodes[node].read_complete(&path);
         let received = sharing.nodes[node].cluster_metric("bulk_received_bytes") - before;
         assert_eq!(received < 1e6, reuses, "node {node}: {received} bytes");
     }
@@ -196,7 +205,7 @@ fn a_push_and_a_slow_download_take_chunks_from_an_older_build() {
 
 #[test]
 fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
-    let mut sharing = SharingCluster::apart(&[LONG_DEADLINE; 3]);
+    let mut sharing = SharingCluster::unjoined(&[LONG_DEADLINE; 3]);
     sharing.nodes.make_wireless(1);
     sharing.nodes = sharing.nodes.join_all();
     let len = 8 << 20;
@@ -210,7 +219,7 @@ fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
     sharing.nodes[0].push(&updates).succeeds();
     sharing.nodes.wait_listed(2);
 
-    sharing.nodes[2].read_whole(&updates[0]);
+    sharing.nodes[2].read_complete(&updates[0]);
     // A search before the first chunk would have found them all.
     assert!(sharing.status(2).reused_bytes < len as u64);
 
@@ -221,7 +230,7 @@ fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
     sharing.nodes.wait_listed(3);
     sharing.nodes.network().limit(2, Some(2_500_000));
     let before = sharing.nodes[2].cluster_metric("bulk_received_bytes");
-    sharing.nodes[2].read_whole(&updates[1]);
+    sharing.nodes[2].read_complete(&updates[1]);
     let received = sharing.nodes[2].cluster_metric("bulk_received_bytes") - before;
     assert!(received < 0.75 * len as f64, "{received} bytes");
 }

@@ -11,30 +11,30 @@ use super::{LONG_DEADLINE, noise};
 const LEN: usize = 5 << 20;
 
 /// Node 0 has several versions of a tool, and node 1 has measured that the link to it is slow.
-struct Update {
+struct UpdateFixture {
     sharing: SharingCluster,
     contents: Vec<u8>,
 }
 
-impl Update {
-    fn new() -> Update {
-        let sharing = with_slow_owner();
+impl UpdateFixture {
+    fn new() -> UpdateFixture {
+        let sharing = with_slow_sharer();
         let other = sharing.install(&[0], "other-1.0", &noise(LEN + 1));
         sharing.await_offer(1, 1, &other);
-        sharing.nodes[1].read_whole(&other);
-        Update {
+        sharing.nodes[1].read_complete(&other);
+        UpdateFixture {
             sharing,
             contents: noise(LEN),
         }
     }
 
-    fn install(&mut self, owners: &[usize], version: u8) -> String {
+    fn install(&mut self, sharers: &[usize], version: u8) -> String {
         for byte in self.contents.iter_mut().step_by(10_000) {
             *byte = version;
         }
         let path = self
             .sharing
-            .install(owners, &format!("tool-1.{version}"), &self.contents);
+            .install(sharers, &format!("tool-1.{version}"), &self.contents);
         self.sharing.await_offer(1, 1, &path);
         path
     }
@@ -48,15 +48,15 @@ impl Update {
     }
 }
 
-fn with_slow_owner() -> SharingCluster {
+fn with_slow_sharer() -> SharingCluster {
     let slow = format!("{LONG_DEADLINE}upload-rate-max = \"3 MiB\"");
     SharingCluster::new(&[&slow, LONG_DEADLINE])
 }
 
 #[test]
 fn the_first_transfer_over_a_slow_near_link_turns_to_deltas() {
-    let mut update = Update {
-        sharing: with_slow_owner(),
+    let mut update = UpdateFixture {
+        sharing: with_slow_sharer(),
         contents: noise(4 * LEN),
     };
     update.install(&[0, 1], 1);
@@ -69,7 +69,7 @@ fn the_first_transfer_over_a_slow_near_link_turns_to_deltas() {
 
 #[test]
 fn a_shared_store_is_a_base_and_a_damaged_one_costs_only_time() {
-    let mut update = Update::new();
+    let mut update = UpdateFixture::new();
     update.install(&[0, 1], 1);
     update
         .sharing
@@ -85,7 +85,7 @@ fn a_shared_store_is_a_base_and_a_damaged_one_costs_only_time() {
     let first = update.install(&[0], 1);
     let file = File::options()
         .write(true)
-        .open(update.sharing.stores[1].physical(&first));
+        .open(update.sharing.stores[1].physical_path(&first));
     file.unwrap().write_all_at(b"decay", 1001).unwrap();
     assert!(update.fetch(&third) < 0.95);
     update.sharing.stores[1].run_ok("nix-store", &["--verify-path", &third]);
@@ -93,18 +93,18 @@ fn a_shared_store_is_a_base_and_a_damaged_one_costs_only_time() {
 
 #[test]
 fn the_old_bytes_of_a_file_are_found_after_the_package_has_grown() {
-    let update = Update::new();
+    let update = UpdateFixture::new();
     let sharing = &update.sharing;
     let dir = temp_dir();
-    let install = |owners: &[usize], version: u8, added_len: usize| {
+    let install = |sharers: &[usize], version: u8, added_len: usize| {
         let root = dir.path().join(format!("tool-1.{version}"));
         fs::create_dir(&root).unwrap();
         fs::write(root.join("added"), vec![0; added_len]).unwrap();
         fs::write(root.join(format!("lib-1.{version}.so")), &update.contents).unwrap();
         let mut path = String::new();
-        for &owner in owners {
-            path = sharing.stores[owner].add(&[&root]).remove(0);
-            sharing.stores[owner].sign(&path, &sharing.key);
+        for &sharer in sharers {
+            path = sharing.stores[sharer].add(&[&root]).remove(0);
+            sharing.stores[sharer].sign(&path, &sharing.key);
         }
         sharing.await_offer(1, 1, &path);
         path
@@ -117,7 +117,7 @@ fn the_old_bytes_of_a_file_are_found_after_the_package_has_grown() {
 
 #[test]
 fn a_store_that_is_not_shared_is_a_base_only_with_what_the_member_has_sent() {
-    let mut update = Update::new();
+    let mut update = UpdateFixture::new();
     update.sharing.nodes[1].run_ok(&["share", "off"]);
     update.install(&[0, 1], 1);
     let second = update.install(&[0], 2);

@@ -1,24 +1,24 @@
 //! A machine with a public and a private cache, for the tests of what its queue sends.
 
 use testnet::node::TestNode;
-use testnet::program::Outcome;
+use testnet::program::ProgramOutcome;
 
 use crate::support::narinfo_status;
 use crate::workstation::{Workstation, derivation};
 
 /// A machine whose hook queues its builds.
-pub(super) struct Builder {
+pub(super) struct QueueingMachine {
     pub(super) node: TestNode,
     pub(super) station: Workstation,
 }
 
-impl Builder {
-    pub(super) fn new() -> Builder {
-        Builder::with(TestNode::start())
+impl QueueingMachine {
+    pub(super) fn new() -> QueueingMachine {
+        QueueingMachine::with(TestNode::start())
     }
 
-    pub(super) fn with(node: TestNode) -> Builder {
-        let builder = Builder {
+    pub(super) fn with(node: TestNode) -> QueueingMachine {
+        let builder = QueueingMachine {
             node,
             station: Workstation::new(),
         };
@@ -31,7 +31,7 @@ impl Builder {
         builder
     }
 
-    pub(super) fn run(&self, script: &str) -> Outcome {
+    pub(super) fn run(&self, script: &str) -> ProgramOutcome {
         let data = self.node.data_dir().display();
         self.station
             .run(&format!("export ATTIC_NODE_DATA_DIR={data}; {script}"))
@@ -55,7 +55,7 @@ impl Builder {
             .succeeds();
     }
 
-    pub(super) fn flush(&self) -> Outcome {
+    pub(super) fn flush(&self) -> ProgramOutcome {
         self.run("attic-node queue flush main")
     }
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use attic_store::{NarHash, StorePath, StorePathHash};
 use data_encoding::{BASE64, HEXLOWER};
 use tempfile::TempDir;
-use testnet::nar::Node;
+use testnet::nar::NarNode;
 
 /// A chroot store, and a `nix` and a `nix-store` that know its paths.
 pub(super) struct FakeNix(TempDir);
@@ -70,7 +70,7 @@ impl FakeNix {
         let lock = self.lock(&path);
         fs::write(&lock, "").unwrap();
         fs::write(self.store().join(path.to_string()), on_disk).unwrap();
-        let nar = Node::file(contents(number)).to_nar();
+        let nar = NarNode::file(contents(number)).to_nar();
         let hash = HEXLOWER.encode(NarHash::of(&nar).as_bytes());
         let info = format!("\"narHash\":\"sha256:{hash}\",\"narSize\":{}", nar.len());
         let draft = self.0.path().join("draft");

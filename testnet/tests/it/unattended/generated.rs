@@ -1,10 +1,10 @@
 //! Tests that an automatic push of a generated home environment sends its packages, but not its dotfiles.
 
-use super::builder::{Builder, library, package, text_file};
+use super::builder::{QueueingMachine, library, package, text_file};
 use crate::workstation::derivation;
 
 /// Has an editor with a file of its own, a program without a `src`, three dotfiles, and `more`.
-fn build_home(builder: &Builder, more: &str) {
+fn build_home(builder: &QueueingMachine, more: &str) {
     builder.run("echo secret > netrc").succeeds();
     let editor = package(
         "editor",
@@ -31,7 +31,7 @@ fn only_packages_and_the_files_that_they_refer_to_are_sent() {
             "defaults editor home mail netrc profile program prompt",
         ),
     ] {
-        let builder = Builder::new();
+        let builder = QueueingMachine::new();
         build_home(&builder, "");
         builder
             .run(&format!("{before}; attic-node queue flush main {option}"))
@@ -47,7 +47,7 @@ fn a_private_tool_in_a_home_generation_is_no_failure() {
         ("--packages-only", "defaults editor"),
         ("", "defaults editor mail program prompt"),
     ] {
-        let builder = Builder::new();
+        let builder = QueueingMachine::new();
         builder.push("team", &builder.build(&library()));
         build_home(&builder, &format!("${{{}}}", library()));
         let flushed = builder
@@ -61,7 +61,7 @@ fn a_private_tool_in_a_home_generation_is_no_failure() {
 
 #[test]
 fn a_dotfile_that_names_a_tree_is_no_package() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     builder.run("mkdir themes").succeeds();
     builder.build(&derivation("config.fish", "echo secret ${./themes} > $out"));
     builder.build(&package("wrapper", "echo $src > $out"));

@@ -2,24 +2,24 @@
 
 use std::fs;
 
-use testnet::nix::KeyPair;
+use testnet::nix::NixKeyPair;
 use testnet::node::TestNode;
 use testnet::sys::base_name;
 
-use super::builder::{Builder, library, linked, with};
+use super::builder::{QueueingMachine, library, linked, with};
 use crate::workstation::derivation;
 
 /// A machine whose store has a signed `stdenv`, which refers to the source `fix.patch`.
-struct Distribution {
-    builder: Builder,
+struct StdenvFixture {
+    builder: QueueingMachine,
     stdenv: String,
 }
 
-impl Distribution {
-    fn new() -> Distribution {
-        let key = KeyPair::generate("public-1");
+impl StdenvFixture {
+    fn new() -> StdenvFixture {
+        let key = NixKeyPair::generate("public-1");
         let config = format!("[nix-store]\npublic-keys = [{:?}]\n", key.public);
-        let builder = Builder::with(TestNode::with_config(&config));
+        let builder = QueueingMachine::with(TestNode::with_config(&config));
         builder.run("echo a > fix.patch").succeeds();
         let stdenv = derivation("stdenv", "echo ${./fix.patch} > $out");
         let path = builder.build(&stdenv);
@@ -33,7 +33,7 @@ impl Distribution {
             &key.public,
         ];
         builder.node.run_ok(&skip);
-        Distribution { builder, stdenv }
+        StdenvFixture { builder, stdenv }
     }
 
     fn package(&self, name: &str, script: &str) -> String {
@@ -45,7 +45,7 @@ impl Distribution {
 
 #[test]
 fn a_source_that_an_upstreams_path_refers_to_is_public() {
-    let distribution = Distribution::new();
+    let distribution = StdenvFixture::new();
     let builder = &distribution.builder;
     let shell = distribution.package("private-shell", "echo $stdenv > $out");
     builder.push("team", &shell);
@@ -58,13 +58,13 @@ fn a_source_that_an_upstreams_path_refers_to_is_public() {
 
 #[test]
 fn a_quarantined_source_of_an_upstream_stops_no_build_and_stays_out() {
-    let distribution = Distribution::new();
+    let distribution = StdenvFixture::new();
     let builder = &distribution.builder;
     let patch = builder.path_of("./fix.patch");
     builder.push("main", &patch);
     builder.node.run_ok(&["quarantine", "main", &patch]);
     // With a signature, Nix no longer vouches for its content address.
-    let key = KeyPair::generate("main-0");
+    let key = NixKeyPair::generate("main-0");
     let sign = format!("nix store sign --key-file {} {patch}", key.secret_file());
     builder.run(&sign).succeeds();
     let wrapper = distribution.package("wrapper", "echo $stdenv > $out");
@@ -73,7 +73,7 @@ fn a_quarantined_source_of_an_upstream_stops_no_build_and_stays_out() {
 }
 
 /// A program that is held back for a private library, and that library.
-fn held_back(builder: &Builder) -> (String, String) {
+fn held_back(builder: &QueueingMachine) -> (String, String) {
     let private = builder.build(&library());
     builder.push("team", &private);
     let app = builder.build(&linked("app", &library()));
@@ -83,9 +83,9 @@ fn held_back(builder: &Builder) -> (String, String) {
 }
 
 #[test]
-fn either_advice_ends_a_hold() {
+fn either_advice_releases_a_held_back_build() {
     for is_published in [false, true] {
-        let builder = Builder::new();
+        let builder = QueueingMachine::new();
         let (app, library) = held_back(&builder);
         if is_published {
             builder.push("main", &library);
@@ -100,8 +100,8 @@ fn either_advice_ends_a_hold() {
 }
 
 #[test]
-fn a_hold_ends_when_an_input_is_published_that_this_machine_has_collected() {
-    let builder = Builder::new();
+fn a_held_back_build_is_released_when_a_collected_input_is_published() {
+    let builder = QueueingMachine::new();
     let (app, library) = held_back(&builder);
     let collect = format!("nix copy --to file://$PWD/copy {library}; nix-store --delete {library}");
     builder.run(&collect).succeeds();
@@ -115,8 +115,8 @@ fn a_hold_ends_when_an_input_is_published_that_this_machine_has_collected() {
 }
 
 #[test]
-fn the_derivation_of_a_queued_build_is_kept_until_that_is_judged() {
-    let builder = Builder::new();
+fn the_derivation_of_a_queued_build_is_kept_until_the_build_is_evaluated() {
+    let builder = QueueingMachine::new();
     builder.push("team", &builder.build(&library()));
     let app = builder.build(&linked("app", &library()));
     let collect = "nix-store --gc --option keep-derivations false";
@@ -131,7 +131,7 @@ fn the_derivation_of_a_queued_build_is_kept_until_that_is_judged() {
 
 #[test]
 fn no_advice_lifts_a_quarantine() {
-    let distribution = Distribution::new();
+    let distribution = StdenvFixture::new();
     let builder = &distribution.builder;
     let stdenv = builder.path_of(&distribution.stdenv);
     let bad = builder.build(&library());
@@ -156,9 +156,9 @@ fn no_advice_lifts_a_quarantine() {
 }
 
 #[test]
-fn a_hold_outlasts_the_derivation_also_if_an_earlier_version_made_it() {
+fn a_build_stays_held_back_without_its_derivation_also_if_an_earlier_version_held_it_back() {
     for is_of_earlier_version in [false, true] {
-        let builder = Builder::new();
+        let builder = QueueingMachine::new();
         let (app, library) = held_back(&builder);
         if is_of_earlier_version {
             let pending = builder.node.data_dir().join("queue/pending");
@@ -186,7 +186,7 @@ fn a_hold_outlasts_the_derivation_also_if_an_earlier_version_made_it() {
 
 #[test]
 fn a_build_without_its_derivation_is_pushed_with_one_warning() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let paths = ["one", "two"].map(|name| builder.build(&derivation(name, "echo > $out")));
     builder.run("rm /nix/store/*.drv").succeeds();
     let flushed = builder.flush().succeeds();

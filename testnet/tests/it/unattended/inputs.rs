@@ -3,12 +3,12 @@
 use testnet::nix::path_infos;
 use testnet::sys::base_name;
 
-use super::builder::{Builder, library, linked};
+use super::builder::{QueueingMachine, library, linked};
 use crate::workstation::derivation;
 
 #[test]
 fn a_build_from_a_private_input_stays_back_unless_exec_was_told_the_cache() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let private = builder.build(&library());
     builder
         .run(&format!("attic-node push team {private}"))
@@ -42,7 +42,7 @@ fn a_build_from_a_private_input_stays_back_unless_exec_was_told_the_cache() {
 
 #[test]
 fn a_build_from_quarantined_contents_stays_back_and_one_from_a_clean_rebuild_goes() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let bad = builder.build(&library());
     builder.flush().succeeds();
     builder.node.run_ok(&["rm", "main", &bad]);
@@ -75,7 +75,7 @@ fn a_build_from_quarantined_contents_stays_back_and_one_from_a_clean_rebuild_goe
 
 #[test]
 fn the_builds_of_an_exec_for_a_private_cache_are_not_queued_for_the_public_one() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let exec = |cache: &str| {
         let build = derivation(cache, "echo > $out");
         builder
@@ -92,7 +92,7 @@ fn the_builds_of_an_exec_for_a_private_cache_are_not_queued_for_the_public_one()
 
 #[test]
 fn the_builds_of_a_private_exec_that_has_not_pushed_them_stay_private() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     // The first build is excluded, and the second begins when `exec` has ended.
     let late = derivation("late", "echo > $out");
     let script = format!(
@@ -110,7 +110,7 @@ fn the_builds_of_a_private_exec_that_has_not_pushed_them_stay_private() {
 
 #[test]
 fn a_push_that_builds_for_a_private_cache_warns_first() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let flake = format!("{{ outputs = _: {{ app = {}; }}; }}", library());
     let script = format!("mkdir flake; echo '{flake}' > flake/flake.nix");
     builder.run(&script).succeeds();
@@ -125,7 +125,7 @@ fn a_push_that_builds_for_a_private_cache_warns_first() {
 
 #[test]
 fn the_queue_is_pushed_without_running_nix_for_each_batch() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let app = builder.build(&derivation(
         "app",
         &format!("echo ${{{}}} > $out", library()),
@@ -144,7 +144,7 @@ fn the_queue_is_pushed_without_running_nix_for_each_batch() {
 
 #[test]
 fn a_reserved_build_is_not_pushed_and_status_counts_it() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let path = builder.build(&library());
     let body = serde_json::json!({ "exec": 1, "derivations": [base_name(&path)], "is_over": true });
     let reply = builder
@@ -158,7 +158,7 @@ fn a_reserved_build_is_not_pushed_and_status_counts_it() {
 
 #[test]
 fn a_copy_of_a_reserved_build_stays_back_although_no_private_cache_has_that_yet() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let private = builder.build(&library());
     let deriver = builder
         .run(&format!("nix-store --query --deriver {private}"))

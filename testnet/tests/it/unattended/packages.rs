@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::builder::{Builder, download, library, package, text_file, with};
+use super::builder::{QueueingMachine, download, library, package, text_file, with};
 use crate::docs::repository;
 use crate::workstation::derivation;
 
@@ -10,8 +10,8 @@ const FLUSH: &str = "attic-node queue flush main --packages-only";
 const LOCAL: &str = "preferLocalBuild = true;";
 
 /// Has the tree `code`, with a file and a subfolder.
-fn with_tree() -> Builder {
-    let builder = Builder::new();
+fn with_tree() -> QueueingMachine {
+    let builder = QueueingMachine::new();
     builder
         .run("mkdir -p code/sub; echo a > code/main.c")
         .succeeds();
@@ -31,7 +31,7 @@ fn folder(name: &str, text: &str, attributes: &str) -> String {
 }
 
 /// Builds one output for each row, and returns the names of those that are then in `main`.
-fn pushed_of(builder: &Builder, rows: &[(&str, String)]) -> Vec<String> {
+fn pushed_of(builder: &QueueingMachine, rows: &[(&str, String)]) -> Vec<String> {
     let builds: Vec<String> = rows
         .iter()
         .map(|(name, attributes)| format!("({})", compiled(name, attributes)))
@@ -125,7 +125,7 @@ fn a_build_stays_once_its_built_src_is_collected() {
 
 #[test]
 fn an_empty_result_is_sent_without_its_log_unless_an_input_is_private() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     builder.push("team", &builder.build(&library()));
     let private = format!("library = {};", library());
     let builds = [
@@ -152,7 +152,7 @@ fn an_empty_result_is_sent_without_its_log_unless_an_input_is_private() {
 
 #[test]
 fn status_counts_and_doctor_explains_a_build_until_it_is_pushed() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     builder.run("attic-node use main").succeeds();
     let defaults = text_file("defaults", "a");
     builder.build(&defaults);
@@ -200,9 +200,9 @@ fn the_upgrade_steps_find_published_builds_that_are_no_packages() {
 }
 
 #[test]
-fn a_remote_build_is_pushed_by_the_machine_that_asked_for_it() {
+fn a_remote_build_is_pushed_by_the_machine_that_requested_it() {
     let laptop = with_tree();
-    let remote = Builder::new();
+    let remote = QueueingMachine::new();
     let home = remote.station.file("").display().to_string();
     let data = remote.node.data_dir().display();
     // For the host `localhost`, Nix runs this program without ssh.

@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use super::builder::{Builder, package, text_file, with};
+use super::builder::{QueueingMachine, package, text_file, with};
 use crate::docs::repository;
 use crate::workstation::derivation;
 
 /// A machine with a project in `project/`, whose shell has a linter and these attributes.
-fn with_project(attributes: &str) -> Builder {
-    let builder = Builder::new();
+fn with_project(attributes: &str) -> QueueingMachine {
+    let builder = QueueingMachine::new();
     let linter = package("linter", "/bin/cat /bin/true > $out");
     let shell = with(
         &derivation("app", "export > $out; echo > $dev").replace("/bin/sh", "/bin/bash"),
@@ -90,7 +90,7 @@ fn doctor_is_content_with_the_tools_of_a_shell_and_push_sends_all() {
 }
 
 /// The shell gets the password in a variable, in a source, and through two generated files.
-fn with_password() -> Builder {
+fn with_password() -> QueueingMachine {
     let rc = derivation("rc", "echo ${builtins.readFile ./dotenv} ${./.} > $out");
     let profile = text_file("profile", &format!("${{{rc}}} ${{./dotenv}}"));
     let builder = with_project(&format!(

@@ -1,15 +1,15 @@
 //! Tests that setup hooks and wrappers which a private project shares with a public one hold no build back.
 
-use testnet::nginx::Nginx;
-use testnet::nix::KeyPair;
+use testnet::nginx::NginxServer;
+use testnet::nix::NixKeyPair;
 use testnet::node::TestNode;
 
-use super::builder::{Builder, download, library, linked, package, text_file, with};
+use super::builder::{QueueingMachine, download, library, linked, package, text_file, with};
 use crate::workstation::derivation;
 
 #[test]
 fn tooling_is_no_private_input_even_after_a_collection() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     builder.run("echo a > default-builder").succeeds();
     let helper = text_file("linker", "a");
     let scripts = format!("helper = {helper}; script = ./default-builder;");
@@ -34,7 +34,7 @@ fn tooling_is_no_private_input_even_after_a_collection() {
 
 #[test]
 fn a_build_with_a_private_setup_hook_is_sent_and_the_log_names_the_hook() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     builder.run("echo a > functions").succeeds();
     let hook = derivation("hook", "/bin/mkdir $out; /bin/cp ${./functions} $out/setup");
     builder.push("team", &format!("{} --build-closure", builder.build(&hook)));
@@ -53,7 +53,7 @@ fn a_build_with_a_private_setup_hook_is_sent_and_the_log_names_the_hook() {
 
 #[test]
 fn an_image_with_any_other_private_input_stays_back() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     builder
         .run("mkdir tree; echo a > tree/key; tar cf code.tar tree; seq 99999 > large.sh")
         .succeeds();
@@ -83,7 +83,7 @@ fn an_image_with_any_other_private_input_stays_back() {
 
 #[test]
 fn one_command_frees_a_build_from_many_private_downloads_and_publishes_no_tree() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let crates = format!(
         "builtins.genList (number: {}) 40",
         download("crate-${toString number}")
@@ -105,15 +105,15 @@ fn one_command_frees_a_build_from_many_private_downloads_and_publishes_no_tree()
 
 #[test]
 fn an_unsigned_build_is_public_if_an_upstream_has_signed_the_same_bytes() {
-    let public = KeyPair::generate("public-1");
-    let namesake = KeyPair::generate("public-1");
+    let public = NixKeyPair::generate("public-1");
+    let namesake = NixKeyPair::generate("public-1");
     let config = format!("[nix-store]\npublic-keys = [{:?}]\n", public.public);
     for (key, script, is_public) in [
         (&public, "echo > $out", true),
         (&public, "/bin/date +%N > $out", false),
         (&namesake, "echo > $out", false),
     ] {
-        let builder = Builder::with(TestNode::with_config(&config));
+        let builder = QueueingMachine::with(TestNode::with_config(&config));
         let helper = with(&package("helper", script), "allowSubstitutes = false;");
         let path = builder.build(&helper);
         let url = format!("file://$PWD/upstream?secret-key={}", key.secret_file());
@@ -127,7 +127,7 @@ fn an_unsigned_build_is_public_if_an_upstream_has_signed_the_same_bytes() {
         let referrer = package("referrer", &format!("echo ${{{helper}}} > $out"));
         let builds = [referrer, linked("copy", &helper)].map(|build| builder.build(&build));
 
-        let upstream = Nginx::serve(&builder.station.file("upstream"));
+        let upstream = NginxServer::serve(&builder.station.file("upstream"));
         builder
             .run(&format!(
                 "echo substituters = {} >> etc/nix.conf",
@@ -141,7 +141,7 @@ fn an_unsigned_build_is_public_if_an_upstream_has_signed_the_same_bytes() {
 
 #[test]
 fn a_job_prints_one_command_for_all_its_private_downloads() {
-    let builder = Builder::new();
+    let builder = QueueingMachine::new();
     let crates = format!("[ ({}) ({}) ]", download("json"), download("yaml"));
     let job = |cache: &str| {
         builder.run(&format!(

@@ -8,10 +8,10 @@ use std::{slice, thread};
 
 use attic_store::StorePath;
 use serde_json::{Value, json};
-use testnet::cli::Cli;
+use testnet::cli::CliUser;
 use testnet::http::Request;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, Running, until};
+use testnet::program::{self, ProgramOutcome, RunningProgram, until};
 use testnet::proxy::FaultProxy;
 use testnet::seed::TestRng;
 use testnet::sys::env_number;
@@ -20,19 +20,19 @@ use super::fake_nix::{FakeNix, full, numbered};
 use crate::support::narinfo_status;
 
 /// A user with a fake Nix and a queue.
-struct User {
-    cli: Cli,
+struct QueueUser {
+    cli: CliUser,
     nix: FakeNix,
 }
 
-impl User {
-    fn of(node: &TestNode) -> User {
-        User::new(node.user_with(&[]))
+impl QueueUser {
+    fn from_cli(node: &TestNode) -> QueueUser {
+        QueueUser::new(node.user_with(&[]))
     }
 
-    fn new(cli: Cli) -> User {
+    fn new(cli: CliUser) -> QueueUser {
         let nix = FakeNix::new();
-        User { cli, nix }
+        QueueUser { cli, nix }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -43,22 +43,22 @@ impl User {
     }
 
     /// Starts a command that pushes.
-    fn start(&self, line: &str) -> Running {
+    fn start(&self, line: &str) -> RunningProgram {
         program::start(&mut self.nix.used_by(self.command(line)))
     }
 
     /// Starts a worker and waits for its ready message.
     #[track_caller]
-    fn start_worker(&self, line: &str) -> Running {
+    fn start_worker(&self, line: &str) -> RunningProgram {
         let worker = self.start(line);
         worker.wait_for_stderr("👀");
         worker
     }
 
-    /// Like [`User::start_worker`], where the worker must poll as on macOS. The limit holds only in its own
+    /// Like [`QueueUser::start_worker`], where the worker must poll as on macOS. The limit holds only in its own
     /// user namespace.
     #[track_caller]
-    fn start_worker_without_inotify(&self, line: &str) -> Running {
+    fn start_worker_without_inotify(&self, line: &str) -> RunningProgram {
         let worker = self.nix.used_by(self.command(line));
         let script = r#"echo 0 > /proc/sys/user/max_inotify_instances; exec "$0" "$@""#;
         let mut command = Command::new("unshare");
@@ -75,7 +75,7 @@ impl User {
         worker
     }
 
-    fn run(&self, line: &str) -> Outcome {
+    fn run(&self, line: &str) -> ProgramOutcome {
         self.start(line).wait()
     }
 
@@ -120,7 +120,7 @@ fn plan_count(proxy: &FaultProxy) -> usize {
 #[test]
 fn a_watcher_retries_a_refused_path_and_leaves_old_paths_alone() {
     let node = TestNode::start();
-    let user = User::of(&node);
+    let user = QueueUser::from_cli(&node);
     let old = user.nix.build(0);
     let watcher = user.start_worker("watch-store main");
     let refused = user.nix.build_damaged(1);
@@ -137,7 +137,7 @@ fn a_watcher_retries_a_refused_path_and_leaves_old_paths_alone() {
 #[test]
 fn a_watcher_that_polls_pushes_new_paths_and_no_others() {
     let node = TestNode::start();
-    let user = User::of(&node);
+    let user = QueueUser::from_cli(&node);
     let old = user.nix.build(0);
     let watcher = user.start_worker_without_inotify("watch-store main");
     let new = user.nix.build(1);
@@ -151,7 +151,7 @@ fn a_watcher_that_polls_pushes_new_paths_and_no_others() {
 #[test]
 fn a_worker_that_polls_pushes_the_queue_and_then_writes_nothing() {
     let node = TestNode::start();
-    let user = User::of(&node);
+    let user = QueueUser::from_cli(&node);
     let worker = user.start_worker_without_inotify("queue run main");
     for number in 0..2 {
         let path = user.nix.build(number);
@@ -174,7 +174,7 @@ fn a_worker_that_polls_pushes_the_queue_and_then_writes_nothing() {
 fn a_watcher_outlasts_an_outage_of_the_nix_daemon() {
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
-    let user = User::new(node.cli_through(&proxy));
+    let user = QueueUser::new(node.cli_through(&proxy));
     let watcher = user.start_worker("watch-store main");
     let plans = plan_count(&proxy);
     user.nix.set_away(true);
@@ -189,7 +189,7 @@ fn a_watcher_outlasts_an_outage_of_the_nix_daemon() {
 #[test]
 fn a_stopped_watcher_fails_if_a_path_is_refused_and_pushes_the_others() {
     let node = TestNode::start();
-    let user = User::of(&node);
+    let user = QueueUser::from_cli(&node);
     let watcher = user.start_worker("watch-store main");
     user.nix.build_damaged(1);
     let other = user.nix.build(2);
@@ -201,7 +201,7 @@ fn a_stopped_watcher_fails_if_a_path_is_refused_and_pushes_the_others() {
 #[test]
 fn flush_pushes_the_queue_and_keeps_what_is_refused() {
     let node = TestNode::start();
-    let user = User::of(&node);
+    let user = QueueUser::from_cli(&node);
     let flush = || user.run("queue flush main");
     flush().succeeds().prints("Nothing is queued");
 
@@ -232,7 +232,7 @@ fn the_queue_survives_kills_of_hooks_and_workers() {
     let kills = env_number("ATTIC_NODE_TEST_KILLS", 20);
     let mut seed = TestRng::for_test("kills of the queue");
     let node = TestNode::start();
-    let user = User::of(&node);
+    let user = QueueUser::from_cli(&node);
     let mut promised = Vec::new();
     for round in 0..kills {
         let worker = user.start("queue run main");
@@ -266,7 +266,7 @@ fn the_queue_survives_kills_of_hooks_and_workers() {
 fn two_idle_workers_push_each_newly_queued_path_once() {
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
-    let user = User::new(node.cli_through(&proxy));
+    let user = QueueUser::new(node.cli_through(&proxy));
     let workers = [
         user.start_worker("queue run main"),
         user.start_worker("queue run main"),
@@ -291,17 +291,17 @@ mod long {
     use attic_node_core::api::PlanPath;
     use attic_store::NarHash;
     use testnet::node::TestNode;
-    use testnet::program::{self, Running, until};
+    use testnet::program::{self, RunningProgram, until};
     use testnet::proxy::FaultProxy;
 
-    use super::{REFUSAL, User, has};
+    use super::{QueueUser, REFUSAL, has};
     use crate::unattended::fake_nix::numbered;
 
     /// The pauses between its attempts add up to 15 seconds.
     #[test]
     fn a_flush_that_waits_gives_up_on_a_refused_path_and_keeps_it() {
         let node = TestNode::start();
-        let user = User::of(&node);
+        let user = QueueUser::from_cli(&node);
         user.enqueue(&[user.nix.build_damaged(1)]);
         let failed = user.run("queue flush main --wait").exits_with(1);
         failed.prints(REFUSAL).prints(" not pushed");
@@ -312,7 +312,7 @@ mod long {
     #[test]
     fn a_rescan_finds_paths_lost_to_overflow() {
         let mut node = TestNode::start();
-        let user = User::of(&node);
+        let user = QueueUser::from_cli(&node);
         user.know_all_as_upstream(&node);
         let watcher = user.start_worker("watch-store main");
         assert!(node.stop().success());
@@ -327,11 +327,15 @@ mod long {
     /// day runs in minutes with `ATTIC_NODE_TEST_LARGE=1`. By default a fifth of a day runs.
     #[test]
     fn a_million_paths_leave_no_trace_in_memory() {
-        let paths = if program::large() { DAY } else { DAY / 5 };
+        let paths = if program::is_large_run() {
+            DAY
+        } else {
+            DAY / 5
+        };
         let bursts = paths / BURST;
         let node = TestNode::start();
         let proxy = FaultProxy::clean(node.address());
-        let user = User::new(node.cli_through(&proxy));
+        let user = QueueUser::new(node.cli_through(&proxy));
         user.know_all_as_upstream(&node);
         let watcher = user.start_worker("watch-store main");
         let mut resident = Vec::new();
@@ -339,8 +343,8 @@ mod long {
             let first = burst * BURST;
             // With a larger backlog the kernel drops events, and a rescan would not find these fake
             // paths.
-            let asked = first.saturating_sub(2 * BURST);
-            until("the node to be asked", || planned_paths(&proxy) >= asked);
+            let queried = first.saturating_sub(2 * BURST);
+            until("the node to be asked", || planned_paths(&proxy) >= queried);
             resident.push(resident_kib(&watcher));
             // One path per burst is actually pushed.
             user.nix.build(first);
@@ -375,7 +379,7 @@ mod long {
         plans.map(|plan| plan.request_bytes / len_with_commas).sum()
     }
 
-    fn resident_kib(worker: &Running) -> u64 {
+    fn resident_kib(worker: &RunningProgram) -> u64 {
         let file = format!("/proc/{}/status", worker.pid().as_raw_nonzero());
         let status = fs::read_to_string(file).expect("the worker is running");
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

@@ -6,7 +6,7 @@ use testnet::http::{Connection, Request};
 use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::proxy::{FaultProxy, ProxyFault};
 use testnet::static_cache::StaticCache;
 
 use super::{assert_downloads, config, is_nar, nix};
@@ -15,8 +15,8 @@ use crate::support::root_and_leaf;
 const NIX: &str = "curl/8.4.0 Nix/2.18.1";
 
 fn get(client: &mut Connection, agent: &str, request: Request) {
-    let answer = client.send(&request.header("User-Agent", agent)).unwrap();
-    assert!(answer.status == 200 && answer.complete);
+    let response = client.send(&request.header("User-Agent", agent)).unwrap();
+    assert!(response.status == 200 && response.complete);
 }
 
 fn download(node: &TestNode, path: &str) {
@@ -53,7 +53,9 @@ fn a_path_is_fetched_while_nix_waits_for_its_reference_but_not_for_a_dry_run() {
     let upstream = StaticCache::serve("upstream-1");
     let (root, _) = root_and_leaf("ahead");
     upstream.add(&[&root], "zstd");
-    let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
+    let proxy = FaultProxy::new(upstream.address(), |head| {
+        ProxyFault::Hold.when(is_nar(head))
+    });
     let config = config(&[(&proxy, &*upstream.key.public)]);
     let node = TestNode::with_config(&config.replace("\"3s\"", "\"60s\""));
     nix(&node, &[&upstream]).run_ok("nix-store", &["--realise", "--dry-run", &root]);
@@ -77,7 +79,9 @@ fn a_path_is_fetched_ahead_when_nix_remembers_the_narinfos_of_a_dry_run() {
     let upstream = StaticCache::serve("upstream-1");
     let (root, _) = root_and_leaf("remembered");
     upstream.add(&[&root], "zstd");
-    let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
+    let proxy = FaultProxy::new(upstream.address(), |head| {
+        ProxyFault::Hold.when(is_nar(head))
+    });
     let config = config(&[(&proxy, &*upstream.key.public)]);
     let node = TestNode::with_config(&config.replace("\"3s\"", "\"60s\""));
     let nix = nix(&node, &[&upstream]);
@@ -116,7 +120,7 @@ fn fetching_ahead_ends_when_the_client_is_gone() {
     let slow = slow.file_name().unwrap().to_str().unwrap().to_owned();
     let is_slow = slow.clone();
     let proxy = FaultProxy::new(upstream.address(), move |head| {
-        Fault::Slow(10_000).when(head.target.contains(&is_slow))
+        ProxyFault::Slow(10_000).when(head.target.contains(&is_slow))
     });
     let config = config(&[(&proxy, &*upstream.key.public)]);
     let node = TestNode::with_config(&format!("[pull-through]\ndownloads-max = 1\n{config}"));
@@ -128,5 +132,5 @@ fn fetching_ahead_ends_when_the_client_is_gone() {
     drop(client);
     // It would wait for minutes if the slow download kept the only permit.
     download(&node, &paths[2]);
-    assert!(proxy.requests(&slow)[0].answer_bytes < 4 << 20);
+    assert!(proxy.requests(&slow)[0].response_bytes < 4 << 20);
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use attic_p2p::ids::NodeId;
 use attic_p2p::placement::rank;
 use attic_store::NarHash;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::NixClient;
 use testnet::program::eventually;
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::proxy::{FaultProxy, ProxyFault};
 use testnet::static_cache::StaticCache;
 use testnet::sys::in_parallel;
 
@@ -18,16 +18,20 @@ use super::{assert_downloads, config, is_nar, nix, upstream_with};
 use crate::support::fetch_verified;
 
 /// Downloads a path's NAR from all nodes at once, while `meanwhile` runs.
-fn download_from_all(cluster: &Cluster, path: &str, meanwhile: impl FnOnce()) -> Vec<Vec<u8>> {
+fn download_from_all(
+    cluster: &ProcessCluster,
+    path: &str,
+    meanwhile: impl FnOnce(),
+) -> Vec<Vec<u8>> {
     let nodes = 0..cluster.size();
     let targets: Vec<_> = nodes
         .clone()
         .map(|node| cluster[node].nar_target(path))
         .collect();
     let download = |node: usize| {
-        let answer = cluster[node].get(&targets[node]);
-        assert!(answer.status == 200 && answer.complete);
-        answer.body
+        let response = cluster[node].get(&targets[node]);
+        assert!(response.status == 200 && response.complete);
+        response.body
     };
     thread::scope(|scope| {
         let clients = scope.spawn(|| in_parallel(nodes, download));
@@ -37,10 +41,10 @@ fn download_from_all(cluster: &Cluster, path: &str, meanwhile: impl FnOnce()) ->
 }
 
 /// A proxy that lets the first request for a NAR wait until it is released.
-fn holding_the_first(upstream: &StaticCache) -> FaultProxy {
+fn stalling_first_nar(upstream: &StaticCache) -> FaultProxy {
     let is_first = AtomicBool::new(true);
     FaultProxy::new(upstream.address(), move |head| {
-        Fault::Hold.when(is_nar(head) && is_first.swap(false, Ordering::Relaxed))
+        ProxyFault::Hold.when(is_nar(head) && is_first.swap(false, Ordering::Relaxed))
     })
 }
 
@@ -61,9 +65,9 @@ pub(crate) fn ranked(nodes: &[String], path: &str) -> Vec<usize> {
 #[test]
 fn twenty_nodes_share_one_upstream_fetch() {
     let (upstream, path) = upstream_with("crowd-twenty-nodes", 24 << 20, "none");
-    let proxy = holding_the_first(&upstream);
+    let proxy = stalling_first_nar(&upstream);
     let config = config(&[(&proxy, &*upstream.key.public)]);
-    let cluster = Cluster::on_loopback(NODES, &config).join_all();
+    let cluster = ProcessCluster::on_loopback(NODES, &config).join_all();
     let nars = download_from_all(&cluster, &path, || {
         proxy.wait_for_held_request();
         proxy.release();
@@ -83,7 +87,7 @@ fn twenty_nodes_share_one_upstream_fetch() {
 fn members_without_the_key_fetch_through_one_that_can_keep_the_path() {
     let (upstream, path) = upstream_with("crowd-keyless", 200_000, "none");
     let proxy = FaultProxy::clean(upstream.address());
-    let cluster = Cluster::on_loopback(4, &config(&[(&proxy, &*upstream.key.public)]));
+    let cluster = ProcessCluster::on_loopback(4, &config(&[(&proxy, &*upstream.key.public)]));
     for node in 1..4 {
         cluster.admit(node, &["--write", "main", "--no-key"]);
     }
@@ -98,9 +102,9 @@ fn members_without_the_key_fetch_through_one_that_can_keep_the_path() {
 #[test]
 fn when_the_node_that_fetches_dies_another_one_does() {
     let (upstream, path) = upstream_with("crowd-death", 6 << 20, "xz");
-    let proxy = holding_the_first(&upstream);
+    let proxy = stalling_first_nar(&upstream);
     let config = config(&[(&proxy, &*upstream.key.public)]);
-    let mut cluster = Cluster::on_loopback(2, &config).join_all();
+    let mut cluster = ProcessCluster::on_loopback(2, &config).join_all();
     let order = ranked(&[cluster[0].id(), cluster[1].id()], &path);
     let [fetches, waits] = order[..] else {
         panic!("two nodes");
@@ -123,15 +127,15 @@ fn a_slow_upstream_fetch_is_not_repeated() {
     const PER_SECOND: u64 = 100_000;
     let (upstream, path) = upstream_with("crowd-slow", 24 << 20, "none");
     let proxy = FaultProxy::new(upstream.address(), |head| {
-        Fault::Slow(PER_SECOND).when(is_nar(head))
+        ProxyFault::Slow(PER_SECOND).when(is_nar(head))
     });
     let config = config(&[(&proxy, &*upstream.key.public)]);
-    let cluster = Cluster::on_loopback(3, &config).join_all();
+    let cluster = ProcessCluster::on_loopback(3, &config).join_all();
     download_from_all(&cluster, &path, || {
         // A node that gives up on the fetcher would do so after 20 s.
         eventually("half a minute's bytes", Duration::from_secs(120), || {
             let nars = proxy.requests("/nar/");
-            let passed: u64 = nars.iter().map(|exchange| exchange.answer_bytes).sum();
+            let passed: u64 = nars.iter().map(|exchange| exchange.response_bytes).sum();
             (passed > 30 * PER_SECOND).then_some(())
         });
         proxy.release();
@@ -145,14 +149,14 @@ fn a_node_does_not_wait_for_a_member_on_a_slow_line() {
     let (upstream, path) = upstream_with("crowd-slow-member", LEN, "none");
     let is_first = AtomicBool::new(true);
     let proxy = FaultProxy::new(upstream.address(), move |head| {
-        Fault::Slow(25_000).when(is_nar(head) && is_first.swap(false, Ordering::Relaxed))
+        ProxyFault::Slow(25_000).when(is_nar(head) && is_first.swap(false, Ordering::Relaxed))
     });
     let config = config(&[(&proxy, &*upstream.key.public)]);
-    let cluster = Cluster::on_loopback(2, &config).join_all();
+    let cluster = ProcessCluster::on_loopback(2, &config).join_all();
     let waits = ranked(&[cluster[0].id(), cluster[1].id()], &path)[1];
     fetch_verified(&nix(&cluster[waits], &[&upstream]), &[&path]);
     assert_downloads(&proxy, 2);
-    assert!(proxy.requests("/nar/")[0].answer_bytes < LEN as u64);
+    assert!(proxy.requests("/nar/")[0].response_bytes < LEN as u64);
 }
 
 const NODES: usize = 20;

@@ -4,16 +4,16 @@ use std::fs;
 use std::net::IpAddr;
 
 use attic_store::bucket::Bucket;
-use testnet::certificate::Certificate;
-use testnet::garage::Garage;
+use testnet::certificate::SelfSignedCertificate;
+use testnet::garage::GarageServer;
 use testnet::http::{Request, serve_http};
-use testnet::netns::Netns;
-use testnet::nginx::Nginx;
-use testnet::nix::{KeyPair, NixClient, random_path};
+use testnet::netns::NetnsHandle;
+use testnet::nginx::NginxServer;
+use testnet::nix::{NixClient, NixKeyPair, random_path};
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::sys::{files_below, hash_part, temp_dir, write_private};
-use testnet::tinyproxy::Tinyproxy;
+use testnet::tinyproxy::TinyproxyServer;
 
 use super::upstream_with;
 use crate::support::narinfo_status;
@@ -37,11 +37,11 @@ fn nix(node: &TestNode, public_key: &str) -> NixClient {
 fn a_password_passes_a_proxy_and_follows_its_file() {
     let (upstream, path) = upstream_with("private-netrc", 100_000, "zstd");
     let dir = temp_dir();
-    let certificate = Certificate::generate(LOOPBACK);
-    let proxy = Tinyproxy::start(LOOPBACK);
+    let certificate = SelfSignedCertificate::generate(LOOPBACK);
+    let proxy = TinyproxyServer::start(LOOPBACK);
     let users = write_private(&dir.path().join("users"), "me:{PLAIN}secondsecret\n");
     let directives = format!("auth_basic cache; auth_basic_user_file {users};");
-    let nginx = Nginx::start(
+    let nginx = NginxServer::start(
         LOOPBACK,
         upstream.directory(),
         Some(&certificate),
@@ -59,16 +59,16 @@ fn a_password_passes_a_proxy_and_follows_its_file() {
         proxy.url()
     );
     let config = config(&nginx.url(), &upstream.key.public, &keys);
-    let node = TestNode::on_host(Netns::machine(), &config, &certificate.trusting_env());
-    let ask = || {
+    let node = TestNode::on_host(NetnsHandle::machine(), &config, &certificate.trusting_env());
+    let request = || {
         node.send_as_admin(Request::get(&format!("/team/{}.narinfo", hash_part(&path))))
             .status
     };
-    assert_eq!(ask(), 404);
+    assert_eq!(request(), 404);
     let status = node.run_ok(&["status"]).prints("401");
 
     set_password("secondsecret");
-    until("the new password to count", || ask() == 200);
+    until("the new password to count", || request() == 200);
     nix(&node, &upstream.key.public)
         .realise(&[&path])
         .succeeds();
@@ -89,7 +89,7 @@ fn a_password_passes_a_proxy_and_follows_its_file() {
         node.log(),
     ]
     .concat();
-    for secret in ["firstsecret", "secondsecret", Tinyproxy::PASSWORD] {
+    for secret in ["firstsecret", "secondsecret", TinyproxyServer::PASSWORD] {
         assert!(!printed.contains(secret), "{printed}");
     }
 }
@@ -113,10 +113,10 @@ fn a_token_does_not_follow_a_redirect_to_another_server() {
     let directives = format!(
         "if ($http_authorization != 'Bearer letmein') {{ return 401; }} location /nar/ {{ return 302 http://{other}/nar; }}"
     );
-    let nginx = Nginx::start(LOOPBACK, upstream.directory(), None, &directives);
+    let nginx = NginxServer::start(LOOPBACK, upstream.directory(), None, &directives);
     let dir = temp_dir();
     let token = write_private(&dir.path().join("token"), "\u{feff}letmein\r\n");
-    let proxy = Tinyproxy::start(LOOPBACK);
+    let proxy = TinyproxyServer::start(LOOPBACK);
     let keys = format!(
         "token-file = {token:?}\n[pull-through]\nproxy = {:?}\nno-proxy = [\"127.0.0.1\"]",
         proxy.url()
@@ -148,9 +148,9 @@ fn a_private_cache_of_another_node_is_an_upstream() {
 
 #[test]
 fn a_bucket_that_nix_wrote_is_an_upstream_with_garage() {
-    let garage = Garage::start();
+    let garage = GarageServer::start();
     let dir = temp_dir();
-    let key = KeyPair::generate("bucket-1");
+    let key = NixKeyPair::generate("bucket-1");
     let access = garage.access();
     let path = random_path("private-bucket", 100_000);
     let url = format!(
@@ -189,7 +189,7 @@ fn a_bucket_that_nix_wrote_is_an_upstream_with_garage() {
 #[test]
 fn a_private_upstream_must_name_its_caches() {
     let node = TestNode::start();
-    let key = KeyPair::generate("upstream-1").public;
+    let key = NixKeyPair::generate("upstream-1").public;
     node.configure(&format!("[[upstream]]\nurl = \"http://127.0.0.1:9\"\npublic-keys = [{key:?}]\ntoken-file = \"/token\""));
     node.run(&["config", "check"])
         .exits_with(2)

@@ -9,19 +9,19 @@ use attic_node_core::api::sharing::SharingStatus;
 use rustix::process::Pid;
 use tempfile::TempDir;
 
-use crate::bench::closure::origin::Origin;
+use crate::bench::closure::origin::SignedCorpus;
 use crate::bench::{cpu, mib, progress};
 use crate::http::Request;
-use crate::jwt::{Claims, TokenKey};
-use crate::link::Link;
+use crate::jwt::{AtticTokenClaims, TokenSigningKey};
+use crate::link::TwoHostLink;
 use crate::nix::NixClient;
 use crate::node::TestNode;
-use crate::program::{self, Daemon, rss_peak, until};
+use crate::program::{self, ServerProcess, rss_peak, until};
 use crate::seed::TestRng;
 use crate::sys::{read_trimmed, temp_dir};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Side {
+pub(super) enum ComparedServer {
     Node,
     Attic,
     NodeWithAtticClient,
@@ -30,14 +30,14 @@ pub(super) enum Side {
     SharedStore,
 }
 
-impl Side {
+impl ComparedServer {
     /// The sides whose programs the environment names.
-    pub(super) fn available() -> Vec<Side> {
-        let mut sides = vec![Side::Node, Side::SharedStore];
+    pub(super) fn available() -> Vec<ComparedServer> {
+        let mut sides = vec![ComparedServer::Node, ComparedServer::SharedStore];
         for (side, variables) in [
-            (Side::Attic, vec![ATTICD, ATTIC]),
-            (Side::NodeWithAtticClient, vec![ATTIC]),
-            (Side::Harmonia, vec![HARMONIA]),
+            (ComparedServer::Attic, vec![ATTICD, ATTIC]),
+            (ComparedServer::NodeWithAtticClient, vec![ATTIC]),
+            (ComparedServer::Harmonia, vec![HARMONIA]),
         ] {
             match variables.iter().find(|name| env::var_os(name).is_none()) {
                 Some(name) => progress(&format!("{name} is not set, left out: {}", side.name())),
@@ -49,54 +49,57 @@ impl Side {
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Side::Node => "attic-node",
-            Side::Attic => "attic",
-            Side::NodeWithAtticClient => "with attic's client",
-            Side::Harmonia => "harmonia",
-            Side::SharedStore => "from a member's Nix store",
+            ComparedServer::Node => "attic-node",
+            ComparedServer::Attic => "attic",
+            ComparedServer::NodeWithAtticClient => "with attic's client",
+            ComparedServer::Harmonia => "harmonia",
+            ComparedServer::SharedStore => "from a member's Nix store",
         }
     }
 
-    pub(super) fn start(self, link: &Link, origin: &Origin) -> Server {
+    pub(super) fn start(self, link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
         match self {
-            Side::Node => node(link, origin),
-            Side::Attic => attic(link, origin),
-            Side::NodeWithAtticClient => node_with_attic_client(link, origin),
-            Side::Harmonia => harmonia(link, origin),
-            Side::SharedStore => shared_store(link, origin),
+            ComparedServer::Node => node(link, origin),
+            ComparedServer::Attic => attic(link, origin),
+            ComparedServer::NodeWithAtticClient => node_with_attic_client(link, origin),
+            ComparedServer::Harmonia => harmonia(link, origin),
+            ComparedServer::SharedStore => shared_store(link, origin),
         }
     }
 }
 
 /// A binary cache, stopped when dropped.
-pub(super) struct Server {
+pub(super) struct RunningCacheServer {
     pub(super) address: SocketAddr,
     /// The path of the cache's URL.
     pub(super) prefix: &'static str,
     pub(super) key: String,
     /// `None` if it serves a Nix store.
-    pub(super) push: Option<Push>,
-    processes: Processes,
+    pub(super) push: Option<PreparedPush>,
+    processes: ServerProcesses,
 }
 
-enum Processes {
+enum ServerProcesses {
     Nodes(Vec<TestNode>),
-    Rival { daemon: Daemon, _dir: TempDir },
+    Rival {
+        daemon: ServerProcess,
+        _dir: TempDir,
+    },
 }
 
-impl Server {
-    fn of_nodes(nodes: Vec<TestNode>, push: Option<Push>) -> Server {
-        Server {
+impl RunningCacheServer {
+    fn of_nodes(nodes: Vec<TestNode>, push: Option<PreparedPush>) -> RunningCacheServer {
+        RunningCacheServer {
             address: nodes[0].address(),
             prefix: "/main",
             key: nodes[0].public_key("main"),
             push,
-            processes: Processes::Nodes(nodes),
+            processes: ServerProcesses::Nodes(nodes),
         }
     }
 
     pub(super) fn cpu_seconds(&self) -> f64 {
-        self.pids().into_iter().map(cpu::of).sum()
+        self.pids().into_iter().map(cpu::of_process).sum()
     }
 
     /// Of its largest process.
@@ -107,14 +110,14 @@ impl Server {
 
     fn pids(&self) -> Vec<Pid> {
         match &self.processes {
-            Processes::Nodes(nodes) => nodes.iter().map(TestNode::pid).collect(),
-            Processes::Rival { daemon, .. } => vec![daemon.pid()],
+            ServerProcesses::Nodes(nodes) => nodes.iter().map(TestNode::pid).collect(),
+            ServerProcesses::Rival { daemon, .. } => vec![daemon.pid()],
         }
     }
 }
 
 /// A push of the corpus, ready to run.
-pub(super) struct Push {
+pub(super) struct PreparedPush {
     command: Command,
     /// The server's.
     pub(super) data_dir: PathBuf,
@@ -122,10 +125,10 @@ pub(super) struct Push {
     _user: Option<NixClient>,
 }
 
-impl Push {
-    fn by_attic(user: NixClient, origin: &Origin, data_dir: &Path) -> Push {
-        Push {
-            command: user.command(&named(ATTIC), &["push", "main", &origin.root]),
+impl PreparedPush {
+    fn by_attic(user: NixClient, origin: &SignedCorpus, data_dir: &Path) -> PreparedPush {
+        PreparedPush {
+            command: user.command(&program_from_env(ATTIC), &["push", "main", &origin.root]),
             data_dir: data_dir.to_owned(),
             _user: Some(user),
         }
@@ -136,27 +139,27 @@ impl Push {
     }
 }
 
-fn node(link: &Link, origin: &Origin) -> Server {
+fn node(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
     let node = link.receiver("");
-    let push = Push {
+    let push = PreparedPush {
         command: node.cli().push_command(&[&origin.root]),
         data_dir: node.data_dir().to_owned(),
         _user: None,
     };
-    Server::of_nodes(vec![node], Some(push))
+    RunningCacheServer::of_nodes(vec![node], Some(push))
 }
 
-fn node_with_attic_client(link: &Link, origin: &Origin) -> Server {
+fn node_with_attic_client(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
     let node = link.receiver("");
     let token = node.issue_token("bench", &["--pull", "main", "--push", "main"]);
     let user = attic_login(link, node.address(), &token);
-    let push = Push::by_attic(user, origin, node.data_dir());
-    Server::of_nodes(vec![node], Some(push))
+    let push = PreparedPush::by_attic(user, origin, node.data_dir());
+    RunningCacheServer::of_nodes(vec![node], Some(push))
 }
 
-fn shared_store(link: &Link, origin: &Origin) -> Server {
+fn shared_store(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
     let key = origin.key.public.clone();
-    let root = origin.store.physical("/");
+    let root = origin.store.physical_path("/");
     // Two nodes on one host need free ports. The first line continues `[mesh]`.
     let listen = "listen = '127.0.0.1:0'";
     let config = format!("{listen}\n[http]\n{listen}\n[nix-store]\npublic-keys = [{key:?}]\n");
@@ -165,13 +168,13 @@ fn shared_store(link: &Link, origin: &Origin) -> Server {
     until("the receiver to have the member's filter", || {
         receiver.api_get::<SharingStatus>("nix-store").sources == 1
     });
-    Server {
+    RunningCacheServer {
         key,
-        ..Server::of_nodes(vec![receiver, member], None)
+        ..RunningCacheServer::of_nodes(vec![receiver, member], None)
     }
 }
 
-fn attic(link: &Link, origin: &Origin) -> Server {
+fn attic(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
     let dir = temp_dir();
     let data = dir.path().display();
     // The values of the configuration that atticd writes at its first start.
@@ -182,65 +185,77 @@ fn attic(link: &Link, origin: &Origin) -> Server {
         compression.type = 'zstd'
         chunking = {{ nar-size-threshold = 65536, min-size = 16384, avg-size = 65536, max-size = 262144 }}"
     );
-    let token_key = TokenKey::hs256(&mut TestRng::new(1));
+    let token_key = TokenSigningKey::hs256(&mut TestRng::new(1));
     let secret = read_trimmed(Path::new(&token_key.file()));
-    let mut command = link.near().command(named(ATTICD));
+    let mut command = link.near().command(program_from_env(ATTICD));
     command
         .args(["--config", CONFIG])
         .env("ATTIC_SERVER_TOKEN_HS256_SECRET_BASE64", secret);
     let daemon = start_rival(link, &mut command, dir.path(), &config);
 
-    let user = attic_login(link, RIVAL, &token_key.sign(&Claims::all("bench")));
-    user.run_ok(&named(ATTIC), &["cache", "create", "main", "--public"]);
-    let info = user.run_ok(&named(ATTIC), &["cache", "info", "main"]);
+    let user = attic_login(
+        link,
+        RIVAL,
+        &token_key.sign(&AtticTokenClaims::all("bench")),
+    );
+    user.run_ok(
+        &program_from_env(ATTIC),
+        &["cache", "create", "main", "--public"],
+    );
+    let info = user.run_ok(&program_from_env(ATTIC), &["cache", "info", "main"]);
     let key = info
         .stderr
         .split_whitespace()
         .find(|word| word.starts_with("main:"));
-    Server {
+    RunningCacheServer {
         address: RIVAL,
         prefix: "/main",
         key: key.expect("attic prints the public key").to_owned(),
-        push: Some(Push::by_attic(user, origin, dir.path())),
-        processes: Processes::Rival { daemon, _dir: dir },
+        push: Some(PreparedPush::by_attic(user, origin, dir.path())),
+        processes: ServerProcesses::Rival { daemon, _dir: dir },
     }
 }
 
-fn harmonia(link: &Link, origin: &Origin) -> Server {
+fn harmonia(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
     let dir = temp_dir();
-    let store = origin.store.physical("/nix/store");
+    let store = origin.store.physical_path("/nix/store");
     let secret = origin.key.secret_file();
     let config =
         format!("bind = '{RIVAL}'\nreal_nix_store = {store:?}\nsign_key_paths = [{secret:?}]");
-    let mut command = link.near().command(named(HARMONIA));
+    let mut command = link.near().command(program_from_env(HARMONIA));
     command.env("CONFIG_FILE", CONFIG).env("RUST_LOG", "warn");
     let daemon = start_rival(link, &mut command, dir.path(), &config);
-    Server {
+    RunningCacheServer {
         address: RIVAL,
         prefix: "",
         key: origin.key.public.clone(),
         push: None,
-        processes: Processes::Rival { daemon, _dir: dir },
+        processes: ServerProcesses::Rival { daemon, _dir: dir },
     }
 }
 
-fn start_rival(link: &Link, command: &mut Command, dir: &Path, config: &str) -> Daemon {
+fn start_rival(
+    link: &TwoHostLink,
+    command: &mut Command,
+    dir: &Path,
+    config: &str,
+) -> ServerProcess {
     fs::write(dir.join(CONFIG), config).expect("write a configuration");
-    let daemon = Daemon::start(command.current_dir(dir), &dir.join("log"));
+    let daemon = ServerProcess::start(command.current_dir(dir), &dir.join("log"));
     daemon.wait_for("the server to answer", || {
         link.near().enter(|| Request::get("/").send(RIVAL).ok())
     });
     daemon
 }
 
-fn attic_login(link: &Link, server: SocketAddr, token: &str) -> NixClient {
-    let user = NixClient::host().at(link.near());
+fn attic_login(link: &TwoHostLink, server: SocketAddr, token: &str) -> NixClient {
+    let user = NixClient::host().in_netns(link.near());
     let url = format!("http://{server}");
-    user.run_ok(&named(ATTIC), &["login", "bench", &url, token]);
+    user.run_ok(&program_from_env(ATTIC), &["login", "bench", &url, token]);
     user
 }
 
-fn named(variable: &str) -> String {
+fn program_from_env(variable: &str) -> String {
     env::var(variable).expect("only sides with their programs are started")
 }
 

@@ -7,70 +7,75 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::{PeerState, PeerView};
 use serde_json::Value;
-use testnet::adversary::{self, Mode};
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::adversary::{self, AdversaryMode};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::nix::random_path;
-use testnet::program::{self, Running, eventually, soon, until};
+use testnet::program::{self, RunningProgram, eventually, soon, until};
 use testnet::proxy::FaultProxy;
 use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 use testnet::static_cache::StaticCache;
 use testnet::sys::hash_part;
 
-use crate::cluster::{SPREAD_MAX, realise, spread};
+use crate::cluster::{SPREAD_MAX, push_and_spread, realise};
 use crate::sharing::LONG_DEADLINE;
 use crate::support::narinfo_status;
 use crate::upstream;
 use crate::upstream::long::ranked;
 
 /// A member that misbehaves, on a host of its own. Killed when dropped.
-struct Adversary {
-    mode: Mode,
+struct AdversaryProcess {
+    mode: AdversaryMode,
     id: String,
-    process: Option<Running>,
+    process: Option<RunningProgram>,
 }
 
-impl Adversary {
-    fn seed(mode: Mode) -> u8 {
+impl AdversaryProcess {
+    fn seed(mode: AdversaryMode) -> u8 {
         100 + mode as u8
     }
 
     /// Starts an adversary on a new host, invited by node 0.
-    fn join(cluster: &mut Cluster, mode: Mode) -> Adversary {
-        Adversary::with_seed(cluster, mode, Adversary::seed(mode))
+    fn join(cluster: &mut ProcessCluster, mode: AdversaryMode) -> AdversaryProcess {
+        AdversaryProcess::with_seed(cluster, mode, AdversaryProcess::seed(mode))
     }
 
-    fn with_seed(cluster: &mut Cluster, mode: Mode, seed: u8) -> Adversary {
+    fn with_seed(cluster: &mut ProcessCluster, mode: AdversaryMode, seed: u8) -> AdversaryProcess {
         let ticket = cluster.invite(0, &["--write", "*"]);
         let network = cluster.network();
         let host = network.add_host();
-        let mut command = network.place(host).command(env!("CARGO_BIN_EXE_testnet"));
+        let mut command = network.netns(host).command(env!("CARGO_BIN_EXE_testnet"));
         command.arg("adversary");
-        Adversary::start(command, mode, seed, &ticket)
+        AdversaryProcess::start(command, mode, seed, &ticket)
     }
 
     /// Starts an adversary on loopback.
-    fn beside(cluster: &Cluster, mode: Mode) -> Adversary {
+    fn on_loopback(cluster: &ProcessCluster, mode: AdversaryMode) -> AdversaryProcess {
         let ticket = cluster.invite(0, &["--write", "*"]);
         let mut command = Command::new(env!("CARGO_BIN_EXE_testnet"));
         command.args(["adversary", "--listen", "/ip4/127.0.0.1/tcp/0"]);
-        Adversary::start(command, mode, Adversary::seed(mode), &ticket)
+        AdversaryProcess::start(command, mode, AdversaryProcess::seed(mode), &ticket)
     }
 
-    fn start(mut command: Command, mode: Mode, seed: u8, ticket: &str) -> Adversary {
+    fn start(
+        mut command: Command,
+        mode: AdversaryMode,
+        seed: u8,
+        ticket: &str,
+    ) -> AdversaryProcess {
         command.args([&*mode.name(), "--ticket", ticket]);
         command.args(["--seed", &seed.to_string()]);
-        Adversary {
+        AdversaryProcess {
             mode,
             id: adversary::identity(seed).node_id().to_string(),
             process: Some(program::start(&mut command)),
         }
     }
 
-    fn join_all(cluster: &mut Cluster, modes: &[Mode]) -> Vec<Adversary> {
-        let adversaries: Vec<Adversary> = modes
+    fn join_all(cluster: &mut ProcessCluster, modes: &[AdversaryMode]) -> Vec<AdversaryProcess> {
+        let adversaries: Vec<AdversaryProcess> = modes
             .iter()
-            .map(|mode| Adversary::join(cluster, *mode))
+            .map(|mode| AdversaryProcess::join(cluster, *mode))
             .collect();
         for adversary in &adversaries {
             let met = format!("{:?} to be let in", adversary.mode);
@@ -80,12 +85,12 @@ impl Adversary {
     }
 
     /// A node's view of this adversary.
-    fn seen_by(&self, cluster: &Cluster, node: usize) -> Option<PeerView> {
+    fn seen_by(&self, cluster: &ProcessCluster, node: usize) -> Option<PeerView> {
         cluster.peer(node, &self.id)
     }
 
     /// The reason for which a node banned this adversary, if it did.
-    fn banned_by(&self, cluster: &Cluster, node: usize) -> Option<String> {
+    fn banned_by(&self, cluster: &ProcessCluster, node: usize) -> Option<String> {
         match self.seen_by(cluster, node)?.state {
             PeerState::Banned { reason, .. } => Some(reason),
             PeerState::Connected | PeerState::Away { .. } | PeerState::Left { .. } => None,
@@ -93,7 +98,7 @@ impl Adversary {
     }
 
     /// Asserts that the ban shows in the API and in both output formats of `peers`.
-    fn assert_shown_as_banned(&self, cluster: &Cluster, node: usize) {
+    fn assert_shown_as_banned(&self, cluster: &ProcessCluster, node: usize) {
         let reason = self.banned_by(cluster, node).expect("banned");
         let seen = self.seen_by(cluster, node).expect("seen");
         assert!(seen.strikes >= 1, "{:?}", self.mode);
@@ -109,7 +114,7 @@ impl Adversary {
     }
 }
 
-impl Drop for Adversary {
+impl Drop for AdversaryProcess {
     fn drop(&mut self) {
         if let Some(process) = self.process.take() {
             let outcome = process.kill();
@@ -122,27 +127,27 @@ impl Drop for Adversary {
 
 #[test]
 fn a_lying_nix_store_harms_no_download() {
-    for mode in [Mode::WrongStore, Mode::EmptyStore] {
+    for mode in [AdversaryMode::WrongStore, AdversaryMode::EmptyStore] {
         let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
-        let _adversary = Adversary::join(&mut sharing.nodes, mode);
+        let _adversary = AdversaryProcess::join(&mut sharing.nodes, mode);
         let mut number = 0;
         // The order of sources differs from path to path.
         until("the liar to be used", || {
             number += 1;
             let path = sharing.install(&[0], "tool", &TestRng::new(number).bytes(2 << 20));
             sharing.await_offer(1, 2, &path);
-            sharing.nodes[1].read_whole(&path);
-            mode == Mode::EmptyStore || sharing.status(1).sources == 1
+            sharing.nodes[1].read_complete(&path);
+            mode == AdversaryMode::EmptyStore || sharing.status(1).sources == 1
         });
         assert_eq!(
             sharing.nodes[1].log().contains("sent a wrong NAR"),
-            mode == Mode::WrongStore
+            mode == AdversaryMode::WrongStore
         );
         let bans = sharing.nodes[1]
             .log()
             .matches("exchange: peer banned")
             .count();
-        assert_eq!(bans, usize::from(mode == Mode::WrongStore));
+        assert_eq!(bans, usize::from(mode == AdversaryMode::WrongStore));
     }
 }
 
@@ -153,15 +158,15 @@ fn bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     let upstream = StaticCache::serve("upstream-1");
     let proxy = FaultProxy::clean(upstream.address());
     let config = upstream::config(&[(&proxy, &*upstream.key.public)]);
-    let cluster = Cluster::on_loopback(2, &config).join_all();
-    let adversary = Adversary::beside(&cluster, Mode::WrongPulls);
+    let cluster = ProcessCluster::on_loopback(2, &config).join_all();
+    let adversary = AdversaryProcess::on_loopback(&cluster, AdversaryMode::WrongPulls);
     soon("the liar to be met", || adversary.seen_by(&cluster, 1));
     // Find a path for which the adversary ranks first.
     let nodes = [cluster[0].id(), cluster[1].id(), adversary.id.clone()];
     let mut paths =
         (0..).map(|number| random_path(&format!("adversary-upstream-{number}"), 3 << 20));
-    let is_asked = |path: &String| ranked(&nodes, path)[0] == 2;
-    let path = paths.find(is_asked).expect("there are many");
+    let is_queried = |path: &String| ranked(&nodes, path)[0] == 2;
+    let path = paths.find(is_queried).expect("there are many");
     upstream.add(&[&path], "xz");
     let nix = upstream::nix(&cluster[1], &[&upstream]);
     let url = cluster[1].url("main");
@@ -178,16 +183,16 @@ fn bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
 /// lengths, an endless chunk, garbage frames, a fake manifest, "not found", or nothing.
 #[test]
 fn bytes_of_lying_members_reach_no_client() {
-    let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
+    let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
     let liars = [
-        Mode::WrongBytes,
-        Mode::WrongLengths,
-        Mode::Endless,
-        Mode::GarbageFrames,
-        Mode::WrongManifest,
+        AdversaryMode::WrongBytes,
+        AdversaryMode::WrongLengths,
+        AdversaryMode::Endless,
+        AdversaryMode::GarbageFrames,
+        AdversaryMode::WrongManifest,
     ];
-    let useless = [Mode::NotFound, Mode::Silent];
-    let adversaries = Adversary::join_all(&mut cluster, &[&liars[..], &useless].concat());
+    let useless = [AdversaryMode::NotFound, AdversaryMode::Silent];
+    let adversaries = AdversaryProcess::join_all(&mut cluster, &[&liars[..], &useless].concat());
     for adversary in &adversaries {
         let met = format!("{:?} to be met", adversary.mode);
         soon(&met, || adversary.seen_by(&cluster, 1));
@@ -197,7 +202,7 @@ fn bytes_of_lying_members_reach_no_client() {
     while caught.len() < liars.len() {
         rounds += 1;
         assert!(rounds <= ROUNDS_MAX, "caught only {caught:#?}");
-        let path = spread(
+        let path = push_and_spread(
             &cluster,
             0,
             &[1],
@@ -230,29 +235,29 @@ fn bytes_of_lying_members_reach_no_client() {
     assert!(cluster[1].cluster_metric("banned") >= 5.0);
     assert_eq!(cluster[1].cluster_metric("flights_failed"), 0.0);
     cluster[1].run_ok(&["status"]).prints("banned");
-    cluster.wait_among(&[0, 1]);
+    cluster.wait_connected_among(&[0, 1]);
 }
 
 /// Two members claim a NAR, are asked for its manifest before the real holder, and never answer.
 #[test]
 fn members_that_withhold_a_manifest_hide_no_holder() {
-    let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
+    let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
     // The lowest ids are asked first.
     let mut seeds: Vec<u8> = (0..=u8::MAX).collect();
     seeds.sort_by_cached_key(|seed| adversary::identity(*seed).node_id());
-    let adversaries =
-        [0, 1].map(|at| Adversary::with_seed(&mut cluster, Mode::NoManifest, seeds[at]));
+    let adversaries = [0, 1]
+        .map(|at| AdversaryProcess::with_seed(&mut cluster, AdversaryMode::NoManifest, seeds[at]));
     for adversary in &adversaries {
         soon("an adversary to be met", || adversary.seen_by(&cluster, 1));
     }
-    let path = spread(&cluster, 0, &[1], "adversary-no-manifest", 1 << 20);
+    let path = push_and_spread(&cluster, 0, &[1], "adversary-no-manifest", 1 << 20);
     let report = format!("caches/main/paths/{}", hash_part(&path));
     until("all three to claim the NAR", || {
         // A 404 until the path's record arrives.
         let report = serde_json::from_str::<Value>(&cluster[1].api(&report, None).text());
         report.expect("JSON")["holders"][2].is_string()
     });
-    cluster[1].read_whole(&path);
+    cluster[1].read_complete(&path);
     assert_eq!(cluster[1].cluster_metric("flights_failed"), 0.0);
 }
 
@@ -260,18 +265,22 @@ fn members_that_withhold_a_manifest_hide_no_holder() {
 /// no visible effect. Forgers are banned.
 #[test]
 fn forged_records_change_nothing_and_are_seen() {
-    let mut cluster = Cluster::joined(2);
-    let before = spread(&cluster, 0, &[0, 1], "adversary-forgers-before", 2 << 20);
+    let mut cluster = ProcessCluster::joined(2);
+    let before = push_and_spread(&cluster, 0, &[0, 1], "adversary-forgers-before", 2 << 20);
     let forgers = [
-        Mode::GarbageGossip,
-        Mode::ForgedGossip,
-        Mode::StrangerGossip,
-        Mode::GarbageSync,
-        Mode::OversizedSync,
+        AdversaryMode::GarbageGossip,
+        AdversaryMode::ForgedGossip,
+        AdversaryMode::StrangerGossip,
+        AdversaryMode::GarbageSync,
+        AdversaryMode::OversizedSync,
     ];
     // These records could be sent in good faith, or harm only their sender.
-    let others = [Mode::Rollback, Mode::ForgedPath, Mode::ReplaySync];
-    let adversaries = Adversary::join_all(&mut cluster, &[&forgers[..], &others].concat());
+    let others = [
+        AdversaryMode::Rollback,
+        AdversaryMode::ForgedPath,
+        AdversaryMode::ReplaySync,
+    ];
+    let adversaries = AdversaryProcess::join_all(&mut cluster, &[&forgers[..], &others].concat());
     for adversary in &adversaries {
         let mode = adversary.mode;
         if forgers.contains(&mode) {
@@ -283,7 +292,7 @@ fn forged_records_change_nothing_and_are_seen() {
             let by = (0..2).find(|node| adversary.banned_by(&cluster, *node).is_some());
             adversary.assert_shown_as_banned(&cluster, by.expect("just seen"));
         }
-        if mode == Mode::Rollback {
+        if mode == AdversaryMode::Rollback {
             for node in 0..2 {
                 // The adversaries together keep both nodes busy.
                 eventually("a second log to be noticed", SPREAD_MAX * 2, || {
@@ -307,21 +316,21 @@ fn forged_records_change_nothing_and_are_seen() {
     assert!(rejected >= 3.0, "{rejected}");
 
     // The cluster still works normally.
-    let after = spread(&cluster, 1, &[0, 1], "adversary-forgers-after", 2 << 20);
+    let after = push_and_spread(&cluster, 1, &[0, 1], "adversary-forgers-after", 2 << 20);
     for node in 0..2 {
         realise(&cluster, node, &[&before, &after]);
     }
-    cluster.wait_among(&[0, 1]);
+    cluster.wait_connected_among(&[0, 1]);
 }
 
 /// Floods of gossip, requests, streams and partial frames only slow clients down a little.
 #[test]
 fn floods_are_cut_off_and_localhost_is_served() {
-    let mut cluster = Cluster::joined(2);
-    let known = spread(&cluster, 0, &[0, 1], "adversary-floods-known", 2 << 20);
+    let mut cluster = ProcessCluster::joined(2);
+    let known = push_and_spread(&cluster, 0, &[0, 1], "adversary-floods-known", 2 << 20);
     let quiet = latencies(&cluster, &known);
     // Start this flood first: on a small machine the others would starve it of CPU.
-    let _gossiper = Adversary::join_all(&mut cluster, &[Mode::FloodGossip]);
+    let _gossiper = AdversaryProcess::join_all(&mut cluster, &[AdversaryMode::FloodGossip]);
     until("a flood of gossip", || {
         // A node that cannot keep up drops most messages.
         let counts = ["gossip_received", "gossip_limited", "gossip_dropped"];
@@ -331,9 +340,15 @@ fn floods_are_cut_off_and_localhost_is_served() {
             .sum();
         arrived > FLOOD_MIN
     });
-    let modes = [Mode::FloodRequests, Mode::Streams, Mode::SlowLoris];
-    let adversaries = Adversary::join_all(&mut cluster, &modes);
-    let streams = { &adversaries }.iter().find(|v| v.mode == Mode::Streams);
+    let modes = [
+        AdversaryMode::FloodRequests,
+        AdversaryMode::Streams,
+        AdversaryMode::SlowLoris,
+    ];
+    let adversaries = AdversaryProcess::join_all(&mut cluster, &modes);
+    let streams = { &adversaries }
+        .iter()
+        .find(|v| v.mode == AdversaryMode::Streams);
     let streams = streams.expect("started");
     soon("the one with the streams to be kept out", || {
         streams.banned_by(&cluster, 0)
@@ -347,21 +362,24 @@ fn floods_are_cut_off_and_localhost_is_served() {
     let counts = counts.map(|name| (name, cluster[0].cluster_metric(name)));
     println!("=> narinfo p50, p99 in ms: quiet {quiet:?}, flooded {flooded:?}; {counts:?}");
     // Honest peers still receive records and data.
-    let fresh = spread(&cluster, 0, &[1], "adversary-floods-fresh", 6 << 20);
+    let fresh = push_and_spread(&cluster, 0, &[1], "adversary-floods-fresh", 6 << 20);
     realise(&cluster, 1, &[&known, &fresh]);
     assert_eq!(cluster[0].cluster_metric("network_restarts"), 0.0);
-    for adversary in adversaries.iter().filter(|v| v.mode == Mode::SlowLoris) {
+    for adversary in adversaries
+        .iter()
+        .filter(|v| v.mode == AdversaryMode::SlowLoris)
+    {
         assert_eq!(adversary.banned_by(&cluster, 0), None, "slow is no crime");
     }
-    cluster.wait_among(&[0, 1]);
+    cluster.wait_connected_among(&[0, 1]);
 }
 
 /// A member that publishes valid records endlessly is cut off at its log limit, without affecting
 /// others.
 #[test]
 fn a_member_that_publishes_endlessly_fills_no_disk() {
-    let mut cluster = Cluster::joined_with_config(2, "[mesh]\nlog-max = \"2 MiB\"\n");
-    let adversaries = Adversary::join_all(&mut cluster, &[Mode::Chatter]);
+    let mut cluster = ProcessCluster::joined_with_config(2, "[mesh]\nlog-max = \"2 MiB\"\n");
+    let adversaries = AdversaryProcess::join_all(&mut cluster, &[AdversaryMode::Chatter]);
     for node in [0, 1] {
         eventually("the log to be too long", CHATTER_MAX, || {
             let seen = adversaries[0].seen_by(&cluster, node)?;
@@ -373,19 +391,19 @@ fn a_member_that_publishes_endlessly_fills_no_disk() {
         let peers = cluster[node].run(&["peers"]);
         peers.succeeds().prints("more than is kept");
     }
-    let fresh = spread(&cluster, 0, &[1], "adversary-chatter", 2 << 20);
+    let fresh = push_and_spread(&cluster, 0, &[1], "adversary-chatter", 2 << 20);
     realise(&cluster, 1, &[&fresh]);
     let kept = cluster[0].cluster_metric("log_size_bytes");
     assert!(kept < f64::from(9 << 18), "{kept} bytes");
 }
 
 /// Median and 99th percentile of how long node 0 takes to answer for a path it has.
-fn latencies(cluster: &Cluster, path: &str) -> (f64, f64) {
+fn latencies(cluster: &ProcessCluster, path: &str) -> (f64, f64) {
     let mut taken: Vec<f64> = (0..400)
         .map(|_| {
-            let asked = Instant::now();
+            let started = Instant::now();
             assert_eq!(narinfo_status(&cluster[0], path), 200);
-            asked.elapsed().as_secs_f64() * 1000.0
+            started.elapsed().as_secs_f64() * 1000.0
         })
         .collect();
     taken.sort_by(f64::total_cmp);

@@ -4,15 +4,15 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use attic_node_core::api::CopyShortageCause;
-use testnet::cluster::Cluster;
-use testnet::mount::Disk;
+use testnet::cluster::ProcessCluster;
+use testnet::mount::MountedFileSystem;
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
-use crate::support::{assert_serves, flip_bits, narinfo_status, offer};
+use crate::support::{assert_serves, flip_bits, narinfo_status, try_publish};
 
 mod attachments;
 mod office;
@@ -25,7 +25,7 @@ fn stores(node: &TestNode, cache: &str, path: &str) -> bool {
 }
 
 #[track_caller]
-fn wait_copies(cluster: &Cluster, nodes: &[usize], path: &str, count: usize) {
+fn wait_copies(cluster: &ProcessCluster, nodes: &[usize], path: &str, count: usize) {
     until(&format!("{count} of {nodes:?} to store {path}"), || {
         let storing = nodes
             .iter()
@@ -34,7 +34,7 @@ fn wait_copies(cluster: &Cluster, nodes: &[usize], path: &str, count: usize) {
     });
 }
 
-fn with_cap(cluster: &mut Cluster, node: usize, mebibytes: u64) {
+fn with_cap(cluster: &mut ProcessCluster, node: usize, mebibytes: u64) {
     let store = format!("[store]\nsize-cap = \"{mebibytes} MiB\"\npack-size = \"1 MiB\"\n");
     cluster[node].configure(&store);
     cluster[node].stop();
@@ -43,10 +43,10 @@ fn with_cap(cluster: &mut Cluster, node: usize, mebibytes: u64) {
 
 #[test]
 fn a_path_whose_contents_were_seen_before_gets_its_copy() {
-    let cluster = Cluster::on_loopback(2, "").join_all();
+    let cluster = ProcessCluster::on_loopback(2, "").join_all();
     let mut seed = TestRng::for_test("copies-again");
-    let again = Upload::random(&mut seed, "again", 10_000);
-    let promoted = Upload::random(&mut seed, "promoted", 10_000);
+    let again = SyntheticUpload::random(&mut seed, "again", 10_000);
+    let promoted = SyntheticUpload::random(&mut seed, "promoted", 10_000);
     cluster[0].run_ok(&["cache", "create", "staging"]);
     cluster[0].publish("main", &again);
     cluster[0].publish("staging", &promoted);
@@ -70,8 +70,9 @@ fn a_path_whose_contents_were_seen_before_gets_its_copy() {
 
 #[test]
 fn any_holder_makes_up_for_a_pusher_that_is_revoked() {
-    let mut cluster = Cluster::on_loopback(3, "").join_all();
-    let uploads = Upload::many(&mut TestRng::for_test("copies-revoked"), "path", 6, 10_000);
+    let mut cluster = ProcessCluster::on_loopback(3, "").join_all();
+    let uploads =
+        SyntheticUpload::many(&mut TestRng::for_test("copies-revoked"), "path", 6, 10_000);
     for upload in &uploads {
         cluster[2].publish("main", upload);
         wait_copies(&cluster, &[0, 1], &upload.path(), 1);
@@ -86,8 +87,8 @@ fn any_holder_makes_up_for_a_pusher_that_is_revoked() {
 
 #[test]
 fn a_copy_that_verify_finds_damaged_is_made_again() {
-    let mut cluster = Cluster::on_loopback(2, "").join_all();
-    let upload = Upload::random(&mut TestRng::for_test("copies-damaged"), "path", 1 << 20);
+    let mut cluster = ProcessCluster::on_loopback(2, "").join_all();
+    let upload = SyntheticUpload::random(&mut TestRng::for_test("copies-damaged"), "path", 1 << 20);
     cluster[0].publish("main", &upload);
     until("the promise", || {
         cluster[1].cluster_metric("promised_paths") == 1.0
@@ -110,14 +111,16 @@ fn a_copy_that_verify_finds_damaged_is_made_again() {
 
 #[test]
 fn full_members_say_how_many_paths_have_one_copy_and_why() {
-    let mut cluster = Cluster::on_loopback(2, "");
+    let mut cluster = ProcessCluster::on_loopback(2, "");
     for node in [0, 1] {
         with_cap(&mut cluster, node, 24);
     }
     let cluster = cluster.join_all();
-    let uploads = Upload::many(&mut TestRng::for_test("copies-full"), "path", 22, 1 << 20);
+    let uploads = SyntheticUpload::many(&mut TestRng::for_test("copies-full"), "path", 22, 1 << 20);
     for (number, upload) in uploads.iter().enumerate() {
-        until("room for the path", || offer(&cluster[number % 2], upload));
+        until("room for the path", || {
+            try_publish(&cluster[number % 2], upload)
+        });
     }
     until("the reason", || {
         let status = cluster[0].status().cluster.unwrap();
@@ -133,11 +136,11 @@ fn full_members_say_how_many_paths_have_one_copy_and_why() {
 }
 
 #[test]
-fn promises_make_room_for_a_large_push() {
-    let mut cluster = Cluster::on_loopback(2, "");
+fn handovers_free_space_for_a_large_push() {
+    let mut cluster = ProcessCluster::on_loopback(2, "");
     with_cap(&mut cluster, 1, 32);
     let cluster = cluster.join_all();
-    let uploads = Upload::many(&mut TestRng::for_test("copies-room"), "path", 20, 1 << 20);
+    let uploads = SyntheticUpload::many(&mut TestRng::for_test("copies-room"), "path", 20, 1 << 20);
     for upload in &uploads {
         cluster[0].publish("main", upload);
     }
@@ -153,14 +156,17 @@ fn promises_make_room_for_a_large_push() {
 }
 
 #[test]
-fn leave_counts_the_paths_that_nobody_has_room_for() {
-    let mut cluster = Cluster::on_loopback(2, "");
+fn leave_counts_the_paths_that_nobody_has_capacity_for() {
+    let mut cluster = ProcessCluster::on_loopback(2, "");
     with_cap(&mut cluster, 0, 16);
     let cluster = cluster.join_all();
     let mut seed = TestRng::for_test("copies-leave");
-    let small = Upload::random(&mut seed, "small", 10_000);
+    let small = SyntheticUpload::random(&mut seed, "small", 10_000);
     cluster[1].publish("main", &small);
-    cluster[1].publish("main", &Upload::random(&mut seed, "large", 20 << 20));
+    cluster[1].publish(
+        "main",
+        &SyntheticUpload::random(&mut seed, "large", 20 << 20),
+    );
 
     let left = cluster[1].cli().json(&["leave", "--no-confirm"]);
     assert_eq!(left["only_here"], 1);
@@ -169,9 +175,9 @@ fn leave_counts_the_paths_that_nobody_has_room_for() {
 
 #[test]
 fn a_member_that_rejoins_after_the_logs_were_shortened_restores_no_removed_path() {
-    let cluster = Cluster::on_loopback(2, "").join_all();
+    let cluster = ProcessCluster::on_loopback(2, "").join_all();
     let mut seed = TestRng::for_test("copies-rejoin");
-    let removed = Upload::random(&mut seed, "removed", 1000);
+    let removed = SyntheticUpload::random(&mut seed, "removed", 1000);
     cluster[0].publish("main", &removed);
     wait_copies(&cluster, &[1], &removed.path(), 1);
     cluster[1].run_ok(&["leave", "--no-confirm"]);
@@ -199,14 +205,14 @@ fn a_member_that_rejoins_after_the_logs_were_shortened_restores_no_removed_path(
 /// Regression: `rm` reported success, and the paths were back after a restart.
 #[test]
 fn rm_fails_while_the_log_cannot_be_written() {
-    let mut node = TestNode::founding(ISOLATED);
-    let uploads = Upload::many(&mut TestRng::for_test("copies-unlogged"), "path", 250, 10);
+    let mut node = TestNode::start_founder(ISOLATED);
+    let uploads = SyntheticUpload::many(&mut TestRng::for_test("copies-unlogged"), "path", 250, 10);
     for upload in &uploads {
         node.publish("main", upload);
     }
     until("the log to have the paths", || node.view().paths == 250);
     node.stop();
-    let disk = Disk::tmpfs(4 << 20);
+    let disk = MountedFileSystem::tmpfs(4 << 20);
     let logs = node.data_dir().join("cluster/log");
     let moved = disk.path().join("log");
     fs::create_dir(&moved).unwrap();
@@ -220,7 +226,7 @@ fn rm_fails_while_the_log_cannot_be_written() {
     let filler = disk.path().join("filler");
     fs::write(&filler, vec![1; 4 << 20]).unwrap_err();
 
-    let paths: Vec<String> = uploads.iter().map(Upload::path).collect();
+    let paths: Vec<String> = uploads.iter().map(SyntheticUpload::path).collect();
     let mut rm = vec!["rm", "main"];
     rm.extend(paths.iter().map(String::as_str));
     node.run(&rm).fails().prints("has not taken the change");
@@ -235,8 +241,8 @@ fn rm_fails_while_the_log_cannot_be_written() {
 
 #[test]
 fn a_member_whose_cap_is_lowered_hands_paths_over_and_shrinks() {
-    let mut cluster = Cluster::on_loopback(2, "").join_all();
-    let uploads = Upload::many(
+    let mut cluster = ProcessCluster::on_loopback(2, "").join_all();
+    let uploads = SyntheticUpload::many(
         &mut TestRng::for_test("copies-lowered"),
         "path",
         20,

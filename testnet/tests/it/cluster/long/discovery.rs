@@ -6,18 +6,20 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerState;
-use testnet::cluster::{Cluster, Family, Network};
+use testnet::cluster::{IpFamily, ProcessCluster, SwitchedNetwork};
 use testnet::nix::random_path;
 use testnet::program::{eventually, soon, until};
 
-use crate::cluster::{LASTING, SPREAD_MAX, all_answer, all_keep_answering, spread};
+use crate::cluster::{
+    LASTING, SPREAD_MAX, assert_all_keep_returning, push_and_spread, wait_all_return,
+};
 use crate::support::narinfo_status;
 
 /// A cluster of three in which nodes 1 and 2 have met only node 0, which is down.
-fn introduced_by_a_dead_node(family: Option<Family>, config: &str) -> Cluster {
-    let mut cluster = Cluster::with_config(3, config);
+fn introduced_by_a_dead_node(family: Option<IpFamily>, config: &str) -> ProcessCluster {
+    let mut cluster = ProcessCluster::with_config(3, config);
     if let Some(gone) = family {
-        (0..3).for_each(|host| cluster.network().take_addresses(host, gone));
+        (0..3).for_each(|host| cluster.network().remove_addresses(host, gone));
     }
     // Nodes look at their addresses when they start.
     for node in 0..3 {
@@ -39,24 +41,24 @@ fn introduced_by_a_dead_node(family: Option<Family>, config: &str) -> Cluster {
 }
 
 /// The address at which `node` is connected to `other`; empty if not connected.
-fn address_of(cluster: &Cluster, node: usize, other: usize) -> String {
+fn address_of(cluster: &ProcessCluster, node: usize, other: usize) -> String {
     let other = cluster.peer(node, &cluster[other].id());
     let other = other.filter(|peer| peer.state == PeerState::Connected);
     other.and_then(|peer| peer.address).unwrap_or_default()
 }
 
 /// Whether a host takes part in mDNS.
-fn listens_to_mdns(cluster: &Cluster, node: usize) -> bool {
+fn listens_to_mdns(cluster: &ProcessCluster, node: usize) -> bool {
     let groups = || {
         let four = fs::read_to_string("/proc/thread-self/net/igmp").unwrap_or_default();
         four.contains("FB0000E0")
     };
-    cluster[node].place().enter(groups)
+    cluster[node].netns().enter(groups)
 }
 
 #[test]
 fn nodes_find_each_other_by_mdns_over_ipv4() {
-    let cluster = introduced_by_a_dead_node(Some(Family::Six), "");
+    let cluster = introduced_by_a_dead_node(Some(IpFamily::Six), "");
     cluster.wait_connected(&[1, 2]);
     assert!(listens_to_mdns(&cluster, 1));
     assert!(address_of(&cluster, 1, 2).starts_with("/ip4/10.77.0."));
@@ -64,7 +66,7 @@ fn nodes_find_each_other_by_mdns_over_ipv4() {
 
 #[test]
 fn nodes_find_each_other_by_mdns_over_ipv6() {
-    let cluster = introduced_by_a_dead_node(Some(Family::Four), "");
+    let cluster = introduced_by_a_dead_node(Some(IpFamily::Four), "");
     cluster.wait_connected(&[1, 2]);
     assert!(address_of(&cluster, 1, 2).starts_with("/ip6/"));
 }
@@ -72,7 +74,7 @@ fn nodes_find_each_other_by_mdns_over_ipv6() {
 /// An offline peer keeps its last known name.
 #[test]
 fn peer_names_survive_disconnect_and_restart() {
-    let mut cluster = Cluster::with_config(2, "[mesh]\nname = \"desk 4\"\n").join_all();
+    let mut cluster = ProcessCluster::with_config(2, "[mesh]\nname = \"desk 4\"\n").join_all();
     let id = cluster[1].id();
     let names_file = cluster[0].data_dir().join("cluster/names");
     until("the name to be written down", || {
@@ -128,7 +130,8 @@ fn static_peers_are_connected_and_remembered() {
 /// Without mDNS, nodes discover each other through a common peer, which may then go down.
 #[test]
 fn members_exchange_addresses() {
-    let mut cluster = Cluster::with_config(4, "[mesh]\nmdns = false\nrelay-client = false\n");
+    let mut cluster =
+        ProcessCluster::with_config(4, "[mesh]\nmdns = false\nrelay-client = false\n");
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "3"]);
     for node in [1, 2, 3] {
         cluster.join(node, &ticket).succeeds();
@@ -137,7 +140,7 @@ fn members_exchange_addresses() {
     cluster.wait_writable(1, "main");
     cluster[0].kill();
     cluster.wait_connected(&[1, 2, 3]);
-    spread(&cluster, 1, &[2, 3], "discovery-exchanged", 20_000);
+    push_and_spread(&cluster, 1, &[2, 3], "discovery-exchanged", 20_000);
 }
 
 /// Without mDNS, a ticket works even if its first address is unreachable. The working address is
@@ -145,7 +148,7 @@ fn members_exchange_addresses() {
 #[test]
 fn the_addresses_in_a_ticket_are_enough() {
     let nowhere = "announce = [\"/ip4/10.77.0.250/tcp/7746\"]";
-    let mut cluster = Cluster::with_config(2, &format!("[mesh]\nmdns = false\n{nowhere}\n"));
+    let mut cluster = ProcessCluster::with_config(2, &format!("[mesh]\nmdns = false\n{nowhere}\n"));
     cluster.admit(1, &["--write", "*"]);
     cluster.wait_connected(&[0, 1]);
     cluster[1].crash_and_restart();
@@ -157,14 +160,14 @@ fn the_addresses_in_a_ticket_are_enough() {
 #[test]
 fn strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
     // Hosts 0 and 1 make one cluster, 2 and 3 the other.
-    let mut cluster = Cluster::on_network(Network::new(), 4, "");
+    let mut cluster = ProcessCluster::on_network(SwitchedNetwork::new(), 4, "");
     for (founder, member) in [(0, 1), (2, 3)] {
         let ticket = cluster.invite(founder, &["--write", "*"]);
         cluster.join(member, &ticket).succeeds();
     }
     cluster.wait_connected(&[0, 1]);
     cluster.wait_connected(&[2, 3]);
-    let secret = spread(&cluster, 0, &[1], "discovery-secret", 20_000);
+    let secret = push_and_spread(&cluster, 0, &[1], "discovery-secret", 20_000);
     let start = Instant::now();
     while start.elapsed() < LASTING {
         for (node, other) in [(0, 1), (1, 0), (2, 3), (3, 2)] {
@@ -183,7 +186,7 @@ fn strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
         b"GET / HTTP/1.1\r\n\r\n",
         b"",
     ] {
-        let received = cluster[2].place().enter(|| {
+        let received = cluster[2].netns().enter(|| {
             let mut stream = TcpStream::connect_timeout(&address, SPREAD_MAX).expect("connect");
             stream.set_read_timeout(Some(SPREAD_MAX)).expect("set");
             stream.write_all(words).expect("write");
@@ -199,8 +202,8 @@ fn strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
 /// A node of another cluster dials a member directly.
 #[test]
 fn a_stranger_is_refused_and_given_nothing() {
-    let mut cluster = Cluster::joined(2);
-    let pushed = spread(&cluster, 0, &[0, 1], "discovery-stranger", 1 << 20);
+    let mut cluster = ProcessCluster::joined(2);
+    let pushed = push_and_spread(&cluster, 0, &[0, 1], "discovery-stranger", 1 << 20);
 
     let stranger = cluster.add();
     cluster[stranger].run_ok(&["cluster", "init", "--name", "elsewhere"]);
@@ -214,7 +217,7 @@ fn a_stranger_is_refused_and_given_nothing() {
         let refused = cluster[0].metric("attic_node_mesh_inbound_failed");
         refused.filter(|refused| *refused > 0.0)
     });
-    all_keep_answering(&cluster, &[stranger], &pushed, 404);
+    assert_all_keep_returning(&cluster, &[stranger], &pushed, 404);
     assert!(cluster.connected(stranger).is_empty());
     cluster.wait_connected(&[0, 1]);
     assert_eq!(narinfo_status(&cluster[1], &pushed), 200);
@@ -223,7 +226,7 @@ fn a_stranger_is_refused_and_given_nothing() {
 /// A node that gets other addresses is found there.
 #[test]
 fn a_node_is_found_at_its_new_address() {
-    let mut cluster = Cluster::joined_with_config(3, "[mesh]\nrelay-client = false");
+    let mut cluster = ProcessCluster::joined_with_config(3, "[mesh]\nrelay-client = false");
     cluster.network().move_host(1);
     eventually("the others to see the new address", NOTICED_MAX, || {
         let moved = [0, 2].into_iter().all(|node| {
@@ -233,13 +236,13 @@ fn a_node_is_found_at_its_new_address() {
         moved.then_some(())
     });
     cluster.wait_connected(&[0, 1, 2]);
-    spread(&cluster, 1, &[0, 2], "discovery-moved", 20_000);
+    push_and_spread(&cluster, 1, &[0, 2], "discovery-moved", 20_000);
 }
 
 /// Like a suspended laptop: peers drop the node and reconnect when it wakes.
 #[test]
 fn a_node_that_slept_for_long_comes_back_by_itself() {
-    let cluster = Cluster::joined(3);
+    let cluster = ProcessCluster::joined(3);
     cluster[2].freeze();
     eventually("the sleeping node to be dropped", NOTICED_MAX, || {
         let a = cluster.connected(0);
@@ -250,13 +253,13 @@ fn a_node_that_slept_for_long_comes_back_by_itself() {
     cluster[0].push(&[&missed]).succeeds();
     cluster[2].thaw();
     cluster.wait_connected(&[0, 1, 2]);
-    all_answer(&cluster, &[2], &missed, 200);
+    wait_all_return(&cluster, &[2], &missed, 200);
 }
 
 /// Dials to a dead node back off, and the node reconnects when it returns.
 #[test]
 fn dials_to_a_dead_node_back_off() {
-    let mut cluster = Cluster::joined(2);
+    let mut cluster = ProcessCluster::joined(2);
     cluster[1].kill();
     let alone = || cluster.connected(0).is_empty();
     eventually("node 0 to notice", NOTICED_MAX, || alone().then_some(()));
@@ -274,7 +277,7 @@ fn dials_to_a_dead_node_back_off() {
 
 #[test]
 fn the_addresses_of_former_members_are_forgotten() {
-    let mut cluster = Cluster::joined(3);
+    let mut cluster = ProcessCluster::joined(3);
     let file = cluster[0].data_dir().join("cluster/peers");
     let remembered = || {
         fs::read_to_string(&file)

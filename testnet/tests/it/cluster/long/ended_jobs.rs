@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::json;
-use testnet::netns::Netns;
+use testnet::netns::NetnsHandle;
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
@@ -19,7 +19,7 @@ fn a_newcomer_gets_the_paths_of_a_forgotten_job_but_not_its_log() {
         ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let start = || TestNode::on_host(Netns::machine(), ISOLATED, &env);
+    let start = || TestNode::on_host(NetnsHandle::machine(), ISOLATED, &env);
     let mut admin = start();
     let ticket = admin.run_ok(&["invite", "--write", "*", "--open"]).stdout;
     admin.run_ok(&["cache", "create", "team", "--private"]);
@@ -68,7 +68,7 @@ fn a_newcomer_gets_the_paths_of_a_forgotten_job_but_not_its_log() {
         until("the private path to be listed", || {
             node.run(&["ls", "team"]).stdout.contains("-private")
         });
-        assert!(!node.read_whole(&public).is_empty());
+        assert!(!node.read_complete(&public).is_empty());
         assert_eq!(node.narinfo("main", &removed).status, 404);
         assert!(!node.data_dir().join(&log).exists());
     }

@@ -4,13 +4,13 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::sharing::SharingStatus;
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::static_cache::StaticCache;
 use testnet::sys::in_parallel;
 
-use crate::cluster::{moved, realise};
+use crate::cluster::{chunk_traffic, realise};
 use crate::support::chroot_store_with;
 
 #[test]
@@ -25,7 +25,7 @@ fn a_closure_crosses_the_line_once_for_all_that_fetch_it_at_once_or_later() {
 
     in_parallel(1..5, |node| realise(&cluster, node, &paths));
     realise(&cluster, 5, &paths);
-    let crossings = moved(&cluster, 0).0 as f64 / (PATHS * PATH_LEN) as f64;
+    let crossings = chunk_traffic(&cluster, 0).0 as f64 / (PATHS * PATH_LEN) as f64;
     assert!(crossings <= 1.5, "{crossings}");
 }
 
@@ -34,7 +34,7 @@ fn a_quick_upstream_outruns_a_far_holder_which_remains_the_fallback() {
     let mut cluster = with_far_holder(2);
     let paths = ["far-bypassed", "far-fallback"].map(|name| random_path(name, 16 << 20));
     let upstream = cluster[1]
-        .place()
+        .netns()
         .enter(|| StaticCache::serve("upstream-1"));
     upstream.add(&[&paths[0], &paths[1]], "none");
     fs::remove_file(upstream.nar_file(&paths[1])).unwrap();
@@ -43,12 +43,12 @@ fn a_quick_upstream_outruns_a_far_holder_which_remains_the_fallback() {
         store.sign(path, &upstream.key);
     }
     let keys = format!("public-keys = [{:?}]", upstream.key.public);
-    let owner = format!("share = true\nroot = {:?}", store.physical("/"));
+    let sharer_config = format!("share = true\nroot = {:?}", store.physical_path("/"));
     let reader = format!(
         "[[upstream]]\nurl = \"http://{}\"\n{keys}",
         upstream.address()
     );
-    for (node, config) in [owner, reader].iter().enumerate() {
+    for (node, config) in [sharer_config, reader].iter().enumerate() {
         cluster[node].stop();
         cluster[node].configure(&format!(
             "{ONE_COPY}mdns = false\n[nix-store]\n{keys}\n{config}\n"
@@ -59,23 +59,23 @@ fn a_quick_upstream_outruns_a_far_holder_which_remains_the_fallback() {
     let sharing = |node: usize| cluster[node].api_get::<SharingStatus>("nix-store");
     until("the offer", || sharing(1).sources == 1);
 
-    cluster[1].read_whole(&paths[0]);
+    cluster[1].read_complete(&paths[0]);
     assert!(sharing(0).served_bytes < 8 << 20);
-    cluster[1].read_whole(&paths[1]);
+    cluster[1].read_complete(&paths[1]);
 }
 
 #[test]
 fn a_miss_does_not_wait_for_a_far_member_but_finds_what_was_just_pushed_there() {
     let mut cluster =
-        Cluster::with_config(2, &format!("{ONE_COPY}mdns = false\ndeadline = '20s'\n"));
+        ProcessCluster::with_config(2, &format!("{ONE_COPY}mdns = false\ndeadline = '20s'\n"));
     let round_trip = Duration::from_millis(400);
     cluster.network().delay(0, round_trip, 0);
     let cluster = cluster.join_all();
     let path = random_path("just-pushed", 100);
     until("a prompt miss", || {
-        let asked_at = Instant::now();
+        let started = Instant::now();
         assert_eq!(cluster[1].narinfo("main", &path).status, 404);
-        asked_at.elapsed() < round_trip / 2
+        started.elapsed() < round_trip / 2
     });
     cluster[0].push(&[&path]).succeeds();
     assert_eq!(cluster[1].narinfo("main", &path).status, 200);
@@ -84,7 +84,7 @@ fn a_miss_does_not_wait_for_a_far_member_but_finds_what_was_just_pushed_there() 
 #[test]
 fn a_push_is_found_at_a_member_that_takes_over_half_of_the_deadline() {
     let mut cluster =
-        Cluster::with_config(2, &format!("{ONE_COPY}mdns = false\ndeadline = '1900ms'\n"));
+        ProcessCluster::with_config(2, &format!("{ONE_COPY}mdns = false\ndeadline = '1900ms'\n"));
     let round_trip = Duration::from_secs(1);
     cluster.network().delay(0, round_trip, 0);
     let cluster = cluster.join_all();
@@ -111,15 +111,15 @@ fn an_absent_holder_costs_one_wait_for_all_its_paths() {
     cluster[0].stop();
     until("the holder to be gone", || cluster[1].view().connected == 0);
     let [first, second] = targets.map(|target| {
-        let asked_at = Instant::now();
+        let started = Instant::now();
         assert_eq!(cluster[1].get(&target).status, 404);
-        asked_at.elapsed()
+        started.elapsed()
     });
     assert!(second < first / 2, "{first:?}, then {second:?}");
 }
 
-fn with_far_holder(nodes: usize) -> Cluster {
-    let mut cluster = Cluster::with_config(nodes, ONE_COPY);
+fn with_far_holder(nodes: usize) -> ProcessCluster {
+    let mut cluster = ProcessCluster::with_config(nodes, ONE_COPY);
     // Multicast would cross this line, unlike a real one.
     cluster[0].stop();
     cluster[0].configure(&format!("{ONE_COPY}mdns = false\n"));

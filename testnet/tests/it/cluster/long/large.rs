@@ -1,7 +1,7 @@
 //! Clusters that are too large for a full mesh, under a lowered limit.
 
 use attic_node_core::api::{PeerRoute, PeerState};
-use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
+use testnet::cluster::{HostSite, NatPortMapping, ONE_COPY, ProcessCluster};
 use testnet::nix::random_path;
 use testnet::program::{soon, until};
 
@@ -9,7 +9,7 @@ use crate::cluster::realise;
 use crate::support::narinfo_status;
 
 /// Lets all join, and returns a path of each that all have heard of.
-fn join_and_push(cluster: &Cluster) -> Vec<String> {
+fn join_and_push(cluster: &ProcessCluster) -> Vec<String> {
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "100"]);
     for node in 1..cluster.size() {
         cluster.join(node, &ticket).succeeds();
@@ -29,14 +29,14 @@ fn join_and_push(cluster: &Cluster) -> Vec<String> {
     paths
 }
 
-fn does_not_dial(cluster: &Cluster, node: usize, other: usize) -> bool {
+fn does_not_dial(cluster: &ProcessCluster, node: usize, other: usize) -> bool {
     cluster
         .peer(node, &cluster[other].id())
         .is_some_and(|peer| peer.state == PeerState::not_dialed())
 }
 
 /// Two members, of which the first has no use for the second.
-fn apart(cluster: &Cluster) -> (usize, usize) {
+fn unconnected_pair(cluster: &ProcessCluster) -> (usize, usize) {
     soon("two members to be apart", || {
         (1..cluster.size())
             .flat_map(|node| (1..cluster.size()).map(move |other| (node, other)))
@@ -49,12 +49,12 @@ fn apart(cluster: &Cluster) -> (usize, usize) {
 #[test]
 fn a_holder_is_dialed_when_it_is_needed_and_let_go_afterwards() {
     let mut cluster =
-        Cluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
+        ProcessCluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
     for _ in 0..8 {
         cluster.add();
     }
     let paths = join_and_push(&cluster);
-    let (node, holder) = apart(&cluster);
+    let (node, holder) = unconnected_pair(&cluster);
     until("no member to count as away", || {
         cluster[node].metric("attic_node_members_away") == Some(0.0)
     });
@@ -72,25 +72,25 @@ fn a_holder_is_dialed_when_it_is_needed_and_let_go_afterwards() {
 }
 
 #[test]
-fn quarantine_by_subject_asks_members_that_are_not_connected() {
+fn quarantine_by_subject_queries_members_that_are_not_connected() {
     let mut cluster =
-        Cluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
+        ProcessCluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
     for _ in 0..8 {
         cluster.add();
     }
     join_and_push(&cluster);
-    let (node, _) = apart(&cluster);
+    let (node, _) = unconnected_pair(&cluster);
     // A peer may let this node go just as it is asked.
     until("all members to answer", || {
-        let asked = cluster[node].run(&["quarantine", "main", "--by", "ci"]);
-        asked.status.success()
+        let outcome = cluster[node].run(&["quarantine", "main", "--by", "ci"]);
+        outcome.status.success()
     });
 }
 
 #[test]
 fn a_member_redeems_a_ticket_at_an_administrator_that_is_not_connected() {
     let mut cluster =
-        Cluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
+        ProcessCluster::with_config(0, &format!("{ONE_COPY}mdns = false\n")).with_few_peers();
     for _ in 0..8 {
         cluster.add();
     }
@@ -110,10 +110,10 @@ fn a_member_redeems_a_ticket_at_an_administrator_that_is_not_connected() {
 
 #[test]
 fn a_holder_behind_a_router_is_reached_through_a_hub() {
-    let mut cluster = Cluster::in_sites(ONE_COPY).with_few_peers();
-    cluster.add_at(Site::Public);
+    let mut cluster = ProcessCluster::in_sites(ONE_COPY).with_few_peers();
+    cluster.add_at(HostSite::Public);
     for _ in 0..6 {
-        let home = cluster.sites().add_site(Nat::RandomPorts);
+        let home = cluster.sites().add_site(NatPortMapping::RandomPorts);
         cluster.add_at(home);
     }
     let paths = join_and_push(&cluster);

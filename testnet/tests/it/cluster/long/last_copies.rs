@@ -1,21 +1,21 @@
 //! A path is evicted only if another node is obliged to keep it.
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::served::Served;
-use testnet::upload::Upload;
+use testnet::served::NarReadResult;
+use testnet::upload::SyntheticUpload;
 
-use crate::support::{assert_serves, offer};
+use crate::support::{assert_serves, try_publish};
 
 const CAP: u64 = 24 << 20;
 const LEN: usize = 2 << 20;
 
 /// Nodes of one cluster, the second of which has a small disk.
-fn cluster_with_a_small_disk(nodes: usize, replicas: usize) -> Cluster {
+fn cluster_with_a_small_disk(nodes: usize, replicas: usize) -> ProcessCluster {
     let config = format!("[mesh]\nreplicas = {replicas}\n");
-    let mut cluster = Cluster::on_loopback(nodes, &config);
+    let mut cluster = ProcessCluster::on_loopback(nodes, &config);
     let store = format!("[store]\nsize-cap = \"{CAP} B\"\npack-size = \"1 MiB\"\n");
     cluster[1].configure(&format!("{store}{config}"));
     cluster[1].stop();
@@ -43,13 +43,13 @@ fn evicted(node: &TestNode) -> f64 {
 fn the_last_copy_is_never_evicted() {
     let mut cluster = cluster_with_a_small_disk(2, 1);
     let mut seed = TestRng::for_test("capacity-last-copy");
-    let precious = Upload::random(&mut seed, "precious", LEN);
+    let precious = SyntheticUpload::random(&mut seed, "precious", LEN);
     cluster[1].publish("main", &precious);
-    let others = Upload::many(&mut seed, "other", 16, LEN);
+    let others = SyntheticUpload::many(&mut seed, "other", 16, LEN);
     for other in &others {
         cluster[0].publish("main", other);
         until("the other to know of it", || {
-            cluster[1].read(&other.path()) == Served::Whole(other.nar.clone())
+            cluster[1].read(&other.path()) == NarReadResult::Complete(other.nar.clone())
         });
         // Has it store the copy.
         cluster[1].usage();
@@ -60,9 +60,9 @@ fn the_last_copy_is_never_evicted() {
     cluster[0].kill();
     assert_serves(&cluster[1], &precious);
     // No peer is left to take over copies.
-    let own: Vec<Upload> = (0..16)
-        .map(|number| Upload::random(&mut seed, &format!("own-{number}"), LEN))
-        .take_while(|own| offer(&cluster[1], own))
+    let own: Vec<SyntheticUpload> = (0..16)
+        .map(|number| SyntheticUpload::random(&mut seed, &format!("own-{number}"), LEN))
+        .take_while(|own| try_publish(&cluster[1], own))
         .collect();
     assert!((5..12).contains(&own.len()), "{} were taken in", own.len());
     let bytes = cluster[1].disk_bytes();
@@ -81,9 +81,11 @@ fn the_last_copy_is_never_evicted() {
 fn a_copy_promised_by_a_peer_is_evicted() {
     let mut cluster = cluster_with_a_small_disk(2, 2);
     let mut seed = TestRng::for_test("capacity-promise");
-    let own = Upload::many(&mut seed, "own", 20, LEN);
+    let own = SyntheticUpload::many(&mut seed, "own", 20, LEN);
     for upload in &own {
-        until("room for the next path", || offer(&cluster[1], upload));
+        until("room for the next path", || {
+            try_publish(&cluster[1], upload)
+        });
         let bytes = cluster[1].disk_bytes();
         assert!(bytes <= CAP / 100 * 101, "{bytes}");
     }
@@ -107,9 +109,11 @@ fn a_copy_promised_by_a_peer_is_evicted() {
 fn a_leaving_node_hands_over_its_promises() {
     let cluster = cluster_with_a_small_disk(3, 3);
     let mut seed = TestRng::for_test("capacity-leave");
-    let own = Upload::many(&mut seed, "own", 16, LEN);
+    let own = SyntheticUpload::many(&mut seed, "own", 16, LEN);
     for upload in &own {
-        until("room for the next path", || offer(&cluster[1], upload));
+        until("room for the next path", || {
+            try_publish(&cluster[1], upload)
+        });
     }
     let evicted = evicted(&cluster[1]);
     assert!(evicted > 0.0);
@@ -127,8 +131,8 @@ fn a_leaving_node_hands_over_its_promises() {
 
 #[test]
 fn a_leaving_node_does_not_rely_on_a_holder_that_is_away() {
-    let mut cluster = Cluster::on_loopback(3, "").join_all();
-    let upload = Upload::random(&mut TestRng::for_test("away"), "pushed", 100_000);
+    let mut cluster = ProcessCluster::on_loopback(3, "").join_all();
+    let upload = SyntheticUpload::random(&mut TestRng::for_test("away"), "pushed", 100_000);
     cluster[0].stop();
     cluster[1].publish("main", &upload);
     wait_stored(&cluster[2], 1);

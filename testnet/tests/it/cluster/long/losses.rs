@@ -3,12 +3,12 @@
 use std::thread;
 
 use rustix::process::{Signal, kill_process};
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::seed::TestRng;
 
-use crate::cluster::{all_answer, moved, realise, spread};
+use crate::cluster::{chunk_traffic, push_and_spread, realise, wait_all_return};
 use crate::support::flip_bits;
 
 /// In each round, one of two holders is killed at a random byte. The response completes
@@ -16,26 +16,26 @@ use crate::support::flip_bits;
 #[test]
 fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
     let mut seed = TestRng::for_test("failure_killed");
-    let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
+    let mut cluster = ProcessCluster::joined_with_config(3, ONE_COPY);
     let paths: Vec<String> = (0..ROUNDS)
         .map(|round| random_path(&format!("failure-killed-{round}"), LEN as usize))
         .collect();
     cluster[0].push(&paths).succeeds();
     for path in &paths {
-        all_answer(&cluster, &[1, 2], path, 200);
-        cluster[1].read_whole(path);
+        wait_all_return(&cluster, &[1, 2], path, 200);
+        cluster[1].read_complete(path);
     }
-    cluster.wait_held(1, ROUNDS as u64 * LEN);
+    cluster.wait_stored_bytes(1, ROUNDS as u64 * LEN);
     (0..2).for_each(|host| cluster.network().limit(host, Some(UPLINK)));
 
     for (round, path) in paths.iter().enumerate() {
         let victim = round % 2;
         let at = seed.below(LEN);
-        let start = moved(&cluster, 2).1;
+        let start = chunk_traffic(&cluster, 2).1;
         thread::scope(|scope| {
-            let reading = scope.spawn(|| cluster[2].read_whole(path));
+            let reading = scope.spawn(|| cluster[2].read_complete(path));
             until("the response to get there", || {
-                let got = moved(&cluster, 2).1 - start;
+                let got = chunk_traffic(&cluster, 2).1 - start;
                 got >= at || reading.is_finished()
             });
             kill_process(cluster[victim].pid(), Signal::KILL).expect("kill the node");
@@ -50,16 +50,16 @@ fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
 /// client noticing.
 #[test]
 fn corrupt_local_data_is_fetched_from_a_peer() {
-    let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
-    let path = spread(&cluster, 0, &[1], "failure-decay", LEN as usize);
-    let whole = cluster[1].read_whole(&path);
-    cluster.wait_held(1, LEN);
-    let fetched = moved(&cluster, 1).1;
+    let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
+    let path = push_and_spread(&cluster, 0, &[1], "failure-decay", LEN as usize);
+    let intact = cluster[1].read_complete(&path);
+    cluster.wait_stored_bytes(1, LEN);
+    let fetched = chunk_traffic(&cluster, 1).1;
 
     // Skip the first block, which is checked before the response begins.
     flip(&cluster, 1, 2 << 20, 3 << 20);
-    assert!(cluster[1].read_whole(&path) == whole);
-    let refetched = moved(&cluster, 1).1 - fetched;
+    assert!(cluster[1].read_complete(&path) == intact);
+    let refetched = chunk_traffic(&cluster, 1).1 - fetched;
     assert!(
         0 < refetched && refetched < LEN / 2,
         "{refetched} bytes were fetched again"
@@ -69,34 +69,34 @@ fn corrupt_local_data_is_fetched_from_a_peer() {
 
     // And in the first block.
     flip(&cluster, 1, 100_000, LEN);
-    assert!(cluster[1].read_whole(&path) == whole);
-    cluster.wait_held(1, LEN);
+    assert!(cluster[1].read_complete(&path) == intact);
+    cluster.wait_stored_bytes(1, LEN);
     cluster[0].kill();
-    assert!(cluster[1].read_whole(&path) == whole);
+    assert!(cluster[1].read_complete(&path) == intact);
 }
 
 /// A stale holder announcement causes no error if another holder has the data.
 #[test]
 fn a_holder_that_lost_its_data_fails_no_read() {
-    let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
-    let path = spread(&cluster, 0, &[1, 2], "holder-lost", LEN as usize);
-    cluster[1].read_whole(&path);
-    cluster.wait_held(1, LEN);
+    let mut cluster = ProcessCluster::joined_with_config(3, ONE_COPY);
+    let path = push_and_spread(&cluster, 0, &[1, 2], "holder-lost", LEN as usize);
+    cluster[1].read_complete(&path);
+    cluster.wait_stored_bytes(1, LEN);
     cluster[1].kill();
     for pack in cluster[1].packs() {
         std::fs::remove_file(pack).expect("remove a pack");
     }
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1, 2]);
-    cluster[2].read_whole(&path);
-    assert_eq!(moved(&cluster, 1).0, 0, "it has nothing to send");
+    cluster[2].read_complete(&path);
+    assert_eq!(chunk_traffic(&cluster, 1).0, 0, "it has nothing to send");
 }
 
 /// Half of the holders are behind a dead switch, their connections open.
 #[test]
 fn holders_behind_a_dead_switch_fail_no_read() {
-    let mut cluster = Cluster::joined_with_config(5, ONE_COPY);
-    let path = spread(
+    let mut cluster = ProcessCluster::joined_with_config(5, ONE_COPY);
+    let path = push_and_spread(
         &cluster,
         0,
         &[1, 2, 3, 4],
@@ -104,11 +104,11 @@ fn holders_behind_a_dead_switch_fail_no_read() {
         LEN as usize,
     );
     for node in 1..4 {
-        cluster[node].read_whole(&path);
-        cluster.wait_held(node, LEN);
+        cluster[node].read_complete(&path);
+        cluster.wait_stored_bytes(node, LEN);
     }
     cluster.network().partition(&[&[1], &[3]]);
-    cluster[4].read_whole(&path);
+    cluster[4].read_complete(&path);
     // Dead peers are detected even when no requests are sent to them.
     cluster.wait_connected(&[0, 2, 4]);
 }
@@ -116,7 +116,7 @@ fn holders_behind_a_dead_switch_fail_no_read() {
 /// A NAR that does not fit is streamed through without storing or evicting anything.
 #[test]
 fn a_nar_that_does_not_fit_is_streamed_through() {
-    let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
+    let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
     cluster[1].configure(&format!("{ONE_COPY}[store]\nsize-cap = \"24 MiB\"\n"));
     cluster[1].stop();
     cluster[1].start_again();
@@ -129,7 +129,7 @@ fn a_nar_that_does_not_fit_is_streamed_through() {
     cluster[0].push(&paths).succeeds();
     // These do not all fit, so the least recently used are evicted.
     for fits in &fitting {
-        all_answer(&cluster, &[1], fits, 200);
+        wait_all_return(&cluster, &[1], fits, 200);
         realise(&cluster, 1, &[fits]);
     }
     let before = cluster[1].usage().store;
@@ -140,7 +140,7 @@ fn a_nar_that_does_not_fit_is_streamed_through() {
 }
 
 /// Flips a byte of a node's largest pack every `step` bytes from `from` on.
-fn flip(cluster: &Cluster, node: usize, from: u64, step: u64) {
+fn flip(cluster: &ProcessCluster, node: usize, from: u64, step: u64) {
     let packs = cluster[node].packs().into_iter();
     let len = |pack: &std::path::PathBuf| pack.metadata().map_or(0, |meta| meta.len());
     let pack = packs.max_by_key(len).expect("a pack");

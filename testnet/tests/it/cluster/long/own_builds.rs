@@ -1,7 +1,7 @@
 //! Follows one build through each state of the line "Own builds" in `status`.
 
 use attic_node_core::api::own_builds::OnlyHereReason;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::{soon, until};
@@ -21,7 +21,7 @@ fn await_reason(laptop: &TestNode, reason: OnlyHereReason) {
 #[test]
 fn a_build_is_followed_from_the_queue_to_a_colleague_on_a_slow_line() {
     let [server, laptop, colleague] = [0, 1, 2];
-    let mut cluster = Cluster::with_config(3, "[mesh]\nreplicas = 2");
+    let mut cluster = ProcessCluster::with_config(3, "[mesh]\nreplicas = 2");
     cluster[colleague].stop();
     cluster[colleague].configure("[mesh]\ncopies = \"own\"");
     cluster[colleague].start_again();

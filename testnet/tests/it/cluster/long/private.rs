@@ -6,22 +6,22 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use attic_store::{NarHash, PublicKey};
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
 use testnet::nix::{NixClient, random_path};
 use testnet::node::TestNode;
 use testnet::program::until;
-use testnet::secrets::Secrets;
+use testnet::secrets::SecretScanner;
 use testnet::sys::hash_part;
 
-use crate::support::{fetch_verified, narinfo_status, undated};
+use crate::support::{fetch_verified, narinfo_status, without_date};
 
 /// A cache name that occurs nowhere else on the machine.
 const CACHE: &str = "geheimfach-7q";
 
 /// A founder, a node that may read and write everything, and one that may read `main`.
-fn cluster_with_outsider() -> Cluster {
-    let cluster = Cluster::new(3);
+fn cluster_with_outsider() -> ProcessCluster {
+    let cluster = ProcessCluster::new(3);
     cluster.admit(1, &["--write", "*"]);
     cluster.admit(2, &["--read", "main"]);
     cluster.wait_connected(&[0, 1, 2]);
@@ -30,7 +30,7 @@ fn cluster_with_outsider() -> Cluster {
 }
 
 /// Makes the private cache on node 0, and waits until `others` may write it.
-fn create(cluster: &Cluster, others: &[usize]) {
+fn create(cluster: &ProcessCluster, others: &[usize]) {
     let create = ["cache", "create", CACHE, "--private"];
     let created = cluster[0].run_ok(&create);
     created.prints("shared with members that may read it");
@@ -48,13 +48,13 @@ fn own_status(node: &TestNode, path: &str) -> u16 {
     node.send_as_admin(Request::narinfo(CACHE, path)).status
 }
 
-fn wait_own_status(cluster: &Cluster, node: usize, path: &str, wanted: u16) {
-    let what = format!("node {node} to answer {wanted} for {path}");
-    until(&what, || own_status(&cluster[node], path) == wanted);
+fn wait_own_status(cluster: &ProcessCluster, node: usize, path: &str, expected: u16) {
+    let what = format!("node {node} to answer {expected} for {path}");
+    until(&what, || own_status(&cluster[node], path) == expected);
 }
 
 /// Fetches a private path with Nix, using the node's token.
-fn realise(cluster: &Cluster, node: usize, path: &str) {
+fn realise(cluster: &ProcessCluster, node: usize, path: &str) {
     let nix = cluster.nix(node, CACHE).authorised(&cluster[node]);
     fetch_verified(&nix, &[path]);
     assert!(nix.has(path), "node {node}");
@@ -67,15 +67,15 @@ fn nar_hash(path: &str) -> NarHash {
 }
 
 /// Everything about a path of the private cache, and its contents.
-fn secrets_of(path: &str) -> Secrets {
+fn secrets_of(path: &str) -> SecretScanner {
     let contents = fs::read(path).expect("a file");
-    Secrets::new()
+    SecretScanner::new()
         .with_path(path, &nar_hash(path))
         .with("contents", &contents[5000..5016])
 }
 
 /// The secrets of a path, plus the cache's name and public key.
-fn all_secrets(cluster: &Cluster, path: &str) -> Secrets {
+fn all_secrets(cluster: &ProcessCluster, path: &str) -> SecretScanner {
     let key: PublicKey = cluster[0].public_key(CACHE).parse().expect("a key");
     secrets_of(path)
         .with("name of the cache", CACHE.as_bytes())
@@ -103,7 +103,7 @@ fn a_private_cache_leaks_nothing_to_an_outsider() {
     let reader = secrets.known_to(&cluster[1]);
     assert_eq!(reader, secrets.names(), "the search finds secrets");
 
-    outsider_sees_none(&cluster[2]);
+    assert_outsider_sees_none(&cluster[2]);
     let view = cluster[0].view();
     let cache = view
         .caches
@@ -121,11 +121,11 @@ fn a_private_cache_leaks_nothing_to_an_outsider() {
     assert_eq!(leaked(), nothing, "from news of the removal");
 
     // Even given the path, the outsider responds as for any other.
-    same_answers(&cluster[2], &path, &absent);
+    assert_same_responses(&cluster[2], &path, &absent);
 }
 
 /// Asserts that the outsider's commands and metrics do not name the cache.
-fn outsider_sees_none(node: &TestNode) {
+fn assert_outsider_sees_none(node: &TestNode) {
     for args in [
         &["cluster", "info"][..],
         &["cache", "list"],
@@ -151,7 +151,7 @@ fn key_is_kept_from_others(reader: &TestNode) {
 
 /// Requests for something present elsewhere and for something absent are answered alike, byte for
 /// byte, with the node's token and without.
-fn same_answers(outsider: &TestNode, present: &str, absent: &str) {
+fn assert_same_responses(outsider: &TestNode, present: &str, absent: &str) {
     let objects = |path: &str| {
         let hash = hash_part(path);
         let nar = nar_hash(path).nix32();
@@ -167,29 +167,33 @@ fn same_answers(outsider: &TestNode, present: &str, absent: &str) {
     };
     for (present, absent) in objects(present).iter().zip(&objects(absent)) {
         for method in ["GET", "HEAD"] {
-            let ask = |target: &str| Request::new(method, target);
-            let anonymous = undated(outsider.send(ask(present)));
+            let request = |target: &str| Request::new(method, target);
+            let anonymous = without_date(outsider.send(request(present)));
             assert_eq!(anonymous.status, 404, "{method} {present}");
-            assert_eq!(anonymous, undated(outsider.send(ask(absent))), "{present}");
+            assert_eq!(
+                anonymous,
+                without_date(outsider.send(request(absent))),
+                "{present}"
+            );
             let token = outsider.token();
-            let own = undated(outsider.send(ask(present).token(&token)));
+            let own = without_date(outsider.send(request(present).token(&token)));
             assert_eq!(
                 own,
-                undated(outsider.send(ask(absent).token(&token))),
+                without_date(outsider.send(request(absent).token(&token))),
                 "{present}"
             );
             assert_eq!(own, anonymous, "{present}");
         }
     }
-    let info = undated(outsider.send(Request::get(&format!("/{CACHE}/nix-cache-info"))));
-    let none = undated(outsider.send(Request::get("/no-such-cache/nix-cache-info")));
+    let info = without_date(outsider.send(Request::get(&format!("/{CACHE}/nix-cache-info"))));
+    let none = without_date(outsider.send(Request::get("/no-such-cache/nix-cache-info")));
     assert_eq!(info, none);
 }
 
 /// A revoked reader cannot decrypt later records, even with a copy of the logs.
 #[test]
 fn a_former_reader_cannot_decrypt_later_records() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = ProcessCluster::new(3);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "2"]);
     cluster.join(1, &ticket).succeeds();
     cluster.join(2, &ticket).succeeds();
@@ -250,7 +254,7 @@ fn copy(from: &Path, to: &Path) {
 /// Readers that come late, and readers that were away, are given the key and see everything.
 #[test]
 fn late_readers_see_what_was_there_before() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = ProcessCluster::new(2);
     let ticket = cluster.invite(0, &["--read", "*", "--uses", "2"]);
     create(&cluster, &[]);
     let path = random_path("privacy-late", 200_000);
@@ -258,7 +262,7 @@ fn late_readers_see_what_was_there_before() {
     cluster.join(1, &ticket).succeeds();
     wait_own_status(&cluster, 1, &path, 200);
     realise(&cluster, 1, &path);
-    cluster.wait_held(1, 200_000);
+    cluster.wait_stored_bytes(1, 200_000);
     // The reader serves its copy after a restart, including to the next reader.
     cluster[1].crash_and_restart();
     wait_own_status(&cluster, 1, &path, 200);
@@ -275,7 +279,7 @@ fn late_readers_see_what_was_there_before() {
 /// Neither creating nor joining a cluster shares a private cache.
 #[test]
 fn private_caches_stay_on_their_node_until_they_are_shared() {
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     for (node, name) in [(0, CACHE), (1, "vorratskammer")] {
         let create = ["cache", "create", name, "--private"];
         let created = cluster[node].run_ok(&create);
@@ -326,7 +330,7 @@ fn private_caches_stay_on_their_node_until_they_are_shared() {
 /// A node with a narrow invitation shares what it may write, and reads nothing else that is private.
 #[test]
 fn scopes_decide_who_reads() {
-    let cluster = Cluster::new(3);
+    let cluster = ProcessCluster::new(3);
     let team = ["--read", "team-*", "--write", "team-*"];
     let other = ["--read", "other-*", "--write", "other-*"];
     for (node, scopes) in [(1, team), (2, other)] {
@@ -346,9 +350,9 @@ fn scopes_decide_who_reads() {
     assert!(made["unshared_because"].is_string(), "{made}");
     assert_eq!(made["shared"], false);
     // No reason is given if sharing succeeds or `--local` was passed.
-    let asked = ["cache", "create", "schrank", "--private", "--local"];
-    let asked = cluster[1].cli().json(&asked);
-    assert!(asked.get("unshared_because").is_none(), "{asked}");
+    let args = ["cache", "create", "schrank", "--private", "--local"];
+    let created = cluster[1].cli().json(&args);
+    assert!(created.get("unshared_because").is_none(), "{created}");
     let shared = ["cache", "create", "team-y", "--private"];
     let shared = cluster[1].cli().json(&shared);
     assert!(shared.get("unshared_because").is_none(), "{shared}");
@@ -373,8 +377,8 @@ fn scopes_decide_who_reads() {
     cluster.wait_writable(0, "team-x");
     cluster[0].run_ok(&["push", "team-x", &path]);
     let narinfo = Request::narinfo("team-x", &path);
-    let ask = |node: usize| cluster[node].send_as_admin(narinfo.clone()).status;
-    until("the team to see the path", || ask(1) == 200);
+    let request = |node: usize| cluster[node].send_as_admin(narinfo.clone()).status;
+    until("the team to see the path", || request(1) == 200);
     assert_eq!(secrets_of(&path).known_to(&cluster[2]), BTreeSet::new());
-    assert_eq!(ask(2), 404);
+    assert_eq!(request(2), 404);
 }

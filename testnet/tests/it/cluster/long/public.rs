@@ -3,28 +3,28 @@
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::PeerRoute;
-use testnet::cluster::{Cluster, Nat, ONE_COPY, Site};
+use testnet::cluster::{HostSite, NatPortMapping, ONE_COPY, ProcessCluster};
 use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::sys::{temp_dir, write_private};
 
 /// `count` nodes in no cluster. Each but the hub is behind a router of its own.
-fn hub_and_sites(count: usize) -> Cluster {
-    let mut cluster = Cluster::in_sites(ONE_COPY);
-    cluster.add_at(Site::Public);
+fn hub_and_sites(count: usize) -> ProcessCluster {
+    let mut cluster = ProcessCluster::in_sites(ONE_COPY);
+    cluster.add_at(HostSite::Public);
     for _ in 1..count {
-        let site = cluster.sites().add_site(Nat::RandomPorts);
+        let site = cluster.sites().add_site(NatPortMapping::RandomPorts);
         cluster.add_at(site);
     }
     cluster
 }
 
-fn restart_hub(cluster: &mut Cluster, settings: &str) {
+fn restart_hub(cluster: &mut ProcessCluster, settings: &str) {
     cluster[HUB].configure(&format!("[mesh]\n{settings}"));
     cluster[HUB].crash_and_restart();
 }
 
-fn name_hub_on_desk(cluster: &mut Cluster) {
+fn name_hub_on_desk(cluster: &mut ProcessCluster) {
     cluster[DESK].configure(&format!("[mesh]\nbootstrap = [{HUB_ADDRESS:?}]"));
     cluster[DESK].crash_and_restart();
 }
@@ -84,7 +84,7 @@ fn a_join_that_waits_gives_way_to_the_next() {
 #[test]
 fn a_join_that_waits_gives_way_to_a_restore() {
     let mut cluster = hub_and_sites(2);
-    let founder = cluster.add_at(Site::Public);
+    let founder = cluster.add_at(HostSite::Public);
     let dir = temp_dir();
     let file = dir.path().join("backup");
     let file = file.to_str().unwrap();
@@ -126,7 +126,7 @@ fn a_machine_that_cannot_be_dialed_does_not_wait() {
 }
 
 /// The desk and the laptop reach only the hub, which has `settings`.
-fn around_hub(settings: &str) -> Cluster {
+fn around_hub(settings: &str) -> ProcessCluster {
     let mut cluster = hub_and_sites(3);
     restart_hub(&mut cluster, &format!("name = \"hub\"\n{settings}"));
     cluster.admit(DESK, &["--write", "main"]);
@@ -135,7 +135,7 @@ fn around_hub(settings: &str) -> Cluster {
 }
 
 #[track_caller]
-fn wait_for_route_to_desk(cluster: &Cluster, route: PeerRoute) {
+fn wait_for_route_to_desk(cluster: &ProcessCluster, route: PeerRoute) {
     let desk = cluster[DESK].id();
     let hub = Some(cluster[HUB].id());
     until("the route to the desk", || {
@@ -186,7 +186,7 @@ fn doctor_says_serves_only_of_a_path_whose_bytes_come() {
     });
 }
 
-fn push_on_desk(cluster: &Cluster, name: &str) -> String {
+fn push_on_desk(cluster: &ProcessCluster, name: &str) -> String {
     let path = random_path(name, 100_000);
     cluster.wait_writable(DESK, "main");
     cluster[DESK].push(&[&path]).succeeds();

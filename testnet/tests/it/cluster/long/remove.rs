@@ -1,29 +1,29 @@
 //! A removed path stays removed on all nodes.
 
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::nix::{NixClient, random_path};
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 
-use crate::cluster::{all_answer, all_keep_answering, realise};
+use crate::cluster::{assert_all_keep_returning, realise, wait_all_return};
 use crate::support::narinfo_status;
 
 const ALL: [usize; 4] = [0, 1, 2, 3];
 
 /// Four nodes that all hold the path themselves.
-fn holding(path: &str) -> Cluster {
-    let cluster = Cluster::joined(4);
+fn cluster_with_path(path: &str) -> ProcessCluster {
+    let cluster = ProcessCluster::joined(4);
     cluster[0].push(&[path]).succeeds();
-    all_answer(&cluster, &ALL, path, 200);
+    wait_all_return(&cluster, &ALL, path, 200);
     for node in ALL {
         realise(&cluster, node, &[path]);
-        cluster.wait_held(node, 1 << 20);
+        cluster.wait_stored_bytes(node, 1 << 20);
     }
     cluster.wait_listed(1);
     cluster
 }
 
-fn remove(cluster: &Cluster, node: usize, path: &str) {
+fn remove(cluster: &ProcessCluster, node: usize, path: &str) {
     let removed = cluster[node].run(&["rm", "main", path]);
     removed.succeeds().prints("1 path removed");
 }
@@ -31,12 +31,12 @@ fn remove(cluster: &Cluster, node: usize, path: &str) {
 #[test]
 fn a_removed_path_is_gone_on_all_nodes() {
     let path = random_path("removal-all", 1 << 20);
-    let cluster = holding(&path);
+    let cluster = cluster_with_path(&path);
     // Any writer may remove a path, not just the node it was pushed to.
     remove(&cluster, 2, &path);
     assert_eq!(narinfo_status(&cluster[2], &path), 404);
-    all_answer(&cluster, &ALL, &path, 404);
-    all_keep_answering(&cluster, &ALL, &path, 404);
+    wait_all_return(&cluster, &ALL, &path, 404);
+    assert_all_keep_returning(&cluster, &ALL, &path, 404);
 }
 
 /// The removing node holds only part of the cache, so paths that need the closure may be on other
@@ -49,10 +49,10 @@ fn a_closure_is_removed_as_far_as_no_node_needs_it() {
     let [dep, own, a, b]: [String; 4] = { NixClient::host().build(built) }
         .try_into()
         .expect("four paths");
-    let cluster = Cluster::joined_with_config(3, ONE_COPY);
+    let cluster = ProcessCluster::joined_with_config(3, ONE_COPY);
     cluster[0].push(&[&a, &b]).succeeds();
     for path in [&dep, &own, &a, &b] {
-        all_answer(&cluster, &[0, 1, 2], path, 200);
+        wait_all_return(&cluster, &[0, 1, 2], path, 200);
     }
     cluster.wait_listed(4);
     // Node 1 holds one of the two paths that need `dep`; node 2 holds neither.
@@ -61,10 +61,10 @@ fn a_closure_is_removed_as_far_as_no_node_needs_it() {
         let removed = cluster[node].run(&["rm", "main", "--closure", root]);
         removed.succeeds().prints(&format!("{count} paths removed"));
         for path in gone {
-            all_answer(&cluster, &[0, 1, 2], path, 404);
+            wait_all_return(&cluster, &[0, 1, 2], path, 404);
         }
         if node == 1 {
-            all_answer(&cluster, &[0, 1, 2], &dep, 200);
+            wait_all_return(&cluster, &[0, 1, 2], &dep, 200);
             realise(&cluster, 0, &[&b]);
         }
     }
@@ -73,39 +73,39 @@ fn a_closure_is_removed_as_far_as_no_node_needs_it() {
 #[test]
 fn a_node_that_was_cut_off_does_not_restore_a_removed_path() {
     let path = random_path("removal-cut-off", 1 << 20);
-    let mut cluster = holding(&path);
+    let mut cluster = cluster_with_path(&path);
     cluster.network().partition(&[&[3]]);
     remove(&cluster, 0, &path);
-    all_answer(&cluster, &[0, 1, 2], &path, 404);
+    wait_all_return(&cluster, &[0, 1, 2], &path, 404);
     assert_eq!(narinfo_status(&cluster[3], &path), 200, "it is cut off");
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);
-    all_answer(&cluster, &ALL, &path, 404);
-    all_keep_answering(&cluster, &ALL, &path, 404);
+    wait_all_return(&cluster, &ALL, &path, 404);
+    assert_all_keep_returning(&cluster, &ALL, &path, 404);
 }
 
 #[test]
 fn a_node_that_was_down_does_not_restore_a_removed_path() {
     let path = random_path("removal-down", 1 << 20);
-    let mut cluster = holding(&path);
+    let mut cluster = cluster_with_path(&path);
     cluster[3].kill();
     remove(&cluster, 1, &path);
-    all_answer(&cluster, &[0, 1, 2], &path, 404);
+    wait_all_return(&cluster, &[0, 1, 2], &path, 404);
     // The node that removed the path need not stay up.
     cluster[1].kill();
     cluster[3].start_again();
     cluster.wait_connected(&[0, 2, 3]);
-    all_answer(&cluster, &[0, 2, 3], &path, 404);
+    wait_all_return(&cluster, &[0, 2, 3], &path, 404);
     cluster[1].start_again();
     cluster.wait_connected(&ALL);
-    all_keep_answering(&cluster, &ALL, &path, 404);
+    assert_all_keep_returning(&cluster, &ALL, &path, 404);
 }
 
 /// A removal was once acknowledged before the log had it, and a stop right after it restored the
 /// path.
 #[test]
 fn an_acknowledged_removal_survives_a_crash() {
-    let mut node = TestNode::founding(ISOLATED);
+    let mut node = TestNode::start_founder(ISOLATED);
     let path = random_path("removal-crash", 1000);
     node.push(&[&path]).succeeds();
     until("the log to have the path", || node.view().paths == 1);
@@ -119,18 +119,18 @@ fn an_acknowledged_removal_survives_a_crash() {
 #[test]
 fn a_reader_cannot_remove_paths() {
     let path = random_path("removal-reader", 1 << 20);
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     cluster.admit(1, &[]);
     cluster.wait_connected(&[0, 1]);
     cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[1], &path, 200);
+    wait_all_return(&cluster, &[1], &path, 200);
     let removed = cluster[1].run(&["rm", "main", &path]);
     removed.exits_with(1).prints("may not write main");
-    all_keep_answering(&cluster, &[0, 1], &path, 200);
+    assert_all_keep_returning(&cluster, &[0, 1], &path, 200);
 }
 
 #[track_caller]
-fn both_know_the_same(cluster: &Cluster) {
+fn both_know_the_same(cluster: &ProcessCluster) {
     until("both to know the same", || {
         let known = |node| {
             let view = cluster[node].view();
@@ -145,11 +145,11 @@ fn both_know_the_same(cluster: &Cluster) {
 #[test]
 fn a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
     let path = random_path("removal-crossing", 1 << 20);
-    let mut cluster = Cluster::joined(2);
+    let mut cluster = ProcessCluster::joined(2);
     cluster[0].push(&[&path]).succeeds();
-    all_answer(&cluster, &[0, 1], &path, 200);
+    wait_all_return(&cluster, &[0, 1], &path, 200);
     realise(&cluster, 1, &[&path]);
-    cluster.wait_held(1, 1 << 20);
+    cluster.wait_stored_bytes(1, 1 << 20);
     // On the original publisher, then on the other node.
     for pusher in [0, 1] {
         let remover = 1 - pusher;
@@ -163,27 +163,27 @@ fn a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
         cluster[pusher].crash_and_restart();
         cluster.network().heal_all();
         cluster.wait_connected(&[0, 1]);
-        all_answer(&cluster, &[0, 1], &path, 200);
-        all_keep_answering(&cluster, &[0, 1], &path, 200);
+        wait_all_return(&cluster, &[0, 1], &path, 200);
+        assert_all_keep_returning(&cluster, &[0, 1], &path, 200);
         realise(&cluster, remover, &[&path]);
-        cluster.wait_held(remover, 1 << 20);
+        cluster.wait_stored_bytes(remover, 1 << 20);
     }
     // A removal made after receiving the pushes takes effect.
     both_know_the_same(&cluster);
     remove(&cluster, 1, &path);
-    all_answer(&cluster, &[0, 1], &path, 404);
-    all_keep_answering(&cluster, &[0, 1], &path, 404);
+    wait_all_return(&cluster, &[0, 1], &path, 404);
+    assert_all_keep_returning(&cluster, &[0, 1], &path, 404);
 }
 
 /// This includes a push on a node that has not received the removal yet.
 #[test]
 fn a_removed_path_can_be_pushed_again() {
     let path = random_path("removal-again", 1 << 20);
-    let mut cluster = holding(&path);
+    let mut cluster = cluster_with_path(&path);
     remove(&cluster, 0, &path);
-    all_answer(&cluster, &ALL, &path, 404);
+    wait_all_return(&cluster, &ALL, &path, 404);
     cluster[2].push(&[&path]).succeeds();
-    all_answer(&cluster, &ALL, &path, 200);
+    wait_all_return(&cluster, &ALL, &path, 200);
 
     cluster.wait_listed(1);
 
@@ -194,6 +194,6 @@ fn a_removed_path_can_be_pushed_again() {
     cluster[3].push(&[&path]).succeeds();
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);
-    all_answer(&cluster, &ALL, &path, 200);
-    all_keep_answering(&cluster, &ALL, &path, 200);
+    wait_all_return(&cluster, &ALL, &path, 200);
+    assert_all_keep_returning(&cluster, &ALL, &path, 200);
 }

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use attic_node_core::api::PeerState;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::program::{eventually, soon, until};
 use testnet::sys::unix_time;
 
 /// Renewal needs neither a restart nor a reconnect.
 #[test]
 fn a_running_node_is_given_its_next_certificate_in_time() {
-    let cluster = Cluster::new(2);
+    let cluster = ProcessCluster::new(2);
     cluster.admit(1, &["--open", "--expires", &format!("{BRIEF}s")]);
     cluster.wait_connected(&[0, 1]);
     let first = cluster[1].view().certificate_expires;
@@ -34,7 +34,7 @@ fn a_running_node_is_given_its_next_certificate_in_time() {
 /// and recover automatically when the issuer returns.
 #[test]
 fn an_expired_node_reports_it_and_recovers_with_the_issuer() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = ProcessCluster::new(3);
     let ticket = cluster.invite(0, &["--open", "--expires", &format!("{BRIEF}s")]);
     cluster.join(1, &ticket).succeeds();
     cluster.join(2, &ticket).succeeds();

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::nix::{NixClient, random_path};
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
-use crate::cluster::{all_answer, all_keep_answering, realise};
+use crate::cluster::{assert_all_keep_returning, realise, wait_all_return};
 use crate::support::narinfo_status;
 
 mod uses;
@@ -18,11 +18,11 @@ const ALL: [usize; 3] = [0, 1, 2];
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Three nodes that each list `count` paths after `paths` are pushed to node 0.
-fn cluster_listing(paths: &[&str], count: u64) -> Cluster {
-    let cluster = Cluster::joined_with_config(3, ONE_COPY);
+fn cluster_listing(paths: &[&str], count: u64) -> ProcessCluster {
+    let cluster = ProcessCluster::joined_with_config(3, ONE_COPY);
     cluster[0].push(paths).succeeds();
     for path in paths {
-        all_answer(&cluster, &ALL, path, 200);
+        wait_all_return(&cluster, &ALL, path, 200);
     }
     wait_paths(&cluster, &ALL, count);
     cluster
@@ -31,7 +31,7 @@ fn cluster_listing(paths: &[&str], count: u64) -> Cluster {
 /// Waits until each node lists `count` paths and stores no more than that. Requests no path, which
 /// would count as a read.
 #[track_caller]
-fn wait_paths(cluster: &Cluster, nodes: &[usize], count: u64) {
+fn wait_paths(cluster: &ProcessCluster, nodes: &[usize], count: u64) {
     until("nodes to know of the paths", || {
         let knows = |node: &usize| {
             let caches = cluster[*node].usage().caches.into_iter();
@@ -45,7 +45,7 @@ fn wait_paths(cluster: &Cluster, nodes: &[usize], count: u64) {
 
 /// Sets a short retention period and waits until `paths` paths would expire.
 #[track_caller]
-fn age(cluster: &Cluster, node: usize, paths: u64) {
+fn shorten_retention(cluster: &ProcessCluster, node: usize, paths: u64) {
     let period = format!("{}s", PERIOD.as_secs());
     cluster[0].run_ok(&["cache", "configure", "main", "--retention-period", &period]);
     until("time to pass", || {
@@ -59,7 +59,7 @@ fn age(cluster: &Cluster, node: usize, paths: u64) {
 fn a_read_on_any_node_keeps_a_path() {
     let [read, unused] = ["expiry-read", "expiry-unused"].map(|name| random_path(name, 100_000));
     let cluster = cluster_listing(&[&read, &unused], 2);
-    age(&cluster, 2, 2);
+    shorten_retention(&cluster, 2, 2);
     realise(&cluster, 2, &[&read]);
     // GC publishes the node's reads and the expired paths.
     let output = cluster[2].run_ok(&["gc"]);
@@ -70,22 +70,22 @@ fn a_read_on_any_node_keeps_a_path() {
         let output = cluster[node].cli().json(&["gc"]);
         assert_eq!(output["expired"], serde_json::json!([]), "{output}");
     }
-    all_keep_answering(&cluster, &ALL, &read, 200);
-    all_keep_answering(&cluster, &ALL, &unused, 404);
+    assert_all_keep_returning(&cluster, &ALL, &read, 200);
+    assert_all_keep_returning(&cluster, &ALL, &unused, 404);
 }
 
 /// A read-only member publishes its reads automatically.
 #[test]
 fn a_read_of_a_member_that_may_not_write_keeps_a_path() {
     let [read, unused] = ["expiry-reader", "expiry-nobody"].map(|name| random_path(name, 100_000));
-    let cluster = Cluster::with_config(3, ONE_COPY);
+    let cluster = ProcessCluster::with_config(3, ONE_COPY);
     cluster.admit(1, &["--write", "*"]);
     cluster.admit(2, &["--read", "*"]);
     cluster.wait_connected(&ALL);
     cluster.wait_writable(1, "main");
     cluster[1].push(&[&read, &unused]).succeeds();
     wait_paths(&cluster, &ALL, 2);
-    age(&cluster, 1, 2);
+    shorten_retention(&cluster, 1, 2);
     realise(&cluster, 2, &[&read]);
     until("the read to be known", || {
         let would = cluster[1].cli().json(&["gc", "--dry-run"]);
@@ -99,8 +99,8 @@ fn a_read_of_a_member_that_may_not_write_keeps_a_path() {
         .prints("Expired: 1 path of cache main")
         .prints("dropped: 1 NAR");
     wait_paths(&cluster, &ALL, 1);
-    all_keep_answering(&cluster, &ALL, &read, 200);
-    all_keep_answering(&cluster, &ALL, &unused, 404);
+    assert_all_keep_returning(&cluster, &ALL, &read, 200);
+    assert_all_keep_returning(&cluster, &ALL, &unused, 404);
 }
 
 /// A pin set on one node protects the closure from removal and expiry on all nodes, until
@@ -127,10 +127,10 @@ fn a_pin_holds_on_all_nodes() {
     }
     let unpinned = random_path("pinning-unpinned", 1000);
     cluster[0].push(&[&unpinned]).succeeds();
-    age(&cluster, 0, 1);
+    shorten_retention(&cluster, 0, 1);
     cluster[0].run_ok(&["gc"]).prints("Expired: 1 path ");
     for path in &closure {
-        all_keep_answering(&cluster, &ALL, path, 200);
+        assert_all_keep_returning(&cluster, &ALL, path, 200);
     }
     cluster[2].run_ok(&["pin", "rm", "main", "release"]);
     until("the pin to be gone", || {
@@ -140,7 +140,7 @@ fn a_pin_holds_on_all_nodes() {
     // The paths were just requested on every node.
     for path in &closure {
         cluster[0].run_ok(&["rm", "main", path]);
-        all_answer(&cluster, &ALL, path, 404);
+        wait_all_return(&cluster, &ALL, path, 404);
     }
 }
 
@@ -152,15 +152,15 @@ fn a_path_pinned_during_a_partition_is_restored() {
         ["pinning-pinned", "pinning-unused"].map(|name| random_path(name, 100_000));
     let mut cluster = cluster_listing(&[&pinned, &unused], 2);
     realise(&cluster, 2, &[&pinned, &unused]);
-    cluster.wait_held(2, 200_000);
+    cluster.wait_stored_bytes(2, 200_000);
     let read = Instant::now();
     cluster.network().partition(&[&[2]]);
     cluster[2].run_ok(&["pin", "add", "main", "release", &pinned]);
-    age(&cluster, 0, 2);
+    shorten_retention(&cluster, 0, 2);
     cluster[0].run_ok(&["gc"]).prints("Expired: 2 paths");
     wait_paths(&cluster, &[0, 1], 0);
     for path in [&pinned, &unused] {
-        all_keep_answering(&cluster, &[0, 1], path, 404);
+        assert_all_keep_returning(&cluster, &[0, 1], path, 404);
     }
     until("the read of node 2 to age", || {
         read.elapsed() > PERIOD + Duration::from_secs(1)
@@ -168,7 +168,7 @@ fn a_path_pinned_during_a_partition_is_restored() {
     cluster.network().heal_all();
     cluster.wait_connected(&ALL);
     wait_paths(&cluster, &ALL, 1);
-    all_keep_answering(&cluster, &ALL, &unused, 404);
+    assert_all_keep_returning(&cluster, &ALL, &unused, 404);
     assert_eq!(narinfo_status(&cluster[0], &pinned), 200);
     realise(&cluster, 0, &[&pinned]);
 }
@@ -177,8 +177,8 @@ fn a_path_pinned_during_a_partition_is_restored() {
 /// pins.
 #[test]
 fn pins_come_along_when_a_cache_is_shared() {
-    let cluster = Cluster::on_loopback(2, "");
-    let upload = Upload::random(&mut TestRng::for_test("pinning-shared"), "early", 9000);
+    let cluster = ProcessCluster::on_loopback(2, "");
+    let upload = SyntheticUpload::random(&mut TestRng::for_test("pinning-shared"), "early", 9000);
     cluster[0].publish("main", &upload);
     let cli = cluster[0].cli();
     cli.run_ok(&["pin", "add", "main", "early", &upload.path()]);
@@ -199,12 +199,13 @@ fn pins_come_along_when_a_cache_is_shared() {
 /// Pinning a remote path requires a holder that receives the pin.
 #[test]
 fn a_path_without_a_reachable_holder_cannot_be_pinned() {
-    let mut cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
-    let upload = Upload::random(&mut TestRng::for_test("pinning-reach"), "elsewhere", 9000);
+    let mut cluster = ProcessCluster::on_loopback(2, ONE_COPY).join_all();
+    let upload =
+        SyntheticUpload::random(&mut TestRng::for_test("pinning-reach"), "elsewhere", 9000);
     cluster[0].publish("main", &upload);
     wait_paths(&cluster, &[0, 1], 1);
     let path = upload.path();
-    let pin = |cluster: &Cluster, name: &str| {
+    let pin = |cluster: &ProcessCluster, name: &str| {
         let args = ["pin", "add", "main", name, &path];
         cluster[1].run(&args)
     };

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::program::until;
 use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
@@ -12,8 +12,8 @@ use testnet::sys::in_parallel;
 use crate::support::narinfo_status;
 
 #[test]
-fn misses_stop_waiting_for_a_member_that_answers_none() {
-    let cluster = Cluster::joined_with_config(2, "[mesh]\ndeadline = \"2s\"\n");
+fn misses_stop_waiting_for_an_unresponsive_member() {
+    let cluster = ProcessCluster::joined_with_config(2, "[mesh]\ndeadline = \"2s\"\n");
     let miss = |number: usize| {
         let path = format!("/nix/store/{number:032}-none");
         let begun = Instant::now();

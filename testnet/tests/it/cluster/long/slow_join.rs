@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use testnet::cluster::Cluster;
-use testnet::link::{Line, Link};
+use testnet::cluster::ProcessCluster;
+use testnet::link::{LineConditions, TwoHostLink};
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 /// Node 1 has lost its line while joining, and has restarted. Also returns the ticket.
-fn interrupted_join() -> (Cluster, String) {
-    let mut cluster = Cluster::with_config(2, "[mesh]\nreplicas = 1\nmdns = false\n");
-    for upload in Upload::many(&mut TestRng::for_test("slow join"), "slow-join", 1_500, 20) {
+fn interrupted_join() -> (ProcessCluster, String) {
+    let mut cluster = ProcessCluster::with_config(2, "[mesh]\nreplicas = 1\nmdns = false\n");
+    for upload in SyntheticUpload::many(&mut TestRng::for_test("slow join"), "slow-join", 1_500, 20)
+    {
         cluster[0].publish("main", &upload);
     }
     let ticket = cluster.invite(0, &[]);
@@ -38,7 +39,7 @@ fn a_node_can_leave_in_the_middle_of_a_join() {
 #[test]
 fn a_join_that_is_interrupted_ends_with_the_clusters_main() {
     let (mut cluster, ticket) = interrupted_join();
-    let own = Upload::random(&mut TestRng::for_test("own main"), "own", 20);
+    let own = SyntheticUpload::random(&mut TestRng::for_test("own main"), "own", 20);
     cluster[1].publish("main", &own);
     cluster.network().heal(1);
     let renamed = "your cache \"main\" is \"main-local\" now";
@@ -50,9 +51,9 @@ fn a_join_that_is_interrupted_ends_with_the_clusters_main() {
 
 #[test]
 fn leave_hands_everything_over_while_its_uploads_fill_the_line() {
-    let mut cluster = Cluster::joined_with_config(2, "");
+    let mut cluster = ProcessCluster::joined_with_config(2, "");
     cluster.network().limit(1, Some(32_000));
-    for upload in Upload::many(
+    for upload in SyntheticUpload::many(
         &mut TestRng::for_test("slow leave"),
         "slow-leave",
         2,
@@ -68,7 +69,7 @@ fn leave_hands_everything_over_while_its_uploads_fill_the_line() {
 /// A member serves nothing to a node whose certificate is not in its directory.
 #[test]
 fn the_member_knows_the_newcomer_when_join_returns() {
-    let link = Link::behind(Line {
+    let link = TwoHostLink::behind(LineConditions {
         mbit: 1.0,
         round_trip: Duration::from_millis(100),
         loss_percent: 0,

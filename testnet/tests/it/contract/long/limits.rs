@@ -6,7 +6,7 @@ use testnet::http::Connection;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::assert_memory_below;
 
@@ -34,7 +34,7 @@ fn pushing_a_large_nar_needs_little_memory() {
 fn two_hundred_downloads_need_little_memory() {
     let node = &TestNode::start();
     let mut seed = TestRng::for_test("memory_downloads");
-    let upload = Upload::random(&mut seed, "download", 32 << 20);
+    let upload = SyntheticUpload::random(&mut seed, "download", 32 << 20);
     node.publish("main", &upload);
     // Every connection has begun to receive before the first one reads on.
     let connections = begin_downloads(node, &upload, 200);
@@ -53,18 +53,22 @@ fn two_hundred_downloads_need_little_memory() {
 fn a_thousand_clients_that_stall_need_little_memory() {
     let node = &TestNode::start();
     let mut seed = TestRng::for_test("memory_stalled");
-    let upload = Upload::random(&mut seed, "stalled", 32 << 20);
+    let upload = SyntheticUpload::random(&mut seed, "stalled", 32 << 20);
     node.publish("main", &upload);
     let connections = begin_downloads(node, &upload, 1000);
     assert_memory_below(node, 512 << 20);
     // Others are served meanwhile.
-    node.read_whole(&upload.path());
+    node.read_complete(&upload.path());
     drop(connections);
 }
 
 /// Opens NAR downloads and reads only the response heads. Returns each connection with its body
 /// length.
-fn begin_downloads(node: &TestNode, upload: &Upload, count: usize) -> Vec<(Connection, usize)> {
+fn begin_downloads(
+    node: &TestNode,
+    upload: &SyntheticUpload,
+    count: usize,
+) -> Vec<(Connection, usize)> {
     let target = format!("/main/nar/{}.nar.zst", upload.nar_hash().nix32());
     let begin = |_| {
         let mut connection = node.connect();

@@ -6,22 +6,22 @@ use std::path::Path;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::env_number;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::{assert_serves, flip_bits};
 
 /// A node with forty paths in several packs.
 struct FilledNode {
     node: TestNode,
-    uploads: Vec<Upload>,
+    uploads: Vec<SyntheticUpload>,
 }
 
 impl FilledNode {
     fn new(seed: &mut TestRng) -> FilledNode {
         let node = TestNode::with_config("[store]\npack-size = \"2 MiB\"\n");
-        let uploads = Upload::many(seed, "filled", 40, 300_000);
+        let uploads = SyntheticUpload::many(seed, "filled", 40, 300_000);
         let filled = FilledNode { node, uploads };
         filled.push_all();
         filled
@@ -36,11 +36,11 @@ impl FilledNode {
     /// Reads every path and counts those that are absent or cut. Panics on wrong bytes.
     #[track_caller]
     fn missing(&self) -> usize {
-        let whole = |upload: &&Upload| match self.node.read(&upload.path()) {
-            Served::Whole(nar) => nar == upload.nar,
-            Served::Absent | Served::Cut => false,
+        let is_intact = |upload: &&SyntheticUpload| match self.node.read(&upload.path()) {
+            NarReadResult::Complete(nar) => nar == upload.nar,
+            NarReadResult::Absent | NarReadResult::Cut => false,
         };
-        self.uploads.len() - self.uploads.iter().filter(whole).count()
+        self.uploads.len() - self.uploads.iter().filter(is_intact).count()
     }
 }
 
@@ -71,7 +71,7 @@ fn flipped_bytes_are_never_served(test: &str, restart: bool) {
     // Once damage is detected, the response is a 404 rather than a cut body.
     for upload in &filled.uploads {
         let served = filled.node.read(&upload.path());
-        assert_ne!(served, Served::Cut, "{}", upload.name);
+        assert_ne!(served, NarReadResult::Cut, "{}", upload.name);
     }
     filled.push_all();
     assert_eq!(filled.missing(), 0, "a push heals everything");
@@ -126,14 +126,14 @@ fn a_native_push_heals_undiscovered_damage() {
         corrupt(&node, 2, &mut seed);
         node.start_again();
         node.run_ok(&["push", "main", &path, "--recheck"]);
-        node.read_whole(&path);
+        node.read_complete(&path);
         // After a read detects the damage, a plain push heals it.
         node.kill();
         corrupt(&node, 2, &mut seed);
         node.start_again();
         let _ = node.read(&path);
         node.push(&[&path]).succeeds();
-        node.read_whole(&path);
+        node.read_complete(&path);
     }
 }
 
@@ -150,9 +150,9 @@ fn a_plain_push_heals_what_verify_found() {
         corrupt(&node, 3, &mut seed);
         let found = node.run(&["verify", "--json"]).exits_with(1).json();
         assert_eq!(found["damaged_nars"], 1, "{found}");
-        assert_eq!(node.read(&path), Served::Absent, "round {round}");
+        assert_eq!(node.read(&path), NarReadResult::Absent, "round {round}");
         node.push(&[&path]).succeeds();
-        node.read_whole(&path);
+        node.read_complete(&path);
         let healed = node.run_ok(&["verify", "--json"]).json();
         assert!(
             healed["spare_records"].as_u64() > Some(0),
@@ -170,11 +170,11 @@ fn a_plain_push_heals_what_verify_found() {
 ///
 /// `ATTIC_NODE_TEST_DAMAGES` sets the number of rounds (default 30).
 #[test]
-fn a_large_nar_is_whole_or_404_and_cut_at_most_once() {
+fn a_large_nar_is_complete_or_404_and_cut_at_most_once() {
     let damages = env_number("ATTIC_NODE_TEST_DAMAGES", 30);
     let mut seed = TestRng::for_test("failure_large");
     let mut node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
-    let uploads = Upload::many(&mut seed, "large", 3, 4 << 20);
+    let uploads = SyntheticUpload::many(&mut seed, "large", 3, 4 << 20);
     let mut reads = 0;
     let mut cuts = 0;
     let mut absent = 0;
@@ -213,14 +213,14 @@ fn a_large_nar_is_whole_or_404_and_cut_at_most_once() {
         }
         for upload in &uploads {
             match node.read(&upload.path()) {
-                Served::Whole(nar) => assert_eq!(nar, upload.nar),
-                Served::Absent => absent += 1,
-                Served::Cut => {
+                NarReadResult::Complete(nar) => assert_eq!(nar, upload.nar),
+                NarReadResult::Absent => absent += 1,
+                NarReadResult::Cut => {
                     assert!(rot, "cut although no byte rots in this round\n{history}");
                     cuts += 1;
                 }
             }
-            assert_ne!(node.read(&upload.path()), Served::Cut, "{history}");
+            assert_ne!(node.read(&upload.path()), NarReadResult::Cut, "{history}");
             reads += 1;
         }
     }

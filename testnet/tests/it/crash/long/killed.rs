@@ -13,9 +13,9 @@ use testnet::native;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 use testnet::sys::{env_number, in_parallel};
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use crate::support::assert_serves;
 
@@ -26,7 +26,7 @@ const PATHS_MAX: usize = 40 * ROUND;
 
 /// The acknowledged state of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Expected {
+enum ExpectedPathState {
     /// Published.
     Present,
     /// Removed.
@@ -36,20 +36,20 @@ enum Expected {
 }
 
 /// A node, and everything that it acknowledged.
-struct Checker {
+struct CrashChecker {
     node: TestNode,
-    uploads: Vec<Upload>,
+    uploads: Vec<SyntheticUpload>,
     /// By hash part.
-    expected: BTreeMap<String, Expected>,
+    expected: BTreeMap<String, ExpectedPathState>,
     seed: TestRng,
 }
 
-impl Checker {
-    fn new(test: &str) -> Checker {
+impl CrashChecker {
+    fn new(test: &str) -> CrashChecker {
         let seed = TestRng::for_test(test);
         // Small packs, so that sealing and compaction happen often.
         let node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
-        Checker {
+        CrashChecker {
             node,
             uploads: Vec::new(),
             expected: BTreeMap::new(),
@@ -58,26 +58,30 @@ impl Checker {
     }
 
     /// Paths which share half of their bytes.
-    fn more_uploads(&mut self) -> Vec<Upload> {
+    fn more_uploads(&mut self) -> Vec<SyntheticUpload> {
         let shared = TestRng::new(1).bytes(150_000);
         let seed = &mut self.seed;
         let make = |_| {
             let own = seed.bytes(150_000);
-            Upload::file(seed, "crash", [shared.as_slice(), &own].concat())
+            SyntheticUpload::file(seed, "crash", [shared.as_slice(), &own].concat())
         };
-        let uploads: Vec<Upload> = (0..ROUND).map(make).collect();
+        let uploads: Vec<SyntheticUpload> = (0..ROUND).map(make).collect();
         self.uploads.extend(uploads.iter().cloned());
         uploads
     }
 
-    fn client(&self) -> Client {
-        Client {
+    fn client(&self) -> NodeClient {
+        NodeClient {
             address: self.node.address(),
             token: self.node.token(),
         }
     }
 
-    fn expect<'a>(&mut self, state: Expected, uploads: impl IntoIterator<Item = &'a Upload>) {
+    fn expect<'a>(
+        &mut self,
+        state: ExpectedPathState,
+        uploads: impl IntoIterator<Item = &'a SyntheticUpload>,
+    ) {
         let expected = uploads
             .into_iter()
             .map(|upload| (upload.hash.clone(), state));
@@ -86,7 +90,7 @@ impl Checker {
 
     /// Does `work` while the node is killed after a random time below `time_max`, then starts the
     /// node again.
-    fn kill_during(&mut self, time_max: Duration, work: impl FnOnce(&Client) + Send) {
+    fn kill_during(&mut self, time_max: Duration, work: impl FnOnce(&NodeClient) + Send) {
         let micros = u64::try_from(time_max.as_micros()).expect("short");
         let after = Duration::from_micros(self.seed.below(micros));
         let client = self.client();
@@ -110,11 +114,17 @@ impl Checker {
     #[track_caller]
     fn check(&mut self) {
         for upload in &self.uploads {
-            let state = *self.expected.get(&upload.hash).unwrap_or(&Expected::Either);
+            let state = *self
+                .expected
+                .get(&upload.hash)
+                .unwrap_or(&ExpectedPathState::Either);
             let (right, found) = match self.node.read(&upload.path()) {
-                Served::Whole(nar) => (state != Expected::Absent && nar == upload.nar, "there"),
-                Served::Absent => (state != Expected::Present, "absent"),
-                Served::Cut => (false, "cut"),
+                NarReadResult::Complete(nar) => (
+                    state != ExpectedPathState::Absent && nar == upload.nar,
+                    "there",
+                ),
+                NarReadResult::Absent => (state != ExpectedPathState::Present, "absent"),
+                NarReadResult::Cut => (false, "cut"),
             };
             assert!(right, "{} is {found}, expected: {state:?}", upload.hash);
         }
@@ -122,17 +132,17 @@ impl Checker {
         assert_eq!(verify["damaged_records"], 0);
         assert_eq!(verify["damaged_nars"], 0);
         let old = self.uploads.len().saturating_sub(PATHS_MAX);
-        let old: Vec<Upload> = self.uploads.drain(..old).collect();
+        let old: Vec<SyntheticUpload> = self.uploads.drain(..old).collect();
         self.remove_all(&old);
         for upload in &old {
-            assert_eq!(self.node.read(&upload.path()), Served::Absent);
+            assert_eq!(self.node.read(&upload.path()), NarReadResult::Absent);
             self.expected.remove(&upload.hash);
         }
     }
 
     /// Removes the paths in one request.
     #[track_caller]
-    fn remove_all(&self, uploads: &[Upload]) {
+    fn remove_all(&self, uploads: &[SyntheticUpload]) {
         let hashes: Vec<&str> = uploads.iter().map(|upload| upload.hash.as_str()).collect();
         let body = serde_json::json!({ "paths": hashes }).to_string();
         assert!(self.client().post("caches/main/remove", &body));
@@ -153,25 +163,25 @@ impl Checker {
 }
 
 /// A client handle that can outlive the node.
-struct Client {
+struct NodeClient {
     address: SocketAddr,
     token: String,
 }
 
-impl Client {
+impl NodeClient {
     /// Whether the node acknowledged the upload.
-    fn publish(&self, upload: &Upload) -> bool {
+    fn publish(&self, upload: &SyntheticUpload) -> bool {
         let mut requests = upload.requests("main").into_iter();
         requests.all(|request| self.send(request))
     }
 
     /// Whether the node acknowledged the native push.
-    fn push(&self, upload: &Upload) -> bool {
+    fn push(&self, upload: &SyntheticUpload) -> bool {
         native::push(self.address, &self.token, upload).unwrap_or(false)
     }
 
     /// Whether the node acknowledged the removal.
-    fn remove(&self, upload: &Upload) -> bool {
+    fn remove(&self, upload: &SyntheticUpload) -> bool {
         let body = format!("{{\"paths\":[\"{}\"]}}", upload.hash);
         self.post("caches/main/remove", &body)
     }
@@ -192,14 +202,18 @@ impl Client {
     }
 
     /// Applies `action` to one upload after the other, and counts the acknowledgements.
-    fn count(&self, uploads: &[Upload], action: fn(&Client, &Upload) -> bool) -> usize {
+    fn count(
+        &self,
+        uploads: &[SyntheticUpload],
+        action: fn(&NodeClient, &SyntheticUpload) -> bool,
+    ) -> usize {
         uploads.iter().take_while(|up| action(self, up)).count()
     }
 }
 
 /// Repeats a round that kills the node, and checks all paths after each.
-fn kill_repeatedly(test: &str, round: impl Fn(&mut Checker)) {
-    let mut checker = Checker::new(test);
+fn kill_repeatedly(test: &str, round: impl Fn(&mut CrashChecker)) {
+    let mut checker = CrashChecker::new(test);
     for _ in 0..env_number("ATTIC_NODE_TEST_KILLS", 20) {
         round(&mut checker);
         checker.check();
@@ -213,9 +227,9 @@ fn kills_during_uploads_lose_nothing_acknowledged() {
         let uploads = checker.more_uploads();
         let mut published = 0;
         checker.kill_during(Duration::from_millis(400), |client| {
-            published = client.count(&uploads, Client::publish);
+            published = client.count(&uploads, NodeClient::publish);
         });
-        checker.expect(Expected::Present, &uploads[..published]);
+        checker.expect(ExpectedPathState::Present, &uploads[..published]);
     });
 }
 
@@ -228,10 +242,10 @@ fn kills_during_native_pushes_lose_nothing_acknowledged() {
         checker.kill_during(Duration::from_millis(400), |client| {
             published = in_parallel(0..3, |worker| {
                 let share = &uploads[worker * ROUND / 3..][..ROUND / 3];
-                &share[..client.count(share, Client::push)]
+                &share[..client.count(share, NodeClient::push)]
             });
         });
-        checker.expect(Expected::Present, published.into_iter().flatten());
+        checker.expect(ExpectedPathState::Present, published.into_iter().flatten());
     });
 }
 
@@ -243,11 +257,11 @@ fn kills_during_removal_restore_nothing() {
         assert!(uploads.iter().all(|upload| client.publish(upload)));
         let mut removed = 0;
         checker.kill_during(Duration::from_millis(100), |client| {
-            removed = client.count(&uploads, Client::remove);
+            removed = client.count(&uploads, NodeClient::remove);
         });
-        checker.expect(Expected::Absent, &uploads[..removed]);
+        checker.expect(ExpectedPathState::Absent, &uploads[..removed]);
         // The removal in flight at the kill may or may not have been applied.
-        checker.expect(Expected::Present, uploads.iter().skip(removed + 1));
+        checker.expect(ExpectedPathState::Present, uploads.iter().skip(removed + 1));
     });
 }
 
@@ -261,9 +275,12 @@ fn kills_during_compaction_lose_nothing() {
         for (kept, doomed) in kept.iter().zip(doomed) {
             assert!(client.publish(kept) && client.publish(doomed) && client.remove(doomed));
         }
-        checker.expect(Expected::Present, kept);
-        checker.expect(Expected::Absent, doomed);
-        checker.kill_during(Duration::from_millis(100), Client::collect_until_the_end);
+        checker.expect(ExpectedPathState::Present, kept);
+        checker.expect(ExpectedPathState::Absent, doomed);
+        checker.kill_during(
+            Duration::from_millis(100),
+            NodeClient::collect_until_the_end,
+        );
     });
 }
 
@@ -281,14 +298,14 @@ fn kills_during_everything_at_once_lose_nothing() {
             thread::scope(|scope| {
                 scope.spawn(|| client.collect_until_the_end());
                 scope.spawn(|| {
-                    removed = client.count(&doomed, Client::remove);
+                    removed = client.count(&doomed, NodeClient::remove);
                 });
-                published = client.count(&uploads, Client::publish);
+                published = client.count(&uploads, NodeClient::publish);
             });
         });
-        checker.expect(Expected::Present, &uploads[..published]);
-        checker.expect(Expected::Absent, &doomed[..removed]);
-        checker.expect(Expected::Present, doomed.iter().skip(removed + 1));
+        checker.expect(ExpectedPathState::Present, &uploads[..published]);
+        checker.expect(ExpectedPathState::Absent, &doomed[..removed]);
+        checker.expect(ExpectedPathState::Present, doomed.iter().skip(removed + 1));
     });
 }
 
@@ -297,14 +314,14 @@ fn kills_during_everything_at_once_lose_nothing() {
 #[test]
 fn a_path_pushed_before_its_cache_is_logged_stays() {
     let mut seed = TestRng::for_test("a_path_pushed_before_its_cache_is_logged_stays");
-    let mut node = TestNode::founding(ISOLATED);
+    let mut node = TestNode::start_founder(ISOLATED);
     node.stop();
     let logs = node.data_dir().join("cluster/log");
     for log in fs::read_dir(&logs).expect("the logs") {
         fs::remove_file(log.expect("a log").path()).expect("lose a log");
     }
     node.start_again();
-    let early = Upload::random(&mut seed, "early", 100_000);
+    let early = SyntheticUpload::random(&mut seed, "early", 100_000);
     node.publish("main", &early);
     for _ in 0..2 {
         until("the cluster to know it", || {

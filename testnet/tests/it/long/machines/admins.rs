@@ -1,21 +1,21 @@
 //! Tests that a cluster keeps working without its founder, and without commands on the other machines.
 
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::program::until;
 
-use super::{Lab, await_path, build, printed, shows};
+use super::{MachineLab, await_path, build, printed, wait_for_output};
 
-fn key_of(machine: &Machine, cache: &str) -> String {
+fn key_of(machine: &DebianContainer, cache: &str) -> String {
     printed(machine.root(&format!("attic-node key show {cache} | head -1")))
 }
 
-fn trusts(machine: &Machine, key: &str) -> bool {
+fn trusts(machine: &DebianContainer, key: &str) -> bool {
     printed(machine.root("cat /etc/nix/nix.conf")).contains(key)
 }
 
 #[test]
 fn nix_follows_keys_and_caches_after_the_founder_is_gone() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let [founder, second, third] = [lab.machine(), lab.machine(), lab.machine()];
     founder.root_ok("attic-node install");
     let ticket = printed(founder.root("attic-node invite --uses 2"));
@@ -25,7 +25,7 @@ fn nix_follows_keys_and_caches_after_the_founder_is_gone() {
     founder
         .root_ok(&format!("attic-node admin add {name} --no-confirm"))
         .prints("✅");
-    shows(
+    wait_for_output(
         founder.root("dpkg -P attic-node; cat /var/backups/attic-node-cluster-*"),
         "attic-node-genesis-1:",
     );
@@ -57,7 +57,7 @@ fn nix_follows_keys_and_caches_after_the_founder_is_gone() {
             .success()
     });
     assert!(!trusts(&second, &extra_key));
-    shows(
+    wait_for_output(
         second.user("attic-node status"),
         "Nix does not use the cluster's cache \"extra\"",
     );
@@ -65,18 +65,18 @@ fn nix_follows_keys_and_caches_after_the_founder_is_gone() {
 
 #[test]
 fn an_ordinary_user_sees_the_status_and_nothing_private() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let path = build(&machine, "listed");
     machine.root_ok(&format!("attic-node install; attic-node cache create secret --private; attic-node push main {path}; attic-node push secret {path}"));
-    let status = shows(
+    let status = wait_for_output(
         machine
             .user("attic-node status; attic-node status --json; attic-node share status")
             .succeeds(),
         "Nix store: not shared",
     );
     assert!(!status.stdout.contains("secret"), "{status}");
-    shows(machine.user("attic-node ls main"), &path);
+    wait_for_output(machine.user("attic-node ls main"), &path);
     machine.user("attic-node ls secret").fails();
     machine
         .user(&format!("attic-node push main {path}"))
@@ -100,7 +100,7 @@ fn an_ordinary_user_sees_the_status_and_nothing_private() {
 
 #[test]
 fn doctor_says_why_a_path_does_not_come() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let [builder, colleague] = [lab.machine(), lab.machine()];
     builder.root_ok(
         "sed -i '$a [mesh]\\nreplicas = 1' /etc/attic-node/config.toml; attic-node install",
@@ -120,12 +120,12 @@ fn doctor_says_why_a_path_does_not_come() {
     };
     let says = |text: &str| says_of(&path, text);
     says("does not share its Nix store");
-    shows(
+    wait_for_output(
         builder.user("attic-node doctor ./result").exits_with(1),
         "This machine has wanted",
     );
     builder.root_ok("attic-node share on; attic-node share pause");
-    shows(
+    wait_for_output(
         builder.user("attic-node doctor ./result"),
         "sharing is paused",
     );
@@ -146,7 +146,7 @@ fn doctor_says_why_a_path_does_not_come() {
 
 #[test]
 fn doctor_takes_a_flake_and_names_a_derivation_that_forbids_substitutes() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install");
     let system = printed(machine.user("nix-instantiate --eval -E builtins.currentSystem"));
@@ -157,5 +157,5 @@ fn doctor_takes_a_flake_and_names_a_derivation_that_forbids_substitutes() {
     let shown = machine.user(&format!(
         "mkdir app; cd app; echo '{flake}' > flake.nix; attic-node doctor .#app"
     ));
-    shows(shown.exits_with(1), "`allowSubstitutes = false`");
+    wait_for_output(shown.exits_with(1), "`allowSubstitutes = false`");
 }

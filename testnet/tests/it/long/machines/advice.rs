@@ -1,13 +1,13 @@
 //! Tests that printed advice works verbatim, for the user who sees it.
 
-use testnet::machine::Machine;
-use testnet::program::{Outcome, until};
+use testnet::machine::DebianContainer;
+use testnet::program::{ProgramOutcome, until};
 
-use super::{Lab, await_path, build, printed, shows};
+use super::{MachineLab, await_path, build, printed, wait_for_output};
 
 /// Runs the advised command that has these words. The machines lack `sudo`, so root stands in for it.
 #[track_caller]
-fn follow(machine: &Machine, shown: &Outcome, words: &str) {
+fn follow_advice(machine: &DebianContainer, shown: &ProgramOutcome, words: &str) {
     let text = format!("{}{}", shown.stdout, shown.stderr);
     let advised = text
         .split(['`', ':', ',', '\n'])
@@ -22,37 +22,37 @@ fn follow(machine: &Machine, shown: &Outcome, words: &str) {
 }
 
 #[test]
-fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
-    let mut lab = Lab::new();
+fn printed_advice_and_examples_work_on_an_installed_machine() {
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --share-store; attic-node share pause");
     let path = build(&machine, "mine");
-    follow(
+    follow_advice(
         &machine,
         &machine.user("attic-node doctor"),
         "attic-node invite",
     );
     let status = machine.user("attic-node status");
-    follow(&machine, &status, "share resume");
+    follow_advice(&machine, &status, "share resume");
     for shown in [
         status,
         machine.user("attic-node doctor --dry-run --json"),
         machine.user("attic-node cluster backup --help"),
     ] {
-        follow(&machine, &shown, "attic-node cluster backup");
+        follow_advice(&machine, &shown, "attic-node cluster backup");
         machine.root_ok("rm -f FILE");
     }
-    follow(
+    follow_advice(
         &machine,
         &machine.root("attic-node ls absent"),
         "cache list",
     );
-    for verb in [
+    for subcommand in [
         "queue list",
         "queue flush main",
         &format!("push main {path}"),
     ] {
-        let refused = machine.user(&format!("attic-node {verb}")).fails();
+        let refused = machine.user(&format!("attic-node {subcommand}")).fails();
         assert!(refused.stderr.contains("use sudo"), "{refused}");
         assert!(!refused.stderr.contains("--data-dir"), "{refused}");
     }
@@ -66,7 +66,7 @@ fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
             "{up} & until attic-node status --data-dir DIR; do kill -0 $!; sleep 0.1; done; kill $!; wait $!"
         ))
         .succeeds();
-    for verb in [
+    for subcommand in [
         "ls",
         "du",
         "peers",
@@ -78,28 +78,28 @@ fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
         "token list",
         "config check",
     ] {
-        let help = machine.user(&format!("attic-node {verb} --help"));
-        follow(&machine, &help, &format!("attic-node {verb}"));
+        let help = machine.user(&format!("attic-node {subcommand} --help"));
+        follow_advice(&machine, &help, &format!("attic-node {subcommand}"));
     }
 }
 
 #[test]
-fn the_remedy_of_use_works_for_a_node_that_a_user_runs_by_hand() {
-    let mut lab = Lab::new();
+fn the_hint_of_use_works_for_a_node_that_a_user_runs_by_hand() {
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok(
         "systemd-run --uid alice -p Type=notify attic-node up --config /dev/null --data-dir /home/alice/node",
     );
-    let run = |verb: &str| machine.user(&format!("attic-node --data-dir node {verb}"));
+    let run = |subcommand: &str| machine.user(&format!("attic-node --data-dir node {subcommand}"));
     let refused = run("use main").exits_with(1);
     assert_eq!(refused.stderr.matches("sudo").count(), 1, "{refused}");
-    follow(&machine, &refused, "use main --system");
+    follow_advice(&machine, &refused, "use main --system");
     run("doctor").succeeds();
 }
 
 #[test]
 fn a_token_for_pushing_sees_what_a_guest_sees_and_no_more() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let path = build(&machine, "listed");
     machine.root_ok(&format!(
@@ -108,18 +108,18 @@ fn a_token_for_pushing_sees_what_a_guest_sees_and_no_more() {
     let token =
         printed(machine.root("attic-node token create --sub alice --validity 1h --push main"));
     for token in [token.as_str(), "of-another-node"] {
-        for run in [Machine::user, Machine::root] {
-            let run = |verb: &str| {
+        for run in [DebianContainer::user, DebianContainer::root] {
+            let run = |subcommand: &str| {
                 run(
                     &machine,
-                    &format!("ATTIC_NODE_TOKEN={token} attic-node {verb}"),
+                    &format!("ATTIC_NODE_TOKEN={token} attic-node {subcommand}"),
                 )
             };
-            shows(run("ls main"), &path);
-            shows(run(&format!("doctor {path}")), "serves listed");
+            wait_for_output(run("ls main"), &path);
+            wait_for_output(run(&format!("doctor {path}")), "serves listed");
             run("share status").succeeds();
             run("build-once status").succeeds();
-            let status = shows(run("status"), "Next collection");
+            let status = wait_for_output(run("status"), "Next collection");
             assert!(!status.stdout.contains("would remove"), "{status}");
             run("ls team").fails();
             run("token list").fails();
@@ -129,24 +129,24 @@ fn a_token_for_pushing_sees_what_a_guest_sees_and_no_more() {
 
 #[test]
 fn doctor_says_that_this_machine_offers_its_build() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --share-store; attic-node cluster init");
     let doctor = format!("attic-node doctor {}", build(&machine, "app"));
-    follow(&machine, &machine.user(&doctor), "share on --builds");
+    follow_advice(&machine, &machine.user(&doctor), "share on --builds");
     machine.root_ok("attic-node cache create team --private");
     until("the build to be offered", || {
         machine.user(&doctor).status.success()
     });
     for report in [machine.user(&doctor), machine.root(&doctor)] {
-        let report = shows(report.succeeds(), "This machine offers app");
+        let report = wait_for_output(report.succeeds(), "This machine offers app");
         assert!(!report.stdout.contains("share on"), "{report}");
     }
 }
 
 #[test]
 fn a_users_lines_that_replace_the_machines_lists_are_named() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install");
     let file = "/home/alice/.config/nix/nix.conf";
@@ -154,9 +154,9 @@ fn a_users_lines_that_replace_the_machines_lists_are_named() {
         machine
             .user(&format!("mkdir -p .config/nix; echo '{name} =' > {file}"))
             .succeeds();
-        for verb in ["doctor", "status", "use main"] {
+        for subcommand in ["doctor", "status", "use main"] {
             machine
-                .user(&format!("attic-node {verb}"))
+                .user(&format!("attic-node {subcommand}"))
                 .prints(&format!("`{name}` to `extra-{name}` in {file}:1"));
         }
         machine
@@ -167,7 +167,7 @@ fn a_users_lines_that_replace_the_machines_lists_are_named() {
 
 #[test]
 fn builds_that_wait_because_nix_shuts_the_pusher_out_are_reported() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     // The pusher needs the daemon only where it cannot read Nix's database.
     machine.root_ok(
@@ -181,15 +181,15 @@ fn builds_that_wait_because_nix_shuts_the_pusher_out_are_reported() {
     });
     let shown = status();
     assert!(!shown.stdout.contains("secret-plan"), "{shown}");
-    follow(&machine, &shown, "queue list");
+    follow_advice(&machine, &shown, "queue list");
     machine.root_ok("sed -i /^allowed-users/d /etc/nix/nix.conf; systemctl restart nix-daemon");
-    follow(&machine, &shown, "systemctl restart");
+    follow_advice(&machine, &shown, "systemctl restart");
     await_path(&machine, &path);
 }
 
 #[test]
-fn the_remedy_for_a_private_path_in_the_queue_works() {
-    let mut lab = Lab::new();
+fn the_hint_for_a_private_path_in_the_queue_works() {
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let path = printed(machine.user("nix-store --add /usr/bin/true"));
     machine.root_ok(&format!(
@@ -202,7 +202,7 @@ fn the_remedy_for_a_private_path_in_the_queue_works() {
         });
         machine.root(command).prints("`sudo attic-node push main");
     }
-    follow(
+    follow_advice(
         &machine,
         &machine.root("attic-node queue list"),
         "push main",

@@ -8,26 +8,26 @@ use std::process::Command;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::json;
-use testnet::machine::Machine;
-use testnet::netns::Netns;
-use testnet::nginx::Nginx;
+use testnet::machine::DebianContainer;
+use testnet::netns::NetnsHandle;
+use testnet::nginx::NginxServer;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, until};
+use testnet::program::{self, ProgramOutcome, until};
 use testnet::sys::{temp_dir, unix_time};
 
-use super::{Lab, build, derivation, printed};
+use super::{MachineLab, build, derivation, printed};
 use crate::docs::repository;
 use crate::workstation::Workstation;
 
 /// Runs the action's script as GitHub's runner does. The machine has no Node.js, so the script runs
 /// outside, and its program inside.
 pub(super) fn run_action(
-    lab: &Lab,
-    runner: &Machine,
+    lab: &MachineLab,
+    runner: &DebianContainer,
     user: &str,
     variables: &[(&str, &str)],
-) -> Outcome {
+) -> ProgramOutcome {
     let [program, state] = ["program", "state"].map(|name| lab.files.path().join(name));
     let inside = runner.command(user, r#"set -a; . /mnt/variables; attic-node "$@""#);
     let words: String = inside
@@ -52,14 +52,19 @@ pub(super) fn run_action(
 }
 
 /// An identity provider on the node's loopback address, and the URL at which a job gets its token.
-fn provider(place: &Netns, lab: &Lab, root: &Path, audience: &str) -> [Nginx; 2] {
+fn provider(
+    netns: &NetnsHandle,
+    lab: &MachineLab,
+    root: &Path,
+    audience: &str,
+) -> [NginxServer; 2] {
     let directives = format!(
         "if ($http_authorization != 'Bearer of-the-job') {{ return 401; }} if ($arg_audience != {audience}) {{ return 400; }}"
     );
-    let servers = place.enter(|| {
+    let servers = netns.enter(|| {
         [
-            Nginx::serve(root),
-            Nginx::start(lab.network.address(0), root, None, &directives),
+            NginxServer::serve(root),
+            NginxServer::start(lab.network.address(0), root, None, &directives),
         ]
     });
     let pem = program::run(Command::new("openssl").args(["genrsa", "-traditional", "2048"]))
@@ -92,18 +97,18 @@ fn provider(place: &Netns, lab: &Lab, root: &Path, audience: &str) -> [Nginx; 2]
     servers
 }
 
-fn jobs_push_what_they_build(machine: fn(&mut Lab) -> Machine) {
-    let mut lab = Lab::new();
+fn jobs_push_what_they_build(machine: fn(&mut MachineLab) -> DebianContainer) {
+    let mut lab = MachineLab::new();
     let files = temp_dir();
     let host = lab.network.add_host();
-    let place = lab.network.place(host);
-    let [issuer, github] = provider(&place, &lab, files.path(), "office");
+    let netns = lab.network.netns(host);
+    let [issuer, github] = provider(&netns, &lab, files.path(), "office");
     let config = format!(
         "[http]\nlisten = \"0.0.0.0:7745\"\n[[cache]]\nname = \"team\"\npublic = false\n\
          [[oidc]]\nissuer = {:?}\naudience = \"office\"\nclaims = [\"repository=acme/*\"]\npull = [\"*\"]\npush = [\"*\"]",
         issuer.url()
     );
-    let office = TestNode::on_host(place, &config, &[]);
+    let office = TestNode::on_host(netns, &config, &[]);
     let ticket = printed(office.run(&["invite", "--write", "main", "--open"]));
     let endpoint = format!("http://{}:7745", lab.network.address(host));
     let token_url = github.url() + "/token?version=2";
@@ -204,12 +209,12 @@ fn the_action_allows_a_job_without_rights_only_if_it_gets_no_secrets_or_asks_for
 
 #[test]
 fn a_job_that_fails_has_pushed_its_builds_and_leaves_no_trace() {
-    jobs_push_what_they_build(Lab::machine);
+    jobs_push_what_they_build(MachineLab::machine);
 }
 
 #[test]
 fn a_job_that_fails_has_pushed_its_builds_with_debians_nix() {
-    jobs_push_what_they_build(Lab::machine_with_debians_nix);
+    jobs_push_what_they_build(MachineLab::machine_with_debians_nix);
 }
 
 #[test]
@@ -224,5 +229,5 @@ fn the_action_pushes_results_that_the_runner_had_already() {
         node {action:?}; STATE_phase=started node {action:?}",
         node.address(), node.token()
     )).exits_with(1).prints("not pushed: ./missing");
-    node.read_whole(&path);
+    node.read_complete(&path);
 }

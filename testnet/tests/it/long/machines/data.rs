@@ -1,10 +1,10 @@
 //! Tests moving the service's data directory, and which files a package purge leaves.
 
-use super::{Lab, await_path, build, printed, shows};
+use super::{MachineLab, await_path, build, printed, wait_for_output};
 
 #[test]
-fn install_follows_the_data_to_another_place() {
-    let mut lab = Lab::new();
+fn install_follows_the_data_to_another_directory() {
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --push main; attic-node cluster init");
     let first = build(&machine, "first");
@@ -47,7 +47,7 @@ fn install_follows_the_data_to_another_place() {
 
 #[test]
 fn a_configuration_without_a_data_directory_leads_to_the_data_of_the_service() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let restart_with = |text: &str| {
         machine.root_ok(&format!(
@@ -77,7 +77,7 @@ fn a_configuration_without_a_data_directory_leads_to_the_data_of_the_service() {
 
     assert_ne!(restart_with(r#"data-dir = "/var/lib/attic-node""#), key);
     machine.root_ok("journalctl -u attic-node | grep 'new node.*stay behind in /srv/data'");
-    shows(machine.root("attic-node doctor"), "another node before");
+    wait_for_output(machine.root("attic-node doctor"), "another node before");
     assert_eq!(restart_with(""), key);
 
     machine.root_ok("systemctl stop attic-node; mv /srv/data /srv/unmounted");
@@ -88,7 +88,7 @@ fn a_configuration_without_a_data_directory_leads_to_the_data_of_the_service() {
 
 #[test]
 fn install_writes_its_missing_hook_again() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     for options in ["--push main", "", "--push main"] {
         machine.root_ok(&format!("attic-node install {options}"));
@@ -97,7 +97,7 @@ fn install_writes_its_missing_hook_again() {
             &build(&machine, &format!("with{}", options.len())),
         );
         machine.root_ok("rm /etc/nix/attic-node-push-hook");
-        shows(
+        wait_for_output(
             machine.user("attic-node doctor"),
             "Run `sudo attic-node install`",
         );
@@ -106,7 +106,7 @@ fn install_writes_its_missing_hook_again() {
 
 #[test]
 fn the_data_directory_may_be_a_link() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok(
         "mkdir /srv/big; ln -s /srv/big /var/lib/attic-node; attic-node install --push main",
@@ -120,7 +120,7 @@ fn the_data_directory_may_be_a_link() {
 
 #[test]
 fn install_gives_the_program_to_root_and_warns_of_a_folder_that_a_user_owns() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.bare_machine();
     let program = "/usr/local/bin/attic-node";
     machine
@@ -140,7 +140,7 @@ fn install_gives_the_program_to_root_and_warns_of_a_folder_that_a_user_owns() {
 
 #[test]
 fn a_purge_keeps_the_files_that_the_configuration_names() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.bare_machine();
     let key = "/var/lib/attic-node/token-key";
     machine.root_ok(&format!(

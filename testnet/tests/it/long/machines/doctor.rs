@@ -3,18 +3,18 @@
 use testnet::node::TestNode;
 use testnet::program::{self, until};
 
-use super::{Lab, PROVEN, printed, shows};
+use super::{MachineLab, PROVEN, printed, wait_for_output};
 
 #[test]
 fn each_fault_is_named_and_repaired() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let [machine, other] = [lab.machine(), lab.machine()];
-    let finds = |text| shows(machine.user("attic-node doctor"), text);
+    let finds = |text| wait_for_output(machine.user("attic-node doctor"), text);
     let repair = || {
         machine
             .root_ok("attic-node use main --system")
             .prints("✅ Nix substitutes");
-        let report = shows(finds(PROVEN).succeeds(), "The node is in no cluster");
+        let report = wait_for_output(finds(PROVEN).succeeds(), "The node is in no cluster");
         assert_eq!(report.lines().count(), 4);
     };
     finds("The node is not running").exits_with(1);
@@ -23,7 +23,7 @@ fn each_fault_is_named_and_repaired() {
         .fails()
         .prints("belongs to the service");
     machine.root_ok("systemctl mask attic-node-follow; systemctl start attic-node");
-    shows(
+    wait_for_output(
         finds("Nix is not set to use").exits_with(1),
         "Nix remembers a miss",
     );
@@ -38,14 +38,14 @@ fn each_fault_is_named_and_repaired() {
     finds("has changed");
     repair();
 
-    shows(machine.user("faked=$(mktemp -d); echo 'echo nix-store Nix 2.3.17' | sed '1i#!/bin/sh' > $faked/nix-store; chmod +x $faked/*; PATH=$faked:$PATH attic-node doctor"), "Nix 2.3.17 is too old");
+    wait_for_output(machine.user("faked=$(mktemp -d); echo 'echo nix-store Nix 2.3.17' | sed '1i#!/bin/sh' > $faked/nix-store; chmod +x $faked/*; PATH=$faked:$PATH attic-node doctor"), "Nix 2.3.17 is too old");
 
     other.root_ok("attic-node install");
     let ticket = printed(other.root("attic-node invite"));
     let lines = printed(other.user("attic-node use main --print"));
     machine.root_ok(&format!("attic-node join {ticket} --share-store"));
-    shows(machine.root("cat /etc/nix/nix.conf"), &lines);
-    let report = shows(finds("does not let the node in"), "allowed-users");
+    wait_for_output(machine.root("cat /etc/nix/nix.conf"), &lines);
+    let report = wait_for_output(finds("does not let the node in"), "allowed-users");
     assert!(!report.stdout.contains("no cluster"), "{report}");
     other.root_ok("systemctl stop attic-node");
     until("the member to be missed", || {
@@ -74,7 +74,7 @@ fn a_wrong_clock_is_named() {
     doctor
         .args(["doctor", "--dry-run", "--data-dir"])
         .arg(node.data_dir());
-    shows(
+    wait_for_output(
         program::run(&mut doctor),
         "clock is 3 hours behind this machine's",
     );
@@ -84,7 +84,7 @@ fn a_wrong_clock_is_named() {
 fn a_node_that_hangs_is_named() {
     let node = TestNode::start();
     node.freeze();
-    shows(
+    wait_for_output(
         node.run(&["doctor"]).exits_with(1),
         "The node does not answer",
     );

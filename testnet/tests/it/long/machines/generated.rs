@@ -2,15 +2,15 @@
 
 use std::process::Command;
 
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::program::{self, until};
 use testnet::tools;
 
-use super::{Lab, PROVEN, build, fetch, printed, replace_key, shows, trusts};
+use super::{MachineLab, PROVEN, build, fetch, printed, replace_key, trusts, wait_for_output};
 use crate::docs::repository;
 
 /// A machine with a read-only store, and all that [`switch`] needs.
-fn like_nixos(lab: &mut Lab) -> Machine {
+fn like_nixos(lab: &mut MachineLab) -> DebianContainer {
     let mut copy = Command::new("cp");
     copy.args(["--recursive", "--dereference"])
         .arg(tools::nixpkgs_lib())
@@ -25,12 +25,12 @@ fn like_nixos(lab: &mut Lab) -> Machine {
 
 /// Evaluates the module with these options, and switches to its files.
 #[track_caller]
-fn switch(machine: &Machine, options: &str) {
+fn switch(machine: &DebianContainer, options: &str) {
     machine.root_ok(&format!("/mnt/nixos/switch.sh '{{ {options} }}'"));
 }
 
 /// Waits until the daemon has read a file with this key.
-fn await_key(machine: &Machine, key: &str) {
+fn await_key(machine: &DebianContainer, key: &str) {
     until("the follower", || {
         trusts(machine, key)
             && machine
@@ -43,7 +43,7 @@ fn await_key(machine: &Machine, key: &str) {
 #[test]
 fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed_with_nixpkgs_with_newer_nix()
  {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let debian = lab.machine();
     debian.root_ok(
         "attic-node install; attic-node cluster init; attic-node cache create team --private",
@@ -68,14 +68,14 @@ fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed_wi
     let secret = build(&debian, "secret");
     debian.root_ok(&format!("attic-node push team {secret}"));
     until("the private cache", || {
-        let ask = "nix-store --option narinfo-cache-negative-ttl 0 --realise";
-        nixos.root(&format!("{ask} {secret}")).status.success()
+        let query = "nix-store --option narinfo-cache-negative-ttl 0 --realise";
+        nixos.root(&format!("{query} {secret}")).status.success()
     });
-    shows(
+    wait_for_output(
         nixos.root("attic-node doctor team"),
         "✅ Nix substitutes from \"team\"",
     );
-    shows(
+    wait_for_output(
         nixos.root("journalctl --unit attic-node-follow"),
         "no cache \"mian\"",
     );
@@ -99,14 +99,14 @@ fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed_wi
         let refused = nixos
             .root(&format!("attic-node {command} 2>&1"))
             .exits_with(1);
-        shows(refused, "services.attic-node");
+        wait_for_output(refused, "services.attic-node");
     }
     assert!(trusts(&nixos, &new));
 }
 
 #[test]
 fn a_join_by_hand_reports_no_fault_with_nixpkgs_with_newer_nix() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let debian = lab.machine();
     debian.root_ok(
         "attic-node install; attic-node cluster init; attic-node cache create team --private",
@@ -120,14 +120,14 @@ fn a_join_by_hand_reports_no_fault_with_nixpkgs_with_newer_nix() {
         "systemctl stop attic-node-follow; attic-node join {ticket}"
     ));
     assert!(!joined.stderr.contains('❌'), "{joined}");
-    shows(nixos.user("attic-node doctor"), PROVEN);
-    shows(nixos.root("attic-node doctor team"), "privateCaches");
+    wait_for_output(nixos.user("attic-node doctor"), PROVEN);
+    wait_for_output(nixos.root("attic-node doctor team"), "privateCaches");
 }
 
 /// With `nix.enable = false`, the module generates its own files, and nix.conf stays the owner's.
 #[test]
 fn a_module_that_does_not_manage_nix_is_recognised() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok(&format!(
         r#"generate() {{ cat > /tmp/text; ln -sf "$(nix-store --add /tmp/text)" "$1"; }}
@@ -141,7 +141,7 @@ fn a_module_that_does_not_manage_nix_is_recognised() {
     machine.user("attic-node status").succeeds();
     for command in ["install", "uninstall", "build-once on"] {
         let refused = machine.root(&format!("attic-node {command} 2>&1"));
-        shows(refused.exits_with(1), "services.attic-node");
+        wait_for_output(refused.exits_with(1), "services.attic-node");
     }
 
     let advice = machine.root("attic-node doctor").fails().stdout;
@@ -153,10 +153,10 @@ fn a_module_that_does_not_manage_nix_is_recognised() {
             .success()
     });
     machine.root_ok(command.lines().next().unwrap());
-    shows(machine.user("attic-node doctor"), PROVEN);
+    wait_for_output(machine.user("attic-node doctor"), PROVEN);
 
     machine.root_ok("echo 'post-build-hook = /nix/store/gone-hook' >> /etc/nix/nix.conf");
-    shows(
+    wait_for_output(
         machine.user("attic-node doctor").fails(),
         "its post-build-hook is missing: /nix/store/gone-hook",
     );

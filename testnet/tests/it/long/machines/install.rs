@@ -1,22 +1,23 @@
 //! Tests `install` and `uninstall`: from a fresh machine to a working cache, and back.
 
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::program::{self, until};
 
-use super::{Lab, PROVEN, await_path, build, derivation, printed, shows};
+use super::{MachineLab, PROVEN, await_path, build, derivation, printed, wait_for_output};
 
 #[test]
 fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let [mut first, mut second] = [lab.machine(), lab.machine()];
     // A name server that never answers, as when the internet is down.
     second.root_ok(&format!(
         "echo nameserver {} > /etc/resolv.conf",
         lab.network.address(100)
     ));
-    shows(first.root_ok("attic-node install"), PROVEN).prints("+ narinfo-cache-negative-ttl = 60");
+    wait_for_output(first.root_ok("attic-node install"), PROVEN)
+        .prints("+ narinfo-cache-negative-ttl = 60");
     let ticket = printed(first.root("attic-node invite"));
-    shows(
+    wait_for_output(
         second.root_ok(&format!("attic-node install {ticket}")),
         PROVEN,
     );
@@ -64,7 +65,7 @@ fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
 
 #[test]
 fn without_a_package_install_can_be_tried_repeated_and_undone() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.bare_machine();
     // As Determinate Nix has it.
     machine.root_ok("echo '!include nix.custom.conf' >> /etc/nix/nix.conf");
@@ -83,7 +84,7 @@ fn without_a_package_install_can_be_tried_repeated_and_undone() {
     machine
         .root_ok("/mnt/attic-node install --dry-run")
         .prints("would edit /etc/nix/nix.custom.conf");
-    shows(
+    wait_for_output(
         machine
             .root("touch /etc/NIXOS; /mnt/attic-node install")
             .exits_with(1),
@@ -92,7 +93,7 @@ fn without_a_package_install_can_be_tried_repeated_and_undone() {
     machine.root_ok("rm /etc/NIXOS");
     assert_eq!(files(), before);
 
-    shows(
+    wait_for_output(
         machine.root_ok("umask 077; /mnt/attic-node install"),
         PROVEN,
     );
@@ -100,22 +101,22 @@ fn without_a_package_install_can_be_tried_repeated_and_undone() {
     machine
         .root_ok("attic-node uninstall --purge --dry-run")
         .prints("would remove /var/lib/attic-node");
-    shows(machine.user("attic-node doctor").succeeds(), PROVEN);
+    wait_for_output(machine.user("attic-node doctor").succeeds(), PROVEN);
     machine.root_ok("attic-node uninstall --purge --no-confirm");
     assert_eq!(files(), before);
 }
 
 #[test]
 fn the_daemon_is_restarted_past_the_start_limit_of_systemd() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok(
         "sed -i 's/^.Unit.$/&\\nStartLimitIntervalSec=1h\\nStartLimitBurst=1/' /lib/systemd/system/nix-daemon.service; \
          systemctl daemon-reload; systemctl reset-failed nix-daemon; systemctl restart nix-daemon",
     );
-    for verb in ["install", "uninstall"] {
+    for subcommand in ["install", "uninstall"] {
         machine
-            .root_ok(&format!("attic-node {verb}"))
+            .root_ok(&format!("attic-node {subcommand}"))
             .prints("restart nix-daemon");
     }
     machine.root_ok("systemctl is-active nix-daemon");
@@ -123,7 +124,7 @@ fn the_daemon_is_restarted_past_the_start_limit_of_systemd() {
 
 #[test]
 fn builds_are_pushed_where_the_daemon_admits_only_some_users() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     for (name, command) in [("before", "install --push main"), ("after", "install")] {
         machine.root_ok(&format!(
@@ -142,7 +143,7 @@ fn builds_are_pushed_where_the_daemon_admits_only_some_users() {
 
 #[test]
 fn exclusions_stay_until_install_gets_the_same_option_again() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine
         .root("attic-node install --exclude '*.iso'")
@@ -169,8 +170,8 @@ fn exclusions_stay_until_install_gets_the_same_option_again() {
 }
 
 #[test]
-fn a_filter_holds_for_paths_that_were_queued_while_the_pusher_was_stopped() {
-    let mut lab = Lab::new();
+fn a_filter_applies_to_paths_that_were_queued_while_the_pusher_was_stopped() {
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --push main; systemctl stop attic-node attic-node-push");
     build(&machine, "first-image");
@@ -191,21 +192,22 @@ fn a_filter_holds_for_paths_that_were_queued_while_the_pusher_was_stopped() {
 
 #[test]
 fn on_a_terminal_the_questions_come_first_and_once_and_a_summary_last() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let [first, reader] = [lab.machine(), lab.machine()];
-    let check = |machine: &Machine, arguments: &str, keys: &str, questions: usize, does: &str| {
-        let screen = printed(machine.root(&format!(
+    let check =
+        |machine: &DebianContainer, arguments: &str, keys: &str, questions: usize, does: &str| {
+            let screen = printed(machine.root(&format!(
             "printf '{keys}' | TERM=xterm script -qec 'attic-node install {arguments}' /dev/null"
         )));
-        eprintln!("{screen}");
-        let (asked, rest) = screen.split_once('⚙').unwrap();
-        assert_eq!(asked.matches("? [y/N]").count(), questions);
-        assert!(!rest.contains("[y/N]") && !rest.contains("systemctl enable"));
-        let (_, summary) = rest.split_once("This machine now").unwrap();
-        for text in [does, "uses no new caches", "never expire", "no size cap"] {
-            assert!(summary.contains(text), "no {text:?}");
-        }
-    };
+            eprintln!("{screen}");
+            let (asked, rest) = screen.split_once('⚙').unwrap();
+            assert_eq!(asked.matches("? [y/N]").count(), questions);
+            assert!(!rest.contains("[y/N]") && !rest.contains("systemctl enable"));
+            let (_, summary) = rest.split_once("This machine now").unwrap();
+            for text in [does, "uses no new caches", "never expire", "no size cap"] {
+                assert!(summary.contains(text), "no {text:?}");
+            }
+        };
     check(&first, "", r"\n\n", 2, "does not share its Nix store");
     first.root_ok("systemctl stop attic-node");
     check(
@@ -223,7 +225,7 @@ fn on_a_terminal_the_questions_come_first_and_once_and_a_summary_last() {
 
 #[test]
 fn no_push_undoes_push_and_sends_nothing_more() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let files =
         || printed(machine.root("find /etc/nix /etc/systemd | sort; cat /etc/nix/nix.conf"));
@@ -248,7 +250,7 @@ fn no_push_undoes_push_and_sends_nothing_more() {
 
 #[test]
 fn copies_is_set_by_its_option_and_stays_without_it() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     for copies in ["all", "own"] {
         let install = format!("attic-node install --copies {copies}");
@@ -259,12 +261,12 @@ fn copies_is_set_by_its_option_and_stays_without_it() {
                 .stderr,
             ""
         );
-        shows(
+        wait_for_output(
             machine.root("attic-node config show"),
             &format!("copies = \"{copies}\""),
         );
     }
-    shows(
+    wait_for_output(
         machine.root("touch /etc/NIXOS; attic-node install --copies all"),
         "copies = \"all\";",
     );
@@ -272,7 +274,7 @@ fn copies_is_set_by_its_option_and_stays_without_it() {
 
 #[test]
 fn the_size_cap_is_set_by_its_option_and_a_tiny_one_is_refused() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --size-cap 50GiB");
     machine.root_ok("attic-node install --size-cap '2 GiB'");
@@ -280,7 +282,7 @@ fn the_size_cap_is_set_by_its_option_and_a_tiny_one_is_refused() {
         .root("attic-node install --size-cap 5")
         .exits_with(2)
         .prints("1 MiB or more");
-    shows(
+    wait_for_output(
         machine.root("cat /etc/attic-node/config.toml"),
         "size-cap = \"2 GiB\"",
     );
@@ -288,9 +290,9 @@ fn the_size_cap_is_set_by_its_option_and_a_tiny_one_is_refused() {
 
 #[test]
 fn a_running_build_is_never_killed() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
-    for (mode, verb) in [("process", "install"), ("control-group", "uninstall")] {
+    for (mode, subcommand) in [("process", "install"), ("control-group", "uninstall")] {
         machine.root_ok(&format!("sed -i 's/^KillMode=.*/KillMode={mode}/' /lib/systemd/system/nix-daemon.service; systemctl daemon-reload; mkfifo -m 666 /{mode}"));
         let slow = derivation(
             mode,
@@ -300,7 +302,8 @@ fn a_running_build_is_never_killed() {
             &mut machine.command("alice", &format!("nix-build --no-substitute -E '{slow}'")),
         );
         build.wait_for_stderr("begun");
-        let change = program::start(&mut machine.command("root", &format!("attic-node {verb}")));
+        let change =
+            program::start(&mut machine.command("root", &format!("attic-node {subcommand}")));
         let finish = || machine.root_ok(&format!("echo > /{mode}"));
         if mode == "process" {
             change.wait().succeeds().prints("restart nix-daemon");
@@ -316,15 +319,15 @@ fn a_running_build_is_never_killed() {
 
 #[test]
 fn a_stopped_crashed_or_removed_node_fails_no_build() {
-    assert_no_fault_fails_a_build(&Lab::new().machine());
+    assert_no_fault_fails_a_build(&MachineLab::new().machine());
 }
 
 #[test]
 fn a_stopped_crashed_or_removed_node_fails_no_build_with_debians_nix() {
-    assert_no_fault_fails_a_build(&Lab::new().machine_with_debians_nix());
+    assert_no_fault_fails_a_build(&MachineLab::new().machine_with_debians_nix());
 }
 
-fn assert_no_fault_fails_a_build(machine: &Machine) {
+fn assert_no_fault_fails_a_build(machine: &DebianContainer) {
     for (name, fault) in [
         ("stopped", "systemctl stop"),
         ("crashed", "systemctl kill -s KILL"),
@@ -335,7 +338,7 @@ fn assert_no_fault_fails_a_build(machine: &Machine) {
         ("removed", "dpkg -r"),
     ] {
         machine.root_ok("sed -i /^mistake/d /etc/attic-node/config.toml");
-        shows(machine.root_ok("attic-node install"), PROVEN);
+        wait_for_output(machine.root_ok("attic-node install"), PROVEN);
         // Nix then remembers the narinfo, and fails only at the NAR.
         let path = build(machine, name);
         let delete = format!("nix-store --delete {path}");
@@ -352,7 +355,7 @@ fn assert_no_fault_fails_a_build(machine: &Machine) {
 
 #[test]
 fn a_node_that_hangs_is_restarted_and_lets_nix_go_on() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install");
     let property = |name| printed(machine.root(&format!("systemctl show -P {name} attic-node")));
@@ -364,18 +367,18 @@ fn a_node_that_hangs_is_restarted_and_lets_nix_go_on() {
 
     machine.root_ok("systemctl kill -s STOP attic-node");
     let new = format!("nix-build -E '{}'", derivation("new", "echo > $out"));
-    let held_up = program::start(&mut machine.command("alice", &new));
+    let blocked = program::start(&mut machine.command("alice", &new));
     until("the restart", || {
         property("NRestarts") == "1" && property("ActiveState") == "active"
     });
-    held_up.wait();
+    blocked.wait();
     machine.user(&new).succeeds();
-    shows(machine.user("attic-node doctor"), PROVEN);
+    wait_for_output(machine.user("attic-node doctor"), PROVEN);
 }
 
 #[test]
 fn with_a_generated_nix_conf_no_key_is_copied_or_advised() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install; touch /etc/NIXOS");
     machine
@@ -386,14 +389,14 @@ fn with_a_generated_nix_conf_no_key_is_copied_or_advised() {
     machine.root_ok("attic-node cache create extra");
     for command in ["use extra --system", "doctor extra"] {
         let refused = machine.root(&format!("attic-node {command} 2>&1")).fails();
-        let shown = shows(refused, "`services.attic-node.followCaches`");
+        let shown = wait_for_output(refused, "`services.attic-node.followCaches`");
         assert!(
             !shown.stdout.contains("extra-trusted-public-keys"),
             "{shown}"
         );
     }
     machine.root_ok("systemctl stop attic-node");
-    shows(
+    wait_for_output(
         machine.root("attic-node doctor"),
         "systemctl start attic-node",
     );
@@ -401,11 +404,11 @@ fn with_a_generated_nix_conf_no_key_is_copied_or_advised() {
 
 #[test]
 fn doctor_names_an_unused_private_cache_only_to_its_readers() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok(
         "attic-node install; attic-node cluster init; attic-node cache create team --private",
     );
-    shows(machine.root_ok("attic-node doctor"), "use team --system");
+    wait_for_output(machine.root_ok("attic-node doctor"), "use team --system");
     assert!(!printed(machine.user("attic-node doctor")).contains("team"));
 }

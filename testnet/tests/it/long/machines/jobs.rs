@@ -1,35 +1,35 @@
 //! Tests that a successful CI job has pushed its builds, with each way of installing Nix.
 
 use testnet::http::Request;
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, until};
+use testnet::program::{self, ProgramOutcome, until};
 use testnet::tools;
 
 use super::ci::run_action;
-use super::{Lab, PROVEN, build, derivation, printed, shows};
+use super::{MachineLab, PROVEN, build, derivation, printed, wait_for_output};
 use crate::docs::example;
 
 /// A node of the office, and a machine for jobs.
-struct Site {
-    lab: Lab,
+struct CiRunnerFixture {
+    lab: MachineLab,
     office: TestNode,
-    runner: Machine,
+    runner: DebianContainer,
     endpoint: String,
     token: String,
     ticket: String,
 }
 
-impl Site {
-    fn new() -> Site {
-        let mut lab = Lab::new();
+impl CiRunnerFixture {
+    fn new() -> CiRunnerFixture {
+        let mut lab = MachineLab::new();
         let host = lab.network.add_host();
         let config = "[http]\nlisten = \"0.0.0.0:7745\"";
-        let office = TestNode::on_host(lab.network.place(host), config, &[]);
+        let office = TestNode::on_host(lab.network.netns(host), config, &[]);
         let runner = lab.machine();
         runner.root_ok("printf 'substituters =\nsandbox = false\n' >> /etc/nix/nix.conf; systemctl restart nix-daemon");
-        Site {
+        CiRunnerFixture {
             endpoint: format!("http://{}:7745", lab.network.address(host)),
             ticket: printed(office.run(&["invite", "--write", "main", "--open"])),
             token: office.issue_token("ci", &["--pull", "main", "--push", "main"]),
@@ -51,14 +51,14 @@ impl Site {
     }
 
     /// A step of the job with this id, which has a token.
-    fn step(&self, id: u32, script: &str) -> Outcome {
+    fn step(&self, id: u32, script: &str) -> ProgramOutcome {
         self.runner.root(&format!(
             "{} CI_JOB_ID={id}; {script}",
             self.variables(false)
         ))
     }
 
-    fn run_as(&self, user: &str, script: &str) -> Outcome {
+    fn run_as(&self, user: &str, script: &str) -> ProgramOutcome {
         program::run(&mut self.runner.command(user, script))
     }
 
@@ -85,7 +85,7 @@ impl Site {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Nix {
+enum NixInstallMode {
     BelowSystemd,
     StartedByHand,
     AsRoot,
@@ -93,17 +93,19 @@ enum Nix {
     ContainerImage,
 }
 
-impl Nix {
-    fn set_up(self, runner: &Machine) {
+impl NixInstallMode {
+    fn set_up(self, runner: &DebianContainer) {
         let stop = "systemctl stop nix-daemon.socket nix-daemon by-hand || true; rm -f /nix/var/nix/daemon-socket/socket";
         let rest = match self {
-            Nix::BelowSystemd => return,
-            Nix::StartedByHand => {
+            NixInstallMode::BelowSystemd => return,
+            NixInstallMode::StartedByHand => {
                 "systemd-run --collect --unit by-hand $(command -v nix-daemon); until [ -S /nix/var/nix/daemon-socket/socket ]; do sleep 0.1; done"
             }
-            Nix::AsRoot => "true",
-            Nix::SingleUser => "echo build-users-group = >> /etc/nix/nix.conf; chown -R alice /nix",
-            Nix::ContainerImage => {
+            NixInstallMode::AsRoot => "true",
+            NixInstallMode::SingleUser => {
+                "echo build-users-group = >> /etc/nix/nix.conf; chown -R alice /nix"
+            }
+            NixInstallMode::ContainerImage => {
                 "mkdir -p image/etc/nix; cp /etc/nix/nix.conf image/etc/nix; ln -sf $(nix-store --add image)/etc/nix/nix.conf /etc/nix"
             }
         };
@@ -113,15 +115,21 @@ impl Nix {
     /// Who runs a line of the recipe. With a daemon, `ci` has sudo and the build does not.
     fn user_for(self, line: &str) -> &'static str {
         match self {
-            Nix::BelowSystemd | Nix::StartedByHand if line.contains("attic-node") => "root",
-            Nix::BelowSystemd | Nix::StartedByHand | Nix::SingleUser => "alice",
-            Nix::AsRoot | Nix::ContainerImage => "root",
+            NixInstallMode::BelowSystemd | NixInstallMode::StartedByHand
+                if line.contains("attic-node") =>
+            {
+                "root"
+            }
+            NixInstallMode::BelowSystemd
+            | NixInstallMode::StartedByHand
+            | NixInstallMode::SingleUser => "alice",
+            NixInstallMode::AsRoot | NixInstallMode::ContainerImage => "root",
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Cell {
+struct JobVariant {
     has_ticket: bool,
     ends_processes: bool,
     is_action: bool,
@@ -150,11 +158,11 @@ fn recipe(is_action: bool) -> Vec<String> {
 }
 
 /// Runs a cell and its opposite. The five calls cover all pairs.
-fn recipes_push(nix: Nix, [has_ticket, ends_processes, is_action]: [bool; 3]) {
-    let site = Site::new();
+fn recipes_push(nix: NixInstallMode, [has_ticket, ends_processes, is_action]: [bool; 3]) {
+    let site = CiRunnerFixture::new();
     for is_opposite in [false, true] {
         nix.set_up(&site.runner);
-        let cell = Cell {
+        let cell = JobVariant {
             has_ticket: has_ticket != is_opposite,
             ends_processes: ends_processes != is_opposite,
             is_action: is_action != is_opposite,
@@ -169,7 +177,7 @@ fn recipes_push(nix: Nix, [has_ticket, ends_processes, is_action]: [bool; 3]) {
     }
 }
 
-fn run_job(site: &Site, nix: Nix, cell: Cell, name: &str) -> String {
+fn run_job(site: &CiRunnerFixture, nix: NixInstallMode, cell: JobVariant, name: &str) -> String {
     let builder = nix.user_for("nix-build");
     site.run_as(
         builder,
@@ -203,34 +211,34 @@ fn run_job(site: &Site, nix: Nix, cell: Cell, name: &str) -> String {
 
 #[test]
 fn the_recipes_push_with_a_daemon_of_systemd() {
-    recipes_push(Nix::BelowSystemd, [false, false, false]);
+    recipes_push(NixInstallMode::BelowSystemd, [false, false, false]);
 }
 
 #[test]
 fn the_recipes_push_with_a_daemon_that_was_started_by_hand() {
-    recipes_push(Nix::StartedByHand, [true, false, true]);
+    recipes_push(NixInstallMode::StartedByHand, [true, false, true]);
 }
 
 #[test]
 fn the_recipes_push_as_root_without_a_daemon() {
-    recipes_push(Nix::AsRoot, [false, true, true]);
+    recipes_push(NixInstallMode::AsRoot, [false, true, true]);
 }
 
 #[test]
 fn the_recipes_push_with_a_single_user_nix() {
-    recipes_push(Nix::SingleUser, [true, true, false]);
+    recipes_push(NixInstallMode::SingleUser, [true, true, false]);
 }
 
 #[test]
 fn the_recipes_push_in_a_container_image() {
-    recipes_push(Nix::ContainerImage, [true, true, true]);
+    recipes_push(NixInstallMode::ContainerImage, [true, true, true]);
 }
 
 #[test]
 fn what_a_job_cannot_push_is_named_kept_and_pushed_by_the_next() {
-    let mut site = Site::new();
+    let mut site = CiRunnerFixture::new();
     for has_ticket in [false, true] {
-        let job = |site: &Site, id: u32, script: &str| {
+        let job = |site: &CiRunnerFixture, id: u32, script: &str| {
             site.runner.root(&format!(
                 "{} CI_JOB_ID={id}; {script}",
                 site.variables(has_ticket)
@@ -263,12 +271,12 @@ fn what_a_job_cannot_push_is_named_kept_and_pushed_by_the_next() {
 /// Regression test: a job that had no key of the private cache took its paths for public.
 #[test]
 fn at_night_a_job_pushes_its_own_builds_and_no_private_path() {
-    let mut site = Site::new();
+    let mut site = CiRunnerFixture::new();
     site.office
         .run_ok(&["cache", "create", "team", "--private"]);
     let [mut reader, signer] = ["*", "main"].map(|read| {
         let host = site.lab.network.add_host();
-        let node = TestNode::on_host(site.lab.network.place(host), "", &[]);
+        let node = TestNode::on_host(site.lab.network.netns(host), "", &[]);
         let ticket = printed(
             site.office
                 .run(&["invite", "--read", read, "--write", "main"]),
@@ -334,7 +342,7 @@ fn at_night_a_job_pushes_its_own_builds_and_no_private_path() {
 
 #[test]
 fn a_job_is_ended_only_by_itself_or_after_its_death() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     let conf = || printed(site.runner.root("cat /etc/nix/nix.conf"));
     let before = conf();
     site.step(1, "attic-node ci start main").succeeds();
@@ -356,8 +364,8 @@ fn a_job_is_ended_only_by_itself_or_after_its_death() {
 }
 
 #[test]
-fn a_job_runs_the_owners_hook_and_leaves_out_sources_and_the_builds_of_an_exec() {
-    let site = Site::new();
+fn a_job_runs_the_operators_hook_and_leaves_out_sources_and_the_builds_of_an_exec() {
+    let site = CiRunnerFixture::new();
     site.office.run_ok(&["cache", "create", "other"]);
     let other = site
         .office
@@ -369,8 +377,8 @@ fn a_job_runs_the_owners_hook_and_leaves_out_sources_and_the_builds_of_an_exec()
         "{}; attic-node ci start main",
         site.variables(true)
     ));
-    shows(site.runner.user("attic-node status").succeeds(), "Cluster");
-    shows(site.runner.user("attic-node doctor"), PROVEN);
+    wait_for_output(site.runner.user("attic-node status").succeeds(), "Cluster");
+    wait_for_output(site.runner.user("attic-node doctor"), PROVEN);
     let own = build(&site.runner, "own");
     let source = printed(site.runner.user("nix-store --add /etc/shells"));
     let claimed = printed(site.runner.user(&format!(
@@ -389,7 +397,7 @@ fn a_job_runs_the_owners_hook_and_leaves_out_sources_and_the_builds_of_an_exec()
 
 #[test]
 fn a_path_that_is_gone_before_its_push_fails_the_job() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     site.step(1, "attic-node ci start main").succeeds();
     site.end_processes();
     let path = build(&site.runner, "gone");
@@ -402,7 +410,7 @@ fn a_path_that_is_gone_before_its_push_fails_the_job() {
 
 #[test]
 fn a_job_without_the_right_to_push_passes_only_if_that_is_allowed() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     let reader = printed(site.office.run(&["invite", "--open"]));
     for variables in [
         format!("ATTIC_NODE_ENDPOINT={}", site.endpoint),
@@ -431,9 +439,9 @@ fn a_job_without_the_right_to_push_passes_only_if_that_is_allowed() {
 
 #[test]
 fn the_result_of_a_remote_builder_is_pushed_without_a_hook() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     site.runner.root_ok("echo 'builders = local?root=/var/remote&system-features=far - - 1 1 far\nsandbox = true\nsandbox-paths = /bin /lib /lib64? /usr' >> /etc/nix/nix.conf");
-    Nix::StartedByHand.set_up(&site.runner);
+    NixInstallMode::StartedByHand.set_up(&site.runner);
     site.step(1, "attic-node ci start main").succeeds();
     let far = derivation("far", "echo far > $out")
         .replace(" }", r#" requiredSystemFeatures = [ "far" ]; }"#);
@@ -444,8 +452,8 @@ fn the_result_of_a_remote_builder_is_pushed_without_a_hook() {
 
 #[test]
 fn a_build_that_is_collected_before_it_is_noticed_fails_the_job_and_a_failed_one_does_not() {
-    let site = Site::new();
-    Nix::StartedByHand.set_up(&site.runner);
+    let site = CiRunnerFixture::new();
+    NixInstallMode::StartedByHand.set_up(&site.runner);
     site.step(1, "attic-node ci start main").succeeds();
     let failing = derivation("failing", "exit 1");
     site.runner
@@ -466,7 +474,7 @@ fn a_build_that_is_collected_before_it_is_noticed_fails_the_job_and_a_failed_one
 /// With Nix 2.26, which needs `fallback` for it. Nix 2.8 crashes on a substituter that it has disabled.
 #[test]
 fn builds_work_after_the_node_of_a_job_was_killed_with_newer_nix() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     site.runner.use_nix(&tools::newer_nix()[0].version);
     site.runner.root_ok(&format!(
         "{}; attic-node ci start main",
@@ -488,7 +496,7 @@ fn builds_work_after_the_node_of_a_job_was_killed_with_newer_nix() {
 
 #[test]
 fn all_outputs_of_a_content_addressed_build_are_pushed_despite_a_collection() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     site.runner.root_ok("echo 'experimental-features = ca-derivations' >> /etc/nix/nix.conf; systemctl restart nix-daemon");
     let build = |name: &str| {
         let settings = r#" __contentAddressed = true; outputs = [ "out" "dev" ]; outputHashMode = "recursive"; outputHashAlgo = "sha256"; }"#;
@@ -521,7 +529,7 @@ fn all_outputs_of_a_content_addressed_build_are_pushed_despite_a_collection() {
 
 #[test]
 fn a_job_names_its_excluded_builds_and_passes_although_one_is_collected() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     let runner = &site.runner;
     let inputs = [
         ("INPUT_TICKET", site.ticket.as_str()),
@@ -548,7 +556,7 @@ fn a_job_names_its_excluded_builds_and_passes_although_one_is_collected() {
 
 #[test]
 fn a_job_fetches_from_further_caches_and_pushes_only_to_its_own() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     let office = &site.office;
     let runner = &site.runner;
     office.run_ok(&["cache", "create", "pr"]);
@@ -598,7 +606,7 @@ fn a_job_fetches_from_further_caches_and_pushes_only_to_its_own() {
 
 #[test]
 fn a_job_that_pushes_nothing_uses_the_caches_that_it_may_read() {
-    let site = Site::new();
+    let site = CiRunnerFixture::new();
     site.office.run_ok(&["cache", "create", "pr", "--private"]);
     site.runner
         .root_ok(&format!(

@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::program::until;
 
-use super::{Lab, PROVEN, await_path, build, printed, shows};
+use super::{MachineLab, PROVEN, await_path, build, printed, wait_for_output};
 
 /// A machine on which the stand-in runs the Nix daemon, and nothing can reach systemd.
-fn like_a_mac(lab: &mut Lab) -> Machine {
+fn like_a_mac(lab: &mut MachineLab) -> DebianContainer {
     fs::write(
         lab.files.path().join("launchctl"),
         include_str!("launchctl.pl"),
@@ -30,29 +30,29 @@ fn like_a_mac(lab: &mut Lab) -> Machine {
     machine
 }
 
-fn files(machine: &Machine) -> String {
+fn files(machine: &DebianContainer) -> String {
     printed(machine.root(
         "find /etc/nix /etc/passwd /etc/attic* /Library /usr/local /var/lib/attic* /var/log/attic* -type f | sort | xargs cksum",
     ))
 }
 
-fn jobs(machine: &Machine) -> Vec<String> {
+fn jobs(machine: &DebianContainer) -> Vec<String> {
     machine.root_ok("ls /run/launchd").into_lines()
 }
 
 #[test]
 fn launchd_runs_the_jobs_from_install_to_uninstall() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = like_a_mac(&mut lab);
     let before = files(&machine);
-    shows(
+    wait_for_output(
         machine.root_ok("/mnt/attic-node install --push main"),
         PROVEN,
     );
     assert_eq!(machine.root_ok("attic-node install").stderr, "");
     await_path(&machine, &build(&machine, "first"));
     machine.user("attic-node status").succeeds();
-    shows(machine.user("attic-node doctor").succeeds(), PROVEN);
+    wait_for_output(machine.user("attic-node doctor").succeeds(), PROVEN);
     let user = machine.root("stat -c %U /var/lib/attic-node/admin-token");
     assert_eq!(printed(user), "daemon");
     machine
@@ -83,7 +83,7 @@ fn launchd_runs_the_jobs_from_install_to_uninstall() {
 
 #[test]
 fn the_plists_of_an_earlier_version_are_upgraded_and_removed() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = like_a_mac(&mut lab);
     machine.root_ok("/mnt/attic-node install --push main --exclude 'secret*'");
     let plists = || printed(machine.root(&format!("cat {JOBS}/attic-node*")));
@@ -98,10 +98,10 @@ fn the_plists_of_an_earlier_version_are_upgraded_and_removed() {
     let node = || machine.root_ok("launchctl print system/attic-node");
 
     machine.root_ok(&go_back);
-    shows(node(), "spawn type = daemon");
-    shows(machine.root_ok("attic-node install"), PROVEN);
+    wait_for_output(node(), "spawn type = daemon");
+    wait_for_output(machine.root_ok("attic-node install"), PROVEN);
     assert_eq!(plists(), current);
-    shows(node(), "spawn type = interactive");
+    wait_for_output(node(), "spawn type = interactive");
     await_path(&machine, &build(&machine, "upgraded"));
 
     machine.root_ok(&go_back);

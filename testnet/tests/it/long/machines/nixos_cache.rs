@@ -5,25 +5,25 @@ use std::net::{IpAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 
-use testnet::machine::Machine;
-use testnet::program::{self, Running, until};
+use testnet::machine::DebianContainer;
+use testnet::program::{self, RunningProgram, until};
 
-use super::Lab;
+use super::MachineLab;
 
-pub(super) struct NixosCache {
+pub(super) struct FakeNixosCache {
     /// The files that it serves.
     pub(super) root: PathBuf,
     address: IpAddr,
-    _server: Running,
+    _server: RunningProgram,
 }
 
-impl NixosCache {
+impl FakeNixosCache {
     /// Makes a machine trust the server's certificate.
     pub(super) const TRUST: &str =
         "mkdir -p /etc/ssl/certs; cp /mnt/cert.pem /etc/ssl/certs/ca-certificates.crt";
 
     /// Serves an empty cache by https, on a new host.
-    pub(super) fn serve(lab: &mut Lab) -> NixosCache {
+    pub(super) fn serve(lab: &mut MachineLab) -> FakeNixosCache {
         let host = lab.network.add_host();
         let certify = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
                        -subj /CN=cache.nixos.org -keyout key.pem -out cert.pem";
@@ -39,15 +39,15 @@ impl NixosCache {
         let conf = "daemon off; master_process off; pid pid; events {} http { access_log off; \
                     server { listen 443 ssl; ssl_certificate cert.pem; ssl_certificate_key key.pem; root cache; } }";
         fs::write(lab.files.path().join("nginx.conf"), conf).unwrap();
-        let mut nginx = lab.network.place(host).command("nginx");
+        let mut nginx = lab.network.netns(host).command("nginx");
         nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]);
         let server = program::start(nginx.arg(lab.files.path()));
-        let place = lab.network.place(host);
+        let netns = lab.network.netns(host);
         let address = lab.network.address(host);
         until("nginx to listen", || {
-            place.enter(|| TcpStream::connect((address, 443)).is_ok())
+            netns.enter(|| TcpStream::connect((address, 443)).is_ok())
         });
-        NixosCache {
+        FakeNixosCache {
             root,
             address,
             _server: server,
@@ -55,7 +55,7 @@ impl NixosCache {
     }
 
     /// Gives the server its name on `machine`.
-    pub(super) fn resolve_on(&self, machine: &Machine) {
+    pub(super) fn resolve_on(&self, machine: &DebianContainer) {
         let address = self.address;
         machine.root_ok(&format!("echo {address} cache.nixos.org >> /etc/hosts"));
     }

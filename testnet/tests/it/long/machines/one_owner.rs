@@ -2,11 +2,11 @@
 
 use testnet::program::until;
 
-use super::{Lab, PROVEN, build, printed, replace_key, shows, trusts};
+use super::{MachineLab, PROVEN, build, printed, replace_key, trusts, wait_for_output};
 
 #[test]
 fn commands_that_run_at_once_with_the_follower_all_take_effect() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let conf = || printed(machine.root("cat /etc/nix/nix.conf"));
     let first = conf();
@@ -32,7 +32,7 @@ fn commands_that_run_at_once_with_the_follower_all_take_effect() {
 
 #[test]
 fn install_brings_back_neither_a_refused_cache_nor_an_ended_key() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok(
         r#"systemctl mask attic-node-follow; attic-node install --follow-new-caches=false
@@ -40,9 +40,9 @@ fn install_brings_back_neither_a_refused_cache_nor_an_ended_key() {
         printf '[http]\nlisten = "127.0.0.1:7000"\n' >> /etc/attic-node/config.toml; systemctl restart attic-node"#,
     );
     let [old, new] = replace_key(&machine);
-    let report = shows(machine.user("attic-node doctor"), "are out of date");
-    shows(report, "Run `sudo attic-node install`");
-    shows(machine.root("attic-node install"), PROVEN);
+    let report = wait_for_output(machine.user("attic-node doctor"), "are out of date");
+    wait_for_output(report, "Run `sudo attic-node install`");
+    wait_for_output(machine.root("attic-node install"), PROVEN);
     assert!(trusts(&machine, &new));
     for gone in [&old, "7745", "refused"] {
         assert!(!trusts(&machine, gone), "{gone}");
@@ -51,7 +51,7 @@ fn install_brings_back_neither_a_refused_cache_nor_an_ended_key() {
 
 #[test]
 fn a_ticket_that_only_reads_is_refused_before_any_change() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let [first, second] = [lab.machine(), lab.machine()];
     let ticket = printed(first.root("attic-node install > /dev/null; attic-node invite"));
     for option in ["--share-builds", "--push main"] {
@@ -70,7 +70,7 @@ fn a_ticket_that_only_reads_is_refused_before_any_change() {
 
 #[test]
 fn a_daemon_that_cannot_be_restarted_fails_the_command_until_it_is() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let start_by_hand = || {
         machine.root_ok("systemctl stop nix-daemon.socket nix-daemon by-hand || true; systemd-run --collect --unit by-hand nix-daemon");
@@ -86,12 +86,12 @@ fn a_daemon_that_cannot_be_restarted_fails_the_command_until_it_is() {
             .prints("stop nix-daemon and start it again");
     }
     start_by_hand();
-    shows(machine.root_ok("attic-node install"), PROVEN);
+    wait_for_output(machine.root_ok("attic-node install"), PROVEN);
 }
 
 #[test]
 fn a_program_whose_libraries_are_in_the_store_outlives_a_collection() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.bare_machine();
     let libraries =
         printed(machine.root(
@@ -105,7 +105,7 @@ fn a_program_whose_libraries_are_in_the_store_outlives_a_collection() {
 
 #[test]
 fn a_node_by_hand_gives_way_to_the_program_and_that_to_the_package() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.bare_machine();
     machine.root_ok("systemd-run --uid=alice --unit by-hand /mnt/attic-node up");
     until("the node", || {
@@ -116,7 +116,7 @@ fn a_node_by_hand_gives_way_to_the_program_and_that_to_the_package() {
         .prints("stay behind in /home/alice/.local/share/attic-node");
     machine.root_ok("dpkg -i /mnt/attic-node.deb < /dev/null; ! grep -r /usr/local /etc/nix /etc/systemd/system");
     machine.root_ok("test ! -e /usr/local/bin/attic-node; systemctl is-enabled attic-node");
-    shows(machine.user("attic-node doctor").succeeds(), PROVEN);
+    wait_for_output(machine.user("attic-node doctor").succeeds(), PROVEN);
     let path = build(&machine, "pushed");
     until("the push", || {
         machine.root("attic-node ls main").stdout.contains(&path)
@@ -125,7 +125,7 @@ fn a_node_by_hand_gives_way_to_the_program_and_that_to_the_package() {
 
 #[test]
 fn the_token_of_a_private_cache_moves_with_the_node() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok(
         r#"attic-node install; attic-node cache create team --private; attic-node use team --system
@@ -139,8 +139,8 @@ fn the_token_of_a_private_cache_moves_with_the_node() {
 }
 
 #[test]
-fn doctor_names_an_ended_key_that_the_owner_has_written_down() {
-    let mut lab = Lab::new();
+fn doctor_names_an_ended_key_that_the_operator_has_configured() {
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install; echo extra-trusted-public-keys = $(attic-node key show main) >> /etc/nix/nix.conf");
     replace_key(&machine);

@@ -3,25 +3,25 @@
 use testnet::nix::NixClient;
 use testnet::tools;
 
-use super::{Lab, PROVEN, build, derivation, printed, shows};
+use super::{MachineLab, PROVEN, build, derivation, printed, wait_for_output};
 use crate::docs::repository;
 
 #[test]
 fn only_a_purge_deletes_the_data() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("cd /usr/share; ls man/man1/attic-node-push.1.gz bash-completion/completions/attic-node attic-node/alerts.yml");
     let conf = printed(machine.root("cat /etc/nix/nix.conf"));
     let path = build(&machine, "kept");
     machine.root_ok(&format!("attic-node install; attic-node push main {path}"));
-    shows(
+    wait_for_output(
         machine.root("dpkg -i /mnt/attic-node.deb; attic-node doctor; attic-node ls main"),
         &path,
     );
 
     machine.root_ok("dpkg -r attic-node; ! systemctl is-active attic-node");
     assert_eq!(printed(machine.root("cat /etc/nix/nix.conf")), conf);
-    shows(
+    wait_for_output(
         machine.root("dpkg -i /mnt/attic-node.deb; attic-node install; attic-node ls main"),
         &path,
     );
@@ -30,7 +30,7 @@ fn only_a_purge_deletes_the_data() {
 
 #[test]
 fn an_upgrade_replaces_the_old_settings_and_starts_nothing() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let conf = || printed(machine.root("cat /etc/nix/nix.conf"));
     machine.root_ok("attic-node install; systemctl stop attic-node");
@@ -53,7 +53,7 @@ END",
         .prints("restart nix-daemon");
     assert_eq!(conf(), format!("{current}\nconnect-timeout = 30"));
     machine.root("systemctl is-active attic-node").fails();
-    shows(
+    wait_for_output(
         machine.root("systemctl start attic-node; attic-node doctor"),
         PROVEN,
     );
@@ -61,7 +61,7 @@ END",
 
 #[test]
 fn a_purge_takes_the_post_build_hook_out_of_nix() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok(
         "attic-node install; attic-node queue hook --queue /var/lib/attic-node/queue '/etc/nix/the hook'; \
@@ -69,7 +69,7 @@ fn a_purge_takes_the_post_build_hook_out_of_nix() {
     );
     let queued = build(&machine, "queued");
     let list = machine.root("attic-node queue list --queue /var/lib/attic-node/queue");
-    shows(list, queued.trim_start_matches("/nix/store/"));
+    wait_for_output(list, queued.trim_start_matches("/nix/store/"));
     machine.root_ok("dpkg -P attic-node");
     let after = derivation("after", "echo > $out");
     let built = machine

@@ -2,11 +2,11 @@
 
 use testnet::program::until;
 
-use super::{Lab, build, printed};
+use super::{MachineLab, build, printed};
 
 #[test]
 fn a_queued_build_outlasts_a_collection_and_no_root_stays() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let roots = || printed(machine.root("nix-store --gc --print-roots | grep queue || true"));
     machine.root_ok("attic-node install --push main; systemctl stop attic-node");

@@ -1,22 +1,22 @@
 //! The hardened service shares the store of a multi-user Nix.
 
 use attic_node_core::api::sharing::SharingStatus;
-use testnet::corpus::Closure;
-use testnet::machine::Machine;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::corpus::CorpusClosure;
+use testnet::machine::DebianContainer;
+use testnet::nix::{NixClient, NixKeyPair};
 use testnet::program::until;
 
-use super::{Lab, await_path, build, derivation, printed, shows};
+use super::{MachineLab, await_path, build, derivation, printed, wait_for_output};
 
-fn status(machine: &Machine) -> SharingStatus {
+fn status(machine: &DebianContainer) -> SharingStatus {
     serde_json::from_str(&printed(machine.root("attic-node share status --json"))).unwrap()
 }
 
 #[test]
 fn three_machines_install_a_closure_from_each_other_without_a_push() {
-    let mut lab = Lab::new();
-    let key = KeyPair::generate("public-1");
-    let closure = Closure::load("S");
+    let mut lab = MachineLab::new();
+    let key = NixKeyPair::generate("public-1");
+    let closure = CorpusClosure::load("S");
     let root = &closure.root;
     let public = &key.public;
     let upstream = format!(
@@ -74,7 +74,7 @@ fn three_machines_install_a_closure_from_each_other_without_a_push() {
 
 #[test]
 fn a_source_that_a_shared_build_needs_raises_no_alarm() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --share-builds; attic-node cluster init");
     let app = derivation("app", "echo ${./source} > $out");
@@ -85,7 +85,7 @@ fn a_source_that_a_shared_build_needs_raises_no_alarm() {
         let status = machine.root_ok("attic-node share status");
         status.stderr.contains("from their own checkout")
     });
-    shows(
+    wait_for_output(
         machine.root_ok("attic-node doctor ./result"),
         "It needs sources",
     );

@@ -1,43 +1,43 @@
 //! Follows the section "A stolen member" of the recovery guide, in a cluster that is set up as in the README.
 
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::program::until;
 
-use super::{Lab, await_path, build, derivation, fetch, printed, replace_key, trusts};
+use super::{MachineLab, await_path, build, derivation, fetch, printed, replace_key, trusts};
 
 /// Its contents are the machine's name, so each machine builds other ones.
 fn library() -> String {
     derivation("library", "read name < /etc/built-on; echo $name > $out")
 }
 
-fn build_library(machine: &Machine, name: &str) -> String {
+fn build_library(machine: &DebianContainer, name: &str) -> String {
     machine.root_ok(&format!("echo {name} > /etc/built-on"));
     let options = "--no-substitute --no-out-link --option extra-sandbox-paths /etc/built-on";
     printed(machine.root(&format!("nix-build {options} -E '{}'", library())))
 }
 
-fn build_on_library(machine: &Machine, name: &str) -> String {
+fn build_on_library(machine: &DebianContainer, name: &str) -> String {
     let app = derivation(name, "echo ${library} > $out");
     let expression = format!("let library = {}; in {app}", library());
     printed(machine.user(&format!("nix-build -E '{expression}'")))
 }
 
 /// Copies the library, as a static link does.
-fn link_library(machine: &Machine, name: &str) -> String {
+fn link_library(machine: &DebianContainer, name: &str) -> String {
     let app = derivation(name, "read name < ${library}; echo $name > $out");
     let expression = format!("let library = {}; in {app}", library());
     printed(machine.user(&format!("nix-build --no-out-link -E '{expression}'")))
 }
 
 /// Has another store on the machine build the library, or send the copy that it has.
-fn build_library_remotely(machine: &Machine) -> String {
+fn build_library_remotely(machine: &DebianContainer) -> String {
     let builder = "ssh://localhost?remote-program=/usr/local/bin/builder";
     let options = format!("--no-substitute --no-out-link --max-jobs 0 --builders '{builder}'");
     printed(machine.root(&format!("nix-build {options} -E '{}'", library())))
 }
 
 /// The contents that a machine's node serves, or nothing.
-fn served(machine: &Machine, path: &str) -> String {
+fn served(machine: &DebianContainer, path: &str) -> String {
     let nix = "nix --extra-experimental-features nix-command --narinfo-cache-negative-ttl 0 --narinfo-cache-positive-ttl 0";
     let read = machine.user(&format!(
         "{nix} store cat --store http://127.0.0.1:7745/main {path}"
@@ -47,7 +47,7 @@ fn served(machine: &Machine, path: &str) -> String {
 
 #[test]
 fn the_thiefs_build_stays_out_while_colleagues_go_on_building() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let [server, colleague, stolen] = [(); 3].map(|()| lab.machine());
     let options = "--share-store --push main --build-once";
     server.root_ok(&format!("attic-node install {options} --copies all"));

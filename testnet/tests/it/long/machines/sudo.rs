@@ -2,12 +2,12 @@
 
 use testnet::program::until;
 
-use super::{Lab, await_path, build, printed, shows};
+use super::{MachineLab, await_path, build, printed, wait_for_output};
 
 /// Regression test: `sudo attic-node cluster restore` went to the user's node, whose key was deleted next.
 #[test]
 fn beside_a_service_root_takes_no_defaults_from_a_users_home() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.bare_machine();
     let with = |variables: &str, line: &str| {
         machine.root(&format!(
@@ -55,7 +55,7 @@ fn beside_a_service_root_takes_no_defaults_from_a_users_home() {
     machine
         .user("/mnt/attic-node cache create own --public; /mnt/attic-node login home http://127.0.0.1:7755 $(cat .local/share/attic-node/admin-token) --set-default")
         .succeeds();
-    shows(sudo("login").succeeds(), "127.0.0.1:7755");
+    wait_for_output(sudo("login").succeeds(), "127.0.0.1:7755");
     sudo("cache info home:own").succeeds();
     sudo("cache info own").fails();
 

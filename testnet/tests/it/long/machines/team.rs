@@ -2,21 +2,21 @@
 
 use std::fs;
 
-use testnet::machine::Machine;
-use testnet::nginx::Nginx;
+use testnet::machine::DebianContainer;
+use testnet::nginx::NginxServer;
 use testnet::nix::random_path;
 use testnet::program::{self, until};
 use testnet::static_cache::StaticCache;
 use testnet::sys::{temp_dir, write_private};
-use testnet::tinyproxy::Tinyproxy;
+use testnet::tinyproxy::TinyproxyServer;
 
-use super::{Lab, await_path, build, derivation, fetch, printed, trusts};
+use super::{MachineLab, await_path, build, derivation, fetch, printed, trusts};
 
-fn is_listed(machine: &Machine, name: &str) -> bool {
+fn is_listed(machine: &DebianContainer, name: &str) -> bool {
     printed(machine.root("attic-node ls main")).contains(name)
 }
 
-fn builds_are_shared(first: &Machine, second: &Machine) {
+fn builds_are_shared(first: &DebianContainer, second: &DebianContainer) {
     let built = build(first, "shared");
     await_path(second, &built);
     second
@@ -32,7 +32,7 @@ fn builds_are_shared(first: &Machine, second: &Machine) {
         .prints("attic-node push CACHE /nix/store/");
 }
 
-fn exec_pushes_only_its_own_builds(first: &Machine) {
+fn exec_pushes_only_its_own_builds(first: &DebianContainer) {
     let token = printed(
         first.root("attic-node token create --sub alice --validity 1d --push main --pull main"),
     );
@@ -58,7 +58,7 @@ fn exec_pushes_only_its_own_builds(first: &Machine) {
     assert!(!is_listed(first, "of-root"));
 }
 
-fn a_flake_outlives_its_input(first: &Machine, second: &Machine) {
+fn a_flake_outlives_its_input(first: &DebianContainer, second: &DebianContainer) {
     let system = |text: String| {
         text.replace(
             "builtins.currentSystem",
@@ -91,7 +91,7 @@ fn a_flake_outlives_its_input(first: &Machine, second: &Machine) {
     assert_eq!(printed(built), "hello again");
 }
 
-fn builds_are_pushed_until_uninstall(first: &Machine) {
+fn builds_are_pushed_until_uninstall(first: &DebianContainer) {
     first.root_ok("attic-node install --push main; systemctl stop attic-node");
     build(first, "pushed");
     first.root_ok("systemctl start attic-node");
@@ -102,8 +102,8 @@ fn builds_are_pushed_until_uninstall(first: &Machine) {
     build(first, "afterwards");
 }
 
-fn a_team_works(machine: fn(&mut Lab) -> Machine) {
-    let mut lab = Lab::new();
+fn a_team_works(machine: fn(&mut MachineLab) -> DebianContainer) {
+    let mut lab = MachineLab::new();
     let [first, second] = [(); 2].map(|()| machine(&mut lab));
     let deadline = format!(
         "echo '{}' >> /etc/attic-node/config.toml",
@@ -129,32 +129,32 @@ fn a_team_works(machine: fn(&mut Lab) -> Machine) {
 
 #[test]
 fn colleagues_get_builds_that_are_shared_or_pushed() {
-    a_team_works(Lab::machine);
+    a_team_works(MachineLab::machine);
 }
 
 #[test]
 fn colleagues_get_builds_that_are_shared_or_pushed_with_debians_nix() {
-    a_team_works(Lab::machine_with_debians_nix);
+    a_team_works(MachineLab::machine_with_debians_nix);
 }
 
 #[test]
 fn the_service_reaches_a_private_upstream_through_a_proxy_while_its_token_changes() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let upstream = StaticCache::serve("private-1");
     let dir = temp_dir();
     let host = lab.network.add_host();
     let users = write_private(&dir.path().join("users"), "");
     // Only the proxy reaches this address.
     let directives = format!("auth_basic cache; auth_basic_user_file {users};");
-    let (nginx, proxy) = lab.network.place(host).enter(|| {
+    let (nginx, proxy) = lab.network.netns(host).enter(|| {
         (
-            Nginx::start(
+            NginxServer::start(
                 [127, 0, 0, 1].into(),
                 upstream.directory(),
                 None,
                 &directives,
             ),
-            Tinyproxy::start(lab.network.address(host)),
+            TinyproxyServer::start(lab.network.address(host)),
         )
     });
     let machine = lab.machine();
@@ -177,10 +177,12 @@ fn the_service_reaches_a_private_upstream_through_a_proxy_while_its_token_change
         machine.root_ok(&format!(
             "echo machine 127.0.0.1 login me password {token} > /etc/upstream-netrc"
         ));
-        let ask = format!(
+        let curl = format!(
             "nix --extra-experimental-features nix-command path-info --store http://127.0.0.1:7745/team --option narinfo-cache-negative-ttl 0 {path}"
         );
-        until("the token to count", || machine.root(&ask).status.success());
+        until("the token to count", || {
+            machine.root(&curl).status.success()
+        });
         machine
             .user(&format!("nix-store --realise {path}"))
             .succeeds();
@@ -189,7 +191,7 @@ fn the_service_reaches_a_private_upstream_through_a_proxy_while_its_token_change
 
 #[test]
 fn the_last_build_of_a_keyless_laptop_reaches_the_team_before_it_is_off() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let server = lab.machine();
     let laptop = lab.machine();
     server.root_ok("attic-node install --copies all");
@@ -210,7 +212,7 @@ fn the_last_build_of_a_keyless_laptop_reaches_the_team_before_it_is_off() {
 
 #[test]
 fn the_administrator_sees_a_laptop_that_has_lost_a_cache_which_was_made_again() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let server = lab.machine();
     let laptop = lab.machine();
     let ticket = printed(server.root("attic-node install >&2; attic-node invite"));
@@ -227,7 +229,7 @@ fn the_administrator_sees_a_laptop_that_has_lost_a_cache_which_was_made_again() 
 
 #[test]
 fn the_service_leaves_the_builds_of_a_private_exec_alone_even_if_that_is_killed() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --push main; attic-node cache create team --private");
     let token = printed(

@@ -2,13 +2,13 @@
 
 use testnet::program::until;
 
-use super::{Lab, printed, shows};
+use super::{MachineLab, printed, wait_for_output};
 
 const PROVEN: &str = "✅ Nix substitutes from \"team\": it fetched";
 
 #[test]
 fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install; attic-node cache create team --private");
     let token =
@@ -29,15 +29,15 @@ fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
     machine.root_ok(
         "echo trusted-users = root alice >> /etc/nix/nix.conf; systemctl restart nix-daemon",
     );
-    shows(
+    wait_for_output(
         alice("attic-node use team; attic-node doctor team").succeeds(),
         PROVEN,
     );
     assert_eq!(printed(alice("attic-node unuse team; ls .config/nix")), "");
 
     machine.root_ok("attic-node use team --system");
-    shows(alice("attic-node doctor team").succeeds(), PROVEN);
-    shows(
+    wait_for_output(alice("attic-node doctor team").succeeds(), PROVEN);
+    wait_for_output(
         machine.user("attic-node doctor"),
         "\"team\", which is private",
     );
@@ -46,7 +46,7 @@ fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
 
 #[test]
 fn determinate_nix_gets_the_token_as_a_source_of_its_netrc() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let used = machine.root_ok(
         r#"echo netrc-file = /nix/var/determinate/netrc >> /etc/nix/nix.conf; mkdir /etc/determinate
@@ -74,7 +74,7 @@ fn determinate_nix_gets_the_token_as_a_source_of_its_netrc() {
 
 #[test]
 fn a_token_is_not_sent_to_another_account_that_took_the_port() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install");
     let token =
@@ -92,7 +92,7 @@ fn a_token_is_not_sent_to_another_account_that_took_the_port() {
 
 #[test]
 fn the_hint_for_a_tenant_whom_the_daemon_does_not_trust_works_as_printed() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let far = "attic-node --data-dir /srv/far";
     let token = printed(machine.root(&format!(
@@ -112,7 +112,7 @@ fn the_hint_for_a_tenant_whom_the_daemon_does_not_trust_works_as_printed() {
             .expect("a command")
             .1,
     );
-    shows(
+    wait_for_output(
         machine.user("attic-node doctor work:team").succeeds(),
         PROVEN,
     );
@@ -123,7 +123,7 @@ fn the_hint_for_a_tenant_whom_the_daemon_does_not_trust_works_as_printed() {
 
 #[test]
 fn install_warns_of_pushing_to_a_tenants_cache() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     lab.machine()
         .root("attic-node install; attic-node cache create hers --tenant; attic-node install --push hers")
         .prints("the tenant can read this machine's builds");

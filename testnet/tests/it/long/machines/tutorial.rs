@@ -2,18 +2,18 @@
 
 use std::fs;
 
-use testnet::machine::Machine;
-use testnet::nix::{KeyPair, NixClient, random_path};
+use testnet::machine::DebianContainer;
+use testnet::nix::{NixClient, NixKeyPair, random_path};
 use testnet::program::until;
 
 use super::build_once::{await_members, start_waiting};
-use super::{Lab, await_path, fetch, printed, shows};
+use super::{MachineLab, await_path, fetch, printed, wait_for_output};
 use crate::docs::{example, recipe, repository};
 
 #[test]
 fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
-    let mut lab = Lab::new();
-    let key = KeyPair::generate("public-1");
+    let mut lab = MachineLab::new();
+    let key = NixKeyPair::generate("public-1");
     let [server, anna, ben] = ["server", "anna", "ben"].map(|name| machine(&mut lab, name, &key));
     // These machines have no sudo.
     let recipe = recipe().replace("sudo ", "");
@@ -24,7 +24,7 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
     }
     for machine in [&server, &anna, &ben] {
         await_members(machine, 2);
-        shows(
+        wait_for_output(
             machine.root_ok("attic-node cache info main 2>&1"),
             "30 days",
         );
@@ -45,11 +45,11 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
     anna.root_ok("systemctl stop attic-node");
     await_path(&ben, &path);
     let fetched = ben.user(&example("tutorial.md", "4. Fetch"));
-    shows(fetched.succeeds(), "Hello from the cache");
+    wait_for_output(fetched.succeeds(), "Hello from the cache");
 
     // On NixOS, `install` prints the module's options for its own.
     let module = server.root(&format!("touch /etc/NIXOS\n{on_server}"));
-    let module = shows(module, "buildOnce");
+    let module = wait_for_output(module, "buildOnce");
     let guide = fs::read_to_string(repository("docs/guides/nixos.md")).unwrap();
     for option in module.lines().filter_map(|line| line.strip_prefix("  ")) {
         assert!(guide.contains(option), "{option}");
@@ -57,7 +57,7 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
 }
 
 /// `key` stands for that of cache.nixos.org. The deadline allows for a busy processor.
-fn machine(lab: &mut Lab, name: &str, key: &KeyPair) -> Machine {
+fn machine(lab: &mut MachineLab, name: &str, key: &NixKeyPair) -> DebianContainer {
     let machine = lab.bare_machine();
     let key = &key.public;
     let config = format!(
@@ -72,7 +72,7 @@ fn machine(lab: &mut Lab, name: &str, key: &KeyPair) -> Machine {
 }
 
 /// Has `machine` download a path from a cache that the others do not ask.
-fn download(lab: &Lab, machine: &Machine, key: &KeyPair) -> String {
+fn download(lab: &MachineLab, machine: &DebianContainer, key: &NixKeyPair) -> String {
     let path = random_path("office-package", 1000);
     let upstream = format!(
         "file://{}/upstream?compression=none&secret-key={}",

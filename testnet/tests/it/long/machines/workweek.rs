@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use attic_node_core::config::keys::NIXOS_KEY;
-use testnet::machine::Machine;
-use testnet::nix::{KeyPair, NixClient};
+use testnet::machine::DebianContainer;
+use testnet::nix::{NixClient, NixKeyPair};
 use testnet::program::{self, until};
 
 use super::build_once::await_members;
-use super::nixos_cache::NixosCache;
-use super::{Lab, await_path, printed, shows};
+use super::nixos_cache::FakeNixosCache;
+use super::{MachineLab, await_path, printed, wait_for_output};
 use crate::docs::{recipe, repository};
 
 #[test]
 fn main_gets_all_public_builds_of_a_team_and_nothing_else() {
-    let team = Team::new();
-    let mut record = Record::default();
-    let steps: [Step; 9] = [
+    let team = TeamMachines::new();
+    let mut record = WorkweekLog::default();
+    let steps: [WorkweekStep; 9] = [
         a_build,
         a_shell,
         edits,
@@ -46,12 +46,12 @@ fn main_gets_all_public_builds_of_a_team_and_nothing_else() {
     }
 }
 
-type Step = fn(&Team, &mut Record);
+type WorkweekStep = fn(&TeamMachines, &mut WorkweekLog);
 
 const PARSER: [&str; 3] = ["parser", "parser-dev", "parser-man"];
 const HOST: [&str; 3] = ["host", "host-hostname", "host-registry"];
 
-fn a_build(team: &Team, record: &mut Record) {
+fn a_build(team: &TeamMachines, record: &mut WorkweekLog) {
     record.run(&team.anna, "nix-build app -A app");
     record.expect(team, "a build", &[&PARSER[..], &["app"]].concat());
     record.run(&team.ben, "nix-build app -A app");
@@ -59,7 +59,7 @@ fn a_build(team: &Team, record: &mut Record) {
 }
 
 /// The shell's environment refers to the working tree, which stays out, and to the sources of `stdenv`.
-fn a_shell(team: &Team, record: &mut Record) {
+fn a_shell(team: &TeamMachines, record: &mut WorkweekLog) {
     record.run(&team.anna, "echo password > app/.env");
     record.run(&team.anna, "nix print-dev-env -L -f app development");
     let hooks: Vec<String> = (0..13).map(|number| format!("hook-{number}.sh")).collect();
@@ -76,7 +76,7 @@ fn a_shell(team: &Team, record: &mut Record) {
     record.expect(team, "a shell that reads .env", &[]);
 }
 
-fn edits(team: &Team, record: &mut Record) {
+fn edits(team: &TeamMachines, record: &mut WorkweekLog) {
     for word in ["second", "third"] {
         let script = format!(
             "echo the {word} version > app/main.txt; \
@@ -88,7 +88,7 @@ fn edits(team: &Team, record: &mut Record) {
 }
 
 /// The private cache is the first to get the helper of `buildEnv`, and the setup hook.
-fn a_private_project_before_and_after_a_public_one(team: &Team, record: &mut Record) {
+fn a_private_project_before_and_after_a_public_one(team: &TeamMachines, record: &mut WorkweekLog) {
     record.build_privately(team, &team.anna, "acme", 1);
     record.expect(team, "a private project", &[]);
     record.run(&team.ben, "nix-build app -A tests");
@@ -97,13 +97,13 @@ fn a_private_project_before_and_after_a_public_one(team: &Team, record: &mut Rec
     record.expect(team, "a private project after a public one", &[]);
 }
 
-fn a_home_generation(team: &Team, record: &mut Record) {
+fn a_home_generation(team: &TeamMachines, record: &mut WorkweekLog) {
     record.run(&team.ben, "nix-build home");
     record.expect(team, "a home generation", &["editor"]);
 }
 
 /// The test is shared, although the system that it has tested is not.
-fn an_image_and_its_test(team: &Team, record: &mut Record) {
+fn an_image_and_its_test(team: &TeamMachines, record: &mut WorkweekLog) {
     record.run(&team.anna, "nix-build app -A image");
     record.expect(team, "an image with a ramdisk", &[]);
     record.run(&team.anna, "nix-build app -A hostTest");
@@ -116,9 +116,9 @@ fn an_image_and_its_test(team: &Team, record: &mut Record) {
     record.expect(team, "the same test elsewhere", &[]);
 }
 
-fn a_public_job(team: &Team, record: &mut Record) {
+fn a_public_job(team: &TeamMachines, record: &mut WorkweekLog) {
     let ticket = printed(team.server.root("attic-node invite --write main --open"));
-    let ci = |verb| format!("ATTIC_NODE_TICKET={ticket} attic-node ci {verb}");
+    let ci = |subcommand| format!("ATTIC_NODE_TICKET={ticket} attic-node ci {subcommand}");
     team.runner.root_ok(&ci("start main"));
     let script = "echo the release > app/main.txt; nix-build app -A host -A tests";
     record.run(&team.runner, script);
@@ -131,7 +131,7 @@ fn a_public_job(team: &Team, record: &mut Record) {
 }
 
 /// This time the public project comes first, and the private cache is the first to get a source of `stdenv`.
-fn an_update_of_stdenv(team: &Team, record: &mut Record) {
+fn an_update_of_stdenv(team: &TeamMachines, record: &mut WorkweekLog) {
     record.run(&team.ben, "nix-build app -A tests --arg release 2");
     let expected = [&PARSER[..], &["tests"]].concat();
     record.expect(team, "an update", &expected);
@@ -146,7 +146,7 @@ fn an_update_of_stdenv(team: &Team, record: &mut Record) {
 }
 
 /// Nix's collector removes tools and `dev` outputs, and keeps what the system refers to.
-fn a_collection(team: &Team, record: &mut Record) {
+fn a_collection(team: &TeamMachines, record: &mut WorkweekLog) {
     for machine in team.members() {
         machine.root_ok("nix-collect-garbage; attic-node gc");
     }
@@ -162,26 +162,26 @@ fn a_collection(team: &Team, record: &mut Record) {
 }
 
 /// Each machine has the public project in `app`, and the private one in `customer`.
-struct Team {
-    server: Machine,
-    anna: Machine,
-    ben: Machine,
-    runner: Machine,
-    _upstream: NixosCache,
-    _lab: Lab,
+struct TeamMachines {
+    server: DebianContainer,
+    anna: DebianContainer,
+    ben: DebianContainer,
+    runner: DebianContainer,
+    _upstream: FakeNixosCache,
+    _lab: MachineLab,
 }
 
-impl Team {
-    fn new() -> Team {
-        let mut lab = Lab::new();
-        let upstream = NixosCache::serve(&mut lab);
-        let key = KeyPair::generate("cache.nixos.org-1");
+impl TeamMachines {
+    fn new() -> TeamMachines {
+        let mut lab = MachineLab::new();
+        let upstream = FakeNixosCache::serve(&mut lab);
+        let key = NixKeyPair::generate("cache.nixos.org-1");
         prepare_files(&lab, &key);
         publish_channels(&lab, &upstream, &key);
         let [server, anna, ben, runner] = [(); 4].map(|()| machine(&mut lab, &upstream, &key));
         // As Determinate Nix and the usual Action set it.
         ben.root_ok("echo always-allow-substitutes = true >> /etc/nix/nix.conf");
-        let team = Team {
+        let team = TeamMachines {
             server,
             anna,
             ben,
@@ -191,11 +191,11 @@ impl Team {
         };
         team.install();
         let info = team.anna.root_ok("attic-node cache info main 2>&1");
-        shows(info, &key.public);
+        wait_for_output(info, &key.public);
         team
     }
 
-    fn members(&self) -> [&Machine; 3] {
+    fn members(&self) -> [&DebianContainer; 3] {
         [&self.server, &self.anna, &self.ben]
     }
 
@@ -233,7 +233,7 @@ impl Team {
 
 /// Fills `/mnt`. The program gets `key` in place of that of cache.nixos.org, so that it needs no
 /// setting that users do not make.
-fn prepare_files(lab: &Lab, key: &KeyPair) {
+fn prepare_files(lab: &MachineLab, key: &NixKeyPair) {
     let script = r#"cp -r "$1" "$2" .; LC_ALL=C sed -i "s|$3|$4|g" attic-node"#;
     let mut command = Command::new("sh");
     command
@@ -244,7 +244,7 @@ fn prepare_files(lab: &Lab, key: &KeyPair) {
     program::run(command.current_dir(&lab.files)).succeeds();
 }
 
-fn publish_channels(lab: &Lab, upstream: &NixosCache, key: &KeyPair) {
+fn publish_channels(lab: &MachineLab, upstream: &FakeNixosCache, key: &NixKeyPair) {
     let nix = NixClient::host();
     let paths = nix.build(&format!(
         "builtins.concatMap (release: (import {}/distribution {{ inherit release; }}).channel) [ 1 2 ]",
@@ -259,10 +259,10 @@ fn publish_channels(lab: &Lab, upstream: &NixosCache, key: &KeyPair) {
     nix.copy_to(&url, &paths).succeeds();
 }
 
-fn machine(lab: &mut Lab, upstream: &NixosCache, key: &KeyPair) -> Machine {
+fn machine(lab: &mut MachineLab, upstream: &FakeNixosCache, key: &NixKeyPair) -> DebianContainer {
     let machine = lab.bare_machine();
     upstream.resolve_on(&machine);
-    machine.root_ok(NixosCache::TRUST);
+    machine.root_ok(FakeNixosCache::TRUST);
     let settings = format!(
         "trusted-public-keys = {}\nmax-jobs = 2\nexperimental-features = nix-command flakes",
         key.public
@@ -276,16 +276,16 @@ fn machine(lab: &mut Lab, upstream: &NixosCache, key: &KeyPair) -> Machine {
 
 /// The week's builds and faults so far. The team goes on after a fault, so that one does not hide the next.
 #[derive(Default)]
-struct Record {
+struct WorkweekLog {
     main: BTreeSet<String>,
     /// How often each package was compiled.
     compiled: BTreeMap<String, usize>,
     faults: Vec<String>,
 }
 
-impl Record {
+impl WorkweekLog {
     #[track_caller]
-    fn run(&mut self, machine: &Machine, script: &str) {
+    fn run(&mut self, machine: &DebianContainer, script: &str) {
         let outcome = machine.user(script).succeeds();
         for line in outcome.stderr.lines() {
             if let Some((_, path)) = line.split_once("compiling ") {
@@ -295,7 +295,13 @@ impl Record {
     }
 
     /// Enters a customer's shell under `exec`, and waits until all members know of its builds.
-    fn build_privately(&mut self, team: &Team, laptop: &Machine, customer: &str, release: u32) {
+    fn build_privately(
+        &mut self,
+        team: &TeamMachines,
+        laptop: &DebianContainer,
+        customer: &str,
+        release: u32,
+    ) {
         let before = listed(laptop, "team");
         let script = format!(
             "ATTIC_NODE_TOKEN=$(cat /etc/team-token) attic-node exec team -- \
@@ -318,7 +324,7 @@ impl Record {
     }
 
     /// Waits for the pushes of a step, and checks that `main` has gained just the paths of these names.
-    fn expect(&mut self, team: &Team, step: &str, expected: &[&str]) {
+    fn expect(&mut self, team: &TeamMachines, step: &str, expected: &[&str]) {
         let mut main = BTreeSet::new();
         for machine in team.members() {
             await_queue(machine);
@@ -347,7 +353,7 @@ impl Record {
 }
 
 /// Waits until all that is still queued is held back.
-fn await_queue(machine: &Machine) {
+fn await_queue(machine: &DebianContainer) {
     until("the pushes", || {
         let queue = machine.root_ok("attic-node queue list --json").json();
         let mut reasons = queue
@@ -359,18 +365,18 @@ fn await_queue(machine: &Machine) {
     });
 }
 
-fn await_private_path(machine: &Machine, path: &str) {
+fn await_private_path(machine: &DebianContainer, path: &str) {
     let hash = &path["/nix/store/".len()..][..32];
-    let ask = format!(
+    let curl = format!(
         r#"curl -fsI -H "Authorization: Bearer $(cat /var/lib/attic-node/admin-token)" http://127.0.0.1:7745/team/{hash}.narinfo"#
     );
     until("the private path to spread", || {
-        machine.root(&ask).status.success()
+        machine.root(&curl).status.success()
     });
 }
 
 /// The paths of a cache that a machine's node stores.
-fn listed(machine: &Machine, cache: &str) -> BTreeSet<String> {
+fn listed(machine: &DebianContainer, cache: &str) -> BTreeSet<String> {
     let paths = machine.root_ok(&format!("attic-node ls {cache}"));
     paths.into_lines().into_iter().collect()
 }

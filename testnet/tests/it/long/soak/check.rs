@@ -9,12 +9,12 @@ use testnet::program::{eventually, until};
 use testnet::sys::hash_part;
 
 use super::model::{CACHES, SoakPath, pick, sample};
-use super::{STEADY, Soak};
+use super::{STEADY, SoakTest};
 
 /// The present members that store each live path.
-type Holders = BTreeMap<SoakPath, Vec<usize>>;
+type HoldersByPath = BTreeMap<SoakPath, Vec<usize>>;
 
-impl Soak {
+impl SoakTest {
     /// A quiet period: waits until all members know every change, and every path has its copies.
     pub(super) fn settle(&mut self) {
         self.cluster.wait_connected(&self.present);
@@ -95,9 +95,10 @@ impl Soak {
         });
     }
 
-    fn holders(&self) -> Holders {
+    fn holders(&self) -> HoldersByPath {
         let live = self.model.live();
-        let mut holders: Holders = live.into_iter().map(|entry| (entry, Vec::new())).collect();
+        let mut holders: HoldersByPath =
+            live.into_iter().map(|entry| (entry, Vec::new())).collect();
         for member in &self.present {
             for cache in CACHES {
                 let listed = self.cluster[*member].run_ok(&["ls", cache]);
@@ -167,10 +168,10 @@ impl Soak {
                     [] => pick(&mut self.seed, &self.present),
                     holders => pick(&mut self.seed, holders),
                 };
-                let asked = pick(&mut self.seed, &self.present);
+                let queried = pick(&mut self.seed, &self.present);
                 let outcome = self
                     .download(reader, *entry)
-                    .and_then(|()| self.look_up(asked, *entry, &keys[entry.cache]));
+                    .and_then(|()| self.look_up(queried, *entry, &keys[entry.cache]));
                 if let Err(fault) = &outcome {
                     faults.push(format!("{fault}: {}", self.model.describe(*entry)));
                 }
@@ -251,18 +252,18 @@ fn wait_for_no_faults(what: &str, mut find_faults: impl FnMut() -> Vec<String>) 
     let started = Instant::now();
     eventually(what, Duration::MAX, || {
         // A slow attempt that began in time does not end the wait.
-        let is_last = started.elapsed() > PATIENCE;
+        let is_last = started.elapsed() > SETTLE_TIMEOUT;
         let faults = find_faults();
         if faults.is_empty() {
             return Some(());
         }
         assert!(
             !is_last,
-            "waited {PATIENCE:?} for {what}:\n{}",
+            "waited {SETTLE_TIMEOUT:?} for {what}:\n{}",
             faults.join("\n")
         );
         None
     });
 }
 
-const PATIENCE: Duration = Duration::from_secs(180);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);

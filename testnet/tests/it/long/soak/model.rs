@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use testnet::seed::TestRng;
 use testnet::sys::{base_name, hash_part};
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
-pub(super) struct Model {
-    recipes: Vec<Recipe>,
-    fates: BTreeMap<SoakPath, Fate>,
+pub(super) struct ExpectedPaths {
+    recipes: Vec<PathRecipe>,
+    states: BTreeMap<SoakPath, ExpectedPathStatus>,
 }
 
 /// A path in a cache. Older paths sort first.
@@ -19,7 +19,7 @@ pub(super) struct SoakPath {
 }
 
 /// Makes a path again, since the NARs of an hour would not fit in memory.
-struct Recipe {
+struct PathRecipe {
     seed: TestRng,
     len: usize,
     path: String,
@@ -28,32 +28,32 @@ struct Recipe {
     other_build: Option<TestRng>,
 }
 
-struct Fate {
+struct ExpectedPathStatus {
     is_live: bool,
     /// Whether a quiet period with all members has followed the last change.
     is_settled: bool,
     history: Vec<String>,
 }
 
-impl Model {
+impl ExpectedPaths {
     /// The first [`JOB_PATHS`] numbers belong to the job.
-    pub(super) fn new(seed: &mut TestRng) -> Model {
-        let mut model = Model {
+    pub(super) fn new(seed: &mut TestRng) -> ExpectedPaths {
+        let mut model = ExpectedPaths {
             recipes: Vec::new(),
-            fates: BTreeMap::new(),
+            states: BTreeMap::new(),
         };
         for _ in 0..JOB_PATHS {
-            model.invent(seed, 100);
+            model.new_path(seed, 100);
         }
         model
     }
 
     /// The number of a new path, which is in no cache yet.
-    pub(super) fn invent(&mut self, seed: &mut TestRng, len: usize) -> usize {
+    pub(super) fn new_path(&mut self, seed: &mut TestRng, len: usize) -> usize {
         let number = self.recipes.len();
         let seed = TestRng::new(seed.bits());
         let path = make(seed.clone(), number, len).path();
-        self.recipes.push(Recipe {
+        self.recipes.push(PathRecipe {
             seed,
             len,
             path,
@@ -76,7 +76,7 @@ impl Model {
         self.recipes[entry.number].other_build.is_some()
     }
 
-    pub(super) fn builds(&self, entry: SoakPath) -> Vec<Upload> {
+    pub(super) fn builds(&self, entry: SoakPath) -> Vec<SyntheticUpload> {
         let recipe = &self.recipes[entry.number];
         let mut builds = Vec::new();
         for seed in [&recipe.seed].into_iter().chain(&recipe.other_build) {
@@ -92,16 +92,16 @@ impl Model {
         &self.recipes[entry.number].path
     }
 
-    pub(super) fn note_push(&mut self, entry: SoakPath, story: String) {
+    pub(super) fn record_push(&mut self, entry: SoakPath, story: String) {
         self.change(entry, story).is_live = true;
     }
 
-    pub(super) fn note_removal(&mut self, entry: SoakPath, story: String) {
+    pub(super) fn record_removal(&mut self, entry: SoakPath, story: String) {
         self.change(entry, story).is_live = false;
     }
 
-    fn change(&mut self, entry: SoakPath, story: String) -> &mut Fate {
-        let fate = self.fates.entry(entry).or_insert(Fate {
+    fn change(&mut self, entry: SoakPath, story: String) -> &mut ExpectedPathStatus {
+        let fate = self.states.entry(entry).or_insert(ExpectedPathStatus {
             is_live: false,
             is_settled: false,
             history: Vec::new(),
@@ -115,7 +115,7 @@ impl Model {
     }
 
     pub(super) fn settle(&mut self) {
-        for fate in self.fates.values_mut() {
+        for fate in self.states.values_mut() {
             fate.is_settled = true;
         }
     }
@@ -138,26 +138,26 @@ impl Model {
         self.select(|fate| !fate.is_live && !fate.is_settled)
     }
 
-    fn select(&self, is_wanted: impl Fn(&Fate) -> bool) -> Vec<SoakPath> {
-        self.fates
+    fn select(&self, predicate: impl Fn(&ExpectedPathStatus) -> bool) -> Vec<SoakPath> {
+        self.states
             .iter()
-            .filter(|(_, fate)| is_wanted(fate))
+            .filter(|(_, fate)| predicate(fate))
             .map(|(entry, _)| *entry)
             .collect()
     }
 
     pub(super) fn describe(&self, entry: SoakPath) -> String {
-        let history = self.fates[&entry].history.join(", ");
+        let history = self.states[&entry].history.join(", ");
         format!("{} in {} ({history})", self.path(entry), entry.cache)
     }
 }
 
-fn make(mut seed: TestRng, number: usize, len: usize) -> Upload {
-    let mut upload = Upload::random(&mut seed, &format!("soak-{number}"), len);
+fn make(mut seed: TestRng, number: usize, len: usize) -> SyntheticUpload {
+    let mut upload = SyntheticUpload::random(&mut seed, &format!("soak-{number}"), len);
     if number < JOB_PATHS {
         // Long records let a few pushes fill the mebibyte of log after which a member compacts.
-        let references = Upload::many(&mut seed, &"r".repeat(180), 80, 0);
-        upload.references = references.iter().map(Upload::base_name).collect();
+        let references = SyntheticUpload::many(&mut seed, &"r".repeat(180), 80, 0);
+        upload.references = references.iter().map(SyntheticUpload::base_name).collect();
         upload.references.sort();
     }
     upload

@@ -1,24 +1,24 @@
 //! The pushes, reads and removals that the soak test performs between its events.
 
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use super::model::{CACHES, JOB_PATHS, SoakPath, pick, sample};
-use super::{STEADY, Soak};
+use super::{STEADY, SoakTest};
 
-impl Soak {
+impl SoakTest {
     /// Does each kind of work at least once, in a random order and on random members.
     pub(super) fn work(&mut self) {
-        let steps: Vec<fn(&mut Soak, usize)> = vec![
-            Soak::push_new,
-            Soak::push_new,
-            Soak::push_new,
-            Soak::push_two_builds,
-            Soak::push_again,
-            Soak::remove_some,
-            Soak::remove_some,
-            Soak::promote,
-            Soak::read_some,
-            Soak::do_rare_work,
+        let steps: Vec<fn(&mut SoakTest, usize)> = vec![
+            SoakTest::push_new,
+            SoakTest::push_new,
+            SoakTest::push_new,
+            SoakTest::push_two_builds,
+            SoakTest::push_again,
+            SoakTest::remove_some,
+            SoakTest::remove_some,
+            SoakTest::promote,
+            SoakTest::read_some,
+            SoakTest::do_rare_work,
         ];
         for step in sample(&mut self.seed, steps, usize::MAX) {
             let member = pick(&mut self.seed, &self.present);
@@ -39,7 +39,7 @@ impl Soak {
         let cache = pick(&mut self.seed, &CACHES);
         for depth in 0..2 + self.seed.below(5) {
             let len = pick(&mut self.seed, &[100, 4_000, 50_000, 250_000]);
-            let number = self.model.invent(&mut self.seed, len);
+            let number = self.model.new_path(&mut self.seed, len);
             if depth > 0 {
                 self.model.add_reference(number, number - 1);
             }
@@ -49,7 +49,7 @@ impl Soak {
 
     fn push_two_builds(&mut self, member: usize) {
         let entry = SoakPath {
-            number: self.model.invent(&mut self.seed, 4_000),
+            number: self.model.new_path(&mut self.seed, 4_000),
             cache: pick(&mut self.seed, &CACHES),
         };
         self.model.add_build(&mut self.seed, entry.number);
@@ -70,9 +70,9 @@ impl Soak {
     }
 
     fn remove_some(&mut self, member: usize) {
-        let verb = pick(&mut self.seed, &["rm", "quarantine"]);
+        let subcommand = pick(&mut self.seed, &["rm", "quarantine"]);
         let entries = sample(&mut self.seed, self.model.removable(), 3);
-        self.remove(member, verb, &entries);
+        self.remove(member, subcommand, &entries);
         // The same member knows of the removal, so its push needs no quiet period.
         if self.seed.chance(0.3)
             && let Some(entry) = entries.first()
@@ -117,7 +117,7 @@ impl Soak {
         self.say(&format!("member {member} pushes large paths"));
         for _ in 0..5 {
             let entry = SoakPath {
-                number: self.model.invent(&mut self.seed, 1 << 20),
+                number: self.model.new_path(&mut self.seed, 1 << 20),
                 cache: "main",
             };
             if self.push(member, entry) && self.present.contains(&self.capped) {
@@ -160,7 +160,7 @@ impl Soak {
     }
 
     /// Returns whether the member took it. It may have another build, or a cap and no room.
-    fn push_build(&mut self, member: usize, entry: SoakPath, build: &Upload) -> bool {
+    fn push_build(&mut self, member: usize, entry: SoakPath, build: &SyntheticUpload) -> bool {
         for request in build.requests(entry.cache) {
             let response = self.cluster[member].send_as_admin(request);
             if response.status == 507 && member == self.capped {
@@ -173,11 +173,12 @@ impl Soak {
             }
             response.assert_accepted();
         }
-        self.model.note_push(entry, self.story("push", member));
+        self.model
+            .record_push(entry, self.describe_step("push", member));
         true
     }
 
-    fn remove(&mut self, member: usize, verb: &str, entries: &[SoakPath]) {
+    fn remove(&mut self, member: usize, subcommand: &str, entries: &[SoakPath]) {
         for cache in CACHES {
             let paths: Vec<&str> = entries
                 .iter()
@@ -185,17 +186,18 @@ impl Soak {
                 .map(|entry| self.model.path(*entry))
                 .collect();
             if !paths.is_empty() {
-                self.cluster[member].run_ok(&[&[verb, cache], paths.as_slice()].concat());
+                self.cluster[member].run_ok(&[&[subcommand, cache], paths.as_slice()].concat());
             }
         }
         for entry in entries {
-            self.model.note_removal(*entry, self.story(verb, member));
+            self.model
+                .record_removal(*entry, self.describe_step(subcommand, member));
         }
     }
 
-    fn story(&self, verb: &str, member: usize) -> String {
+    fn describe_step(&self, subcommand: &str, member: usize) -> String {
         let seconds = self.started.elapsed().as_secs();
-        format!("{verb} on {member} at {seconds} s")
+        format!("{subcommand} on {member} at {seconds} s")
     }
 }
 

@@ -5,14 +5,14 @@ use std::path::Path;
 
 use attic_node_core::api::GcReply;
 use attic_store::{Store, StoreOptions};
-use testnet::cluster::{Cluster, Network};
+use testnet::cluster::{ProcessCluster, SwitchedNetwork};
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{soon, until};
 use testnet::seed::TestRng;
 use testnet::sys::in_parallel;
 
-use super::{Server, contents, copy};
+use super::{S3Server, contents, copy};
 
 const SIZE_CAP: u64 = 24 << 20;
 
@@ -50,18 +50,18 @@ fn collect_all(node: &TestNode) -> GcReply {
 /// rebuild from the bucket, which must hold no unneeded pack.
 #[test]
 fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
-    let mut network = Network::new();
+    let mut network = SwitchedNetwork::new();
     let host = network.add_host();
-    let place = network.place(host);
+    let netns = network.netns(host);
     let address = network.address(host);
-    let server = Server::start_on(&place, address);
+    let server = S3Server::start_on(&netns, address);
     let access = server.access();
     let isolated = access.config();
     let (_, s3) = isolated.split_once("[s3]").expect("a section");
     let config =
         format!("[mesh]\nreplicas = 1\n[s3]{s3}grace = \"0s\"\n[store]\npack-size = \"1 MiB\"\n");
     let capped = format!("{config}size-cap = \"{SIZE_CAP} B\"\n");
-    let mut cluster = Cluster::on_network(network, 4, &capped);
+    let mut cluster = ProcessCluster::on_network(network, 4, &capped);
     cluster.admit(1, &["--role", "keeper", "--write", "*"]);
     let member = cluster.invite(0, &["--write", "*", "--uses", "2"]);
     for node in [2, 3] {
@@ -137,7 +137,7 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     }
     let network = cluster.network();
     let host = network.add_host();
-    let mut rebuilt = TestNode::on_host(network.place(host), &config, &[]);
+    let mut rebuilt = TestNode::on_host(network.netns(host), &config, &[]);
     rebuilt.rebuild_cluster(&key);
     for (cache, path) in &live {
         copy(&rebuilt, cache, path);
@@ -151,7 +151,7 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     rebuilt.run_ok(&["du"]);
     rebuilt.kill();
     let living = keys(&rebuilt.data_dir().join("store"), &["main", "ci"]);
-    let there = place.enter(|| contents(access, id));
+    let there = netns.enter(|| contents(access, id));
     for pack in &there {
         assert!(!pack.is_disjoint(&living), "a pack that nothing needs");
     }

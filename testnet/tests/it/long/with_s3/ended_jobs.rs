@@ -3,13 +3,13 @@
 use std::fs;
 
 use serde_json::json;
-use testnet::netns::Netns;
+use testnet::netns::NetnsHandle;
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 use testnet::sys::temp_dir;
 
-use super::{Server, no_grace, rebuild};
+use super::{S3Server, no_grace, rebuild};
 
 #[test]
 fn a_rebuild_has_only_the_live_paths_of_a_forgotten_job() {
@@ -22,7 +22,8 @@ fn a_rebuild_has_only_the_live_paths_of_a_forgotten_job() {
         ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let [mut keeper, job] = [(); 2].map(|()| TestNode::on_host(Netns::machine(), ISOLATED, &env));
+    let [mut keeper, job] =
+        [(); 2].map(|()| TestNode::on_host(NetnsHandle::machine(), ISOLATED, &env));
     let ticket = keeper.run_ok(&["invite", "--write", "*", "--open"]).stdout;
     let request = json!({ "ticket": ticket.trim(), "temporary": true }).to_string();
     assert_eq!(job.api("cluster/join", Some(&request)).status, 200);
@@ -35,7 +36,7 @@ fn a_rebuild_has_only_the_live_paths_of_a_forgotten_job() {
     job.run_ok(&["leave", "--no-confirm"]);
     drop(job);
 
-    let server = Server::start();
+    let server = S3Server::start();
     let config = no_grace(server.access());
     keeper.stop();
     fs::write(&clock, "+0d").unwrap();
@@ -57,7 +58,7 @@ fn a_rebuild_has_only_the_live_paths_of_a_forgotten_job() {
     keeper.run_ok(&["s3", "gc", "--force"]);
 
     let rebuilt = rebuild(keeper, &config, "main");
-    assert!(!rebuilt.read_whole(&kept).is_empty());
+    assert!(!rebuilt.read_complete(&kept).is_empty());
     for removed in [&early, &late] {
         assert_eq!(rebuilt.narinfo("main", removed).status, 404);
     }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use testnet::cluster::{Cluster, Network};
+use testnet::cluster::{ProcessCluster, SwitchedNetwork};
 use testnet::http::Request;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::{eventually, until};
 use testnet::sys::hash_part;
 
-use super::{Server, connected_peers};
+use super::{S3Server, connected_peers};
 use crate::support::narinfo_status;
 
 const SERVER: usize = 0;
@@ -17,19 +17,19 @@ const LAPTOP: usize = 1;
 const READER: usize = 2;
 
 /// The bucket is on host 0, and node `n` on host `n + 1`.
-fn team(size: usize) -> (Server, Cluster) {
-    let mut network = Network::new();
+fn team(size: usize) -> (S3Server, ProcessCluster) {
+    let mut network = SwitchedNetwork::new();
     let host = network.add_host();
-    let bucket = Server::start_on(&network.place(host), network.address(host));
+    let bucket = S3Server::start_on(&network.netns(host), network.address(host));
     let isolated = bucket.access().config();
     let (_, s3) = isolated.split_once("[s3]").expect("a section");
     let config = format!("[mesh]\nreplicas = 1\n[s3]{s3}");
-    (bucket, Cluster::on_network(network, size, &config))
+    (bucket, ProcessCluster::on_network(network, size, &config))
 }
 
 #[track_caller]
-fn within_two_minutes(what: &str, mut holds: impl FnMut() -> bool) {
-    eventually(what, Duration::from_secs(120), || holds().then_some(()));
+fn within_two_minutes(what: &str, mut condition: impl FnMut() -> bool) {
+    eventually(what, Duration::from_secs(120), || condition().then_some(()));
 }
 
 fn has_problem(node: &TestNode, title: &str) -> bool {
@@ -77,12 +77,12 @@ fn pushes_removals_keys_and_revocations_cross_through_the_bucket() {
         }) && narinfo_status(&cluster[SERVER], &from_laptop) == 200
     });
     assert_eq!(
-        cluster[LAPTOP].read_whole(&from_server),
-        cluster[SERVER].read_whole(&from_server)
+        cluster[LAPTOP].read_complete(&from_server),
+        cluster[SERVER].read_complete(&from_server)
     );
     assert_eq!(
-        cluster[SERVER].read_whole(&from_laptop),
-        cluster[LAPTOP].read_whole(&from_laptop)
+        cluster[SERVER].read_complete(&from_laptop),
+        cluster[LAPTOP].read_complete(&from_laptop)
     );
     let target = format!("/vault/{}.narinfo", hash_part(&secret));
     within_two_minutes("the laptop to read the private cache", || {
@@ -123,7 +123,7 @@ fn the_first_request_after_a_change_of_network_reaches_the_bucket() {
             .iter()
             .all(|path| narinfo_status(&cluster[LAPTOP], path) == 200)
     });
-    assert!(!cluster[LAPTOP].read_whole(&paths[0]).is_empty());
+    assert!(!cluster[LAPTOP].read_complete(&paths[0]).is_empty());
     cluster.network().move_host(LAPTOP + 1);
-    assert!(!cluster[LAPTOP].read_whole(&paths[1]).is_empty());
+    assert!(!cluster[LAPTOP].read_complete(&paths[1]).is_empty());
 }

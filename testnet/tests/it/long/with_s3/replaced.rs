@@ -1,21 +1,21 @@
 //! The bucket was emptied, or the configuration names another one.
 
 use attic_store::bucket::Bucket;
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
 use testnet::node::TestNode;
 use testnet::program::{self, until};
 
-use super::{Server, list, rebuild};
+use super::{S3Server, list, rebuild};
 
 #[test]
 fn another_bucket_gets_nothing_until_an_administrator_adopts_it() {
-    let server = Server::start();
+    let server = S3Server::start();
     let config = server.access().config();
-    let mut keeper = TestNode::founding(&config);
+    let mut keeper = TestNode::start_founder(&config);
     let path = random_path("replaced", 50_000);
     keeper.push_durably("main", &path);
-    let contents = keeper.read_whole(&path);
+    let contents = keeper.read_complete(&path);
 
     keeper.stop();
     let other = format!("{config}prefix = \"other/\"\n");
@@ -40,15 +40,18 @@ fn another_bucket_gets_nothing_until_an_administrator_adopts_it() {
     until("the bucket to be whole", || {
         !keeper.status().bucket.unwrap().lacks_objects
     });
-    assert_eq!(rebuild(keeper, &other, "main").read_whole(&path), contents);
+    assert_eq!(
+        rebuild(keeper, &other, "main").read_complete(&path),
+        contents
+    );
 }
 
 #[test]
 fn a_push_at_the_size_cap_evicts_no_path_of_a_bucket_that_was_just_emptied() {
-    let server = Server::start();
+    let server = S3Server::start();
     let config =
         server.access().config() + "[store]\npack-size = \"1 MiB\"\nsize-cap = \"20 MiB\"\n";
-    let keeper = TestNode::founding(&config);
+    let keeper = TestNode::start_founder(&config);
     let [old, new] = ["emptied-old", "emptied-new"].map(|name| random_path(name, 11_000_000));
     keeper.push_durably("main", &old);
 
@@ -64,16 +67,16 @@ fn a_push_at_the_size_cap_evicts_no_path_of_a_bucket_that_was_just_emptied() {
             .status
             .success()
     });
-    assert!(keeper.read_whole(&old).len() > 11_000_000);
+    assert!(keeper.read_complete(&old).len() > 11_000_000);
 }
 
 #[test]
 fn paths_that_a_keeper_writes_to_the_old_bucket_reach_the_new_one() {
-    let server = Server::start();
+    let server = S3Server::start();
     let isolated = server.access().config();
     let (_, s3) = isolated.split_once("[s3]").expect("a section");
     let config = format!("[mesh]\nreplicas = 1\n[s3]{s3}");
-    let mut cluster = Cluster::on_loopback(2, &config);
+    let mut cluster = ProcessCluster::on_loopback(2, &config);
     cluster.admit(1, &["--role", "keeper", "--write", "*"]);
     cluster.wait_writable(1, "main");
     let [early, late] = ["moving-early", "moving-late"].map(|name| random_path(name, 50_000));

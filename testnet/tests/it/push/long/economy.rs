@@ -1,13 +1,13 @@
 //! Tests that a push sends no data twice, in oversized requests, or uncompressed.
 
 use attic_node_cli::push::{BATCH_IN_FLIGHT_LEN_MAX, IN_FLIGHT_LEN_MAX};
-use testnet::corpus::Closure;
+use testnet::corpus::CorpusClosure;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::{self, until};
-use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
+use testnet::proxy::{FaultProxy, LoggedExchange, ProxyFault, RequestHead};
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 
 use crate::push::directory;
 
@@ -17,7 +17,7 @@ const PROXY_LIMIT: u64 = 32 << 20;
 #[test]
 fn pushing_a_closure_again_is_one_plan_request() {
     let node = TestNode::start();
-    let closure = Closure::load("S");
+    let closure = CorpusClosure::load("S");
     let proxy = FaultProxy::clean(node.address());
     let cli = node.cli_through(&proxy);
     cli.push(&[&closure.root]).succeeds();
@@ -41,7 +41,7 @@ fn pushing_a_closure_again_is_one_plan_request() {
 #[test]
 fn one_changed_file_sends_two_percent_at_most() {
     // A file of 1 MiB in 128 MiB is 0.8 %; in 1 GiB, a tenth of that.
-    let files = if program::large() { 1024 } else { 128 };
+    let files = if program::is_large_run() { 1024 } else { 128 };
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
     let cli = node.cli_through(&proxy);
@@ -62,7 +62,7 @@ fn one_changed_file_sends_two_percent_at_most() {
         "{share} of the bytes were sent: {:?}",
         proxy.summary()
     );
-    node.read_whole(&second);
+    node.read_complete(&second);
 }
 
 #[test]
@@ -84,13 +84,13 @@ fn no_request_is_longer_than_what_proxies_let_pass() {
             longest.is_some_and(|longest| longest <= limit),
             "{longest:?}"
         );
-        node.read_whole(&path);
+        node.read_complete(&path);
     }
 }
 
 /// The side of a push that is killed.
 #[derive(Clone, Copy, Debug)]
-enum Victim {
+enum KilledSide {
     /// The client is killed, and run again.
     Client,
     /// The server is killed, and started again.
@@ -99,7 +99,7 @@ enum Victim {
 
 /// Pushes `paths` with a kill at a random moment in each round. Acknowledged data is not resent:
 /// the overhead over a clean push is at most `unanswered` bytes.
-fn dies(config: &str, victim: Victim, paths: &[String], unanswered: usize) {
+fn push_with_kills(config: &str, victim: KilledSide, paths: &[String], unanswered: usize) {
     let test = &format!("death of the {victim:?}");
     let mut seed = TestRng::for_test(test);
     let undisturbed = TestNode::with_config(config);
@@ -118,8 +118,8 @@ fn dies(config: &str, victim: Victim, paths: &[String], unanswered: usize) {
         let moment = seed.below(once);
         until("the moment of death", || proxy.request_bytes() >= moment);
         match victim {
-            Victim::Client => drop(running.kill()),
-            Victim::Server => {
+            KilledSide::Client => drop(running.kill()),
+            KilledSide::Server => {
                 node.crash_and_restart();
                 proxy.set_upstream(node.address());
                 // The client may survive the restart; otherwise the next push finishes the job.
@@ -135,18 +135,18 @@ fn dies(config: &str, victim: Victim, paths: &[String], unanswered: usize) {
             proxy.log()
         );
         for path in paths {
-            node.read_whole(path);
+            node.read_complete(path);
         }
     }
 }
 
 /// Bytes of chunk requests that passed, including those that were not finished.
-fn chunk_bytes(log: &[Exchange]) -> u64 {
+fn chunk_bytes(log: &[LoggedExchange]) -> u64 {
     let chunks = log.iter().filter(|exchange| is_chunks(exchange));
     chunks.map(|exchange| exchange.request_bytes).sum()
 }
 
-fn is_chunks(exchange: &Exchange) -> bool {
+fn is_chunks(exchange: &LoggedExchange) -> bool {
     exchange.head.method == "PUT" && exchange.head.target.contains("/push/")
 }
 
@@ -160,26 +160,26 @@ fn large_paths(name: &str, count: u64) -> Vec<String> {
 #[test]
 fn a_killed_client_sends_a_batch_of_requests_twice_at_most() {
     let path = directory("resuming-client", 48, 1 << 20, false);
-    dies("", Victim::Client, &[path], BATCH_IN_FLIGHT_LEN_MAX);
+    push_with_kills("", KilledSide::Client, &[path], BATCH_IN_FLIGHT_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_costs_a_batch_of_requests_at_most() {
     let path = directory("resuming-server", 48, 1 << 20, false);
-    dies("", Victim::Server, &[path], BATCH_IN_FLIGHT_LEN_MAX);
+    push_with_kills("", KilledSide::Server, &[path], BATCH_IN_FLIGHT_LEN_MAX);
 }
 
 /// Many paths: as many batches at once as there are jobs, in the memory that all of them share.
 #[test]
 fn a_killed_client_with_many_paths_sends_little_twice() {
     let paths = large_paths("resuming-client-many", 8);
-    dies("", Victim::Client, &paths, IN_FLIGHT_LEN_MAX);
+    push_with_kills("", KilledSide::Client, &paths, IN_FLIGHT_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_with_many_paths_costs_little() {
     let paths = large_paths("resuming-server-many", 8);
-    dies("", Victim::Server, &paths, IN_FLIGHT_LEN_MAX);
+    push_with_kills("", KilledSide::Server, &paths, IN_FLIGHT_LEN_MAX);
 }
 
 /// At most one request is resent, however small the body limit.
@@ -188,8 +188,8 @@ fn a_death_costs_one_request_at_most() {
     const BODY_MAX: usize = 2 << 20;
     let config = format!("[push]\nbody-max = \"{} MiB\"\n", BODY_MAX >> 20);
     let paths = large_paths("resuming-one-request", 8);
-    for victim in [Victim::Client, Victim::Server] {
-        dies(&config, victim, &paths, BODY_MAX);
+    for victim in [KilledSide::Client, KilledSide::Server] {
+        push_with_kills(&config, victim, &paths, BODY_MAX);
     }
 }
 
@@ -197,7 +197,7 @@ fn a_death_costs_one_request_at_most() {
 #[test]
 fn jobs_sets_the_number_of_paths_in_flight() {
     let paths = large_paths("jobs", 4);
-    let is_commit = |head: &Head| head.target.ends_with("/commit");
+    let is_commit = |head: &RequestHead| head.target.ends_with("/commit");
     let push = |node: &TestNode, proxy: &FaultProxy, jobs: &str| {
         let mut push = node.cli_through(proxy).push_command(&paths);
         program::start(push.args(["--jobs", jobs]))
@@ -220,10 +220,12 @@ fn jobs_sets_the_number_of_paths_in_flight() {
 
     let node = TestNode::start();
     let proxy = FaultProxy::new(node.address(), move |head| {
-        Fault::Hold.when(is_commit(head))
+        ProxyFault::Hold.when(is_commit(head))
     });
     let running = push(&node, &proxy, "4");
-    until("four commits at once", || proxy.count(Fault::Hold) == 4);
+    until("four commits at once", || {
+        proxy.count(ProxyFault::Hold) == 4
+    });
     proxy.release();
     running.wait().succeeds();
 }
@@ -245,6 +247,6 @@ fn compressible_data_is_sent_compressed() {
             "{sent} of {} bytes were sent",
             text.len()
         );
-        assert!(matches!(node.read(&path), Served::Whole(nar) if nar.len() > text.len()));
+        assert!(matches!(node.read(&path), NarReadResult::Complete(nar) if nar.len() > text.len()));
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use testnet::mount::Disk;
+use testnet::mount::MountedFileSystem;
 use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::program::{self, until};
 use testnet::seed::TestRng;
-use testnet::served::Served;
+use testnet::served::NarReadResult;
 
 use crate::support::{json_lines, narinfo_status};
 
@@ -48,11 +48,11 @@ fn push_too_much(node: &TestNode, reason: &str) -> (usize, usize) {
     let mut kept = 0;
     for path in &paths {
         match node.read(path) {
-            Served::Whole(_) => kept += 1,
-            other => assert_eq!(other, Served::Absent, "{path}"),
+            NarReadResult::Complete(_) => kept += 1,
+            other => assert_eq!(other, NarReadResult::Absent, "{path}"),
         }
     }
-    let is_there = |name: &&&str| node.read(&format!("/nix/store/{name}")) != Served::Absent;
+    let is_there = |name: &&&str| node.read(&format!("/nix/store/{name}")) != NarReadResult::Absent;
     assert_eq!(failed.iter().filter(is_there).count(), 0, "{outcome}");
     let listed: Vec<&str> = outcome
         .stderr
@@ -74,12 +74,12 @@ fn a_push_that_meets_the_size_cap_keeps_what_arrived() {
     let more = NixClient::host().add_file("faulty-full-more", &TestRng::new(5999).bytes(16 << 20));
     // Recent reads may still hold their data.
     until("room for more", || node.push(&[&more]).status.success());
-    node.read_whole(&more);
+    node.read_complete(&more);
 }
 
 #[test]
 fn a_push_that_meets_a_full_disk_keeps_what_arrived() {
-    let disk = Disk::tmpfs(96 << 20);
+    let disk = MountedFileSystem::tmpfs(96 << 20);
     let config = "[store]\npack-size = \"8 MiB\"\n";
     let node = TestNode::at(&disk.path().join("data"), config);
     let (pushed, kept) = push_too_much(&node, "the node has no space left");
@@ -96,11 +96,11 @@ fn a_push_does_not_evict_its_cached_paths() {
     for path in [&found, &other] {
         node.push(&[path]).succeeds();
         // Warm the response cache.
-        node.read_whole(path);
+        node.read_complete(path);
     }
     node.push(&[&refers]).succeeds().prints("1 already cached");
     for path in [&found, &refers] {
-        node.read_whole(path);
+        node.read_complete(path);
     }
     assert_eq!(narinfo_status(&node, &other), 404);
     let evicted = node.metric("attic_node_gc_evicted_paths_total");
@@ -121,7 +121,7 @@ fn closures_that_fit_in_turn_are_pushed_in_turn() {
         let closure = closures[turn % 2];
         node.push(&[closure[0]]).succeeds();
         for path in closure {
-            node.read_whole(path);
+            node.read_complete(path);
         }
         // Only the root is evicted for the large path.
         let evicted = node.metric("attic_node_gc_evicted_paths_total");
@@ -145,7 +145,7 @@ fn small_paths_are_pushed_in_turn_below_a_small_cap() {
         let set = &sets[turn % 3];
         node.push(set).succeeds();
         for path in set {
-            node.read_whole(path);
+            node.read_complete(path);
         }
         let bytes = node.disk_bytes();
         assert!(bytes <= CAP + CAP / 100, "{bytes} bytes in turn {turn}");
@@ -191,8 +191,8 @@ fn a_path_larger_than_the_cap_fails_alone() {
         .prints("-faulty-cap-large: NAR of 48.00 MiB; at most ")
         .prints(" fit below the size cap of the node (store.size-cap)")
         .prints("error: 1 of 2 paths not pushed");
-    node.read_whole(&small);
-    assert_eq!(node.read(&large), Served::Absent);
+    node.read_complete(&small);
+    assert_eq!(node.read(&large), NarReadResult::Absent);
     node.push(&[&large]).exits_with(1).prints("size cap");
 }
 
@@ -205,7 +205,7 @@ fn a_path_fits_below_the_size_cap_if_it_does_once_compressed() {
     let text: String = (0..4_000_000).map(|line| format!("{line:015}\n")).collect();
     let path = host.add_file("compressible", text.as_bytes());
     node.push(&[&path]).succeeds();
-    node.read_whole(&path);
+    node.read_complete(&path);
     let random = host.add_file("incompressible", &TestRng::new(6100).bytes(48 << 20));
     let refused = node.push(&[&random]).exits_with(1);
     refused.prints("fit below the size cap of the node (store.size-cap)");

@@ -25,10 +25,10 @@ fn a_member_is_awaited_while_another_fills_the_line() {
 
 /// Node 2 asks node 0 for a narinfo while it downloads from `senders`.
 fn look_up_during_download(senders: &[usize]) {
-    let mut sharing = SharingCluster::apart(&[""; 3]);
+    let mut sharing = SharingCluster::unjoined(&[""; 3]);
     // The line's queue holds only one offloaded packet of 64 KiB, so one sender would shut out the other.
-    for owner in 0..2 {
-        let mut ip = sharing.nodes[owner].place().command("ip");
+    for sharer in 0..2 {
+        let mut ip = sharing.nodes[sharer].netns().command("ip");
         program::run(ip.args(["link", "set", "eth0", "gso_max_segs", "1"])).succeeds();
     }
     sharing.nodes = sharing.nodes.join_all();
@@ -38,7 +38,7 @@ fn look_up_during_download(senders: &[usize]) {
     sharing.await_offer(2, 2, &small);
     sharing.nodes.network().limit(2, SLOW);
     let nar = thread::scope(|scope| {
-        let download = scope.spawn(|| sharing.nodes[2].read_whole(&path));
+        let download = scope.spawn(|| sharing.nodes[2].read_complete(&path));
         until("the download to end", || {
             assert!(sharing.look_up(2, "main", &small).is_some());
             download.is_finished()
@@ -55,7 +55,7 @@ fn a_slow_store_is_left_for_a_faster_one() {
     let path = sharing.install(&[0, 1], "tool", &noise(4 << 20));
     sharing.await_offer(2, 2, &path);
     sharing.nodes.network().limit(0, SLOW);
-    sharing.nodes[2].read_whole(&path);
+    sharing.nodes[2].read_complete(&path);
     assert!(sharing.status(1).served_bytes >= 4 << 20);
 }
 
@@ -64,14 +64,14 @@ fn a_slow_store_is_left_for_an_upstream() {
     let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
     let path = sharing.install(&[0], "tool", &noise(2 << 20));
     let upstream = sharing.nodes[1]
-        .place()
+        .netns()
         .enter(|| StaticCache::serve("unused-1"));
     let url = format!("file://{}?compression=none", upstream.directory().display());
     sharing.stores[0].copy_to(&url, &[&path]).succeeds();
     let keys = format!("public-keys = [{:?}]", sharing.key.public);
     // A near upstream could answer before the store, which would then send nothing.
     let far = sharing.nodes[1]
-        .place()
+        .netns()
         .enter(|| FaultProxy::delaying(upstream.address(), Duration::from_secs(1)));
     let address = far.address();
     sharing.nodes[1].stop();
@@ -81,14 +81,14 @@ fn a_slow_store_is_left_for_an_upstream() {
     sharing.nodes[1].start_again();
     sharing.await_offer(1, 1, &path);
     sharing.nodes.network().limit(0, SLOW);
-    let nar = sharing.nodes[1].read_whole(&path);
+    let nar = sharing.nodes[1].read_complete(&path);
     assert!((1..nar.len() as u64).contains(&sharing.status(0).served_bytes));
 }
 
 /// The NARs would take minutes, and are held back for one.
 #[test]
-fn a_slow_nar_begins_before_it_is_verified_unless_its_owner_finds_damage() {
-    program::be_patient();
+fn a_slow_nar_begins_before_it_is_verified_unless_its_sharer_finds_damage() {
+    program::use_long_timeout();
     let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
     let contents = noise(32 << 20);
     let paths = ["intact", "damaged"]
@@ -102,7 +102,7 @@ fn a_slow_nar_begins_before_it_is_verified_unless_its_owner_finds_damage() {
         client.begin_download(&intact);
         assert!(contents.starts_with(&client.read_body(2000).unwrap()[96..]));
     });
-    let owner = sharing.status(0);
-    assert!(owner.served_bytes < contents.len() as u64);
-    assert_eq!(owner.offer.damaged.len(), 1);
+    let sharer = sharing.status(0);
+    assert!(sharer.served_bytes < contents.len() as u64);
+    assert_eq!(sharer.offer.damaged.len(), 1);
 }

@@ -8,14 +8,14 @@ use testnet::http::Request;
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use super::office::{OWN, READER, SOME, WRITER, office, wait_promised};
 
 #[test]
 fn a_reader_copies_late_attachments_and_serves_them_until_the_path_is_removed() {
     let mut cluster = office(&[(WRITER, OWN), (READER, SOME), (WRITER, SOME)]);
-    let build = Build::new("attachments-late", 1000);
+    let build = BuildWithAttachments::new("attachments-late", 1000);
     build.push_path(&cluster[2]);
     wait_promised(&cluster[1], 1);
     build.push_attachments(&cluster[2]);
@@ -35,7 +35,7 @@ fn a_reader_copies_late_attachments_and_serves_them_until_the_path_is_removed() 
 #[test]
 fn a_new_copy_of_a_path_brings_its_attachments() {
     let mut cluster = office(&[(WRITER, SOME)]);
-    let build = Build::new("attachments-early", 1000);
+    let build = BuildWithAttachments::new("attachments-early", 1000);
     build.push_path(&cluster[0]);
     build.push_attachments(&cluster[0]);
     let newcomer = cluster.add();
@@ -50,8 +50,8 @@ fn a_new_copy_of_a_path_brings_its_attachments() {
 #[test]
 fn leave_hands_attachments_over_and_warns_of_a_log_that_is_too_large() {
     let cluster = office(&[(WRITER, ONE_COPY), (WRITER, ONE_COPY)]);
-    let fitting = Build::new("attachments-fitting", 1 << 20);
-    let large = Build::new("attachments-large", (1 << 20) + 1);
+    let fitting = BuildWithAttachments::new("attachments-fitting", 1 << 20);
+    let large = BuildWithAttachments::new("attachments-large", (1 << 20) + 1);
     for build in [&fitting, &large] {
         build.push_path(&cluster[1]);
         build.push_attachments(&cluster[1]);
@@ -66,7 +66,7 @@ fn leave_hands_attachments_over_and_warns_of_a_log_that_is_too_large() {
 #[test]
 fn leave_counts_the_attachments_that_no_member_takes() {
     let cluster = office(&[(WRITER, OWN), (WRITER, SOME)]);
-    let build = Build::new("attachments-untaken", 1000);
+    let build = BuildWithAttachments::new("attachments-untaken", 1000);
     build.push_path(&cluster[1]);
     build.push_attachments(&cluster[1]);
     let left = cluster[1].cli().json(&["leave", "--no-confirm"]);
@@ -74,18 +74,18 @@ fn leave_counts_the_attachments_that_no_member_takes() {
     assert_eq!(left["realisations_only_here"], 1);
 }
 
-struct Build {
-    output: Upload,
+struct BuildWithAttachments {
+    output: SyntheticUpload,
     deriver: String,
     /// The key and bytes of the log, and of the realisation.
     attachments: [(String, Vec<u8>); 2],
 }
 
-impl Build {
-    fn new(name: &str, log_len: usize) -> Build {
+impl BuildWithAttachments {
+    fn new(name: &str, log_len: usize) -> BuildWithAttachments {
         let mut seed = TestRng::for_test(name);
         let log = seed.bytes(log_len);
-        let output = Upload::random(&mut seed, name, 1000);
+        let output = SyntheticUpload::random(&mut seed, name, 1000);
         let deriver = format!("{}.drv", output.base_name());
         let id = format!("sha256:{:064x}!out", seed.bits());
         let realisation = json!({ "id": id, "outPath": output.base_name() }).to_string();
@@ -93,7 +93,7 @@ impl Build {
             (format!("log/{deriver}"), log),
             (format!("realisations/{id}.doi"), realisation.into_bytes()),
         ];
-        Build {
+        BuildWithAttachments {
             output,
             deriver,
             attachments,

@@ -1,12 +1,12 @@
 //! Sets up test clusters whose members differ in their rights and in `mesh.copies`.
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::node::TestNode;
 use testnet::program::until;
 
 /// A connected member for each right and configuration. The first is the administrator.
-pub(super) fn office(members: &[(&str, &str)]) -> Cluster {
-    let mut cluster = Cluster::on_loopback(members.len(), SOME);
+pub(super) fn office(members: &[(&str, &str)]) -> ProcessCluster {
+    let mut cluster = ProcessCluster::on_loopback(members.len(), SOME);
     for (node, (right, config)) in members.iter().enumerate() {
         if *config != SOME {
             restart_with(&mut cluster[node], config);

@@ -5,18 +5,18 @@ use std::fs;
 use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use super::office::{
     ALL, OWN, READER, SOME, WRITER, office, restart_with, wait_for_status, wait_promised,
 };
 use super::{stores, wait_copies};
-use crate::support::{assert_serves, offer};
+use crate::support::{assert_serves, try_publish};
 
 #[test]
 fn a_member_that_keeps_all_serves_old_and_new_paths_alone() {
     let mut cluster = office(&[(WRITER, SOME), (WRITER, SOME), (READER, OWN)]);
-    let uploads = Upload::many(&mut TestRng::for_test("copies-all"), "path", 6, 1000);
+    let uploads = SyntheticUpload::many(&mut TestRng::for_test("copies-all"), "path", 6, 1000);
     for older in &uploads[..3] {
         cluster[0].publish("main", older);
     }
@@ -39,9 +39,10 @@ fn a_member_that_keeps_all_serves_old_and_new_paths_alone() {
 }
 
 #[test]
-fn a_member_without_room_for_all_says_so() {
+fn a_member_without_capacity_for_all_paths_reports_it() {
     let cluster = office(&[(WRITER, SOME), (WRITER, &format!("{ALL}{CAP}"))]);
-    let large = Upload::random(&mut TestRng::for_test("copies-all-full"), "large", 20 << 20);
+    let large =
+        SyntheticUpload::random(&mut TestRng::for_test("copies-all-full"), "large", 20 << 20);
     cluster[0].publish("main", &large);
     wait_for_status(&cluster[1], "cannot keep all paths, because it has no room");
     assert_eq!(cluster[1].status().cluster.unwrap().paths_without_room, 1);
@@ -50,7 +51,7 @@ fn a_member_without_room_for_all_says_so() {
 #[test]
 fn a_member_that_keeps_its_own_gets_copies_and_takes_none() {
     let cluster = office(&[(WRITER, OWN), (WRITER, SOME)]);
-    let uploads = Upload::many(&mut TestRng::for_test("copies-own"), "path", 2, 1000);
+    let uploads = SyntheticUpload::many(&mut TestRng::for_test("copies-own"), "path", 2, 1000);
     for node in [0, 1] {
         cluster[node].publish("main", &uploads[node]);
     }
@@ -62,16 +63,16 @@ fn a_member_that_keeps_its_own_gets_copies_and_takes_none() {
 }
 
 #[test]
-fn a_full_builder_among_readers_names_a_remedy_that_works() {
+fn a_full_builder_among_readers_gives_a_hint_that_works() {
     let cluster = office(&[(WRITER, CAP), (READER, SOME)]);
     let builder = &cluster[0];
-    let uploads = Upload::many(
+    let uploads = SyntheticUpload::many(
         &mut TestRng::for_test("copies-readers"),
         "path",
         17,
         1 << 20,
     );
-    assert!(!uploads.iter().all(|upload| offer(builder, upload)));
+    assert!(!uploads.iter().all(|upload| try_publish(builder, upload)));
     wait_for_status(builder, "member set NODE --write");
     let path = random_path("copies-readers", 3 << 20);
     let refused = builder.push(&[&path]).fails();
@@ -86,7 +87,8 @@ fn a_full_builder_among_readers_names_a_remedy_that_works() {
 #[test]
 fn a_copy_whose_packs_have_vanished_is_made_again() {
     let mut cluster = office(&[(WRITER, SOME), (WRITER, SOME)]);
-    let upload = Upload::random(&mut TestRng::for_test("copies-vanished"), "path", 100_000);
+    let upload =
+        SyntheticUpload::random(&mut TestRng::for_test("copies-vanished"), "path", 100_000);
     cluster[0].publish("main", &upload);
     wait_promised(&cluster[1], 1);
     cluster[1].stop();
@@ -105,7 +107,7 @@ fn a_copy_whose_packs_have_vanished_is_made_again() {
 #[test]
 fn leave_names_the_setting_for_which_members_refuse_its_paths() {
     let cluster = office(&[(WRITER, OWN), (WRITER, SOME)]);
-    let upload = Upload::random(&mut TestRng::for_test("copies-refused"), "path", 1_000);
+    let upload = SyntheticUpload::random(&mut TestRng::for_test("copies-refused"), "path", 1_000);
     cluster[1].publish("main", &upload);
     cluster[1]
         .run_ok(&["leave", "--no-confirm"])

@@ -2,14 +2,14 @@
 
 use std::fs::{self, File};
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
 use super::office::{OWN, READER, SOME, WRITER, office, wait_for_status, wait_promised};
 use super::{stores, wait_copies};
-use crate::cluster::all_answer;
+use crate::cluster::wait_all_return;
 use crate::support::assert_serves;
 
 #[test]
@@ -36,8 +36,8 @@ fn a_reader_keeps_and_reports_a_path_whose_record_is_lost() {
 fn an_offline_push_outlasts_rm_but_no_quarantine() {
     let mut cluster = office(&[(WRITER, SOME), (WRITER, SOME)]);
     let mut seed = TestRng::for_test("copies-offline");
-    let bad = Upload::random(&mut seed, "bad", 1000);
-    let removed = Upload::random(&mut seed, "removed", 1000);
+    let bad = SyntheticUpload::random(&mut seed, "bad", 1000);
+    let removed = SyntheticUpload::random(&mut seed, "removed", 1000);
     cluster[1].stop();
     for upload in [&bad, &removed] {
         cluster[0].publish("main", upload);
@@ -55,7 +55,7 @@ fn an_offline_push_outlasts_rm_but_no_quarantine() {
     until("the push to go", || {
         !stores(&cluster[1], "main", &bad.path())
     });
-    all_answer(&cluster, &[0, 1], &bad.path(), 404);
+    wait_all_return(&cluster, &[0, 1], &bad.path(), 404);
 
     // Now the pusher has seen the quarantine.
     cluster[1].publish("main", &bad);
@@ -63,7 +63,7 @@ fn an_offline_push_outlasts_rm_but_no_quarantine() {
 }
 
 /// Node 1 has promised a path. Its pusher is gone, and so is the end of the pusher's log.
-fn after_losing_the_record(right: &str) -> (Cluster, Upload) {
+fn after_losing_the_record(right: &str) -> (ProcessCluster, SyntheticUpload) {
     let mut cluster = office(&[(WRITER, OWN), (right, SOME), (WRITER, SOME)]);
     let log = format!("cluster/log/{}.log", cluster[2].id());
     let files = [0, 1].map(|node| cluster[node].data_dir().join(&log));
@@ -73,7 +73,8 @@ fn after_losing_the_record(right: &str) -> (Cluster, Upload) {
     let lengths = files
         .each_ref()
         .map(|file| fs::metadata(file).unwrap().len());
-    let upload = Upload::random(&mut TestRng::for_test("copies-unrecorded"), "path", 10_000);
+    let upload =
+        SyntheticUpload::random(&mut TestRng::for_test("copies-unrecorded"), "path", 10_000);
     cluster[2].publish("main", &upload);
     wait_promised(&cluster[1], 1);
     cluster[2].kill();

@@ -1,22 +1,22 @@
 //! Two members push different contents for one path.
 
-use testnet::cluster::Cluster;
+use testnet::cluster::ProcessCluster;
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::served::Served;
-use testnet::upload::Upload;
+use testnet::served::NarReadResult;
+use testnet::upload::SyntheticUpload;
 
 use super::office::{OWN, SOME, WRITER, office, wait_promised};
 use super::wait_copies;
-use crate::cluster::all_keep_answering;
+use crate::cluster::assert_all_keep_returning;
 use crate::support::assert_serves;
 
 #[test]
 fn the_losing_build_is_served_until_the_winner_has_taken_its_place() {
-    let mut race = Race::with_the_winner_off();
+    let mut race = ConflictingVersions::with_the_winner_off();
     let cluster = &mut race.cluster;
     let path = race.losing.path();
-    all_keep_answering(cluster, &race.keepers, &path, 200);
+    assert_all_keep_returning(cluster, &race.keepers, &path, 200);
     for node in race.keepers.into_iter().chain([0]) {
         assert_serves(&cluster[node], &race.losing);
     }
@@ -36,8 +36,8 @@ fn the_losing_build_is_served_until_the_winner_has_taken_its_place() {
 }
 
 #[test]
-fn the_losing_build_gets_copies_again_if_the_winner_is_lost() {
-    let mut race = Race::with_the_winner_off();
+fn the_losing_version_gets_copies_again_if_the_winner_is_lost() {
+    let mut race = ConflictingVersions::with_the_winner_off();
     let cluster = &mut race.cluster;
     let path = race.losing.path();
     cluster[0].run_ok(&["revoke", &race.winner_id, "--no-confirm"]);
@@ -47,22 +47,22 @@ fn the_losing_build_gets_copies_again_if_the_winner_is_lost() {
     wait_copies(cluster, &[newcomer], &path, 1);
     cluster[race.keepers[0]].kill();
     until("the new copy to be served", || {
-        cluster[0].read(&path) == Served::Whole(race.losing.nar.clone())
+        cluster[0].read(&path) == NarReadResult::Complete(race.losing.nar.clone())
     });
 }
 
 /// Node 0 takes no copies, and carries the winner's record to the keepers of the losing build.
-struct Race {
-    cluster: Cluster,
+struct ConflictingVersions {
+    cluster: ProcessCluster,
     winner: usize,
     winner_id: String,
     keepers: [usize; 2],
-    winning: Upload,
-    losing: Upload,
+    winning: SyntheticUpload,
+    losing: SyntheticUpload,
 }
 
-impl Race {
-    fn with_the_winner_off() -> Race {
+impl ConflictingVersions {
+    fn with_the_winner_off() -> ConflictingVersions {
         let mut cluster = office(&[
             (WRITER, OWN),
             (WRITER, SOME),
@@ -74,8 +74,8 @@ impl Race {
         let [winner, keepers @ ..] = by_id;
         let winner_id = cluster[winner].id();
         let mut seed = TestRng::for_test("two-builds");
-        let losing = Upload::random(&mut seed, "path", 10_000);
-        let mut winning = Upload::random(&mut seed, "path", 10_000);
+        let losing = SyntheticUpload::random(&mut seed, "path", 10_000);
+        let mut winning = SyntheticUpload::random(&mut seed, "path", 10_000);
         winning.hash.clone_from(&losing.hash);
 
         cluster[winner].stop();
@@ -94,7 +94,7 @@ impl Race {
             wait_for_both_records(&cluster, node);
         }
         cluster.wait_connected(&[0, keepers[0], keepers[1]]);
-        Race {
+        ConflictingVersions {
             cluster,
             winner,
             winner_id,
@@ -106,7 +106,7 @@ impl Race {
 }
 
 #[track_caller]
-fn wait_for_both_records(cluster: &Cluster, node: usize) {
+fn wait_for_both_records(cluster: &ProcessCluster, node: usize) {
     until("the records of both builds", || {
         cluster[node].cluster_metric("path_records") >= 2.0
     });

@@ -1,26 +1,26 @@
 //! What counts as a use of a path.
 
-use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::program::until;
 use testnet::seed::TestRng;
-use testnet::upload::Upload;
+use testnet::upload::SyntheticUpload;
 
-use super::age;
+use super::shorten_retention;
 use crate::support::{assert_serves, narinfo_status};
 use crate::workstation::{Workstation, derivation};
 
 #[test]
 fn a_narinfo_on_a_member_without_a_copy_keeps_a_closure_and_a_new_copy_does_not() {
-    let cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
+    let cluster = ProcessCluster::on_loopback(2, ONE_COPY).join_all();
     let mut seed = TestRng::for_test("expiry-uses");
     let [leaf, mut root, unused] =
-        ["leaf", "root", "unused"].map(|name| Upload::random(&mut seed, name, 1000));
+        ["leaf", "root", "unused"].map(|name| SyntheticUpload::random(&mut seed, name, 1000));
     root.references.push(leaf.base_name());
     for upload in [&leaf, &root, &unused] {
         cluster[1].publish("main", upload);
     }
     cluster.wait_listed(3);
-    age(&cluster, 0, 3);
+    shorten_retention(&cluster, 0, 3);
 
     assert_eq!(narinfo_status(&cluster[0], &root.path()), 200);
     until("the holder to know of the use", || {
@@ -37,7 +37,7 @@ fn a_narinfo_on_a_member_without_a_copy_keeps_a_closure_and_a_new_copy_does_not(
 
 #[test]
 fn a_build_renews_its_compiler_on_all_members_and_brings_no_removed_tool_back() {
-    let cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
+    let cluster = ProcessCluster::on_loopback(2, ONE_COPY).join_all();
     let laptop = Workstation::logged_in(&cluster[1], &cluster[1].token());
     let [compiler, removed, _unused] = ["compiler", "removed", "unused"].map(|name| {
         let path = laptop.build(name, "echo > $out");
@@ -47,7 +47,7 @@ fn a_build_renews_its_compiler_on_all_members_and_brings_no_removed_tool_back() 
     cluster.wait_listed(3);
     cluster[1].run_ok(&["rm", "main", &removed]);
     cluster.wait_listed(2);
-    age(&cluster, 0, 2);
+    shorten_retention(&cluster, 0, 2);
 
     let wrapper = format!("echo ${{{}}} > $out", derivation("compiler", "echo > $out"));
     laptop.build("wrapper", &wrapper);

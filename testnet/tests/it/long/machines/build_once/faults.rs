@@ -1,14 +1,21 @@
 //! Tests that a build succeeds despite any fault of the node, the hook, the network or the building member.
 
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::program::until;
 
-use super::{Boot, await_members, office, slow, start, start_waiting, status, with_each_nix};
-use crate::long::machines::{Lab, printed};
+use super::{
+    BootFn, await_members, office, slow_derivation, start, start_waiting, status, with_each_nix,
+};
+use crate::long::machines::{MachineLab, printed};
 
 /// Ben waits for Anna's build, which does not end by itself. After `fault` he builds it too.
 #[track_caller]
-fn survives([anna, ben]: &[Machine; 2], name: &str, fault: impl FnOnce(), repair: impl FnOnce()) {
+fn assert_build_survives(
+    [anna, ben]: &[DebianContainer; 2],
+    name: &str,
+    fault: impl FnOnce(),
+    repair: impl FnOnce(),
+) {
     let (building, waiting) = start_waiting(anna, ben, name);
     fault();
     assert_eq!(printed(waiting.wait()), "ben", "{name}");
@@ -19,8 +26,8 @@ fn survives([anna, ben]: &[Machine; 2], name: &str, fault: impl FnOnce(), repair
     await_members(ben, 1);
 }
 
-/// Commands for [`survives`].
-fn on<'a>(machine: &'a Machine, script: &'a str) -> impl FnOnce() + 'a {
+/// Commands for [`assert_build_survives`].
+fn on<'a>(machine: &'a DebianContainer, script: &'a str) -> impl FnOnce() + 'a {
     move || drop(machine.root_ok(script))
 }
 
@@ -29,18 +36,21 @@ const THAW: &str = "systemctl kill --signal CONT attic-node";
 
 with_each_nix!(no_fault_of_this_machine_costs_a_build);
 
-fn no_fault_of_this_machine_costs_a_build(boot: Boot) {
-    let mut lab = Lab::new();
+fn no_fault_of_this_machine_costs_a_build(boot: BootFn) {
+    let mut lab = MachineLab::new();
     let machines = office(&mut lab, boot, ["anna", "ben"], "--share-builds");
     let [anna, ben] = &machines;
     let stop = on(ben, "systemctl stop attic-node");
-    survives(&machines, "stopped", stop, || {
-        assert_eq!(printed(start(ben, &slow("still-stopped")).wait()), "ben");
+    assert_build_survives(&machines, "stopped", stop, || {
+        assert_eq!(
+            printed(start(ben, &slow_derivation("still-stopped")).wait()),
+            "ben"
+        );
         ben.root_ok("systemctl start attic-node");
     });
-    survives(&machines, "hung", on(ben, FREEZE), on(ben, THAW));
+    assert_build_survives(&machines, "hung", on(ben, FREEZE), on(ben, THAW));
     let kill = "hook=$(grep -lsaP '^/usr/bin/attic-node\\x00build-hook' /proc/[0-9]*/cmdline | cut -d/ -f3); kill -KILL $hook";
-    survives(&machines, "crashed", on(ben, kill), || {});
+    assert_build_survives(&machines, "crashed", on(ben, kill), || {});
 
     let (building, waiting) = start_waiting(anna, ben, "upgraded");
     for machine in &machines {
@@ -61,7 +71,7 @@ fn no_fault_of_this_machine_costs_a_build(boot: Boot) {
         ),
     ] {
         ben.root_ok(&damage);
-        assert_eq!(printed(start(ben, &slow(name)).wait()), "ben");
+        assert_eq!(printed(start(ben, &slow_derivation(name)).wait()), "ben");
     }
     ben.root("/root/attic-node doctor")
         .fails()
@@ -70,18 +80,18 @@ fn no_fault_of_this_machine_costs_a_build(boot: Boot) {
 
 with_each_nix!(no_fault_of_the_builder_costs_a_build);
 
-fn no_fault_of_the_builder_costs_a_build(boot: Boot) {
-    let mut lab = Lab::new();
+fn no_fault_of_the_builder_costs_a_build(boot: BootFn) {
+    let mut lab = MachineLab::new();
     let machines = office(&mut lab, boot, ["anna", "ben"], "--share-builds");
     let [anna, ben] = &machines;
-    survives(
+    assert_build_survives(
         &machines,
         "failing",
         on(anna, "mv /etc/hold /etc/fail"),
         on(anna, "rm /etc/fail"),
     );
-    survives(&machines, "asleep", on(anna, FREEZE), on(anna, THAW));
-    survives(
+    assert_build_survives(&machines, "asleep", on(anna, FREEZE), on(anna, THAW));
+    assert_build_survives(
         &machines,
         "cut",
         || lab.network.cut(0),
@@ -91,7 +101,7 @@ fn no_fault_of_the_builder_costs_a_build(boot: Boot) {
     // Anna has said that she has the result, and then has not.
     until("earlier claims to end", || status(ben).under_way.is_empty());
     anna.root_ok("touch /etc/hold");
-    let gone = start(anna, &slow("gone"));
+    let gone = start(anna, &slow_derivation("gone"));
     until("the claim", || {
         status(ben).under_way.iter().any(|build| build.seconds >= 1)
     });
@@ -103,7 +113,7 @@ fn no_fault_of_the_builder_costs_a_build(boot: Boot) {
             .status
             .success()
     });
-    let outcome = start(ben, &slow("gone"))
+    let outcome = start(ben, &slow_derivation("gone"))
         .wait()
         .prints("fetching gone, which anna has built in ");
     assert_eq!(printed(outcome), "ben");
@@ -111,5 +121,5 @@ fn no_fault_of_the_builder_costs_a_build(boot: Boot) {
     // Anna claims it for ever.
     ben.root_ok("printf '[build-once]\\nwait-max = \"3s\"\\n' >> /etc/attic-node/config.toml; systemctl restart attic-node");
     await_members(ben, 1);
-    survives(&machines, "endless", || {}, || {});
+    assert_build_survives(&machines, "endless", || {}, || {});
 }

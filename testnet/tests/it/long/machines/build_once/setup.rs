@@ -1,13 +1,13 @@
 //! Tests turning `build-once` on and off, and that Nix's other settings keep working meanwhile.
 
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::program::until;
 use testnet::tools;
 
-use super::{Boot, slow, start, with_each_nix};
-use crate::long::machines::{Lab, derivation, printed};
+use super::{BootFn, slow_derivation, start, with_each_nix};
+use crate::long::machines::{MachineLab, derivation, printed};
 
-fn nix_setup(machine: &Machine) -> String {
+fn nix_setup(machine: &DebianContainer) -> String {
     printed(machine.root(
         "cat /etc/nix/nix.conf; ls /etc/nix; find /etc/systemd/system -name 'nix-daemon*'; \
          tr '\\0' '\\n' < /proc/$(systemctl show --value -p MainPID nix-daemon)/environ | grep -c NIX_CONFIG || true",
@@ -16,8 +16,8 @@ fn nix_setup(machine: &Machine) -> String {
 
 with_each_nix!(off_uninstall_and_removal_leave_nix_as_it_was);
 
-fn off_uninstall_and_removal_leave_nix_as_it_was(boot: Boot) {
-    let mut lab = Lab::new();
+fn off_uninstall_and_removal_leave_nix_as_it_was(boot: BootFn) {
+    let mut lab = MachineLab::new();
     let machine = boot(&mut lab);
     machine.root_ok("echo anna > /etc/who; systemctl start nix-daemon");
     let bare = nix_setup(&machine);
@@ -65,7 +65,7 @@ fn off_uninstall_and_removal_leave_nix_as_it_was(boot: Boot) {
         assert_eq!(nix_setup(&machine), *expected, "{off}");
         let build = format!(
             "nix-build --no-substitute -E '{}'",
-            slow(&format!("after-{number}"))
+            slow_derivation(&format!("after-{number}"))
         );
         machine.user(&build).succeeds();
     }
@@ -73,8 +73,8 @@ fn off_uninstall_and_removal_leave_nix_as_it_was(boot: Boot) {
 
 with_each_nix!(builders_and_sandboxes_keep_working);
 
-fn builders_and_sandboxes_keep_working(boot: Boot) {
-    let mut lab = Lab::new();
+fn builders_and_sandboxes_keep_working(boot: BootFn) {
+    let mut lab = MachineLab::new();
     let machine = boot(&mut lab);
     let settings = "sandbox = true\nsandbox-paths = /bin /lib /lib64? /usr\nbuilders = local?root=/var/remote&system-features=far - - 1 1 far\naccess-tokens = example.org=SECRET-TOKEN";
     machine.root_ok(&format!("echo '{settings}' >> /etc/nix/nix.conf; attic-node install --build-once --share-builds; attic-node invite"));
@@ -102,7 +102,7 @@ fn builders_and_sandboxes_keep_working(boot: Boot) {
 
 #[test]
 fn status_tells_of_a_hook_that_is_missing_or_ignored_with_newer_nix() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --build-once; rm /etc/nix/attic-node-build-hook");
     machine
@@ -122,7 +122,7 @@ fn status_tells_of_a_hook_that_is_missing_or_ignored_with_newer_nix() {
 
 #[test]
 fn lix_and_a_foreign_hook_are_refused_with_the_reason() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     let on = |reason| {
         machine
@@ -143,7 +143,7 @@ fn lix_and_a_foreign_hook_are_refused_with_the_reason() {
 
 #[test]
 fn install_does_the_rest_and_warns_where_nix_cannot_build_once() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --build-once");
     machine.root_ok(
@@ -161,14 +161,14 @@ fn install_does_the_rest_and_warns_where_nix_cannot_build_once() {
 
 #[test]
 fn a_command_that_began_before_it_was_turned_off_still_builds() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine
         .root_ok("echo anna > /etc/who; mkfifo -m 666 /etc/gate; attic-node install --build-once");
     // The first line opens the store, and the second then waits.
     let late = format!(
         r#"builtins.trace (builtins.toFile "opened" "") (builtins.seq (builtins.readFile /etc/gate) ({}))"#,
-        slow("late")
+        slow_derivation("late")
     );
     let running = start(&machine, &late);
     running.wait_for_stderr("-opened");

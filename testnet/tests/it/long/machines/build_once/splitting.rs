@@ -2,25 +2,25 @@
 
 use std::time::{Duration, Instant};
 
-use testnet::machine::Machine;
+use testnet::machine::DebianContainer;
 use testnet::program::{self, until};
 
-use super::{Boot, builds, office, slow, start, start_waiting, status, with_each_nix};
-use crate::long::machines::{Lab, derivation, printed};
+use super::{BootFn, builds, office, slow_derivation, start, start_waiting, status, with_each_nix};
+use crate::long::machines::{MachineLab, derivation, printed};
 
 with_each_nix!(three_machines_split_a_graph_and_a_latecomer_builds_nothing);
 
-fn three_machines_split_a_graph_and_a_latecomer_builds_nothing(boot: Boot) {
-    let mut lab = Lab::new();
+fn three_machines_split_a_graph_and_a_latecomer_builds_nothing(boot: BootFn) {
+    let mut lab = MachineLab::new();
     let machines = office(&mut lab, boot, ["anna", "ben", "cleo"], "--share-builds");
     a_graph_is_split(&machines);
     a_latecomer_builds_nothing(&machines[0], &machines[1]);
 }
 
-fn a_graph_is_split(machines: &[Machine; 3]) {
+fn a_graph_is_split(machines: &[DebianContainer; 3]) {
     let parts = format!(
         "builtins.genList (number: {}) 30",
-        slow("part-${toString number}")
+        slow_derivation("part-${toString number}")
     );
     let top = derivation("top", "/bin/sleep 1; /bin/cat ${toString parts} > $out");
     let graph = format!("let parts = {parts}; in {top}");
@@ -39,7 +39,7 @@ fn a_graph_is_split(machines: &[Machine; 3]) {
     assert!(together < 31 * Duration::from_secs(1));
 }
 
-fn a_latecomer_builds_nothing(anna: &Machine, ben: &Machine) {
+fn a_latecomer_builds_nothing(anna: &DebianContainer, ben: &DebianContainer) {
     let saved = status(ben).saved_seconds;
     let (building, waiting) = start_waiting(anna, ben, "late");
     ben.root_ok("attic-node status")
@@ -73,13 +73,18 @@ fn a_latecomer_builds_nothing(anna: &Machine, ben: &Machine) {
 }
 
 #[test]
-fn builds_that_lack_a_build_user_are_left_to_others() {
-    let mut lab = Lab::new();
-    let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], "--share-builds");
+fn builds_without_a_free_build_user_are_left_to_others() {
+    let mut lab = MachineLab::new();
+    let [anna, ben] = office(
+        &mut lab,
+        MachineLab::machine,
+        ["anna", "ben"],
+        "--share-builds",
+    );
     anna.root_ok("gpasswd -M nixbld1,nixbld2 nixbld; touch /etc/hold");
     let parts = format!(
         "builtins.genList (number: {}) 4",
-        slow("part-${toString number}")
+        slow_derivation("part-${toString number}")
     );
     let script = format!("cat $(nix-build --max-jobs 4 --no-out-link -E '{parts}')");
     let building = program::start(&mut anna.command("alice", &script));
@@ -103,26 +108,33 @@ fn builds_that_lack_a_build_user_are_left_to_others() {
 
 #[test]
 fn pushed_builds_are_waited_for_and_withheld_ones_are_not() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let [anna, ben] = office(
         &mut lab,
-        Lab::machine,
+        MachineLab::machine,
         ["anna", "ben"],
         "--push main --exclude image",
     );
     let (building, waiting) = start_waiting(&anna, &ben, "pushed");
     let opted_out = format!(
         "cat $(nix-build --option substitute false -E '{}')",
-        slow("opted-out")
+        slow_derivation("opted-out")
     );
-    let held = ["opted-out", "private-source", "image"].map(|name| start(&anna, &slow(name)));
-    for command in &held {
+    let withheld =
+        ["opted-out", "private-source", "image"].map(|name| start(&anna, &slow_derivation(name)));
+    for command in &withheld {
         command.wait_for_stderr("building '");
     }
     until("both claims", || status(&ben).under_way.len() == 2);
     assert_eq!(printed(ben.user(&opted_out)), "ben");
-    assert_eq!(printed(start(&ben, &slow("private-source")).wait()), "ben");
-    assert_eq!(printed(start(&ben, &slow("image")).wait()), "ben");
+    assert_eq!(
+        printed(start(&ben, &slow_derivation("private-source")).wait()),
+        "ben"
+    );
+    assert_eq!(
+        printed(start(&ben, &slow_derivation("image")).wait()),
+        "ben"
+    );
     assert_eq!(status(&ben).under_way.len(), 2);
 
     anna.root_ok("rm /etc/hold");
@@ -130,13 +142,13 @@ fn pushed_builds_are_waited_for_and_withheld_ones_are_not() {
         [building, waiting].map(|command| printed(command.wait())),
         ["anna"; 2]
     );
-    assert_eq!(held.map(|command| printed(command.wait())), ["anna"; 3]);
+    assert_eq!(withheld.map(|command| printed(command.wait())), ["anna"; 3]);
 }
 
 with_each_nix!(a_build_behind_small_local_ones_is_claimed_when_it_begins);
 
-fn a_build_behind_small_local_ones_is_claimed_when_it_begins(boot: Boot) {
-    let mut lab = Lab::new();
+fn a_build_behind_small_local_ones_is_claimed_when_it_begins(boot: BootFn) {
+    let mut lab = MachineLab::new();
     let [anna, ben] = office(&mut lab, boot, ["anna", "ben"], "--share-builds");
     // The files sort before the libraries, and are slow for as long as `/etc/busy` exists.
     let file = derivation(
@@ -147,15 +159,15 @@ fn a_build_behind_small_local_ones_is_claimed_when_it_begins(boot: Boot) {
         " }",
         " preferLocalBuild = true; allowSubstitutes = false; }",
     );
-    let wanted = derivation("library-a", "/bin/sleep 1; /bin/cat /etc/who > $out");
-    let other = slow("library-b");
-    let system = format!("[ ({wanted}) ({other}) ] ++ builtins.genList (number: {file}) 200");
+    let target = derivation("library-a", "/bin/sleep 1; /bin/cat /etc/who > $out");
+    let other = slow_derivation("library-b");
+    let system = format!("[ ({target}) ({other}) ] ++ builtins.genList (number: {file}) 200");
     anna.root_ok("touch /etc/busy /etc/hold");
     let script = format!("nix-build --max-jobs 2 --no-out-link -E '{system}'");
     let building = program::start(&mut anna.command("alice", &script));
     building.wait_for_stderr("-file-11.drv'...");
 
-    assert_eq!(printed(start(&ben, &wanted).wait()), "ben");
+    assert_eq!(printed(start(&ben, &target).wait()), "ben");
 
     anna.root_ok("rm /etc/busy");
     until("the claim of the other library", || {

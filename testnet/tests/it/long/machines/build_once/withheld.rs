@@ -3,17 +3,22 @@
 use testnet::program::{self, until};
 
 use super::{office, start, start_waiting, status};
-use crate::long::machines::{Lab, await_path, derivation, printed};
+use crate::long::machines::{MachineLab, await_path, derivation, printed};
 
-const HOLD: &str = "echo begun >&2; while [ -e /etc/hold ]; do /bin/sleep 0.1; done";
+const WAIT_SCRIPT: &str = "echo begun >&2; while [ -e /etc/hold ]; do /bin/sleep 0.1; done";
 
 #[test]
 fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
-    let mut lab = Lab::new();
-    let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], "--push main");
+    let mut lab = MachineLab::new();
+    let [anna, ben] = office(
+        &mut lab,
+        MachineLab::machine,
+        ["anna", "ben"],
+        "--push main",
+    );
     for machine in [&anna, &ben] {
         machine.root_ok(&format!(
-            "mkdir -p /srv/tree; echo '{HOLD}' > /srv/tree/setup"
+            "mkdir -p /srv/tree; echo '{WAIT_SCRIPT}' > /srv/tree/setup"
         ));
     }
     let library = derivation("library", "echo > $out # ${/srv/tree}");
@@ -23,7 +28,7 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
     ));
     let app = derivation(
         "app",
-        &format!("{HOLD}; /bin/cat ${{{library}}} /etc/who > $out"),
+        &format!("{WAIT_SCRIPT}; /bin/cat ${{{library}}} /etc/who > $out"),
     );
     let shell = derivation("shell", "")
         .replace("/bin/sh", "/bin/bash")
@@ -42,7 +47,10 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
     let entering = program::start(&mut anna.command("alice", &enter));
     entering.wait_for_stderr("begun");
     ben.user(&enter).succeeds();
-    let private = derivation("private", &format!("{HOLD}; /bin/cat /etc/who > $out"));
+    let private = derivation(
+        "private",
+        &format!("{WAIT_SCRIPT}; /bin/cat /etc/who > $out"),
+    );
     let exec = format!("attic-node exec team -- nix-build --no-out-link -E '{private}'");
     let executing = program::start(&mut anna.command("root", &exec));
     executing.wait_for_stderr("begun");
@@ -61,10 +69,10 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
 
 #[test]
 fn with_packages_only_a_build_without_src_is_neither_awaited_nor_shared() {
-    let mut lab = Lab::new();
+    let mut lab = MachineLab::new();
     let options = "--push main --packages-only --share-store --share-builds --exclude editor";
-    let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], options);
-    let slow = derivation("rc", &format!("{HOLD}; /bin/cat /etc/who > $out"));
+    let [anna, ben] = office(&mut lab, MachineLab::machine, ["anna", "ben"], options);
+    let slow = derivation("rc", &format!("{WAIT_SCRIPT}; /bin/cat /etc/who > $out"));
     anna.root_ok("touch /etc/hold");
     let building = start(&anna, &slow);
     building.wait_for_stderr("begun");
@@ -85,8 +93,8 @@ fn with_packages_only_a_build_without_src_is_neither_awaited_nor_shared() {
     await_path(&ben, &build(&defaults));
     let is_served = |path: &str| {
         let hash = &path["/nix/store/".len()..][..32];
-        let ask = format!("curl -fs http://127.0.0.1:7745/main/{hash}.narinfo");
-        ben.user(&ask).status.success()
+        let curl = format!("curl -fs http://127.0.0.1:7745/main/{hash}.narinfo");
+        ben.user(&curl).status.success()
     };
     let status = printed(anna.root("attic-node share status 2>&1"));
     assert!(!status.contains("shell"), "{status}");
