@@ -56,8 +56,8 @@ pub struct Client {
 
 impl Client {
     /// A client of the node at `endpoint`. Does not connect yet.
-    pub fn new(endpoint: Endpoint, token: Option<BearerToken>) -> Result<Client> {
-        Client::with_authorities(ExtraCertificates::default(), endpoint, token)
+    pub fn new(endpoint: Endpoint, token: Option<BearerToken>) -> Result<Self> {
+        Self::with_authorities(ExtraCertificates::default(), endpoint, token)
     }
 
     /// Like [`Client::new`], but also trusts `certificates`.
@@ -65,7 +65,7 @@ impl Client {
         certificates: ExtraCertificates,
         endpoint: Endpoint,
         token: Option<BearerToken>,
-    ) -> Result<Client> {
+    ) -> Result<Self> {
         let mut builder = reqwest::Client::builder()
             .tls_backend_preconfigured(certificates.client_config())
             .redirect(redirect::within_origin())
@@ -77,7 +77,7 @@ impl Client {
             builder = builder.unix_socket(socket);
         }
         let http = builder.build().map_err(ClientError::Setup)?;
-        Ok(Client {
+        Ok(Self {
             http,
             endpoint,
             token,
@@ -90,24 +90,24 @@ impl Client {
     }
 
     /// Makes the client check before each request that `local_node` is running, and send nothing otherwise.
-    pub(crate) fn only_to_local_node(mut self, local_node: LocalNode) -> Client {
+    pub(crate) fn only_to_local_node(mut self, local_node: LocalNode) -> Self {
         self.local_node = Some(local_node);
         self
     }
 
     /// Makes the client check, before it sends its token, that the service itself listens on `port`.
-    pub(crate) fn only_to_service(mut self, port: ServicePort) -> Client {
+    pub(crate) fn only_to_service(mut self, port: ServicePort) -> Self {
         self.service_port = Some(port);
         self
     }
 
     /// Makes the client repeat through `guest` any GET request that is forbidden to its token.
-    pub(crate) fn with_guest_fallback(mut self, guest: Client) -> Client {
+    pub(crate) fn with_guest_fallback(mut self, guest: Self) -> Self {
         self.guest = Some(Arc::new(guest));
         self
     }
 
-    pub(crate) fn for_login(mut self) -> Client {
+    pub(crate) fn for_login(mut self) -> Self {
         self.is_from_login = true;
         self
     }
@@ -121,8 +121,8 @@ impl Client {
         self.endpoint.is_loopback() && !self.is_from_login
     }
 
-    pub(crate) fn with_retries(&self, retries: RetryPolicy) -> Client {
-        Client {
+    pub(crate) fn with_retries(&self, retries: RetryPolicy) -> Self {
+        Self {
             retries,
             ..self.clone()
         }
@@ -374,8 +374,8 @@ struct ApiRequest {
 }
 
 impl ApiRequest {
-    fn new(method: Method, path: &str) -> ApiRequest {
-        ApiRequest {
+    fn new(method: Method, path: &str) -> Self {
+        Self {
             method,
             prefix: PREFIX,
             path: path.to_owned(),
@@ -390,36 +390,36 @@ impl ApiRequest {
         }
     }
 
-    fn post(path: &str, body: &impl Serialize) -> ApiRequest {
-        ApiRequest::new(Method::POST, path).json(body)
+    fn post(path: &str, body: &impl Serialize) -> Self {
+        Self::new(Method::POST, path).json(body)
     }
 
-    fn json(mut self, body: &impl Serialize) -> ApiRequest {
+    fn json(mut self, body: &impl Serialize) -> Self {
         let text = serde_json::to_vec(body).expect("requests are plain data");
         self.body = Some(("application/json", vec![text.into()]));
         self
     }
 
-    fn binary(mut self, segments: Vec<Bytes>) -> ApiRequest {
+    fn binary(mut self, segments: Vec<Bytes>) -> Self {
         self.body = Some(("application/octet-stream", segments));
         self
     }
 
     /// Disables retries once the node may have received the request.
-    fn once(mut self) -> ApiRequest {
+    fn once(mut self) -> Self {
         self.repeatable = false;
         self
     }
 
     /// Gives up soon, for a command that must also work when the node hangs.
-    fn fail_fast(mut self) -> ApiRequest {
+    fn fail_fast(mut self) -> Self {
         self.idle_timeout = Some(SHORT_IDLE_TIMEOUT);
         self.fails_fast = true;
         self
     }
 
     /// Disables the idle timeout, for a node that responds only when long work is done.
-    fn without_timeout(mut self) -> ApiRequest {
+    fn without_timeout(mut self) -> Self {
         self.idle_timeout = None;
         self
     }

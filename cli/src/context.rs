@@ -43,7 +43,7 @@ pub(crate) struct Context {
 impl Context {
     /// Captures flags and environment. Parses no configuration, so a bad file only fails the commands
     /// that need it.
-    pub(crate) fn new(args: &GlobalArgs, ui: Ui) -> Context {
+    pub(crate) fn new(args: &GlobalArgs, ui: Ui) -> Self {
         let mut flags = Vec::new();
         if let Some(dir) = &args.data_dir {
             flags.push(("data-dir", dir.to_string_lossy().into_owned()));
@@ -57,7 +57,7 @@ impl Context {
         let existing = sources.config_dir().filter(|dir| LoginsFile::exist_in(dir));
         home::use_own_defaults(&mut sources);
         let logins_dir = existing.or_else(|| sources.config_dir());
-        Context {
+        Self {
             ui,
             sources,
             logins_dir,
@@ -71,7 +71,7 @@ impl Context {
     }
 
     /// A context with the settings of the system's service, which sees neither this user's files nor variables.
-    pub(crate) fn for_service(&self) -> Result<Context> {
+    pub(crate) fn for_service(&self) -> Result<Self> {
         if self.sources.file.is_some() || !self.sources.flags.is_empty() {
             return Err(CliError::Usage(format!(
                 "the service takes its settings from {}: put them there",
@@ -81,8 +81,8 @@ impl Context {
         Ok(self.service())
     }
 
-    fn service(&self) -> Context {
-        Context {
+    fn service(&self) -> Self {
+        Self {
             ui: self.ui.clone(),
             sources: ConfigSources {
                 // systemd sets HOME like this.
@@ -99,8 +99,8 @@ impl Context {
         }
     }
 
-    pub(crate) fn ignoring_token_variable(self) -> Context {
-        Context {
+    pub(crate) fn ignoring_token_variable(self) -> Self {
+        Self {
             reads_token_variable: false,
             ..self
         }
@@ -242,7 +242,7 @@ impl Context {
             token_file: None,
             ..self.args.clone()
         };
-        let own = Context::new(&args, self.ui.clone()).ignoring_token_variable();
+        let own = Self::new(&args, self.ui.clone()).ignoring_token_variable();
         Ok(own.viewer()?.with_retries(RetryPolicy::NONE))
     }
 
@@ -264,7 +264,7 @@ impl Context {
         if self.has_named_endpoint() || !service::is_set_up() {
             return false;
         }
-        let data_dir = |context: &Context| context.config().ok().map(|config| config.data_dir);
+        let data_dir = |context: &Self| context.config().ok().map(|config| config.data_dir);
         data_dir(self) == data_dir(&self.service())
     }
 

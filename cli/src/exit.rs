@@ -119,8 +119,8 @@ pub(crate) enum CliError {
 
 /// A blocking task fails when the runtime stops.
 impl From<JoinError> for CliError {
-    fn from(_: JoinError) -> CliError {
-        CliError::Interrupted
+    fn from(_: JoinError) -> Self {
+        Self::Interrupted
     }
 }
 
@@ -139,8 +139,8 @@ impl CliError {
     pub(crate) fn file(
         action: &'static str,
         path: impl Into<PathBuf>,
-    ) -> impl FnOnce(io::Error) -> CliError {
-        move |source| CliError::File {
+    ) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::File {
             action,
             path: path.into(),
             source,
@@ -148,24 +148,24 @@ impl CliError {
     }
 
     /// Adds the cache's name to the error of a push that failed for a missing or insufficient token.
-    pub(crate) fn for_push_to(self, cache: &CacheName) -> CliError {
+    pub(crate) fn for_push_to(self, cache: &CacheName) -> Self {
         match self {
-            CliError::Push(PushError::Client(error))
+            Self::Push(PushError::Client(error))
                 if error.is(ErrorKind::Unauthorized) || error.is_token_insufficient() =>
             {
-                CliError::MayNotPush(cache.clone(), error)
+                Self::MayNotPush(cache.clone(), error)
             }
             other => other,
         }
     }
 
     /// Turns a missing token into a missing `sudo`, if the command was for this machine's service.
-    pub(crate) fn adapt_to_shell(self, shell: &ShellContext) -> CliError {
+    pub(crate) fn adapt_to_shell(self, shell: &ShellContext) -> Self {
         match self {
-            CliError::Client(error)
+            Self::Client(error)
                 if shell.location == NodeLocation::Service && error.is(ErrorKind::Unauthorized) =>
             {
-                CliError::NeedsRoot
+                Self::NeedsRoot
             }
             other => other,
         }
@@ -174,9 +174,9 @@ impl CliError {
     /// The request that has failed, if that is the cause.
     pub(crate) fn of_client(&self) -> Option<&ClientError> {
         match self {
-            CliError::Client(error)
-            | CliError::Push(PushError::Client(error))
-            | CliError::MayNotPush(_, error) => Some(error),
+            Self::Client(error)
+            | Self::Push(PushError::Client(error))
+            | Self::MayNotPush(_, error) => Some(error),
             _ => None,
         }
     }
@@ -185,16 +185,16 @@ impl CliError {
     pub(crate) fn quotes_local_lines(&self) -> bool {
         matches!(
             self,
-            CliError::Nix(_) | CliError::NixSettings(_) | CliError::Config(_) | CliError::Start(_)
+            Self::Nix(_) | Self::NixSettings(_) | Self::Config(_) | Self::Start(_)
         )
     }
 
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
-            CliError::Usage(_) | CliError::Config(_) => 2,
-            CliError::Interrupted | CliError::DemoInterrupted => 130,
-            CliError::Command(code) => *code,
+            Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
+            Self::Usage(_) | Self::Config(_) => 2,
+            Self::Interrupted | Self::DemoInterrupted => 130,
+            Self::Command(code) => *code,
             _ => 1,
         }
     }

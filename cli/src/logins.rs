@@ -48,9 +48,9 @@ impl LoginsFile {
     }
 
     /// Reads the logins in `dir`. A file that this user cannot reach, as in another's home, counts as missing.
-    pub(crate) fn read(dir: &Path) -> Result<LoginsFile> {
-        if !LoginsFile::exist_in(dir) {
-            return Ok(LoginsFile::default());
+    pub(crate) fn read(dir: &Path) -> Result<Self> {
+        if !Self::exist_in(dir) {
+            return Ok(Self::default());
         }
         let file = dir.join(FILE);
         let text = read_secret(&file)?;
@@ -68,15 +68,12 @@ impl LoginsFile {
     }
 
     /// Reads the logins under a lock, applies `change`, and saves the result unless `change` fails.
-    pub(crate) fn change(
-        dir: &Path,
-        change: impl FnOnce(&mut LoginsFile) -> Result<()>,
-    ) -> Result<()> {
+    pub(crate) fn change(dir: &Path, change: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         fs::create_dir_all(dir).map_err(CliError::file("create", dir))?;
         let lock = File::open(dir).map_err(CliError::file("open", dir))?;
         // Some network file systems have no locks.
         let _ = lock.lock();
-        let mut logins = LoginsFile::read(dir)?;
+        let mut logins = Self::read(dir)?;
         change(&mut logins)?;
         let text = toml::to_string(&logins).map_err(|error| CliError::Usage(error.to_string()))?;
         let file = dir.join(FILE);
@@ -102,13 +99,13 @@ pub(crate) struct LoginName(String);
 impl FromStr for LoginName {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<LoginName, &'static str> {
+    fn from_str(text: &str) -> Result<Self, &'static str> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '+' | '.');
         if text.len() <= NAME_LEN_MAX
             && text.starts_with(char::is_alphanumeric)
             && text.chars().all(is_allowed)
         {
-            return Ok(LoginName(text.to_owned()));
+            return Ok(Self(text.to_owned()));
         }
         Err(
             "a login's name has up to 64 letters, digits, -, _, + or ., and begins with a letter or digit",
@@ -119,7 +116,7 @@ impl FromStr for LoginName {
 impl TryFrom<String> for LoginName {
     type Error = &'static str;
 
-    fn try_from(text: String) -> Result<LoginName, &'static str> {
+    fn try_from(text: String) -> Result<Self, &'static str> {
         text.parse()
     }
 }

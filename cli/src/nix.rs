@@ -49,8 +49,8 @@ pub struct LocalPath {
 
 impl LocalPath {
     /// A path that counts as named, and has no registration in a Nix store.
-    pub fn new(info: PathInfo, location: PathBuf) -> LocalPath {
-        LocalPath {
+    pub fn new(info: PathInfo, location: PathBuf) -> Self {
+        Self {
             info,
             location,
             registration: PathRegistration::default(),
@@ -67,8 +67,8 @@ impl LocalPath {
 }
 
 impl From<LocalPath> for ValidPath {
-    fn from(path: LocalPath) -> ValidPath {
-        ValidPath {
+    fn from(path: LocalPath) -> Self {
+        Self {
             info: path.info,
             registration: path.registration,
         }
@@ -88,8 +88,8 @@ pub struct Closure {
 
 impl Closure {
     /// A closure without invalid paths.
-    pub fn new(store_dir: StoreDir, paths: Vec<LocalPath>) -> Closure {
-        Closure {
+    pub fn new(store_dir: StoreDir, paths: Vec<LocalPath>) -> Self {
+        Self {
             store_dir,
             paths,
             invalid: BTreeSet::new(),
@@ -161,7 +161,7 @@ impl NixStoreReader for LocalStore {
     }
 
     fn location(&self, path: &StorePath) -> PathBuf {
-        LocalStore::location(self, path)
+        Self::location(self, path)
     }
 
     fn referrers(&self, paths: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, NixError> {

@@ -55,8 +55,8 @@ pub(crate) struct SettingsBlockKind {
 
 impl NixConf {
     /// Parses a file's contents. Pass `None` for a missing file.
-    pub fn parse(text: Option<impl AsRef<[u8]>>) -> NixConf {
-        let mut conf = NixConf {
+    pub fn parse(text: Option<impl AsRef<[u8]>>) -> Self {
+        let mut conf = Self {
             exists: text.is_some(),
             parts: Vec::new(),
             warnings: Vec::new(),
@@ -323,7 +323,7 @@ impl NixConf {
 
 impl ConfPart {
     fn replaces_lists(&self) -> bool {
-        matches!(self, ConfPart::Other(text) if replaces_lists(text))
+        matches!(self, Self::Other(text) if replaces_lists(text))
     }
 }
 

@@ -61,13 +61,13 @@ impl FilterArgs {
     }
 
     /// Takes each option that was not given from `earlier`.
-    pub(crate) fn or(&self, earlier: &FilterArgs) -> FilterArgs {
+    pub(crate) fn or(&self, earlier: &Self) -> Self {
         let exclude = if self.exclude.is_empty() {
             &earlier.exclude
         } else {
             &self.exclude
         };
-        FilterArgs {
+        Self {
             exclude: exclude.clone(),
             size_max: self.size_max.or(earlier.size_max),
             packages_only: self.packages_only || earlier.packages_only,
@@ -97,8 +97,8 @@ impl FilterArgs {
     }
 
     /// Finds the words of [`FilterArgs::to_words`] among others.
-    pub(crate) fn from_words<'a>(words: impl Iterator<Item = &'a str>) -> FilterArgs {
-        let mut filter = FilterArgs::default();
+    pub(crate) fn from_words<'a>(words: impl Iterator<Item = &'a str>) -> Self {
+        let mut filter = Self::default();
         for word in words {
             if let Some(pattern) = word.strip_prefix(EXCLUDE) {
                 filter.exclude.extend(pattern.parse::<NamePattern>().ok());

@@ -92,8 +92,8 @@ pub struct UploadOptions {
 
 impl UploadOptions {
     /// Sends neither logs nor realisations.
-    pub fn new(jobs: NonZeroUsize) -> UploadOptions {
-        UploadOptions {
+    pub fn new(jobs: NonZeroUsize) -> Self {
+        Self {
             jobs,
             compress_threads: None,
             logs: None,
@@ -183,7 +183,7 @@ impl PlannedPush {
         cache: &CacheName,
         mut closure: Closure,
         options: PlanOptions,
-    ) -> Result<PlannedPush, PushError> {
+    ) -> Result<Self, PushError> {
         let client = client.clone();
         let mut request = plan_request(cache, closure.paths.iter());
         request.recheck = options.recheck;
@@ -220,7 +220,7 @@ impl PlannedPush {
             });
             paths = reconsidered.await.expect("reading does not panic");
         }
-        let plan = PlannedPush {
+        let plan = Self {
             client,
             cache: cache.clone(),
             reply,
@@ -253,13 +253,13 @@ impl PlannedPush {
         closure: Closure,
         filter: &PathFilter,
         options: PlanOptions,
-    ) -> Result<PlannedPush, PushError> {
+    ) -> Result<Self, PushError> {
         if closure
             .paths
             .iter()
             .all(|path| filter.find_match(&path.info).is_none())
         {
-            return PlannedPush::make(client, cache, selected, options).await;
+            return Self::make(client, cache, selected, options).await;
         }
         // A dry run comes first: for a real plan, the node would evict other paths to fit the excluded ones.
         let (reply, closure) = dry_run_plan(client, cache, closure, options).await?;
@@ -275,7 +275,7 @@ impl PlannedPush {
         let reasons =
             filter.find_exclusions(closure.iter().map(|planned| planned.located(&in_cluster)));
         selected.paths.retain(|path| keeps(path, &reasons));
-        let mut plan = PlannedPush::make(client, cache, selected, options).await?;
+        let mut plan = Self::make(client, cache, selected, options).await?;
         // A path that was cached a moment ago may be missing now.
         let all = closure.iter().chain(&plan.paths);
         let reasons = filter.find_exclusions(all.map(|planned| planned.located(&in_cluster)));

@@ -74,8 +74,8 @@ pub(crate) enum QueueError {
 }
 
 impl PushQueue {
-    pub(crate) fn new(dir: impl Into<PathBuf>) -> PushQueue {
-        PushQueue { dir: dir.into() }
+    pub(crate) fn new(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: dir.into() }
     }
 
     pub(crate) fn dir(&self) -> &Path {

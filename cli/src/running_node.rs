@@ -26,7 +26,7 @@ pub(crate) struct RunningNode {
 }
 
 impl RunningNode {
-    pub(crate) async fn start(context: &Context) -> Result<RunningNode> {
+    pub(crate) async fn start(context: &Context) -> Result<Self> {
         let ui = &context.ui;
         let config = context.config()?;
         refuse_root_in(&config.data_dir)?;
@@ -40,7 +40,7 @@ impl RunningNode {
         #[cfg(target_env = "gnu")]
         crate::allocator::reuse_buffers();
         watchdog::start();
-        Ok(RunningNode {
+        Ok(Self {
             node,
             data_dir,
             signals,

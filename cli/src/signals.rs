@@ -19,12 +19,12 @@ pub(crate) struct StopSignals(Option<(Signal, Signal)>);
 
 impl StopSignals {
     /// Installs the handlers. If that fails, the default action terminates the process.
-    pub(crate) fn new() -> StopSignals {
+    pub(crate) fn new() -> Self {
         let interrupt = signal(SignalKind::interrupt());
         let terminate = signal(SignalKind::terminate());
         match (interrupt, terminate) {
-            (Ok(interrupt), Ok(terminate)) => StopSignals(Some((interrupt, terminate))),
-            _ => StopSignals(None),
+            (Ok(interrupt), Ok(terminate)) => Self(Some((interrupt, terminate))),
+            _ => Self(None),
         }
     }
 

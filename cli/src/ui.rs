@@ -46,7 +46,7 @@ pub(crate) struct Ui {
 }
 
 impl Ui {
-    pub(crate) fn new() -> Ui {
+    pub(crate) fn new() -> Self {
         let terminal = io::stderr().is_terminal();
         let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
@@ -55,7 +55,7 @@ impl Ui {
         } else {
             ProgressDrawTarget::hidden()
         };
-        Ui {
+        Self {
             terminal: terminal && !dumb,
             colour: terminal && !dumb && !set("NO_COLOR"),
             bars: MultiProgress::with_draw_target(target),
@@ -173,7 +173,7 @@ impl Ui {
         &self,
         json: bool,
         value: &T,
-        print: fn(&Ui, &T) -> Result<()>,
+        print: fn(&Self, &T) -> Result<()>,
     ) -> Result<()> {
         if json {
             self.json(value)

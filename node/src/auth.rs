@@ -50,19 +50,19 @@ impl Caller {
     /// Whether the caller may create caches of any name. If not, the caches that it creates are a tenant's.
     pub(crate) fn may_create_any_name(&self) -> bool {
         match self {
-            Caller::Admin => true,
-            Caller::Token(token) => {
+            Self::Admin => true,
+            Self::Token(token) => {
                 token.caches.entries().iter().any(|(pattern, rights)| {
                     rights.create && CachePattern::any().is_within(pattern)
                 })
             }
-            Caller::Anonymous | Caller::Invalid(_) => false,
+            Self::Anonymous | Self::Invalid(_) => false,
         }
     }
 
     /// Whether the caller's token may create caches, but only of some names.
     pub(crate) fn is_tenant(&self) -> bool {
-        let Caller::Token(token) = self else {
+        let Self::Token(token) = self else {
             return false;
         };
         let mut entries = token.caches.entries().iter();
@@ -104,19 +104,19 @@ impl AdminToken {
     /// Reads the token in `file`, creating one if it is missing or damaged.
     ///
     /// **Errors**: a file that others may read, or that cannot be used.
-    pub(crate) fn load_or_create(file: &Path) -> Result<AdminToken, FileError> {
+    pub(crate) fn load_or_create(file: &Path) -> Result<Self, FileError> {
         let text = match read_secret(file) {
-            Err(error) if error.is_not_found() => AdminToken::create(file)?,
-            Err(error) if error.is_damage() => AdminToken::replace(file)?,
-            Ok(text) if !is_header_safe(text.trim()) => AdminToken::replace(file)?,
+            Err(error) if error.is_not_found() => Self::create(file)?,
+            Err(error) if error.is_damage() => Self::replace(file)?,
+            Ok(text) if !is_header_safe(text.trim()) => Self::replace(file)?,
             read => read?,
         };
-        Ok(AdminToken::new(text.trim()))
+        Ok(Self::new(text.trim()))
     }
 
     fn replace(file: &Path) -> Result<String, FileError> {
         tracing::warn!(file = %file.display(), "admin token file is damaged, generating a new token");
-        AdminToken::create(file)
+        Self::create(file)
     }
 
     fn create(file: &Path) -> Result<String, FileError> {
@@ -125,8 +125,8 @@ impl AdminToken {
         Ok(token)
     }
 
-    fn new(token: &str) -> AdminToken {
-        AdminToken(blake3::hash(token.as_bytes()))
+    fn new(token: &str) -> Self {
+        Self(blake3::hash(token.as_bytes()))
     }
 
     /// Whether `token` is the admin token, compared in constant time.

@@ -100,14 +100,14 @@ impl SharedBucket {
         endpoint: &str,
         cluster: ClusterId,
         dir: &Path,
-    ) -> Result<SharedBucket, LocatorError> {
+    ) -> Result<Self, LocatorError> {
         let index = BucketIndex::open(dir).or_else(|error| {
             tracing::warn!(cause = chain(&error), "rebuilding the bucket index");
             // Nothing is lost: the index is rebuilt from the bucket.
             let _ = std::fs::remove_dir_all(dir);
             BucketIndex::open(dir)
         })?;
-        Ok(SharedBucket {
+        Ok(Self {
             remote,
             losses: LossTracker::open(dir, format!("{name} {endpoint}")),
             own_entry: Mutex::default(),
@@ -134,7 +134,7 @@ impl SharedBucket {
     /// Runs `work` on the blocking thread pool.
     pub(crate) async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&SharedBucket) -> T + Send + 'static,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
         let shared = Arc::clone(self);
         blocking(move || work(&shared)).await
@@ -326,7 +326,7 @@ impl SharedBucket {
 
     /// Indexes a pack that is in the bucket.
     pub(crate) async fn index_pack(self: &Arc<Self>, pack: PackId, contents: PackContents) {
-        let add = move |shared: &SharedBucket| {
+        let add = move |shared: &Self| {
             shared.index.add(pack, &contents);
             shared.losses.record_pack_found();
             let indexed = shared.packs_indexed.fetch_add(1, Ordering::Relaxed) + 1;

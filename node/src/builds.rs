@@ -47,9 +47,9 @@ impl BuildAdvisor {
         context: ClusterContext,
         names: Arc<NodeNames>,
         nix_stores: Arc<NixStoreSource>,
-    ) -> BuildAdvisor {
+    ) -> Self {
         let exchange = Arc::new(BuildClaimExchange::new(context.clone()));
-        BuildAdvisor {
+        Self {
             own: Arc::new(ClaimedBuilds::new(
                 Arc::clone(&local),
                 context.clone(),

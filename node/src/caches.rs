@@ -84,8 +84,8 @@ impl CacheRegistry {
     ///
     /// **Errors**: the first unreadable cache or stray settings file. Refusing to start is better
     /// than silently dropping a cache.
-    pub(crate) fn load(dir: DataDir) -> Result<CacheRegistry, CacheError> {
-        let caches = CacheRegistry {
+    pub(crate) fn load(dir: DataDir) -> Result<Self, CacheError> {
+        let caches = Self {
             snapshot: RwLock::default(),
             ended_keys: EndedKeys::load(&dir)?,
             private_history: PrivateCacheHistory::load(&dir)?,

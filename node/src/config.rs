@@ -92,7 +92,7 @@ impl Config {
     }
 
     /// Reads, overlays and validates the settings. Fails with the first error.
-    pub fn load(sources: &ConfigSources) -> Result<Config, ConfigError> {
+    pub fn load(sources: &ConfigSources) -> Result<Self, ConfigError> {
         ConfigLayers::read(sources)?.validate()
     }
 }
@@ -168,8 +168,8 @@ pub struct ConfigSources {
 
 impl ConfigSources {
     /// Uses only the defaults and `flags`, without an environment. For tests and tools.
-    pub fn from_flags(flags: Vec<(&'static str, String)>) -> ConfigSources {
-        ConfigSources {
+    pub fn from_flags(flags: Vec<(&'static str, String)>) -> Self {
+        Self {
             file: None,
             env: BTreeMap::new(),
             flags,
@@ -272,19 +272,19 @@ pub struct ConfigLayers {
 
 impl ConfigLayers {
     /// Reads the file, and overlays the environment and the flags. It checks the keys, but not yet the values.
-    pub fn read(sources: &ConfigSources) -> Result<ConfigLayers, ConfigError> {
-        let layers = ConfigLayers::read_all(sources)?;
+    pub fn read(sources: &ConfigSources) -> Result<Self, ConfigError> {
+        let layers = Self::read_all(sources)?;
         layers.errors.first().cloned().map_or(Ok(layers), Err)
     }
 
     /// All errors, in line order, including errors in values that a later layer overrides.
     pub fn all_errors(sources: &ConfigSources) -> Vec<ConfigError> {
-        let layers = match ConfigLayers::read_all(sources) {
+        let layers = match Self::read_all(sources) {
             Ok(layers) => layers,
             Err(error) => return vec![error],
         };
         let mut errors = layers.errors.clone();
-        let mut single_key = ConfigLayers::default();
+        let mut single_key = Self::default();
         single_key.top.home = layers.top.home.clone();
         single_key.default_data_dir = Some(PathBuf::new());
         let replaced = layers.replaced.iter().cloned();

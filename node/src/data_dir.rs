@@ -37,8 +37,8 @@ pub struct DataDir {
 
 impl DataDir {
     /// The directory at `root`. Does not touch disk.
-    pub fn new(root: impl Into<PathBuf>) -> DataDir {
-        DataDir { root: root.into() }
+    pub fn new(root: impl Into<PathBuf>) -> Self {
+        Self { root: root.into() }
     }
 
     /// Makes the directory and its subdirectories where they are missing, for the owner only.

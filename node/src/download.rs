@@ -79,10 +79,10 @@ pub(crate) struct SpoolGeneration(u64);
 
 impl Downloads {
     /// `spool_dir` should be on the file system of the store.
-    pub(crate) fn new(store: Store, spool_dir: PathBuf) -> Arc<Downloads> {
+    pub(crate) fn new(store: Store, spool_dir: PathBuf) -> Arc<Self> {
         let storage = BlockStorage::new(store, spool_dir);
         let stop = CancellationToken::new();
-        Arc::new(Downloads {
+        Arc::new(Self {
             table: Mutex::default(),
             storage: Arc::new(storage),
             store_queue: StoreQueue::new(stop.clone()),
@@ -306,7 +306,7 @@ struct DownloadTask(Arc<Downloads>, Arc<Download>);
 
 impl DownloadTask {
     async fn run(self, source: Arc<dyn RemoteNar>) {
-        let DownloadTask(downloads, download) = &self;
+        let Self(downloads, download) = &self;
         let outcome = tokio::select! {
             outcome = transfer_and_verify(download, &source) => outcome,
             () = self.until_abandoned() => Err(DownloadError::Cancelled),
@@ -341,7 +341,7 @@ impl DownloadTask {
 
     /// Waits until a caller requests that the NAR be stored. Returns false if the download is abandoned or stopped.
     async fn wait_for_store_request(&self) -> bool {
-        let DownloadTask(downloads, download) = self;
+        let Self(downloads, download) = self;
         let requested = download.until(|state| state.is_urgent.then_some(()));
         tokio::select! {
             () = requested, if download.spec.keep_as.is_some() => true,
@@ -352,7 +352,7 @@ impl DownloadTask {
 
     /// Waits until the download has had no handle for a while, and closes it to new ones.
     async fn until_abandoned(&self) {
-        let DownloadTask(downloads, download) = self;
+        let Self(downloads, download) = self;
         loop {
             let handles_opened = download.until_unused().await;
             if download.may_reader_return() {
@@ -370,7 +370,7 @@ impl DownloadTask {
         source: Arc<dyn RemoteNar>,
         verified: NarProof,
     ) -> Result<(), DownloadError> {
-        let DownloadTask(downloads, download) = self;
+        let Self(downloads, download) = self;
         downloads
             .store_queue
             .store(download, source, verified)
@@ -395,7 +395,7 @@ impl DownloadTask {
 impl Drop for DownloadTask {
     /// Ends the download even after a panic, so that no handle waits for a task that is gone.
     fn drop(&mut self) {
-        let DownloadTask(downloads, download) = self;
+        let Self(downloads, download) = self;
         let mut table = downloads.table.lock();
         table.on_task_ended(download);
         downloads.transfer_ended.notify_waiters();

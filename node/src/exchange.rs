@@ -96,8 +96,8 @@ impl ChunkExchange {
         cluster: ClusterId,
         uploads: UploadLimiter,
         is_wireless: impl Fn(NodeId) -> bool + Send + Sync + 'static,
-    ) -> ChunkExchange {
-        ChunkExchange(Arc::new(ExchangeState {
+    ) -> Self {
+        Self(Arc::new(ExchangeState {
             me,
             link_context: Arc::new(LinkContext {
                 network,
@@ -249,7 +249,7 @@ impl ChunkExchange {
         let inner = Arc::downgrade(&self.0);
         self.spawn(async move {
             let outcome = running.run(queue).await;
-            if let Some(exchange) = inner.upgrade().map(ChunkExchange) {
+            if let Some(exchange) = inner.upgrade().map(Self) {
                 if let Some(peer) = exchange.0.streams.lock().get_mut(&node) {
                     peer.link.take_if(|link| Arc::ptr_eq(link, &running));
                     peer.back_off(&outcome);

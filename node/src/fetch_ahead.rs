@@ -88,8 +88,8 @@ struct PlannedNar {
 }
 
 impl Prefetcher {
-    pub(crate) fn new(resolver: Arc<PathResolver>) -> Prefetcher {
-        Prefetcher {
+    pub(crate) fn new(resolver: Arc<PathResolver>) -> Self {
+        Self {
             resolver,
             unfetched: Arc::new(Mutex::new(UnfetchedPaths::new())),
             sessions: Mutex::default(),

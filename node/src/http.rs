@@ -105,11 +105,11 @@ impl HttpEndpoint {
         server: &Arc<HttpServer>,
         socket: SocketKind,
         tls: Option<TlsAcceptor>,
-    ) -> HttpEndpoint {
+    ) -> Self {
         let routes = probe::routes()
             .nest("/_node/v1", admin::routes(server))
             .nest("/_api/v1", attic::routes());
-        HttpEndpoint {
+        Self {
             server: Arc::clone(server),
             routes: routes.with_state(Arc::clone(server)),
             socket,

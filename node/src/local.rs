@@ -62,7 +62,7 @@ impl Local {
         store: Store,
         caches: CacheRegistry,
         metrics: Metrics,
-    ) -> Local {
+    ) -> Self {
         let narinfos = Arc::new(NarinfoMemoryCache::new(config.http.narinfo_memory));
         let caches = Arc::new(caches);
         let publisher = Publisher {
@@ -72,7 +72,7 @@ impl Local {
             cluster: ClusterLinkSlot::default(),
         };
         let privacy = Arc::new(PrivacyChecker::new(&config.nix_store, publisher.clone()));
-        let local = Local {
+        let local = Self {
             traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
             removals: RemovalLists::new(DataDir::new(&config.data_dir).removed()),
             data: DataDir::new(&config.data_dir),

@@ -84,7 +84,7 @@ impl UpstreamLabel {
 }
 
 impl PartialEq for UpstreamLabel {
-    fn eq(&self, other: &UpstreamLabel) -> bool {
+    fn eq(&self, other: &Self) -> bool {
         self.index == other.index
     }
 }
@@ -150,7 +150,7 @@ label! {
 
 impl Route {
     pub(crate) fn name(self) -> &'static str {
-        Route::NAMES[self as usize]
+        Self::NAMES[self as usize]
     }
 }
 
@@ -160,12 +160,12 @@ const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 
 impl Metrics {
-    pub(crate) fn new() -> Metrics {
+    pub(crate) fn new() -> Self {
         let mut root = Registry::with_prefix("attic_node");
         let registry = &mut root;
         let requests = register(registry, "http_requests", "Requests answered");
         let series = |route, status| counter(&requests, &[("route", route), ("status", status)]);
-        Metrics {
+        Self {
             requests: Route::NAMES.map(|route| STATUS_CLASSES.map(|status| series(route, status))),
             sent: sources(registry, "sent_bytes", "Body bytes sent, by origin"),
             narinfo_hits: sources(registry, "narinfo_hits", "Narinfos found, by origin"),

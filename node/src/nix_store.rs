@@ -73,10 +73,10 @@ pub(crate) struct LocalNixStore {
 }
 
 impl LocalNixStore {
-    pub(crate) fn new(config: &Config, privacy: Arc<PrivacyChecker>) -> LocalNixStore {
+    pub(crate) fn new(config: &Config, privacy: Arc<PrivacyChecker>) -> Self {
         let data = DataDir::new(&config.data_dir);
         let config = config.nix_store.clone();
-        LocalNixStore {
+        Self {
             switch: SharingSwitch::open(data.sharing(), &config),
             privacy,
             public_keys: config.public_keys.iter().cloned().collect(),

@@ -87,11 +87,11 @@ impl Node {
     /// called `main`. If the future is dropped, the next start completes this setup.
     ///
     /// Boxed, because callers in other crates would otherwise compile the whole node again.
-    pub fn start(config: Config) -> BoxFuture<'static, Result<Node, StartError>> {
-        Box::pin(Node::start_all(config))
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_all(config))
     }
 
-    async fn start_all(config: Config) -> Result<Node, StartError> {
+    async fn start_all(config: Config) -> Result<Self, StartError> {
         let open_files = raise_open_files();
         let (config, key_files) = blocking(move || {
             for UnmetPrerequisite { problem, .. } in unmet_prerequisites(&config) {
@@ -120,7 +120,7 @@ impl Node {
         };
         let unix = open_unix(&http.unix_socket, &data).await?;
         let (stop, stopped) = watch::channel(false);
-        let mut node = Node {
+        let mut node = Self {
             data,
             tcp: tcp.address,
             https: https.as_ref().map(|(binding, _)| binding.address),

@@ -21,11 +21,11 @@ impl OfflineStore {
     ///
     /// **Errors**: [`FileError::Locked`](crate::sys::file::FileError::Locked) inside
     /// [`StartError::File`] when a node runs; others when it cannot be opened.
-    pub fn open(config: &Config) -> Result<OfflineStore, StartError> {
+    pub fn open(config: &Config) -> Result<Self, StartError> {
         let data = DataDir::new(&config.data_dir);
         let lock = data.lock()?;
         let store = Store::open(&data.store(), store_options(&config.store))?;
-        Ok(OfflineStore { store, _lock: lock })
+        Ok(Self { store, _lock: lock })
     }
 
     /// Throws away everything that can be rebuilt from the packs, rebuilds it, and opens the store.
@@ -33,12 +33,12 @@ impl OfflineStore {
     /// Access times are lost: every path counts as last used when it was published.
     ///
     /// **Errors**: as [`OfflineStore::open`]; a repeat is safe.
-    pub fn rebuild_index(config: &Config) -> Result<OfflineStore, StartError> {
+    pub fn rebuild_index(config: &Config) -> Result<Self, StartError> {
         let data = DataDir::new(&config.data_dir);
         let lock = data.lock()?;
         Store::forget_index(&data.store())?;
         let store = Store::open(&data.store(), store_options(&config.store))?;
-        Ok(OfflineStore { store, _lock: lock })
+        Ok(Self { store, _lock: lock })
     }
 
     /// Re-hashes everything; `repair` hides damaged data.

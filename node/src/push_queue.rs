@@ -64,10 +64,10 @@ pub type DirectInputs = BTreeMap<StorePath, Option<StorePath>>;
 
 impl QueueEntry {
     /// An entry added at `since` and due immediately.
-    pub fn new(since: u64) -> QueueEntry {
-        QueueEntry {
+    pub fn new(since: u64) -> Self {
+        Self {
             since,
-            ..QueueEntry::default()
+            ..Self::default()
         }
     }
 
@@ -157,7 +157,7 @@ pub(crate) enum QueueStall {
 
 impl QueueHealth {
     /// Reads the entire queue, which need not exist. Blocks on the disk.
-    pub(crate) fn read(dir: &Path, now: u64) -> QueueHealth {
+    pub(crate) fn read(dir: &Path, now: u64) -> Self {
         let mut entries = BTreeMap::new();
         for name in RECORD_FILES {
             let file = dir.join(name);
@@ -166,13 +166,13 @@ impl QueueHealth {
             });
             if let Err(error) = read {
                 let cause = format!("read {}: {error}", file.display());
-                return QueueHealth {
+                return Self {
                     entries: BTreeMap::new(),
                     stall: Some(QueueStall::Failing(cause)),
                 };
             }
         }
-        QueueHealth {
+        Self {
             stall: stall(dir, &entries, now),
             entries,
         }

@@ -109,7 +109,7 @@ impl Services {
         caches: CacheRegistry,
         authenticator: Authenticator,
         tokens: TokenStore,
-    ) -> Services {
+    ) -> Self {
         let mut metrics = Metrics::new();
         let urls: Vec<String> = config
             .upstreams
@@ -127,7 +127,7 @@ impl Services {
             cluster: ClusterSlot::default(),
         });
         let jobs = Arc::new(JobContext::new(Arc::clone(&local)));
-        Services {
+        Self {
             gc_preview: Arc::new(GcPreview::new(Arc::clone(&jobs))),
             jobs,
             cluster: ClusterSlot::default(),
@@ -280,7 +280,7 @@ impl Services {
     /// Runs `work` on a blocking thread. Dropping the future does not stop it.
     pub(crate) async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
-        work: impl FnOnce(&Arc<Services>) -> T + Send + 'static,
+        work: impl FnOnce(&Arc<Self>) -> T + Send + 'static,
     ) -> T {
         let services = Arc::clone(self);
         blocking(move || work(&services)).await

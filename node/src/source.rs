@@ -69,8 +69,8 @@ pub(crate) struct NarQuery {
 
 impl NarQuery {
     /// Creates a query for the compressed frames of a NAR, whatever its path.
-    pub(crate) fn frames(cache: &Arc<Cache>, nar: NarHash) -> NarQuery {
-        NarQuery {
+    pub(crate) fn frames(cache: &Arc<Cache>, nar: NarHash) -> Self {
+        Self {
             cache: Arc::clone(cache),
             nar,
             path: None,

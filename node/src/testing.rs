@@ -35,7 +35,7 @@ pub struct InProcessNode {
 
 impl InProcessNode {
     /// Starts a fresh node with this configuration file, and some settings that override it.
-    pub async fn start(file: &str, flags: &[(&'static str, &str)]) -> InProcessNode {
+    pub async fn start(file: &str, flags: &[(&'static str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("config.toml"), file).unwrap();
         let mut flags: Vec<_> = flags
@@ -44,7 +44,7 @@ impl InProcessNode {
             .collect();
         flags.push(("http.listen", "127.0.0.1:0".to_owned()));
         flags.push(("data-dir", dir.path().join("data").display().to_string()));
-        let mut node = InProcessNode {
+        let mut node = Self {
             node: None,
             dir,
             flags,
@@ -213,7 +213,7 @@ pub struct TestResponse {
 
 impl TestResponse {
     #[track_caller]
-    pub fn expect(self, status: u16) -> TestResponse {
+    pub fn expect(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{}", self.text());
         self
     }
@@ -225,7 +225,7 @@ impl TestResponse {
     }
 
     /// For comparing responses.
-    pub fn without_date(mut self) -> TestResponse {
+    pub fn without_date(mut self) -> Self {
         self.headers.remove("date");
         self
     }

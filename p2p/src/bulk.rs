@@ -53,10 +53,10 @@ impl BulkStream {
         stream: Stream,
         slot: OwnedSemaphorePermit,
         link: Option<PeerLink>,
-    ) -> BulkStream {
+    ) -> Self {
         let (reader, writer) = stream.split();
         let slot = Arc::new(slot);
-        BulkStream {
+        Self {
             node,
             sender: BulkSender {
                 writer,

@@ -152,10 +152,7 @@ pub struct DeletePacksStep {
 impl Collector {
     /// Starts or restarts from this keeper's state in the bucket: its highest version number (0 if absent) and the
     /// contents of all keys with that number.
-    pub fn resume<'a>(
-        version: u64,
-        newest: impl IntoIterator<Item = &'a Condemnations>,
-    ) -> Collector {
+    pub fn resume<'a>(version: u64, newest: impl IntoIterator<Item = &'a Condemnations>) -> Self {
         let mut sets = Condemnations::default();
         for one in newest {
             sets.condemned.extend(&one.condemned);
@@ -165,7 +162,7 @@ impl Collector {
         // condemns is not doomed.
         sets.doomed.retain(|pack| !sets.condemned.contains(pack));
         if sets == Condemnations::default() {
-            return Collector::Idle(IdleStep { version });
+            return Self::Idle(IdleStep { version });
         }
         write_next_version(version, sets, false)
     }
@@ -207,7 +204,7 @@ impl WriteVersionStep {
 
     /// Advances after the bucket acknowledged the write.
     pub fn written(self) -> Collector {
-        let WriteVersionStep { version, sets, .. } = self;
+        let Self { version, sets, .. } = self;
         if !self.is_decided {
             if sets.condemned.is_empty() {
                 return write_next_version(version, sets, true);

@@ -104,8 +104,8 @@ impl DialTarget {
     /// The node that must answer.
     pub fn node(&self) -> Option<NodeId> {
         match self {
-            DialTarget::Node(node) => Some(*node),
-            DialTarget::Address(_) => None,
+            Self::Node(node) => Some(*node),
+            Self::Address(_) => None,
         }
     }
 }
@@ -162,8 +162,8 @@ enum DialState {
 
 impl Dialer {
     /// Creates an empty dialer. `seed` determines the jitter and should differ between nodes.
-    pub fn new(me: NodeId, seed: u64) -> Dialer {
-        Dialer {
+    pub fn new(me: NodeId, seed: u64) -> Self {
+        Self {
             me,
             seed,
             targets: BTreeMap::new(),

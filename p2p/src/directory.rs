@@ -198,8 +198,8 @@ pub struct DirectoryStats {
 
 impl Directory {
     /// Creates an empty directory.
-    pub fn new(genesis: ClusterGenesis, unseal: Arc<dyn RecordUnsealer>) -> Directory {
-        Directory {
+    pub fn new(genesis: ClusterGenesis, unseal: Arc<dyn RecordUnsealer>) -> Self {
+        Self {
             cluster: genesis.cluster_id(),
             genesis,
             unseal,
@@ -248,8 +248,8 @@ impl Directory {
         genesis: ClusterGenesis,
         unseal: Arc<dyn RecordUnsealer>,
         log: &mut L,
-    ) -> Result<Directory, LogError> {
-        let mut directory = Directory::new(genesis, unseal);
+    ) -> Result<Self, LogError> {
+        let mut directory = Self::new(genesis, unseal);
         directory.reload(log)?;
         Ok(directory)
     }
@@ -261,7 +261,7 @@ impl Directory {
     /// **Errors**: the log cannot be read. The directory is unchanged.
     pub(crate) fn refold<L: LogStore>(&mut self, log: &mut L) -> Result<bool, LogError> {
         let unseal = Arc::clone(&self.unseal);
-        let mut fresh = Directory::load(self.genesis.clone(), unseal, log)?;
+        let mut fresh = Self::load(self.genesis.clone(), unseal, log)?;
         fresh.inherit(self, log)?;
         let is_complete = fresh.tips() == self.tips();
         if is_complete {
@@ -377,9 +377,9 @@ struct PathRow {
 }
 
 impl PathRow {
-    fn lower_bound(cache: u16, hash: [u8; 20]) -> PathRow {
+    fn lower_bound(cache: u16, hash: [u8; 20]) -> Self {
         let position = RecordPos { seq: 0, index: 0 };
-        PathRow {
+        Self {
             cache,
             hash,
             author: 0,

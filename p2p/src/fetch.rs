@@ -122,12 +122,12 @@ pub struct FetchScheduler {
 
 impl FetchScheduler {
     /// Creates a download that has no chunks and knows no source.
-    pub fn new(now: Duration, options: FetchOptions) -> FetchScheduler {
+    pub fn new(now: Duration, options: FetchOptions) -> Self {
         let layout = options.layout;
         let total_bytes = layout.total_bytes();
         let hedge_budget =
             (total_bytes * HEDGE_PERCENT / 100).max(total_bytes.min(HEDGE_BUDGET_MIN));
-        FetchScheduler {
+        Self {
             me: options.me,
             read_ahead: options.read_ahead,
             chunks: ChunkStates::new(layout.clone()),

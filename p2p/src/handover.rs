@@ -29,8 +29,8 @@ enum HandoverPhase {
 
 impl PathHandover {
     /// The state after a restart, which preserves only this node's promise.
-    pub fn restored(is_promised: bool) -> PathHandover {
-        PathHandover {
+    pub fn restored(is_promised: bool) -> Self {
+        Self {
             is_promised,
             leaving: None,
         }

@@ -28,19 +28,19 @@ impl Identity {
     ///
     /// A new identity is durable before this returns, and an existing file is never replaced: of
     /// two processes that start at once, one creates and both read the same key.
-    pub fn load_or_create(file: &Path) -> Result<Identity, IdentityError> {
-        match Identity::load(file) {
+    pub fn load_or_create(file: &Path) -> Result<Self, IdentityError> {
+        match Self::load(file) {
             Err(IdentityError::Io(.., source)) if source.kind() == io::ErrorKind::NotFound => {
                 create(file).map_err(|source| IdentityError::Io("create", file.into(), source))?;
-                Identity::load(file)
+                Self::load(file)
             }
             loaded => loaded,
         }
     }
 
     /// Generates an identity without saving it.
-    pub fn generate() -> Identity {
-        Identity(Keypair::generate_ed25519())
+    pub fn generate() -> Self {
+        Self(Keypair::generate_ed25519())
     }
 
     /// Durably replaces the identity in `file` with this identity.
@@ -52,10 +52,10 @@ impl Identity {
     }
 
     /// Reads the identity in `file`, which only its owner may access. Never changes the file.
-    pub fn load(file: &Path) -> Result<Identity, IdentityError> {
+    pub fn load(file: &Path) -> Result<Self, IdentityError> {
         let text = read_private(file)?;
         let keypair = decode(&text).map_err(|reason| IdentityError::Key(file.into(), reason))?;
-        Ok(Identity(keypair))
+        Ok(Self(keypair))
     }
 
     /// The node's libp2p peer id.
@@ -69,8 +69,8 @@ impl Identity {
     }
 
     /// Derives an identity from `seed`, for tests and simulations.
-    pub fn from_seed(seed: [u8; 32]) -> Identity {
-        Identity(Keypair::ed25519_from_bytes(seed).expect("every 32 bytes are a seed"))
+    pub fn from_seed(seed: [u8; 32]) -> Self {
+        Self(Keypair::ed25519_from_bytes(seed).expect("every 32 bytes are a seed"))
     }
 
     /// The node's id in records.

@@ -19,8 +19,8 @@ pub struct NodeId([u8; 32]);
 
 impl NodeId {
     /// The node with this public key.
-    pub const fn from_bytes(bytes: [u8; 32]) -> NodeId {
-        NodeId(bytes)
+    pub const fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(bytes)
     }
 
     /// The public key.
@@ -29,10 +29,10 @@ impl NodeId {
     }
 
     /// Converts a libp2p peer id. `None` unless it contains an ed25519 key.
-    pub fn from_peer_id(peer: &PeerId) -> Option<NodeId> {
+    pub fn from_peer_id(peer: &PeerId) -> Option<Self> {
         let bytes = peer.to_bytes();
         let key = bytes.strip_prefix(&PEER_ID_PREFIX)?;
-        key.try_into().ok().map(NodeId)
+        key.try_into().ok().map(Self)
     }
 
     /// The libp2p peer id. `None` if the bytes are not a public key.
@@ -60,9 +60,9 @@ impl Debug for NodeId {
 impl FromStr for NodeId {
     type Err = ParseIdError;
 
-    fn from_str(text: &str) -> Result<NodeId, ParseIdError> {
+    fn from_str(text: &str) -> Result<Self, ParseIdError> {
         let peer: PeerId = text.parse().map_err(|_| ParseIdError("node"))?;
-        NodeId::from_peer_id(&peer).ok_or(ParseIdError("node"))
+        Self::from_peer_id(&peer).ok_or(ParseIdError("node"))
     }
 }
 
@@ -146,16 +146,16 @@ hex_id!(
 
 impl BuildId {
     /// The id of the build whose first output, in the order of their names, is this path.
-    pub fn from_output(output: &StorePathHash) -> BuildId {
+    pub fn from_output(output: &StorePathHash) -> Self {
         let hash = blake3::derive_key("attic-node 2026-12 build claim", output.as_bytes());
-        BuildId(*hash.first_chunk().expect("a hash has 32 bytes"))
+        Self(*hash.first_chunk().expect("a hash has 32 bytes"))
     }
 }
 
 impl ManifestId {
     /// The id of a manifest with this encoding.
-    pub fn of(encoded: &[u8]) -> ManifestId {
-        ManifestId(*blake3::hash(encoded).as_bytes())
+    pub fn of(encoded: &[u8]) -> Self {
+        Self(*blake3::hash(encoded).as_bytes())
     }
 }
 

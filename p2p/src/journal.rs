@@ -218,8 +218,8 @@ pub struct LogRestorer {
 
 impl LogRestorer {
     /// Starts with no segments.
-    pub fn new(cluster: ClusterId) -> LogRestorer {
-        LogRestorer {
+    pub fn new(cluster: ClusterId) -> Self {
+        Self {
             cluster,
             logs: BTreeMap::new(),
             refused: 0,

@@ -56,8 +56,8 @@ pub struct ExpectedReply {
 pub struct StallError;
 
 impl Default for LinkTable {
-    fn default() -> LinkTable {
-        LinkTable {
+    fn default() -> Self {
+        Self {
             epoch: Instant::now(),
             by_node: Arc::default(),
         }

@@ -52,7 +52,7 @@ impl LinkSpeed {
     /// Forgets what was measured on an earlier connection.
     pub(crate) fn forget_before(&mut self, connected_at: Instant) {
         if self.last_reply_at.is_some_and(|at| at < connected_at) {
-            *self = LinkSpeed::default();
+            *self = Self::default();
         }
     }
 
@@ -86,7 +86,7 @@ impl LinkSpeed {
 
     /// Whether this link keeps downloads waiting, and one of the `rivals` is four times as fast, or
     /// none was tried. If this node's own line is the slow part, the rivals turn out to be slow too.
-    pub fn is_outrun(&self, rivals: impl FnOnce() -> Vec<LinkSpeed>, now: Instant) -> bool {
+    pub fn is_outrun(&self, rivals: impl FnOnce() -> Vec<Self>, now: Instant) -> bool {
         let Some(rate @ ..AMPLE_RATE) = self.rate() else {
             return false;
         };

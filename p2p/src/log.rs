@@ -124,9 +124,9 @@ pub struct LogError {
 }
 
 impl LogError {
-    pub(crate) fn damaged(node: NodeId, seq: u64) -> LogError {
+    pub(crate) fn damaged(node: NodeId, seq: u64) -> Self {
         let source = io::ErrorKind::InvalidData.into();
-        LogError { node, seq, source }
+        Self { node, seq, source }
     }
 }
 

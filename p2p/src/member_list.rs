@@ -48,8 +48,8 @@ pub struct PeerLimits {
 }
 
 impl Default for PeerLimits {
-    fn default() -> PeerLimits {
-        PeerLimits {
+    fn default() -> Self {
+        Self {
             full_mesh: 128,
             persistent: 16,
             linger: Duration::from_secs(60),

@@ -81,7 +81,7 @@ impl Network {
         options: NetworkOptions,
         gate: Arc<dyn AdmissionGate>,
         identity: Identity,
-    ) -> Result<(Network, NetworkInbox), NetworkStartError> {
+    ) -> Result<(Self, NetworkInbox), NetworkStartError> {
         let (commands, command_receiver) = mpsc::channel(COMMANDS_MAX);
         let (happened, events) = mpsc::channel(EVENTS_MAX);
         let (opened, streams) = mpsc::channel(STREAMS_MAX);
@@ -96,7 +96,7 @@ impl Network {
         };
         supervisor.start()?;
         Ok((
-            Network {
+            Self {
                 commands,
                 status,
                 links,

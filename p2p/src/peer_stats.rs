@@ -106,8 +106,8 @@ struct PeerStats {
 
 impl PeerTable {
     /// Creates an empty table.
-    pub fn new() -> PeerTable {
-        PeerTable::default()
+    pub fn new() -> Self {
+        Self::default()
     }
 
     /// Records that `bytes` were requested from the peer.

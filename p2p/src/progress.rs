@@ -77,7 +77,7 @@ impl LinkProgress {
 
     /// Takes another link of this node into account. Two far links may share a line, whose queue one of them fills. Two
     /// near links may do so too, if the line is slow.
-    pub fn account_for_other(&mut self, other: &LinkProgress) {
+    pub fn account_for_other(&mut self, other: &Self) {
         if self.is_far() && other.is_far() {
             self.line_busy_at = self.line_busy_at.max(other.quota_met_at);
         }

@@ -90,13 +90,8 @@ struct PendingLookup {
 }
 
 impl PendingLookup {
-    fn new(
-        peer: NodeId,
-        req: RequestNumber,
-        object: NarObject,
-        content: ServeTarget,
-    ) -> PendingLookup {
-        PendingLookup {
+    fn new(peer: NodeId, req: RequestNumber, object: NarObject, content: ServeTarget) -> Self {
+        Self {
             peer,
             req,
             object,
@@ -136,8 +131,8 @@ struct PendingRead {
 
 impl ProviderScheduler {
     /// Creates an idle provider.
-    pub fn new() -> ProviderScheduler {
-        ProviderScheduler::default()
+    pub fn new() -> Self {
+        Self::default()
     }
 
     /// Handles an event and returns the actions to run, in order.

@@ -40,8 +40,8 @@ pub enum RecordError {
 }
 
 impl From<postcard::Error> for RecordError {
-    fn from(_: postcard::Error) -> RecordError {
-        RecordError::Malformed
+    fn from(_: postcard::Error) -> Self {
+        Self::Malformed
     }
 }
 

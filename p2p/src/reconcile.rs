@@ -82,8 +82,8 @@ pub struct SegmentRange {
 }
 
 impl SegmentRange {
-    pub(crate) fn single(node: NodeId, seq: u64) -> SegmentRange {
-        SegmentRange {
+    pub(crate) fn single(node: NodeId, seq: u64) -> Self {
+        Self {
             node,
             from: seq,
             to: seq,
@@ -129,9 +129,9 @@ pub struct AbbreviatedTip {
 }
 
 impl From<&LogTip> for AbbreviatedTip {
-    fn from(tip: &LogTip) -> AbbreviatedTip {
+    fn from(tip: &LogTip) -> Self {
         let id = tip.id.as_bytes().first_chunk().expect("8 of 32 bytes");
-        AbbreviatedTip {
+        Self {
             node: tip.node,
             seq: tip.seq,
             id: *id,
@@ -150,7 +150,7 @@ pub struct TipSummary {
 
 impl TipSummary {
     /// Summarises `tips`, which must be sorted by node.
-    pub fn from_tips(tips: &[LogTip]) -> TipSummary {
+    pub fn from_tips(tips: &[LogTip]) -> Self {
         let mut hashers = vec![blake3::Hasher::new(); GROUPS];
         for tip in tips {
             let hasher = &mut hashers[group_index(&tip.node)];
@@ -165,7 +165,7 @@ impl TipSummary {
             all.update(&sum.to_le_bytes());
         }
         let all = first_u64(&all);
-        TipSummary { all, groups }
+        Self { all, groups }
     }
 
     /// The groups that differ from `others`, as a mask for [`SyncRequest::Tips`].
@@ -218,19 +218,16 @@ impl SyncRequest {
     }
 
     /// Reads a request.
-    pub fn decode(bytes: &[u8]) -> Result<SyncRequest, SyncMessageError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, SyncMessageError> {
         let (request, _) = postcard::take_from_bytes(payload(bytes, REQUEST_LEN_MAX)?)?;
         match &request {
-            SyncRequest::Pull { ranges } if ranges.len() > RANGES_MAX => {
-                Err(SyncMessageError::Length)
-            }
-            SyncRequest::Shards { first, .. } if first % SHARDS_PER_REQUEST != 0 => {
+            Self::Pull { ranges } if ranges.len() > RANGES_MAX => Err(SyncMessageError::Length),
+            Self::Shards { first, .. } if first % SHARDS_PER_REQUEST != 0 => {
                 Err(SyncMessageError::Malformed)
             }
-            SyncRequest::Pull { .. }
-            | SyncRequest::Hello { .. }
-            | SyncRequest::Tips { .. }
-            | SyncRequest::Shards { .. } => Ok(request),
+            Self::Pull { .. } | Self::Hello { .. } | Self::Tips { .. } | Self::Shards { .. } => {
+                Ok(request)
+            }
         }
     }
 }
@@ -249,23 +246,19 @@ impl SyncResponse {
     pub fn encode(&self) -> Bytes {
         let len = |segment: &Bytes| segment.len() as u16;
         let head = match self {
-            SyncResponse::Hello { yours, groups, .. } => {
-                ResponseHead::Hello(*yours, groups.clone())
-            }
-            SyncResponse::Tips { tips, left } => ResponseHead::Tips(tips.clone(), *left),
-            SyncResponse::Segments(segments) => {
-                ResponseHead::Segments(segments.iter().map(len).collect())
-            }
-            SyncResponse::Shards(digests) => ResponseHead::Shards(digests.clone()),
+            Self::Hello { yours, groups, .. } => ResponseHead::Hello(*yours, groups.clone()),
+            Self::Tips { tips, left } => ResponseHead::Tips(tips.clone(), *left),
+            Self::Segments(segments) => ResponseHead::Segments(segments.iter().map(len).collect()),
+            Self::Shards(digests) => ResponseHead::Shards(digests.clone()),
         };
         let mut out = postcard::to_extend(&head, vec![VERSION]).expect("plain data");
-        if let SyncResponse::Hello {
+        if let Self::Hello {
             is_joining: true, ..
         } = self
         {
             out.push(JOINING);
         }
-        if let SyncResponse::Segments(segments) = self {
+        if let Self::Segments(segments) = self {
             for segment in segments {
                 out.extend_from_slice(segment);
             }
@@ -274,24 +267,24 @@ impl SyncResponse {
     }
 
     /// Reads a response; segments are slices of it.
-    pub fn decode(bytes: &Bytes) -> Result<SyncResponse, SyncMessageError> {
+    pub fn decode(bytes: &Bytes) -> Result<Self, SyncMessageError> {
         let (head, rest) = postcard::take_from_bytes(payload(bytes, RESPONSE_LEN_MAX)?)?;
         let exactly = |len: usize, hashes: Option<Vec<u64>>| match hashes {
             Some(hashes) if hashes.len() != len => Err(SyncMessageError::Malformed),
             hashes => Ok(hashes),
         };
         Ok(match head {
-            ResponseHead::Hello(yours, groups) => SyncResponse::Hello {
+            ResponseHead::Hello(yours, groups) => Self::Hello {
                 yours,
                 groups: exactly(GROUPS, groups)?,
                 is_joining: rest.first() == Some(&JOINING),
             },
-            ResponseHead::Tips(tips, left) => SyncResponse::Tips { tips, left },
+            ResponseHead::Tips(tips, left) => Self::Tips { tips, left },
             ResponseHead::Shards(digests) => {
-                SyncResponse::Shards(exactly(SHARDS_PER_REQUEST.into(), digests)?)
+                Self::Shards(exactly(SHARDS_PER_REQUEST.into(), digests)?)
             }
             ResponseHead::Segments(lens) => {
-                SyncResponse::Segments(split_segments(bytes.slice_ref(rest), &lens)?)
+                Self::Segments(split_segments(bytes.slice_ref(rest), &lens)?)
             }
         })
     }
@@ -336,8 +329,8 @@ pub enum SyncMessageError {
 }
 
 impl From<postcard::Error> for SyncMessageError {
-    fn from(_: postcard::Error) -> SyncMessageError {
-        SyncMessageError::Malformed
+    fn from(_: postcard::Error) -> Self {
+        Self::Malformed
     }
 }
 

@@ -117,14 +117,14 @@ pub struct NarTag([u8; 8]);
 
 impl NarTag {
     /// The tag of the NAR with this hash.
-    pub fn of(hash: &NarHash) -> NarTag {
+    pub fn of(hash: &NarHash) -> Self {
         let prefix = hash.as_bytes().first_chunk().expect("8 of 32 bytes");
-        NarTag(*prefix)
+        Self(*prefix)
     }
 
     /// The tag with these bytes.
-    pub const fn from_bytes(bytes: [u8; 8]) -> NarTag {
-        NarTag(bytes)
+    pub const fn from_bytes(bytes: [u8; 8]) -> Self {
+        Self(bytes)
     }
 
     /// Its bytes.
@@ -141,13 +141,13 @@ pub struct VersionTag(pub(crate) NarTag);
 
 impl VersionTag {
     /// The tag of the path with this hash part and NAR.
-    pub fn new(hash: &StorePathHash, nar: NarTag) -> VersionTag {
+    pub fn new(hash: &StorePathHash, nar: NarTag) -> Self {
         let mut bytes = nar.0;
         for (at, byte) in hash.as_bytes().iter().enumerate() {
             // The multiplication keeps equal bytes of the hash part from cancelling out.
             bytes[at % 8] = bytes[at % 8].wrapping_mul(31).wrapping_add(*byte);
         }
-        VersionTag(NarTag(bytes))
+        Self(NarTag(bytes))
     }
 }
 
@@ -208,8 +208,8 @@ impl TombstoneRecord {
         body
     }
 
-    fn decode(body: &[u8]) -> Option<TombstoneRecord> {
-        let (mut tombstones, rest): (TombstoneRecord, _) = postcard::take_from_bytes(body).ok()?;
+    fn decode(body: &[u8]) -> Option<Self> {
+        let (mut tombstones, rest): (Self, _) = postcard::take_from_bytes(body).ok()?;
         // Unreadable trailing bytes are ignored, since all versions must obey the removal.
         tombstones.versions = read(rest).unwrap_or_default();
         Some(tombstones)
@@ -242,9 +242,9 @@ pub struct PathTag([u8; 8]);
 
 impl PathTag {
     /// The tag of the path with this hash part.
-    pub fn of(hash: &StorePathHash) -> PathTag {
+    pub fn of(hash: &StorePathHash) -> Self {
         let prefix = hash.as_bytes().first_chunk().expect("8 of 20 bytes");
-        PathTag(*prefix)
+        Self(*prefix)
     }
 }
 
@@ -350,7 +350,7 @@ impl Record {
     }
 
     /// Reads one record that fills `bytes`. An unreadable body is not an error, see [`RawRecord::decode`].
-    pub fn decode(bytes: &[u8]) -> Result<Record, RecordError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let (raw, rest) = RawRecord::split_first(bytes)?;
         if !rest.is_empty() {
             return Err(RecordError::Malformed);
@@ -366,37 +366,37 @@ impl Record {
     /// The kind and the encoded body.
     fn kind_and_body(&self) -> (u8, Vec<u8>) {
         match self {
-            Record::Member(signed) => (kind::MEMBER, signed.encode()),
-            Record::Revoke(signed) => (kind::REVOKE, signed.encode()),
-            Record::Cache(signed) => (kind::CACHE, signed.encode()),
-            Record::Grant(signed) => (kind::GRANT, signed.encode()),
-            Record::Path(path) => (kind::PATH, path.encode()),
-            Record::Have(tags) => (kind::HAVE, to_postcard(tags)),
-            Record::Release(tags) => (kind::RELEASE, to_postcard(tags)),
-            Record::Touch(touch) => (kind::TOUCH, to_postcard(touch)),
-            Record::Pin(pin) => (kind::PIN, to_postcard(pin)),
-            Record::Unpin(dots) => (kind::UNPIN, to_postcard(&group_by_node(dots))),
-            Record::Remove(del) => (
+            Self::Member(signed) => (kind::MEMBER, signed.encode()),
+            Self::Revoke(signed) => (kind::REVOKE, signed.encode()),
+            Self::Cache(signed) => (kind::CACHE, signed.encode()),
+            Self::Grant(signed) => (kind::GRANT, signed.encode()),
+            Self::Path(path) => (kind::PATH, path.encode()),
+            Self::Have(tags) => (kind::HAVE, to_postcard(tags)),
+            Self::Release(tags) => (kind::RELEASE, to_postcard(tags)),
+            Self::Touch(touch) => (kind::TOUCH, to_postcard(touch)),
+            Self::Pin(pin) => (kind::PIN, to_postcard(pin)),
+            Self::Unpin(dots) => (kind::UNPIN, to_postcard(&group_by_node(dots))),
+            Self::Remove(del) => (
                 kind::REMOVE,
                 to_postcard(&(group_by_node(&del.dots), del.reason)),
             ),
-            Record::Sealed(sealed) => (kind::SEALED, to_postcard(sealed)),
-            Record::Fork(proof) => (kind::FORK, to_postcard(proof)),
-            Record::DependsOn(frontiers) => (kind::DEPENDS_ON, to_postcard(frontiers)),
-            Record::Left(left) => (kind::LEFT, to_postcard(left)),
-            Record::Durable(dots) => (kind::DURABLE, to_postcard(&group_by_node(dots))),
-            Record::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, to_postcard(tokens)),
-            Record::PathPart(part) => (kind::PATH_PART, to_postcard(part)),
-            Record::Rights(signed) => (kind::RIGHTS, signed.encode()),
-            Record::Tombstones(tombstones) => (kind::TOMBSTONES, tombstones.encode()),
-            Record::Notes(notes) => (kind::NOTES, notes.encode()),
-            Record::Promise(promises) => (kind::PROMISE, to_postcard(promises)),
-            Record::Withdraw(promises) => (kind::WITHDRAW, to_postcard(promises)),
-            Record::Contact(contact) => (kind::CONTACT, contact.encode()),
-            Record::Presence(presence) => (kind::PRESENCE, presence.encode()),
-            Record::Attachment(attachment) => (kind::ATTACHMENT, to_postcard(attachment)),
-            Record::Forget(signed) => (kind::FORGET, signed.encode()),
-            Record::Unknown { kind, body } => (*kind, body.to_vec()),
+            Self::Sealed(sealed) => (kind::SEALED, to_postcard(sealed)),
+            Self::Fork(proof) => (kind::FORK, to_postcard(proof)),
+            Self::DependsOn(frontiers) => (kind::DEPENDS_ON, to_postcard(frontiers)),
+            Self::Left(left) => (kind::LEFT, to_postcard(left)),
+            Self::Durable(dots) => (kind::DURABLE, to_postcard(&group_by_node(dots))),
+            Self::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, to_postcard(tokens)),
+            Self::PathPart(part) => (kind::PATH_PART, to_postcard(part)),
+            Self::Rights(signed) => (kind::RIGHTS, signed.encode()),
+            Self::Tombstones(tombstones) => (kind::TOMBSTONES, tombstones.encode()),
+            Self::Notes(notes) => (kind::NOTES, notes.encode()),
+            Self::Promise(promises) => (kind::PROMISE, to_postcard(promises)),
+            Self::Withdraw(promises) => (kind::WITHDRAW, to_postcard(promises)),
+            Self::Contact(contact) => (kind::CONTACT, contact.encode()),
+            Self::Presence(presence) => (kind::PRESENCE, presence.encode()),
+            Self::Attachment(attachment) => (kind::ATTACHMENT, to_postcard(attachment)),
+            Self::Forget(signed) => (kind::FORGET, signed.encode()),
+            Self::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
 }

@@ -134,8 +134,8 @@ impl RelaySearches {
 }
 
 impl RelaySearch {
-    fn new(begins_at: Instant) -> RelaySearch {
-        RelaySearch {
+    fn new(begins_at: Instant) -> Self {
+        Self {
             begins_at,
             tried: BTreeSet::new(),
             pending_relay: None,

@@ -38,8 +38,8 @@ pub(crate) struct RequestQueue {
 }
 
 impl Default for RequestQueue {
-    fn default() -> RequestQueue {
-        RequestQueue {
+    fn default() -> Self {
+        Self {
             slots: Arc::new(Semaphore::new(REQUESTS_PER_PEER_MAX)),
             transfers: Semaphore::new(TRANSFERS_PER_PEER_MAX),
             polls: Semaphore::new(POLLS_PER_PEER_MAX),

@@ -30,8 +30,8 @@ pub struct SegmentId([u8; 32]);
 
 impl SegmentId {
     /// The predecessor id of the first segment of every log in `cluster`.
-    pub fn before_first(cluster: &ClusterId) -> SegmentId {
-        SegmentId(*blake3::hash(cluster.as_bytes()).as_bytes())
+    pub fn before_first(cluster: &ClusterId) -> Self {
+        Self(*blake3::hash(cluster.as_bytes()).as_bytes())
     }
 
     /// Its bytes.
@@ -39,11 +39,11 @@ impl SegmentId {
         &self.0
     }
 
-    fn from_head(head: &Signed<SegmentHead>) -> SegmentId {
+    fn from_head(head: &Signed<SegmentHead>) -> Self {
         // The signature is left out, so that one head signed twice has one id.
         let encoded = head.encode();
         let (_, statement) = encoded.split_at(SIGNATURE_LEN.min(encoded.len()));
-        SegmentId(*blake3::hash(statement).as_bytes())
+        Self(*blake3::hash(statement).as_bytes())
     }
 }
 
@@ -85,7 +85,7 @@ pub enum SegmentKind {
 
 impl SegmentKind {
     pub(crate) fn begins_checkpoint(self) -> bool {
-        matches!(self, SegmentKind::Checkpoint { part: 0, .. })
+        matches!(self, Self::Checkpoint { part: 0, .. })
     }
 }
 
@@ -133,8 +133,8 @@ impl Segment {
         signer: &impl StatementSigner,
         position: SegmentPosition,
         body: &[u8],
-    ) -> Result<Segment, SegmentError> {
-        Segment::write(signer, position, SegmentKind::Append, body)
+    ) -> Result<Self, SegmentError> {
+        Self::write(signer, position, SegmentKind::Append, body)
     }
 
     /// Signs a part of a checkpoint. `body` consists of entries from [`Segment::checkpoint_entry`].
@@ -143,8 +143,8 @@ impl Segment {
         position: SegmentPosition,
         (part, parts): (u32, u32),
         body: &[u8],
-    ) -> Result<Segment, SegmentError> {
-        Segment::write(
+    ) -> Result<Self, SegmentError> {
+        Self::write(
             signer,
             position,
             SegmentKind::Checkpoint { part, parts },
@@ -164,7 +164,7 @@ impl Segment {
         position: SegmentPosition,
         kind: SegmentKind,
         body: &[u8],
-    ) -> Result<Segment, SegmentError> {
+    ) -> Result<Self, SegmentError> {
         let head = SegmentHead {
             version: VERSION,
             cluster: position.cluster,
@@ -178,13 +178,13 @@ impl Segment {
         let head = Signed::new(head, signer).encode();
         let head_len = u16::try_from(head.len()).map_err(|_| SegmentError::Length)?;
         let bytes = [&head_len.to_be_bytes()[..], &head, body].concat();
-        Segment::decode(bytes.into())
+        Self::decode(bytes.into())
     }
 
     /// Reads a segment and checks its form, hash of the body included. No signature is verified.
     ///
     /// Nothing is copied.
-    pub fn decode(bytes: Bytes) -> Result<Segment, SegmentError> {
+    pub fn decode(bytes: Bytes) -> Result<Self, SegmentError> {
         if bytes.len() > SEGMENT_LEN_MAX {
             return Err(SegmentError::Length);
         }
@@ -198,7 +198,7 @@ impl Segment {
         if head.value().body != *blake3::hash(body).as_bytes() {
             return Err(SegmentError::Body);
         }
-        let segment = Segment {
+        let segment = Self {
             id: SegmentId::from_head(&head),
             body_at: bytes.len() - body.len(),
             head,
@@ -208,8 +208,8 @@ impl Segment {
         malformed.map_or(Ok(segment), |error| Err(SegmentError::Record(error)))
     }
 
-    pub(crate) fn decode_verified(bytes: Bytes) -> Result<Segment, SegmentError> {
-        let segment = Segment::decode(bytes)?;
+    pub(crate) fn decode_verified(bytes: Bytes) -> Result<Self, SegmentError> {
+        let segment = Self::decode(bytes)?;
         segment.verify().map(|()| segment)
     }
 
@@ -298,11 +298,11 @@ pub struct ForkProof {
 
 impl ForkProof {
     /// A fork proof, if the two segments conflict.
-    pub fn between(one: &Segment, other: &Segment) -> Option<ForkProof> {
+    pub fn between(one: &Segment, other: &Segment) -> Option<Self> {
         let mut heads = [&one.head, &other.head];
         heads.sort_by_key(|head| (head.value().seq, SegmentId::from_head(head)));
         let [first, second] = heads.map(Signed::clone);
-        let proof = ForkProof { first, second };
+        let proof = Self { first, second };
         proof.is_contradictory().then_some(proof)
     }
 

@@ -10,12 +10,12 @@ pub struct UnixMillis(pub u64);
 
 impl UnixMillis {
     /// Adds `span`, saturating.
-    pub const fn plus(self, span: Duration) -> UnixMillis {
-        UnixMillis(self.0.saturating_add(span.as_millis() as u64))
+    pub const fn plus(self, span: Duration) -> Self {
+        Self(self.0.saturating_add(span.as_millis() as u64))
     }
 
     /// The time that has passed since `earlier`; zero if that is later.
-    pub const fn since(self, earlier: UnixMillis) -> Duration {
+    pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }

@@ -38,15 +38,15 @@ impl AtomicFile {
     /// Starts the next version of `path` in `<path>.tmp`, with `mode` less the umask.
     ///
     /// The name is fixed so that crashes do not pile up files. The caller keeps other writers out.
-    pub fn create(path: &Path, mode: u32) -> io::Result<AtomicFile> {
+    pub fn create(path: &Path, mode: u32) -> io::Result<Self> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!(".{TEMPORARY_EXTENSION}"));
-        AtomicFile::create_via(temporary.into(), path, mode)
+        Self::create_via(temporary.into(), path, mode)
     }
 
     /// Like [`AtomicFile::create`], with a temporary name in the same directory that the caller
     /// chose. A file of that name is removed first.
-    pub fn create_via(temporary: PathBuf, path: &Path, mode: u32) -> io::Result<AtomicFile> {
+    pub fn create_via(temporary: PathBuf, path: &Path, mode: u32) -> io::Result<Self> {
         // A leftover is not reused: it has its own mode, and may be a link.
         match fs::remove_file(&temporary) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -54,7 +54,7 @@ impl AtomicFile {
         }
         let mut options = File::options();
         options.read(true).write(true).create_new(true).mode(mode);
-        Ok(AtomicFile {
+        Ok(Self {
             file: options.open(&temporary)?,
             temporary: TempFileGuard {
                 path: temporary,

@@ -30,8 +30,8 @@ pub struct BreakerPolicy {
 
 impl CircuitBreaker {
     /// A closed breaker.
-    pub fn new(policy: BreakerPolicy) -> CircuitBreaker {
-        CircuitBreaker {
+    pub fn new(policy: BreakerPolicy) -> Self {
+        Self {
             policy,
             failures: 0,
             last_failure: None,
@@ -59,7 +59,7 @@ impl CircuitBreaker {
 
     /// Closes the breaker and forgets the failures.
     pub fn close(&mut self) {
-        *self = CircuitBreaker::new(self.policy);
+        *self = Self::new(self.policy);
     }
 
     /// Counts a failure, and opens the breaker once there are enough in a row.

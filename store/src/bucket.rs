@@ -153,12 +153,12 @@ impl BucketOp {
     pub const ALL: [BucketOp; 5] = [Self::Put, Self::Get, Self::Head, Self::List, Self::Delete];
 
     fn is_write(self) -> bool {
-        matches!(self, BucketOp::Put | BucketOp::Delete)
+        matches!(self, Self::Put | Self::Delete)
     }
 
     /// Checks the key of a request, or the prefix of a listing.
     fn check_key(self, key: &str) -> Result<(), BucketError> {
-        if is_key(key) || (self == BucketOp::List && is_key_prefix(key)) {
+        if is_key(key) || (self == Self::List && is_key_prefix(key)) {
             Ok(())
         } else {
             Err(BucketError::Key { key: key.into() })
@@ -169,11 +169,11 @@ impl BucketOp {
 impl fmt::Display for BucketOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            BucketOp::Put => "put",
-            BucketOp::Get => "get",
-            BucketOp::Head => "head",
-            BucketOp::List => "list",
-            BucketOp::Delete => "delete",
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::Head => "head",
+            Self::List => "list",
+            Self::Delete => "delete",
         })
     }
 }
@@ -399,10 +399,10 @@ impl BucketError {
     pub fn is_object_specific(&self) -> bool {
         matches!(
             self,
-            BucketError::NotFound { .. }
-                | BucketError::Archived { .. }
-                | BucketError::Truncated { .. }
-                | BucketError::TooLong { .. }
+            Self::NotFound { .. }
+                | Self::Archived { .. }
+                | Self::Truncated { .. }
+                | Self::TooLong { .. }
         )
     }
 
@@ -410,9 +410,7 @@ impl BucketError {
     pub fn is_transient(&self) -> bool {
         matches!(
             self,
-            BucketError::Busy { .. }
-                | BucketError::Unreachable { .. }
-                | BucketError::Unclear { .. }
+            Self::Busy { .. } | Self::Unreachable { .. } | Self::Unclear { .. }
         )
     }
 }

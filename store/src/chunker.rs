@@ -24,14 +24,14 @@ impl ChunkerParams {
     pub const CURRENT: ChunkerParams = ChunkerParams::V1;
 
     /// Decodes a stored version byte. `None` if unknown.
-    pub fn from_byte(byte: u8) -> Option<ChunkerParams> {
-        (byte == ChunkerParams::V1 as u8).then_some(ChunkerParams::V1)
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        (byte == Self::V1 as u8).then_some(Self::V1)
     }
 
     /// Minimum, average and maximum chunk length in bytes.
     pub fn lens(self) -> (usize, usize, usize) {
         match self {
-            ChunkerParams::V1 => (32 << 10, 128 << 10, 512 << 10),
+            Self::V1 => (32 << 10, 128 << 10, 512 << 10),
         }
     }
 }
@@ -52,8 +52,8 @@ pub struct Chunker {
 
 impl Chunker {
     /// A chunker at the start of a stream.
-    pub fn new(params: ChunkerParams) -> Chunker {
-        Chunker {
+    pub fn new(params: ChunkerParams) -> Self {
+        Self {
             params,
             pending: Vec::new(),
             start: 0,

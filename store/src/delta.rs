@@ -30,10 +30,10 @@ impl BaseRegion {
         (self.len <= REGION_LEN_MAX && end <= base_size).then_some(self.offset..end)
     }
 
-    fn around(offset: u64, len: u64, margin: u64, base_size: u64) -> BaseRegion {
+    fn around(offset: u64, len: u64, margin: u64, base_size: u64) -> Self {
         let start = offset.saturating_sub(margin).min(base_size);
         let end = offset.saturating_add(len + margin).min(base_size);
-        BaseRegion {
+        Self {
             offset: start,
             len: (end - start).min(REGION_LEN_MAX.into()) as u32,
         }

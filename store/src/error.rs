@@ -83,26 +83,26 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    pub(crate) fn no_space(what: String, cap: Option<u64>) -> StoreError {
+    pub(crate) fn no_space(what: String, cap: Option<u64>) -> Self {
         let source = None;
-        StoreError::NoSpace { what, cap, source }
+        Self::NoSpace { what, cap, source }
     }
 
-    pub(crate) fn disk_full(dir: &Path, needed: u64) -> StoreError {
+    pub(crate) fn disk_full(dir: &Path, needed: u64) -> Self {
         let dir = dir.display();
         let what = format!("less than {needed} bytes free on the disk of {dir}");
-        StoreError::no_space(what, None)
+        Self::no_space(what, None)
     }
 
     /// Wraps an I/O error, mapping a full disk to `NoSpace`.
-    pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> StoreError {
+    pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> Self {
         if is_disk_full(&source) {
             let what = format!("{action} {}", path.display());
             let cap = None;
             let source = Some(source);
-            return StoreError::NoSpace { what, cap, source };
+            return Self::NoSpace { what, cap, source };
         }
-        StoreError::Io {
+        Self::Io {
             action,
             path: path.to_owned(),
             source,
@@ -122,25 +122,25 @@ impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
 }
 
 impl From<LocatorError> for StoreError {
-    fn from(error: LocatorError) -> StoreError {
+    fn from(error: LocatorError) -> Self {
         match error {
             LocatorError::Write { path, source } if is_disk_full(&source) => {
-                StoreError::io("write locator table", &path, source)
+                Self::io("write locator table", &path, source)
             }
-            error => StoreError::Locator(error),
+            error => Self::Locator(error),
         }
     }
 }
 
 impl From<sled::Error> for StoreError {
-    fn from(error: sled::Error) -> StoreError {
+    fn from(error: sled::Error) -> Self {
         match error {
-            sled::Error::Io(source) if is_disk_full(&source) => StoreError::NoSpace {
+            sled::Error::Io(source) if is_disk_full(&source) => Self::NoSpace {
                 what: "write index".to_owned(),
                 cap: None,
                 source: Some(source),
             },
-            error => StoreError::Index(error),
+            error => Self::Index(error),
         }
     }
 }

@@ -37,11 +37,11 @@ struct EvictionTimes {
 
 impl RecentEvictions {
     /// Loads the file written by [`save`](Self::save). Empty if the file is unreadable.
-    pub(crate) fn load(dir: &Path) -> RecentEvictions {
+    pub(crate) fn load(dir: &Path) -> Self {
         let saved = fs::read(dir.join(FILE)).ok();
         let rows =
             saved.and_then(|saved| postcard::from_bytes::<Vec<(u64, CachePathKey)>>(&saved).ok());
-        let evicted = RecentEvictions::default();
+        let evicted = Self::default();
         for (at, (cache, hash)) in rows.unwrap_or_default() {
             evicted.record(&cache, [hash], at);
         }

@@ -30,8 +30,8 @@ impl FrameCodec {
     pub const CURRENT: FrameCodec = FrameCodec::V1;
 
     /// Decodes a stored codec byte. `None` if unknown.
-    pub fn from_byte(byte: u8) -> Option<FrameCodec> {
-        (byte == FrameCodec::V1 as u8).then_some(FrameCodec::V1)
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        (byte == Self::V1 as u8).then_some(Self::V1)
     }
 }
 
@@ -65,25 +65,25 @@ pub struct FrameEncoder {
 
 impl FrameEncoder {
     /// An encoder for [`FrameCodec::CURRENT`].
-    pub fn new() -> FrameEncoder {
-        FrameEncoder::with_level(V1_LEVEL)
+    pub fn new() -> Self {
+        Self::with_level(V1_LEVEL)
     }
 
     /// An encoder for sending chunks to a store. Favours speed, since the store recompresses them.
-    pub fn for_sending() -> FrameEncoder {
-        FrameEncoder::with_level(SENDING_LEVEL)
+    pub fn for_sending() -> Self {
+        Self::with_level(SENDING_LEVEL)
     }
 
     /// An encoder for a store on the same machine. Emits raw blocks, because compressing and
     /// decompressing would cost as much as the rest of a push.
-    pub fn uncompressed() -> FrameEncoder {
-        FrameEncoder { compressor: None }
+    pub fn uncompressed() -> Self {
+        Self { compressor: None }
     }
 
-    fn with_level(level: i32) -> FrameEncoder {
+    fn with_level(level: i32) -> Self {
         let compressor =
             Compressor::new(level).expect("allocating a zstd context fails only without memory");
-        FrameEncoder {
+        Self {
             compressor: Some(compressor),
         }
     }
@@ -120,7 +120,7 @@ impl FrameEncoder {
 
 impl Default for FrameEncoder {
     fn default() -> Self {
-        FrameEncoder::new()
+        Self::new()
     }
 }
 
@@ -132,8 +132,8 @@ pub struct FrameDecoder {
 
 impl FrameDecoder {
     /// A decoder for every known codec.
-    pub fn new() -> FrameDecoder {
-        FrameDecoder::default()
+    pub fn new() -> Self {
+        Self::default()
     }
 
     /// Appends the chunk of `raw_len` bytes that `frame` holds to `out`.

@@ -177,8 +177,8 @@ struct NarAccumulator {
 }
 
 impl NarAccumulator {
-    fn new(nar_size_max: u64) -> NarAccumulator {
-        NarAccumulator {
+    fn new(nar_size_max: u64) -> Self {
+        Self {
             nar_size_max,
             nar_size: 0,
             nar_hash: Sha256::default(),
@@ -237,20 +237,20 @@ struct FramedChunk {
 }
 
 impl FramedChunk {
-    fn new(id: ChunkId, raw_len: u32, (frame, frame_check): (Vec<u8>, u64)) -> FramedChunk {
+    fn new(id: ChunkId, raw_len: u32, (frame, frame_check): (Vec<u8>, u64)) -> Self {
         let entry = ManifestEntry {
             id,
             raw_len,
             frame_len: frame.len() as u32,
             frame_check,
         };
-        FramedChunk { entry, frame }
+        Self { entry, frame }
     }
 
-    fn encode(encoder: &mut FrameEncoder, id: ChunkId, chunk: &[u8]) -> FramedChunk {
+    fn encode(encoder: &mut FrameEncoder, id: ChunkId, chunk: &[u8]) -> Self {
         let frame = encoder.encode(chunk).expect("a chunk is within its bounds");
         let check = frame::checksum(&frame);
-        FramedChunk::new(id, chunk.len() as u32, (frame, check))
+        Self::new(id, chunk.len() as u32, (frame, check))
     }
 }
 

@@ -71,8 +71,8 @@ impl NarRow {
         imported: &ImportedManifest<'_>,
         pack: PackId,
         entry: &FooterEntry,
-    ) -> NarRow {
-        NarRow {
+    ) -> Self {
+        Self {
             nar_size: manifest.nar_size(),
             file_hash: *manifest.file_hash(),
             file_size: manifest.file_size(),
@@ -102,8 +102,8 @@ impl SeqRange {
     };
 
     /// Extends the range to include `seq`.
-    pub(crate) fn with(self, seq: u64) -> SeqRange {
-        SeqRange {
+    pub(crate) fn with(self, seq: u64) -> Self {
+        Self {
             min: self.min.min(seq),
             max: self.max.max(seq),
         }
@@ -158,7 +158,7 @@ impl StoreIndex {
     ///
     /// **Errors**: [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`];
     /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
-    pub(crate) fn open(dir: &Path, reserve: u64) -> Result<StoreIndex> {
+    pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Self> {
         let seal = IndexSealGuard::read(dir);
         let sealed = IndexSealGuard::check_and_remove(dir);
         if sealed == SealStatus::Changed {
@@ -166,7 +166,7 @@ impl StoreIndex {
             return Err(StoreError::IndexDamaged(why.to_owned()));
         }
         catch_panic(|| {
-            let index = StoreIndex::open_files(dir, reserve, seal)?;
+            let index = Self::open_files(dir, reserve, seal)?;
             if sealed == SealStatus::Absent {
                 index.read_all()?;
             }
@@ -175,10 +175,10 @@ impl StoreIndex {
         })
     }
 
-    fn open_files(dir: &Path, reserve: u64, seal: Option<[u8; 8]>) -> Result<StoreIndex> {
+    fn open_files(dir: &Path, reserve: u64, seal: Option<[u8; 8]>) -> Result<Self> {
         let db = open_when_free(dir)?;
         let tree = |name: &str| db.open_tree(name);
-        Ok(StoreIndex {
+        Ok(Self {
             paths: tree("paths")?,
             paths_by_nar: tree("nar_of")?,
             nars: tree("nars")?,

@@ -57,13 +57,13 @@ struct LeaseTableState {
 }
 
 impl Lease {
-    pub(crate) fn new(table: &Arc<LeaseTable>) -> Lease {
+    pub(crate) fn new(table: &Arc<LeaseTable>) -> Self {
         let pinned = Mutex::default();
         let nars = Mutex::default();
         let mut state = table.state.lock();
         let number = state.next;
         state.next += 1;
-        Lease {
+        Self {
             inner: Arc::new(LeaseInner {
                 table: Arc::clone(table),
                 number,

@@ -76,9 +76,9 @@ impl ChunkLocator {
     /// Reads the filters and fences of all runs, but no pages. Deletes runs that are unfinished,
     /// damaged or were replaced by a merge before a crash. All packs in the runs count as live
     /// until [`retain_packs`](Self::retain_packs) is called.
-    pub(crate) fn open(dir: &Path) -> Result<ChunkLocator, LocatorError> {
+    pub(crate) fn open(dir: &Path) -> Result<Self, LocatorError> {
         let runs = open_runs(dir)?;
-        Ok(ChunkLocator {
+        Ok(Self {
             dir: dir.to_owned(),
             memory_entries: 1 << 16,
             state: RwLock::new(LocatorState::new(runs)),

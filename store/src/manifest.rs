@@ -94,7 +94,7 @@ impl Manifest {
         file_hash: FileHash,
         chunks: Vec<ManifestEntry>,
         listing: Vec<ManifestEntry>,
-    ) -> Result<Manifest, ManifestError> {
+    ) -> Result<Self, ManifestError> {
         let count = chunks.len().max(listing.len());
         if count > CHUNKS_MAX {
             return Err(ManifestError::Chunks(count));
@@ -103,7 +103,7 @@ impl Manifest {
         if let Some(index) = entries.position(|entry| !has_valid_lengths(entry)) {
             return Err(ManifestError::Entry(index));
         }
-        Ok(Manifest {
+        Ok(Self {
             params: ChunkerParams::CURRENT,
             codec: FrameCodec::CURRENT,
             nar_hash,
@@ -174,7 +174,7 @@ impl Manifest {
     }
 
     /// Reads an encoding; accepts only what [`Manifest::encode`] writes.
-    pub fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         let (head, entries) = bytes
             .split_at_checked(HEAD_LEN)
             .filter(|(head, _)| head.starts_with(MAGIC))
@@ -191,7 +191,7 @@ impl Manifest {
             return Err(ManifestError::Len(bytes.len()));
         }
         let (chunks, listing) = entries.split_at(chunks * ENTRY_LEN);
-        let mut manifest = Manifest::new(
+        let mut manifest = Self::new(
             NarHash::from_bytes(array_at(head, 8)),
             FileHash::from_bytes(array_at(head, 48)),
             chunks.chunks_exact(ENTRY_LEN).map(decode_entry).collect(),

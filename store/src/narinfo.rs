@@ -130,8 +130,8 @@ pub struct PathInfo {
 
 impl PathInfo {
     /// A path without references, signatures or any other optional property.
-    pub fn new(path: StorePath, nar_hash: NarHash, nar_size: u64) -> PathInfo {
-        PathInfo {
+    pub fn new(path: StorePath, nar_hash: NarHash, nar_size: u64) -> Self {
+        Self {
             path,
             nar_hash,
             nar_size,

@@ -68,23 +68,23 @@ pub struct WireMessage {
 impl WireMessage {
     /// Appends a number.
     #[must_use]
-    pub fn number(mut self, number: u64) -> WireMessage {
+    pub fn number(mut self, number: u64) -> Self {
         self.bytes.extend(number.to_le_bytes());
         self
     }
 
     /// Appends a text.
     #[must_use]
-    pub fn text(self, text: &str) -> WireMessage {
+    pub fn text(self, text: &str) -> Self {
         let mut bytes = self.number(text.len() as u64).bytes;
         bytes.extend(text.as_bytes());
         bytes.resize(bytes.len().next_multiple_of(8), 0);
-        WireMessage { bytes }
+        Self { bytes }
     }
 
     /// Appends a list of texts.
     #[must_use]
-    pub fn texts(self, texts: &[String]) -> WireMessage {
+    pub fn texts(self, texts: &[String]) -> Self {
         let message = self.number(texts.len() as u64);
         texts
             .iter()

@@ -44,8 +44,8 @@ pub(crate) struct FooterEntry {
 
 impl FooterEntry {
     /// The entry of the record with this header at `offset`.
-    pub(crate) fn new(header: &RecordHeader, offset: u32) -> FooterEntry {
-        FooterEntry {
+    pub(crate) fn new(header: &RecordHeader, offset: u32) -> Self {
+        Self {
             kind: header.kind,
             key: header.key,
             offset,
@@ -77,8 +77,8 @@ impl FooterEntry {
         out.extend_from_slice(&[self.kind as u8, 0, 0, 0]);
     }
 
-    fn decode(bytes: &[u8; FOOTER_ENTRY_LEN]) -> Option<FooterEntry> {
-        Some(FooterEntry {
+    fn decode(bytes: &[u8; FOOTER_ENTRY_LEN]) -> Option<Self> {
+        Some(Self {
             kind: RecordKind::from_byte(bytes[44])?,
             key: array_at(bytes, 0),
             offset: u32_at(bytes, 32),
@@ -106,15 +106,15 @@ pub(crate) struct PackFile {
 
 impl PackFile {
     /// Opens an existing pack for reading.
-    pub(crate) fn open(root: &Path, id: PackId) -> Result<PackFile> {
+    pub(crate) fn open(root: &Path, id: PackId) -> Result<Self> {
         let path = pack_path(root, id);
         let file = File::open(&path).context("open pack", &path)?;
         let salt = read_salt(&file).context("read pack", &path)?;
-        Ok(PackFile::new(id, path, file, salt))
+        Ok(Self::new(id, path, file, salt))
     }
 
-    fn new(id: PackId, path: PathBuf, file: File, salt: PackSalt) -> PackFile {
-        PackFile {
+    fn new(id: PackId, path: PathBuf, file: File, salt: PackSalt) -> Self {
+        Self {
             id,
             path,
             file,

@@ -26,9 +26,9 @@ impl fmt::Display for PackId {
 impl FromStr for PackId {
     type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<PackId, ParseError> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let bytes = HEXLOWER.decode(text.as_bytes()).unwrap_or_default();
         let invalid = |_| ParseError("pack id is not 32 lower-case hex digits".to_owned());
-        bytes.try_into().map(PackId).map_err(invalid)
+        bytes.try_into().map(Self).map_err(invalid)
     }
 }

@@ -48,14 +48,14 @@ struct OpenPack {
 
 impl PackDirectory {
     /// Opens the folder, creating it if it is absent. Looks at names and lengths only.
-    pub(crate) fn open(root: &Path, len_target: u64) -> Result<PackDirectory> {
+    pub(crate) fn open(root: &Path, len_target: u64) -> Result<Self> {
         fs::create_dir_all(root).context("create folder", root)?;
         let packs = list_packs(root).context("list packs", root)?;
         let state = Mutex::new(PackDirectoryState {
             packs,
             ..PackDirectoryState::default()
         });
-        Ok(PackDirectory {
+        Ok(Self {
             root: root.to_owned(),
             len_target,
             state,

@@ -27,7 +27,7 @@ pub(crate) struct ThreadPool {
 
 impl ThreadPool {
     /// Starts `threads` threads, at least one.
-    pub(crate) fn new(threads: usize) -> ThreadPool {
+    pub(crate) fn new(threads: usize) -> Self {
         let threads = threads.max(1);
         let (tasks, queue) = sync_channel::<PoolTask>(threads);
         let queue = Arc::new(Mutex::new(queue));
@@ -37,7 +37,7 @@ impl ThreadPool {
                 thread::spawn(move || run(&queue))
             })
             .collect();
-        ThreadPool {
+        Self {
             tasks: Some(tasks),
             threads,
         }

@@ -66,7 +66,7 @@ impl FirstPushers {
     }
 
     /// Marks these pushers as claimed by a record that `author` has signed: it becomes a witness for all others.
-    pub fn stated_by(mut self, author: &[u8; 32]) -> FirstPushers {
+    pub fn stated_by(mut self, author: &[u8; 32]) -> Self {
         for pusher in &mut self.0 {
             if pusher.node == *author {
                 pusher.witnesses.clear();
@@ -95,8 +95,8 @@ impl Extend<PathPusher> for FirstPushers {
 }
 
 impl From<Vec<PathPusher>> for FirstPushers {
-    fn from(all: Vec<PathPusher>) -> FirstPushers {
-        let mut pushers = FirstPushers::default();
+    fn from(all: Vec<PathPusher>) -> Self {
+        let mut pushers = Self::default();
         pushers.extend(all);
         pushers
     }

@@ -132,13 +132,13 @@ pub struct NarBlockReader {
 }
 
 impl NarBlockReader {
-    fn new(nar: NarReader, format: OutputFormat, range: Range<u64>) -> NarBlockReader {
+    fn new(nar: NarReader, format: OutputFormat, range: Range<u64>) -> Self {
         let size = match format {
             OutputFormat::Frames => nar.row.file_size,
             OutputFormat::Plain => nar.row.nar_size,
         };
         let range = range.start.min(size)..range.end.min(size);
-        let mut reader = NarBlockReader {
+        let mut reader = Self {
             nar,
             format,
             chunk: 0,

@@ -55,7 +55,7 @@ pub enum RecordKind {
 
 impl RecordKind {
     /// Decodes a stored kind byte. `None` if unknown.
-    pub fn from_byte(byte: u8) -> Option<RecordKind> {
+    pub fn from_byte(byte: u8) -> Option<Self> {
         let kinds = [Self::Chunk, Self::Manifest, Self::MetadataRow, Self::Footer];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
@@ -101,10 +101,10 @@ pub struct RecordHeader {
 
 impl RecordHeader {
     /// The header of a body.
-    pub fn new(kind: RecordKind, key: [u8; 32], raw_len: u32, body: &[u8]) -> RecordHeader {
+    pub fn new(kind: RecordKind, key: [u8; 32], raw_len: u32, body: &[u8]) -> Self {
         let body_len = body.len() as u32;
         let body_check = crate::frame::checksum(body);
-        RecordHeader {
+        Self {
             kind,
             key,
             raw_len,
@@ -133,11 +133,11 @@ impl RecordHeader {
     }
 
     /// Reads a header of a pack with this salt. `None` if any byte is damaged.
-    pub fn decode(bytes: &[u8; HEADER_LEN], salt: &PackSalt) -> Option<RecordHeader> {
+    pub fn decode(bytes: &[u8; HEADER_LEN], salt: &PackSalt) -> Option<Self> {
         let intact = bytes.starts_with(MAGIC)
             && bytes[5..8] == [0; 3]
             && bytes[56..] == salt.tag(&bytes[..56]);
-        let header = RecordHeader {
+        let header = Self {
             kind: RecordKind::from_byte(bytes[4])?,
             key: array_at(bytes, 8),
             raw_len: u32_at(bytes, 40),
@@ -238,14 +238,10 @@ impl MetaChange {
     /// Whether the change only removes data.
     pub(crate) fn is_removal(&self) -> bool {
         match self {
-            MetaChange::RemovePath(..)
-            | MetaChange::Unpin(..)
-            | MetaChange::PurgeCache(_)
-            | MetaChange::RemoveBlob(..) => true,
-            MetaChange::Path(_)
-            | MetaChange::Blob(_)
-            | MetaChange::Pin(_)
-            | MetaChange::UploadName(_) => false,
+            Self::RemovePath(..) | Self::Unpin(..) | Self::PurgeCache(_) | Self::RemoveBlob(..) => {
+                true
+            }
+            Self::Path(_) | Self::Blob(_) | Self::Pin(_) | Self::UploadName(_) => false,
         }
     }
 }
@@ -296,10 +292,10 @@ where
 }
 
 impl From<StoredPath> for PathRow {
-    fn from(stored: StoredPath) -> PathRow {
+    fn from(stored: StoredPath) -> Self {
         let mut info = stored.info;
         info.other_lines = stored.other_lines.iter().collect();
-        PathRow {
+        Self {
             cache: stored.cache,
             info,
             published_at: stored.published_at,
@@ -386,7 +382,7 @@ impl MetadataRow {
     }
 
     /// Decodes a row. `None` if the bytes are invalid.
-    pub fn decode(bytes: &[u8]) -> Option<MetadataRow> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
 }

@@ -134,14 +134,14 @@ struct HashPrefixSet {
 }
 
 impl HashPrefixSet {
-    fn from_paths(paths: &BTreeSet<StorePathHash>) -> HashPrefixSet {
+    fn from_paths(paths: &BTreeSet<StorePathHash>) -> Self {
         let mut counts = BTreeMap::new();
         let mut filter = vec![false; 1 << 16];
         for prefix in paths.iter().map(prefix) {
             *counts.entry(prefix).or_default() += 1;
             filter[filter_index(prefix)] = true;
         }
-        HashPrefixSet { counts, filter }
+        Self { counts, filter }
     }
 
     fn has_any(&self, prefixes: &[[u8; 4]]) -> bool {

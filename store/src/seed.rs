@@ -13,19 +13,19 @@ pub struct TestRng(SplitMix64);
 
 impl TestRng {
     /// The stream that starts at `value`.
-    pub fn new(value: u64) -> TestRng {
-        TestRng(SplitMix64::new(value))
+    pub fn new(value: u64) -> Self {
+        Self(SplitMix64::new(value))
     }
 
     /// A stream for the test `name`: from `ATTIC_NODE_TEST_SEED` when that is set, else new at each
     /// run. Prints how to repeat it; the test runner shows that when the test fails.
-    pub fn for_test(name: &str) -> TestRng {
+    pub fn for_test(name: &str) -> Self {
         let value = match env::var("ATTIC_NODE_TEST_SEED") {
             Ok(text) => text.parse().expect("ATTIC_NODE_TEST_SEED is a number"),
             Err(_) => RandomState::new().hash_one(name),
         };
         println!("{name}: repeat with ATTIC_NODE_TEST_SEED={value}");
-        TestRng::new(value)
+        Self::new(value)
     }
 
     /// The next 64 bits.

@@ -11,7 +11,7 @@ pub struct Sha256(Context);
 impl Sha256 {
     /// The hash of `bytes`.
     pub fn of(bytes: &[u8]) -> [u8; 32] {
-        let mut hasher = Sha256::default();
+        let mut hasher = Self::default();
         hasher.update(bytes);
         hasher.finish()
     }
@@ -29,8 +29,8 @@ impl Sha256 {
 }
 
 impl Default for Sha256 {
-    fn default() -> Sha256 {
-        Sha256(Context::new(&SHA256))
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
     }
 }
 

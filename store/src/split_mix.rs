@@ -8,8 +8,8 @@ pub struct SplitMix64(u64);
 
 impl SplitMix64 {
     /// The stream that `seed` fixes.
-    pub fn new(seed: u64) -> SplitMix64 {
-        SplitMix64(seed)
+    pub fn new(seed: u64) -> Self {
+        Self(seed)
     }
 
     /// The next 64 bits.

@@ -62,7 +62,7 @@ impl Store {
     ///
     /// **Errors**: [`StoreError::Locked`] if another process has it open, [`StoreError::Format`] if
     /// it is of another version, [`StoreError::Io`] if the directory or a pack cannot be read.
-    pub fn open(dir: &Path, mut options: StoreOptions) -> Result<Store> {
+    pub fn open(dir: &Path, mut options: StoreOptions) -> Result<Self> {
         if let Some(cap) = options.size_cap {
             options.pack_len_target = options.pack_len_target.min(cap / PACKS_UNDER_CAP);
         }
@@ -110,7 +110,7 @@ impl Store {
         let _ = inner.index()?.reserve_space(0);
         inner.emergency_space.grow();
         inner.measure_size();
-        Ok(Store {
+        Ok(Self {
             inner: Arc::new(inner),
         })
     }

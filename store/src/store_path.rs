@@ -20,7 +20,7 @@ pub struct StorePathHash([u8; 20]);
 
 impl StorePathHash {
     /// The hash that sorts right before this one, if there is any.
-    pub fn predecessor(mut self) -> Option<StorePathHash> {
+    pub fn predecessor(mut self) -> Option<Self> {
         let lowest = self.0.iter().position(|byte| *byte > 0)?;
         self.0[..lowest].fill(u8::MAX);
         self.0[lowest] -= 1;

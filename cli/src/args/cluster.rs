@@ -154,10 +154,10 @@ pub(crate) enum InviteRole {
 }
 
 impl From<InviteRole> for Role {
-    fn from(role: InviteRole) -> Role {
+    fn from(role: InviteRole) -> Self {
         match role {
-            InviteRole::Member => Role::Member,
-            InviteRole::Keeper => Role::Keeper,
+            InviteRole::Member => Self::Member,
+            InviteRole::Keeper => Self::Keeper,
         }
     }
 }

@@ -35,9 +35,9 @@ pub(crate) struct SendArgs {
 }
 
 impl Default for SendArgs {
-    fn default() -> SendArgs {
-        let command = SendArgs::augment_args(Command::default());
-        SendArgs::from_arg_matches(&command.get_matches_from([""])).expect("no option is required")
+    fn default() -> Self {
+        let command = Self::augment_args(Command::default());
+        Self::from_arg_matches(&command.get_matches_from([""])).expect("no option is required")
     }
 }
 

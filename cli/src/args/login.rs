@@ -39,7 +39,7 @@ pub(crate) enum LoginChoice {
 }
 
 impl LoginChoice {
-    pub(crate) fn of(matches: &ArgMatches) -> Result<LoginChoice> {
+    pub(crate) fn of(matches: &ArgMatches) -> Result<Self> {
         let subcommand = matches.subcommand_name().unwrap_or_default();
         let mut options = matches;
         while let Some((_, nested)) = options.subcommand() {
@@ -51,7 +51,7 @@ impl LoginChoice {
                     "both `{name}:` and --endpoint name a node: leave one out"
                 )));
             }
-            return Ok(LoginChoice::Named(name));
+            return Ok(Self::Named(name));
         }
         let is_set = |name| env::var_os(name).is_some();
         let names_node = ["endpoint", "data_dir", "config"]
@@ -62,9 +62,9 @@ impl LoginChoice {
         // Nix sets both for a post-build-hook, which may be the user's own script.
         let is_in_hook = is_set("OUT_PATHS") && is_set("DRV_PATH");
         if names_node || is_in_hook || !DEFAULT_LOGIN_SUBCOMMANDS.contains(&subcommand) {
-            return Ok(LoginChoice::None);
+            return Ok(Self::None);
         }
-        Ok(LoginChoice::Default)
+        Ok(Self::Default)
     }
 }
 

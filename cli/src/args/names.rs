@@ -26,7 +26,7 @@ pub(crate) struct StorePathArg {
 impl FromStr for StorePathArg {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<StorePathArg, &'static str> {
+    fn from_str(text: &str) -> Result<Self, &'static str> {
         let hash = text.parse().ok();
         let path = match hash {
             Some(_) => None,
@@ -36,7 +36,7 @@ impl FromStr for StorePathArg {
             .or_else(|| path.as_ref().map(|path| *path.hash()))
             .ok_or("neither a store path, nor the hash part of one, nor a link to one")?;
         let text = text.to_owned();
-        Ok(StorePathArg { text, hash, path })
+        Ok(Self { text, hash, path })
     }
 }
 
@@ -73,11 +73,11 @@ impl PinName {
 impl FromStr for PinName {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<PinName, &'static str> {
+    fn from_str(text: &str) -> Result<Self, &'static str> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.' | '_');
         let fits = (1..=128).contains(&text.len()) && !text.starts_with('.');
         if fits && text.chars().all(allowed) {
-            return Ok(PinName(text.to_owned()));
+            return Ok(Self(text.to_owned()));
         }
         Err("a pin's name is 1 to 128 letters, digits, +, -, . or _, and does not begin with .")
     }
@@ -98,9 +98,9 @@ impl DurationArg {
 impl FromStr for DurationArg {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<DurationArg, String> {
+    fn from_str(text: &str) -> Result<Self, String> {
         let usage_error = |phrase: String| format!("wanted {phrase}");
-        let expiry = DurationArg(duration(text).map_err(usage_error)?);
+        let expiry = Self(duration(text).map_err(usage_error)?);
         match expiry.seconds() {
             0 => Err(usage_error("at least \"1s\"".to_owned())),
             _ => Ok(expiry),
@@ -121,8 +121,8 @@ pub(crate) enum PastTime {
 impl PastTime {
     pub(crate) fn unix_seconds(self, now: u64) -> u64 {
         match self {
-            PastTime::Ago(time) => now.saturating_sub(time.as_secs()),
-            PastTime::At(seconds) => seconds,
+            Self::Ago(time) => now.saturating_sub(time.as_secs()),
+            Self::At(seconds) => seconds,
         }
     }
 }
@@ -130,10 +130,10 @@ impl PastTime {
 impl FromStr for PastTime {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<PastTime, &'static str> {
-        let time_ago = duration(text).ok().map(PastTime::Ago);
+    fn from_str(text: &str) -> Result<Self, &'static str> {
+        let time_ago = duration(text).ok().map(Self::Ago);
         time_ago
-            .or_else(|| parse_date(text).map(PastTime::At))
+            .or_else(|| parse_date(text).map(Self::At))
             .ok_or("wanted a time ago like \"3d\", or a time in UTC like \"2026-12-24\" or \"2026-12-24T18:00\"")
     }
 }

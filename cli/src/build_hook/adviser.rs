@@ -76,7 +76,7 @@ impl BuildAdviser {
     }
 
     /// Returns `None` if the user may not manage the service.
-    pub(super) fn new(id: u32, settings: NixSettings) -> Option<BuildAdviser> {
+    pub(super) fn new(id: u32, settings: NixSettings) -> Option<Self> {
         let service = Context::new(&GlobalArgs::default(), Ui::new())
             .for_service()
             .ok()?;
@@ -84,7 +84,7 @@ impl BuildAdviser {
             .client()
             .ok()
             .filter(|client| client.token_text().is_some())?;
-        Some(BuildAdviser {
+        Some(Self {
             runtime: runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()

@@ -19,16 +19,14 @@ pub(super) struct AdviserThread {
 }
 
 impl AdviserThread {
-    pub(super) fn spawn(
-        adviser: impl FnOnce() -> Option<BuildAdviser> + Send + 'static,
-    ) -> AdviserThread {
+    pub(super) fn spawn(adviser: impl FnOnce() -> Option<BuildAdviser> + Send + 'static) -> Self {
         let (queries, received) = mpsc::channel();
         let is_stalled = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_stalled);
         // If the thread cannot start, or has panicked, queries fail at once.
         let _ = thread::Builder::new()
             .spawn(move || adviser().map(|adviser| serve_queries(adviser, &received, &flag)));
-        AdviserThread {
+        Self {
             queries,
             is_stalled,
             spare_time: SPARE_TIME,

@@ -101,9 +101,9 @@ impl<R: Read> HookInput<R> {
 impl HookReply {
     pub(super) fn send(self) -> io::Result<()> {
         io::stderr().write_all(match self {
-            HookReply::Accept => b"# accept\n",
-            HookReply::Postpone => b"# postpone\n",
-            HookReply::Decline => b"# decline\n",
+            Self::Accept => b"# accept\n",
+            Self::Postpone => b"# postpone\n",
+            Self::Decline => b"# decline\n",
         })
     }
 }

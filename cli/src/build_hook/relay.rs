@@ -18,7 +18,7 @@ struct NixHookProcess {
 
 impl NixHookRelay {
     /// Starts Nix's hook. It inherits descriptors 4 and 5, which carry the log of a remote build.
-    pub(super) fn start(command: &[OsString], settings: &[u8]) -> NixHookRelay {
+    pub(super) fn start(command: &[OsString], settings: &[u8]) -> Self {
         let start = || {
             let (program, args) = command.split_first()?;
             let mut command = Command::new(program);
@@ -37,7 +37,7 @@ impl NixHookRelay {
                 output,
             })
         };
-        NixHookRelay(start())
+        Self(start())
     }
 
     pub(super) fn may_accept(&self) -> bool {

@@ -14,7 +14,7 @@ pub(super) struct BuildSlots {
 }
 
 impl BuildSlots {
-    pub(super) fn of(settings: &NixSettings) -> BuildSlots {
+    pub(super) fn of(settings: &NixSettings) -> Self {
         let jobs = settings
             .get("max-jobs")
             .and_then(|jobs| jobs.parse().ok())
@@ -25,7 +25,7 @@ impl BuildSlots {
         } else {
             None
         };
-        BuildSlots {
+        Self {
             jobs,
             users: group.and_then(count_members).unwrap_or(jobs),
         }

@@ -22,8 +22,8 @@ pub(super) struct ActivityClock {
 
 impl ActivityClock {
     /// Creation counts as activity.
-    pub(super) fn new() -> ActivityClock {
-        ActivityClock {
+    pub(super) fn new() -> Self {
+        Self {
             start: Instant::now(),
             last: Arc::default(),
         }
@@ -96,13 +96,9 @@ pub(super) struct TrackedBody {
 }
 
 impl TrackedBody {
-    pub(super) fn new(
-        segments: &[Bytes],
-        activity: ActivityClock,
-        written: BytesWritten,
-    ) -> TrackedBody {
+    pub(super) fn new(segments: &[Bytes], activity: ActivityClock, written: BytesWritten) -> Self {
         let filled = segments.iter().filter(|segment| !segment.is_empty());
-        TrackedBody {
+        Self {
             segments: filled.cloned().collect(),
             len: segments.iter().map(|segment| segment.len() as u64).sum(),
             position: 0,

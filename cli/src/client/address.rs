@@ -95,26 +95,26 @@ impl Endpoint {
 impl FromStr for Endpoint {
     type Err = EndpointError;
 
-    fn from_str(text: &str) -> Result<Endpoint, EndpointError> {
+    fn from_str(text: &str) -> Result<Self, EndpointError> {
         if let Some(path) = text.strip_prefix("unix:") {
             let absolute = path
                 .starts_with('/')
                 .then(|| EndpointAddress::Unix(path.into()));
-            return absolute.map(Endpoint).ok_or(EndpointError);
+            return absolute.map(Self).ok_or(EndpointError);
         }
         let url = Url::parse(text.trim_end_matches('/')).map_err(|_| EndpointError)?;
         let web = matches!(url.scheme(), "http" | "https") && url.has_host();
         let bare = url.username().is_empty() && url.password().is_none();
         let plain = url.query().is_none() && url.fragment().is_none();
         let location = (web && bare && plain).then_some(EndpointAddress::Http(url));
-        location.map(Endpoint).ok_or(EndpointError)
+        location.map(Self).ok_or(EndpointError)
     }
 }
 
 impl TryFrom<String> for Endpoint {
     type Error = EndpointError;
 
-    fn try_from(text: String) -> Result<Endpoint, EndpointError> {
+    fn try_from(text: String) -> Result<Self, EndpointError> {
         text.parse()
     }
 }
@@ -147,7 +147,7 @@ pub struct BearerToken(pub(super) HeaderValue);
 impl FromStr for BearerToken {
     type Err = TokenError;
 
-    fn from_str(text: &str) -> Result<BearerToken, TokenError> {
+    fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         if text.is_empty() {
             return Err(TokenError);
@@ -155,7 +155,7 @@ impl FromStr for BearerToken {
         let mut header =
             HeaderValue::from_str(&format!("Bearer {text}")).map_err(|_| TokenError)?;
         header.set_sensitive(true);
-        Ok(BearerToken(header))
+        Ok(Self(header))
     }
 }
 

@@ -58,13 +58,13 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    pub(super) fn bad_response<E: Into<ErrorCause>>(request: &str) -> impl Fn(E) -> ClientError {
-        move |error| ClientError::BadResponse(request.to_owned(), Some(error.into()))
+    pub(super) fn bad_response<E: Into<ErrorCause>>(request: &str) -> impl Fn(E) -> Self {
+        move |error| Self::BadResponse(request.to_owned(), Some(error.into()))
     }
 
     pub(crate) fn status(&self) -> Option<u16> {
         match self {
-            ClientError::Refused { status, .. } => Some(status.as_u16()),
+            Self::Refused { status, .. } => Some(status.as_u16()),
             _ => None,
         }
     }
@@ -72,7 +72,7 @@ impl ClientError {
     /// The node's reason, if it has refused with one that this version knows.
     pub(crate) fn kind(&self) -> Option<ErrorKind> {
         match self {
-            ClientError::Refused { error, .. } => ErrorKind::from_name(&error.error),
+            Self::Refused { error, .. } => ErrorKind::from_name(&error.error),
             _ => None,
         }
     }
@@ -111,17 +111,14 @@ impl ClientError {
     pub(crate) fn may_have_run(&self) -> bool {
         match self.status() {
             Some(status) => http_status::is_transient(status) && !self.is_retry_later(),
-            None => matches!(
-                self,
-                ClientError::ConnectionLost(..) | ClientError::IdleTimeout { .. }
-            ),
+            None => matches!(self, Self::ConnectionLost(..) | Self::IdleTimeout { .. }),
         }
     }
 
     /// Whether the request was refused temporarily and had no effect. A 503 from a gateway does not count, since the
     /// gateway may have passed the request on.
     pub(super) fn is_retry_later(&self) -> bool {
-        let ClientError::Refused { status, error, .. } = self else {
+        let Self::Refused { status, error, .. } = self else {
             return false;
         };
         *status == StatusCode::TOO_MANY_REQUESTS
@@ -130,7 +127,7 @@ impl ClientError {
 
     pub(super) fn retry_after(&self) -> Option<Duration> {
         match self {
-            ClientError::Refused { retry_after, .. } => *retry_after,
+            Self::Refused { retry_after, .. } => *retry_after,
             _ => None,
         }
     }

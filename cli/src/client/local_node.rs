@@ -25,7 +25,7 @@ pub(crate) struct LocalNode {
 
 impl LocalNode {
     /// The node that runs with `config`. If it is not serving, its address is assumed to be `http.listen`.
-    pub(crate) fn from_config(config: &Config) -> LocalNode {
+    pub(crate) fn from_config(config: &Config) -> Self {
         let data = DataDir::new(&config.data_dir);
         let address = serving_address(&data).unwrap_or(config.http.listen);
         let socket = match &config.http.unix_socket {
@@ -33,7 +33,7 @@ impl LocalNode {
             UnixSocket::At(path) => Some(path.clone()),
             UnixSocket::InDataDir => Some(data.socket()),
         };
-        LocalNode {
+        Self {
             socket: if is_absent_address(address.ip()) {
                 socket
             } else {

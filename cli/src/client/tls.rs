@@ -14,12 +14,12 @@ pub(crate) struct ExtraCertificates(Vec<CertificateDer<'static>>);
 
 impl ExtraCertificates {
     /// Reads a file with at least one certificate, or standard input for `-`.
-    pub(crate) fn read(file: &Path) -> io::Result<ExtraCertificates> {
+    pub(crate) fn read(file: &Path) -> io::Result<Self> {
         let certificates = match file.to_str() {
             Some("-") => read_certificates(io::stdin()),
             _ => read_certificates(File::open(file)?),
         };
-        certificates.map(ExtraCertificates)
+        certificates.map(Self)
     }
 
     pub(crate) fn client_config(self) -> ClientConfig {

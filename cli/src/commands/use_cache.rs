@@ -181,18 +181,18 @@ enum NixConfTarget {
 }
 
 impl NixConfTarget {
-    fn find(args: &UseArgs, substituter: &Substituter) -> Result<NixConfTarget> {
+    fn find(args: &UseArgs, substituter: &Substituter) -> Result<Self> {
         Ok(match SystemConf::find() {
             SystemConf::Managed if is_set_for_all(substituter) => {
-                NixConfTarget::AlreadyIn(system_conf_dir().join("nix.conf"))
+                Self::AlreadyIn(system_conf_dir().join("nix.conf"))
             }
-            SystemConf::Managed if args.system => NixConfTarget::AddTo(ConfScope::Generated),
-            SystemConf::File(file) if args.system => NixConfTarget::AddTo(ConfScope::System(file)),
+            SystemConf::Managed if args.system => Self::AddTo(ConfScope::Generated),
+            SystemConf::File(file) if args.system => Self::AddTo(ConfScope::System(file)),
             SystemConf::File(file) if !file.read().add(&args.cache, substituter) => {
-                NixConfTarget::AlreadyIn(file.path().to_owned())
+                Self::AlreadyIn(file.path().to_owned())
             }
             SystemConf::Managed | SystemConf::File(_) => {
-                NixConfTarget::AddTo(ConfScope::User(user_nix_conf()?))
+                Self::AddTo(ConfScope::User(user_nix_conf()?))
             }
         })
     }

@@ -159,9 +159,9 @@ struct PathBurst {
 }
 
 impl NewPathTracker {
-    fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<NewPathTracker> {
+    fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<Self> {
         let watch = DirWatch::new(&dir, WatchedChange::Unlocked);
-        Ok(NewPathTracker {
+        Ok(Self {
             watch: watch.map_err(CliError::file("watch", &dir))?,
             watched_since: unix_now(),
             dir,

@@ -104,7 +104,7 @@ impl Context {
     }
 
     /// This context with its login as it is stored now. If that is gone or damaged, the old login stays in use.
-    pub(super) fn with_current_login(&self) -> Context {
+    pub(super) fn with_current_login(&self) -> Self {
         let mut current = self.clone();
         if let Some(LoginLocation { dir, name, ca_file }) = &self.stored_login
             && let Ok(login) = LoginsFile::read(dir).and_then(|mut logins| logins.remove(name))

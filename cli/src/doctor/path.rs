@@ -55,7 +55,7 @@ pub(crate) struct RequestedPath {
 impl RequestedPath {
     /// The requested outputs of a derivation, or else the path itself.
     fn paths(&self) -> Result<Vec<StorePath>> {
-        let RequestedPath { path, outputs, .. } = self;
+        let Self { path, outputs, .. } = self;
         if !is_derivation(path) {
             return Ok(vec![path.clone()]);
         }

@@ -39,8 +39,8 @@ impl DoctorReport {
         client: &Client,
         name: Option<&CacheName>,
         dry_run: bool,
-    ) -> DoctorReport {
-        let mut report = DoctorReport::default();
+    ) -> Self {
+        let mut report = Self::default();
         let about = match client.about_with_clocks().await {
             Ok(about) => about,
             Err(error) => {
@@ -117,8 +117,8 @@ impl DoctorReport {
         viewer: &Client,
         subjects: &[RequestedPath],
         dry_run: bool,
-    ) -> Result<DoctorReport> {
-        let mut report = DoctorReport::check_caches(shell, client, None, true).await;
+    ) -> Result<Self> {
+        let mut report = Self::check_caches(shell, client, None, true).await;
         report.is_of_path = true;
         report
             .problems

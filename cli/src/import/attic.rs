@@ -75,9 +75,9 @@ impl AtticCache {
 
 impl AtticSource {
     /// Opens the database file. Blocks, like all methods of this type.
-    pub(crate) fn open(database: &Path, storage: AtticStorage) -> Result<AtticSource> {
+    pub(crate) fn open(database: &Path, storage: AtticStorage) -> Result<Self> {
         let database = AtticDatabase::open(database)?;
-        Ok(AtticSource { database, storage })
+        Ok(Self { database, storage })
     }
 
     /// The usable caches, ordered by name, and the unusable caches with reasons.

@@ -34,7 +34,7 @@ enum CacheLocation {
 
 impl StaticCache {
     /// The cache in a directory, or at an `http://`, `https://` or `file://` URL.
-    pub(crate) async fn open(location: &str, web: WebClient) -> Result<StaticCache> {
+    pub(crate) async fn open(location: &str, web: WebClient) -> Result<Self> {
         let cache_location = match Url::parse(location) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => {
                 CacheLocation::Web(Box::new(web), with_slash(url))
@@ -42,7 +42,7 @@ impl StaticCache {
             _ => CacheLocation::Directory(open_directory(location)?),
         };
         let store_dir = StoreDir::default();
-        let mut cache = StaticCache {
+        let mut cache = Self {
             location: cache_location,
             store_dir,
         };

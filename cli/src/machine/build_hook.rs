@@ -28,7 +28,7 @@ impl BuildHookSetup {
     }
 
     /// Builds the setup for the installed Nix, and changes nothing. Fails if this Nix cannot use the hook safely.
-    pub(crate) fn for_this_nix() -> Result<BuildHookSetup> {
+    pub(crate) fn for_this_nix() -> Result<Self> {
         refuse_if(
             version_text().is_some_and(|text| text.contains("Lix")),
             "this is Lix, which has deprecated build hooks and changed their protocol",
@@ -68,7 +68,7 @@ impl BuildHookSetup {
         let script = SCRIPT
             .replace("@PROGRAM@", service::program())
             .replace("@NIX_HOOK@", &words.join(" "));
-        Ok(BuildHookSetup {
+        Ok(Self {
             hook: HookState::running(script),
             has_variable: needs_variable,
         })

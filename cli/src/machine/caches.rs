@@ -42,25 +42,21 @@ pub(crate) struct NodeCache {
 
 impl NodeCaches {
     /// Fetches all caches, with a client that has the admin token.
-    pub(crate) async fn fetch(admin: &Client) -> Result<NodeCaches> {
-        Ok(NodeCaches::new(
-            admin.endpoint(),
-            &admin.caches().await?,
-            true,
-        ))
+    pub(crate) async fn fetch(admin: &Client) -> Result<Self> {
+        Ok(Self::new(admin.endpoint(), &admin.caches().await?, true))
     }
 
     /// The caches that the caller of `about` may see.
-    pub(crate) fn of(endpoint: &Endpoint, about: &NodeSummary) -> NodeCaches {
+    pub(crate) fn of(endpoint: &Endpoint, about: &NodeSummary) -> Self {
         let views = about.caches.iter().map(|cache| &cache.view);
-        NodeCaches::new(endpoint, views, about.admin)
+        Self::new(endpoint, views, about.admin)
     }
 
     fn new<'a>(
         endpoint: &Endpoint,
         views: impl IntoIterator<Item = &'a CacheView>,
         is_complete: bool,
-    ) -> NodeCaches {
+    ) -> Self {
         let cache = |view: &CacheView| {
             Some(NodeCache {
                 name: view.name.clone(),
@@ -72,7 +68,7 @@ impl NodeCaches {
                 ended_keys: [&view.ended_keys[..], &view.old_public_keys].concat(),
             })
         };
-        NodeCaches {
+        Self {
             endpoint: endpoint.clone(),
             caches: views.into_iter().filter_map(cache).collect(),
             is_complete,

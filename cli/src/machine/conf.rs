@@ -26,18 +26,18 @@ pub(crate) enum ConfScope {
 }
 
 impl ConfScope {
-    pub(crate) fn of_system() -> ConfScope {
+    pub(crate) fn of_system() -> Self {
         match SystemConf::find() {
-            SystemConf::Managed => ConfScope::Generated,
-            SystemConf::File(file) => ConfScope::System(file),
+            SystemConf::Managed => Self::Generated,
+            SystemConf::File(file) => Self::System(file),
         }
     }
 
     pub(crate) fn conf_file(&self) -> Option<&Path> {
         match self {
-            ConfScope::System(file) => Some(file.path()),
-            ConfScope::Included(path) | ConfScope::User(path) => Some(path),
-            ConfScope::Generated => None,
+            Self::System(file) => Some(file.path()),
+            Self::Included(path) | Self::User(path) => Some(path),
+            Self::Generated => None,
         }
     }
 
@@ -59,11 +59,11 @@ pub(crate) enum SystemConf {
 pub(crate) struct DaemonConfFile(pub(super) PathBuf);
 
 impl SystemConf {
-    pub(crate) fn find() -> SystemConf {
+    pub(crate) fn find() -> Self {
         let dir = system_conf_dir();
         let mut file = dir.join("nix.conf");
         if is_generated(&file) || Path::new("/etc/NIXOS").exists() {
-            return SystemConf::Managed;
+            return Self::Managed;
         }
         // Some installers overwrite `nix.conf`, and have it include a file for the operator's settings.
         let text = fs::read(&file).unwrap_or_default();
@@ -75,9 +75,9 @@ impl SystemConf {
             file = dir.join(CUSTOM_FILE);
         }
         if is_generated(&file) {
-            SystemConf::Managed
+            Self::Managed
         } else {
-            SystemConf::File(DaemonConfFile(file))
+            Self::File(DaemonConfFile(file))
         }
     }
 }

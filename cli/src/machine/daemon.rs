@@ -20,11 +20,11 @@ pub(super) struct RunningDaemon {
 
 impl RunningDaemon {
     /// Returns `None` if no daemon runs, even if its first client would start one.
-    pub(super) fn find() -> Option<RunningDaemon> {
+    pub(super) fn find() -> Option<Self> {
         if !is_there() {
             return None;
         }
-        let managed = |started| RunningDaemon {
+        let managed = |started| Self {
             restart_command: restart_command(),
             started,
         };
@@ -42,7 +42,7 @@ impl RunningDaemon {
         }
         // A daemon that was stopped leaves its socket behind. One that starts creates it anew, which dates the start.
         UnixStream::connect(socket()).ok()?;
-        Some(RunningDaemon {
+        Some(Self {
             restart_command: None,
             started: socket().metadata().and_then(|file| file.modified()).ok(),
         })

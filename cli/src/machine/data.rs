@@ -34,8 +34,8 @@ pub(super) struct DataDirState {
 }
 
 impl Default for DataDirState {
-    fn default() -> DataDirState {
-        DataDirState {
+    fn default() -> Self {
+        Self {
             queue: DataDir::new(DATA_DIR).queue(),
             moved_to: None,
             foreign_parent: None,
@@ -47,10 +47,10 @@ impl Default for DataDirState {
 }
 
 impl DataDirState {
-    pub(super) fn gather() -> DataDirState {
+    pub(super) fn gather() -> Self {
         let moved_to = moved_to();
         let config = fs::read_to_string(CONFIG).unwrap_or_default();
-        DataDirState {
+        Self {
             queue: service::queue(),
             is_link: Path::new(DATA_DIR).is_symlink(),
             is_empty: moved_to.as_deref().is_some_and(is_empty),

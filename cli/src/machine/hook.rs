@@ -26,8 +26,8 @@ pub(crate) struct HookState {
 }
 
 impl HookState {
-    pub(crate) fn running(script: String) -> HookState {
-        HookState {
+    pub(crate) fn running(script: String) -> Self {
+        Self {
             script: Some(script),
             is_set: true,
             is_lost: false,
@@ -35,8 +35,8 @@ impl HookState {
     }
 
     /// This hook with a new script, but without new lines in nix.conf, which names the operator's own hook.
-    pub(crate) fn behind_other(&self, script: String) -> HookState {
-        HookState {
+    pub(crate) fn behind_other(&self, script: String) -> Self {
+        Self {
             script: Some(script),
             is_set: self.is_set,
             is_lost: !self.is_set,
@@ -170,10 +170,10 @@ pub(crate) struct ForeignHook {
 
 impl ForeignHook {
     /// `conf` is the nix.conf in whose directory our script is.
-    pub(crate) fn find(settings: &NixSettings, conf: &Path) -> Option<ForeignHook> {
+    pub(crate) fn find(settings: &NixSettings, conf: &Path) -> Option<Self> {
         let path = configured(settings).filter(|path| !is_ours(path) && !is_of_install(path))?;
         let ours = PUSH.script_path(conf).display().to_string();
-        Some(ForeignHook {
+        Some(Self {
             path: path.to_owned(),
             is_chained: hook_fills_queue(path, &ours, &service::queue()) == Some(true),
             ours,
@@ -181,7 +181,7 @@ impl ForeignHook {
     }
 
     pub(crate) fn chaining_hint(&self) -> String {
-        let ForeignHook { path, ours, .. } = self;
+        let Self { path, ours, .. } = self;
         format!(
             "Nix runs only one {SETTING}, and has {path}: remove that setting, or add the line `[ ! -x {ours} ] || {ours}` to that script; then run this command again"
         )

@@ -19,8 +19,8 @@ use crate::ui::Ui;
 pub(super) struct MachineLock(Option<File>);
 
 impl MachineLock {
-    pub(super) fn take(changes: ChangeReporter, scope: &ConfScope) -> Result<MachineLock> {
-        let lock = MachineLock(if changes.dry_run {
+    pub(super) fn take(changes: ChangeReporter, scope: &ConfScope) -> Result<Self> {
+        let lock = Self(if changes.dry_run {
             None
         } else if geteuid().is_root() {
             open_for_root().map_err(CliError::file("create", FILE))?

@@ -42,7 +42,7 @@ pub(crate) struct CachedNarinfo {
 
 impl NarinfoCache {
     /// Returns `None` if the databases are the daemon's, which only root can read.
-    pub(crate) fn open() -> Option<NarinfoCache> {
+    pub(crate) fn open() -> Option<Self> {
         let dirs = if !daemon::is_there() {
             Vec::from_iter(user_dir("CACHE", ".cache"))
         } else if geteuid().is_root() {
@@ -55,9 +55,7 @@ impl NarinfoCache {
         let files = dirs
             .iter()
             .filter_map(|dir| databases(dir).max_by_key(changed_at));
-        Some(NarinfoCache(
-            files.filter_map(|file| open(&file).ok()).collect(),
-        ))
+        Some(Self(files.filter_map(|file| open(&file).ok()).collect()))
     }
 
     pub(crate) fn entries(&self, cache_url: &str, hash: &StorePathHash) -> Vec<CachedNarinfo> {

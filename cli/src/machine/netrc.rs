@@ -34,7 +34,7 @@ impl Netrc {
     }
 
     /// The same file with these entries in place of ours.
-    pub(super) fn with_entries(&self, entries: &TokenEntries) -> Netrc {
+    pub(super) fn with_entries(&self, entries: &TokenEntries) -> Self {
         let mut text = Vec::new();
         for ((login, host), token) in entries {
             text.extend(
@@ -45,7 +45,7 @@ impl Netrc {
         if self.0.is_none() {
             text.extend(NEW_FILE.bytes());
         }
-        Netrc((text.trim_ascii() != NEW_FILE.trim().as_bytes()).then_some(text))
+        Self((text.trim_ascii() != NEW_FILE.trim().as_bytes()).then_some(text))
     }
 
     /// Whether somebody else has made an entry for `host`.
@@ -68,8 +68,8 @@ impl Netrc {
 impl TokenUser {
     fn name(self) -> &'static str {
         match self {
-            TokenUser::Job => "attic-node-ci",
-            TokenUser::Machine => "attic-node",
+            Self::Job => "attic-node-ci",
+            Self::Machine => "attic-node",
         }
     }
 }

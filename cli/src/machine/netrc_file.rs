@@ -24,37 +24,37 @@ pub(super) enum NetrcFile {
 }
 
 impl NetrcFile {
-    pub(super) fn of(settings: &NixSettings) -> NetrcFile {
+    pub(super) fn of(settings: &NixSettings) -> Self {
         let default = || system_conf_dir().join("netrc");
         let path = settings
             .get("netrc-file")
             .map_or_else(default, PathBuf::from);
-        let own = home::nix_conf().map(NetrcFile::BesideUserConf);
+        let own = home::nix_conf().map(Self::BesideUserConf);
         match own.filter(|own| own.path() == path) {
             Some(own) => own,
-            None if path == Path::new(DETERMINATE_NETRC) => NetrcFile::Determinate,
-            None => NetrcFile::Named(path),
+            None if path == Path::new(DETERMINATE_NETRC) => Self::Determinate,
+            None => Self::Named(path),
         }
     }
 
     /// This file if it is writable. Otherwise one beside `own_conf`, unless that would hide entries.
-    pub(super) fn writable(self, own_conf: Option<&Path>) -> Option<NetrcFile> {
+    pub(super) fn writable(self, own_conf: Option<&Path>) -> Option<Self> {
         if files::is_writable(&self.path()) {
             return Some(self);
         }
-        let is_missing = matches!(&self, NetrcFile::Named(path) if !path.exists());
+        let is_missing = matches!(&self, Self::Named(path) if !path.exists());
         if !is_missing {
             return None;
         }
-        let own = NetrcFile::BesideUserConf(own_conf?.to_owned());
+        let own = Self::BesideUserConf(own_conf?.to_owned());
         own.path().to_str().is_some_and(is_value).then_some(own)
     }
 
     pub(super) fn path(&self) -> PathBuf {
         match self {
-            NetrcFile::Named(path) => path.clone(),
-            NetrcFile::BesideUserConf(conf) => conf.with_file_name(OWN_NAME),
-            NetrcFile::Determinate => Path::new(DETERMINATE_CONFIG).with_file_name(OWN_NAME),
+            Self::Named(path) => path.clone(),
+            Self::BesideUserConf(conf) => conf.with_file_name(OWN_NAME),
+            Self::Determinate => Path::new(DETERMINATE_CONFIG).with_file_name(OWN_NAME),
         }
     }
 }

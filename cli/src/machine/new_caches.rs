@@ -17,16 +17,16 @@ pub(crate) struct NewCachePolicy {
 impl NewCachePolicy {
     /// The operator's answer; `None` if the question was never asked.
     pub(crate) fn saved_answer() -> Option<bool> {
-        NewCachePolicy::parse(&fs::read_to_string(FILE).ok()?)?.is_agreed
+        Self::parse(&fs::read_to_string(FILE).ok()?)?.is_agreed
     }
 
-    pub(super) fn parse(text: &str) -> Option<NewCachePolicy> {
+    pub(super) fn parse(text: &str) -> Option<Self> {
         let mut words = text.split_whitespace();
         let is_agreed = match words.next()? {
             "unasked" => None,
             answer => Some(answer == "yes"),
         };
-        Some(NewCachePolicy {
+        Some(Self {
             is_agreed,
             known: words.filter_map(|word| word.parse().ok()).collect(),
         })

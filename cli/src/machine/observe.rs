@@ -30,17 +30,17 @@ pub(super) struct MachineState {
 }
 
 impl MachineState {
-    pub(super) fn take(scope: ConfScope) -> Result<MachineState> {
+    pub(super) fn take(scope: ConfScope) -> Result<Self> {
         let system = SystemState::gather(&scope);
-        MachineState::read(scope, system, files::read)
+        Self::read(scope, system, files::read)
     }
 
     pub(super) fn read(
         scope: ConfScope,
         system: SystemState,
         read: impl Fn(&Path) -> io::Result<Option<Vec<u8>>>,
-    ) -> Result<MachineState> {
-        let mut observed = MachineState {
+    ) -> Result<Self> {
+        let mut observed = Self {
             scope,
             system,
             files: BTreeMap::new(),

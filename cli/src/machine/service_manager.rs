@@ -14,11 +14,11 @@ pub(crate) enum ServiceManager {
 }
 
 impl ServiceManager {
-    pub(crate) fn find() -> Option<ServiceManager> {
+    pub(crate) fn find() -> Option<Self> {
         if is_systemd() {
-            return Some(ServiceManager::Systemd);
+            return Some(Self::Systemd);
         }
-        is_launchd().then_some(ServiceManager::Launchd)
+        is_launchd().then_some(Self::Launchd)
     }
 }
 

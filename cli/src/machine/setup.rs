@@ -136,7 +136,7 @@ impl Setup {
     }
 
     /// The URLs of the caches that are missing in `other`.
-    pub(crate) fn urls_missing_in(&self, other: &Setup) -> Vec<String> {
+    pub(crate) fn urls_missing_in(&self, other: &Self) -> Vec<String> {
         let dropped = self.caches.iter().filter(|cache| !other.has(cache));
         dropped.map(|cache| cache.substituter.url.clone()).collect()
     }

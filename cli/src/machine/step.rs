@@ -74,16 +74,16 @@ pub(crate) struct ConfEdit {
 }
 
 impl SetupStep {
-    pub(super) fn write(path: impl Into<PathBuf>, text: impl Into<String>, mode: u32) -> SetupStep {
-        SetupStep::Write {
+    pub(super) fn write(path: impl Into<PathBuf>, text: impl Into<String>, mode: u32) -> Self {
+        Self::Write {
             path: path.into(),
             text: text.into(),
             mode,
         }
     }
 
-    pub(super) fn run(line: impl Into<String>) -> SetupStep {
-        SetupStep::Run(line.into())
+    pub(super) fn run(line: impl Into<String>) -> Self {
+        Self::Run(line.into())
     }
 }
 

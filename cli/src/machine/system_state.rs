@@ -80,13 +80,13 @@ pub(super) struct UnitState {
 }
 
 impl SystemState {
-    pub(super) fn gather(scope: &ConfScope) -> SystemState {
+    pub(super) fn gather(scope: &ConfScope) -> Self {
         let of_system = NixSettings::of_system().unwrap_or_default();
         let of_user = NixSettings::of_user().unwrap_or_default();
-        let mut state = SystemState {
+        let mut state = Self {
             netrcs: vec![NetrcFile::of(&of_user), NetrcFile::of(&of_system)],
             is_determinate_config_generated: is_generated(DETERMINATE_CONFIG.as_ref()),
-            ..SystemState::default()
+            ..Self::default()
         };
         let mut read_by_daemon = Vec::new();
         if state.netrcs.contains(&NetrcFile::Determinate) {
@@ -129,7 +129,7 @@ impl ServicesState {
         self.units.get(unit.name).copied().unwrap_or_default()
     }
 
-    fn gather(manager: ServiceManager) -> ServicesState {
+    fn gather(manager: ServiceManager) -> Self {
         let groups = output_of(&format!("id -Gn {USER}"));
         let is_member = groups
             .as_ref()
@@ -137,7 +137,7 @@ impl ServicesState {
         let has_group = is_member || output_of(&format!("getent group {NIX_GROUP}")).is_some();
         let roots = fs::read_dir(GC_ROOTS).into_iter().flatten().flatten();
         let reload = unit_property("nix-daemon.service attic-node.service", "NeedDaemonReload");
-        ServicesState {
+        Self {
             manager: Some(manager),
             needs_reload: reload.is_some_and(|values| values.contains("yes")),
             units: unit::ALL
@@ -159,11 +159,11 @@ impl ServicesState {
 }
 
 impl UnitState {
-    fn gather(unit: &ServiceUnit, manager: ServiceManager) -> UnitState {
+    fn gather(unit: &ServiceUnit, manager: ServiceManager) -> Self {
         let name = unit.name;
         let file = unit.file(manager);
         let succeeds = |query| output_of(&format!("systemctl {query} {name}")).is_some();
-        let mut state = UnitState::default();
+        let mut state = Self::default();
         let started = match manager {
             ServiceManager::Systemd if !file.exists() && !service::is_packaged() => None,
             ServiceManager::Systemd => {

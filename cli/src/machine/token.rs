@@ -299,7 +299,7 @@ struct SubstituterUrls(Vec<String>);
 
 impl SubstituterUrls {
     /// The URLs that Nix will use once `desired` has replaced `current`.
-    fn after(current: &Setup, desired: &Setup) -> SubstituterUrls {
+    fn after(current: &Setup, desired: &Setup) -> Self {
         let is_only_ours = |url: &str| {
             let mut blocks = current.caches.iter();
             blocks.any(|cache| is_same_cache(&cache.substituter.url, url))
@@ -311,7 +311,7 @@ impl SubstituterUrls {
             .caches
             .iter()
             .map(|cache| cache.substituter.url.as_str());
-        SubstituterUrls(others.chain(ours).map(str::to_owned).collect())
+        Self(others.chain(ours).map(str::to_owned).collect())
     }
 
     /// The caches at `host` that the token may read.

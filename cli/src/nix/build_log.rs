@@ -31,16 +31,16 @@ pub(crate) enum BuildLogError {
 
 impl BuildLogs {
     /// The build logs in `dir`.
-    pub fn at(dir: impl Into<PathBuf>) -> BuildLogs {
-        BuildLogs {
+    pub fn at(dir: impl Into<PathBuf>) -> Self {
+        Self {
             dir: dir.into(),
             withheld: Arc::default(),
         }
     }
 
     /// The same logs, except those of these derivations.
-    pub(crate) fn without(self, derivations: BTreeSet<StorePath>) -> BuildLogs {
-        BuildLogs {
+    pub(crate) fn without(self, derivations: BTreeSet<StorePath>) -> Self {
+        Self {
             withheld: Arc::new(derivations),
             ..self
         }

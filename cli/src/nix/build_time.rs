@@ -42,10 +42,10 @@ struct ProcessStat {
 
 impl ProcessStat {
     /// **Source**: proc_pid_stat(5). Its times are in hundredths of a second.
-    fn parse(stat: &str) -> Option<ProcessStat> {
+    fn parse(stat: &str) -> Option<Self> {
         let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
         let fields: Vec<&str> = fields.split(' ').collect();
-        Some(ProcessStat {
+        Some(Self {
             is_nix: name.contains("nix"),
             parent: fields.get(1)?.parse().ok()?,
             started: Duration::from_millis(fields.get(19)?.parse::<u64>().ok()?.checked_mul(10)?),

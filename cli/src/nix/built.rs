@@ -28,8 +28,8 @@ pub(crate) struct StoreMark {
 }
 
 impl StoreMark {
-    pub(crate) fn with_time_of(self, other: StoreMark) -> StoreMark {
-        StoreMark {
+    pub(crate) fn with_time_of(self, other: Self) -> Self {
+        Self {
             id: self.id,
             ..other
         }

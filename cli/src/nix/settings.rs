@@ -68,35 +68,35 @@ pub(crate) struct NixSettings {
 
 impl NixSettings {
     /// The settings as Nix reads them for this user.
-    pub(crate) fn of_user() -> Result<NixSettings, NixRunError> {
-        NixSettings::read(&[])
+    pub(crate) fn of_user() -> Result<Self, NixRunError> {
+        Self::read(&[])
     }
 
     /// The settings that apply to all users.
-    pub(crate) fn of_system() -> Result<NixSettings, NixRunError> {
-        NixSettings::read(&[NO_USER_FILES, NO_VARIABLE])
+    pub(crate) fn of_system() -> Result<Self, NixRunError> {
+        Self::read(&[NO_USER_FILES, NO_VARIABLE])
     }
 
     /// The settings that result if the system's nix.conf is in `dir`, and there is no other.
-    pub(crate) fn of_conf_dir(dir: &str) -> Result<NixSettings, NixRunError> {
-        NixSettings::read(&[("NIX_CONF_DIR", dir), NO_USER_FILES, NO_VARIABLE])
+    pub(crate) fn of_conf_dir(dir: &str) -> Result<Self, NixRunError> {
+        Self::read(&[("NIX_CONF_DIR", dir), NO_USER_FILES, NO_VARIABLE])
     }
 
     /// The settings that Nix has sent to a hook.
-    pub(crate) fn from_pairs(pairs: &[(String, String)]) -> NixSettings {
+    pub(crate) fn from_pairs(pairs: &[(String, String)]) -> Self {
         let line =
             |(name, value): &(String, String)| format!("{name} = {}\n", value.replace('\n', " "));
-        NixSettings {
+        Self {
             text: pairs.iter().map(line).collect(),
             has_no_network: false,
         }
     }
 
-    fn read(environment: &[(&str, &str)]) -> Result<NixSettings, NixRunError> {
+    fn read(environment: &[(&str, &str)]) -> Result<Self, NixRunError> {
         let mut command = nix("nix-command");
         command.arg("show-config").envs(environment.iter().copied());
         let output = output_within(&mut command, QUERY_TIMEOUT)?;
-        Ok(NixSettings {
+        Ok(Self {
             text: String::from_utf8_lossy(&output.stdout).into_owned(),
             has_no_network: String::from_utf8_lossy(&output.stderr).contains("Internet access"),
         })

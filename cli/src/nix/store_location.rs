@@ -13,24 +13,24 @@ use super::{LocalStore, NixError};
 
 impl LocalStore {
     /// The store that Nix uses by default. Runs Nix to locate it.
-    pub(crate) fn system() -> LocalStore {
+    pub(crate) fn system() -> Self {
         let settings = NixSettings::of_user().ok();
         let url = settings
             .as_ref()
             .and_then(|settings| settings.get("store"))
             .map_or_else(url_of_environment, str::to_owned);
-        let store = LocalStore::at(&url, Vec::new(), query_store_dir);
+        let store = Self::at(&url, Vec::new(), query_store_dir);
         let is_missing = matches!(&*url, "" | "auto") && !store.state_dir.exists();
         let fallback = is_missing
             .then(fallback_root)
             .flatten()
-            .and_then(|root| LocalStore::named(&root).ok());
+            .and_then(|root| Self::named(&root).ok());
         fallback.unwrap_or(store)
     }
 
     /// The default store as the environment describes it. Nix's build or settings may overrule that.
-    pub(crate) fn assumed() -> LocalStore {
-        LocalStore::at(&url_of_environment(), Vec::new(), |_| {
+    pub(crate) fn assumed() -> Self {
+        Self::at(&url_of_environment(), Vec::new(), |_| {
             store_dir_of_environment()
         })
     }
@@ -38,17 +38,17 @@ impl LocalStore {
     /// The store selected by `nix --store named`: an existing chroot store directory or a URL.
     ///
     /// **Source**: `openStore` in Nix's `store-api.cc`, `LocalFSStoreConfig` in `local-fs-store.hh`.
-    pub fn named(named: &Path) -> Result<LocalStore, NixError> {
+    pub fn named(named: &Path) -> Result<Self, NixError> {
         let select = |store: &Path| vec!["--store".into(), store.into()];
         let root = match (named.canonicalize(), named.to_str()) {
             (Ok(root), _) => root,
             (_, Some(url)) if is_url(url) => {
-                return Ok(LocalStore::at(url, select(named), query_store_dir));
+                return Ok(Self::at(url, select(named), query_store_dir));
             }
             (Err(error), _) => return Err(NixError::Read(named.to_owned(), error)),
         };
         let below_root = |path: &str| root.join(path.trim_start_matches('/'));
-        Ok(LocalStore {
+        Ok(Self {
             options: select(&root),
             is_local: true,
             store_dir: store_dir_of_environment(),
@@ -59,7 +59,7 @@ impl LocalStore {
     }
 
     /// Calls `locate` with the options if the URL omits the store directory.
-    fn at(url: &str, options: Vec<OsString>, locate: fn(&[OsString]) -> StoreDir) -> LocalStore {
+    fn at(url: &str, options: Vec<OsString>, locate: fn(&[OsString]) -> StoreDir) -> Self {
         let parameters = parameters(url);
         let parameter = |key: &str| {
             let mut found = parameters.iter().filter(|(name, _)| name == key);
@@ -80,7 +80,7 @@ impl LocalStore {
                 .or_else(|| below_root(usual));
             named.unwrap_or_else(|| system_dir(&store_dir, variable, usual))
         };
-        LocalStore {
+        Self {
             options,
             is_local: is_local(url),
             // `/nix` may be a link.

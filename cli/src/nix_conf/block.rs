@@ -37,7 +37,7 @@ pub(super) struct CacheBlockBody {
 impl MarkedBlock {
     /// Reads the block that starts at the first of `lines`, and returns how many lines it has.
     /// Without its end marker, a block consists of the lines for a cache that follow directly.
-    pub(super) fn parse(lines: &[NixConfLine]) -> Option<(MarkedBlock, usize)> {
+    pub(super) fn parse(lines: &[NixConfLine]) -> Option<(Self, usize)> {
         let (first, rest) = lines.split_first()?;
         let first = first.normalised();
         let (name, suffix) = first.strip_prefix(MARKER)?.split_once(": begin")?;
@@ -70,7 +70,7 @@ impl MarkedBlock {
         }
         let name = name.to_owned();
         Some((
-            MarkedBlock {
+            Self {
                 name,
                 adjustment,
                 body,
@@ -188,9 +188,9 @@ fn end_marker(name: &str) -> String {
 impl AppendAdjustment {
     fn note(self) -> &'static str {
         match self {
-            AppendAdjustment::Nothing => "",
-            AppendAdjustment::LineBreak => " (after a line break)",
-            AppendAdjustment::NewFile => " (in a new file)",
+            Self::Nothing => "",
+            Self::LineBreak => " (after a line break)",
+            Self::NewFile => " (in a new file)",
         }
     }
 }

@@ -22,8 +22,8 @@ pub(super) struct EncoderPool {
 
 impl EncoderPool {
     /// Encodes at most `threads` chunks at once, with encoders created by `make`.
-    pub(super) fn new(threads: usize, make: fn() -> FrameEncoder) -> EncoderPool {
-        EncoderPool {
+    pub(super) fn new(threads: usize, make: fn() -> FrameEncoder) -> Self {
+        Self {
             permits: Arc::new(Semaphore::new(threads)),
             make,
             spare: Arc::default(),

@@ -47,12 +47,12 @@ pub(super) struct TransferGuard<'a> {
 }
 
 impl ProgressMeter {
-    pub(super) fn new(nar_sizes: Vec<u64>) -> ProgressMeter {
+    pub(super) fn new(nar_sizes: Vec<u64>) -> Self {
         let counts = Mutex::new(ByteCounts {
             done: vec![0; nar_sizes.len()],
             ..ByteCounts::default()
         });
-        ProgressMeter { nar_sizes, counts }
+        Self { nar_sizes, counts }
     }
 
     /// Emits [`PushEvent::Progress`] until the future is dropped.

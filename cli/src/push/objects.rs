@@ -58,23 +58,20 @@ pub(super) async fn send(
 
 impl ObjectSource {
     /// The debug information of `paths`, and their build logs if `logs` is given.
-    pub(super) fn for_paths(
-        paths: &[Arc<LocalPath>],
-        logs: Option<&BuildLogs>,
-    ) -> Vec<ObjectSource> {
+    pub(super) fn for_paths(paths: &[Arc<LocalPath>], logs: Option<&BuildLogs>) -> Vec<Self> {
         let derivers: BTreeSet<_> = paths
             .iter()
             .flat_map(|path| path.info.deriver.clone())
             .collect();
-        let log = |deriver| Some(ObjectSource::Derivation(logs?.clone(), deriver));
-        let paths = paths.iter().cloned().map(ObjectSource::Path);
+        let log = |deriver| Some(Self::Derivation(logs?.clone(), deriver));
+        let paths = paths.iter().cloned().map(Self::Path);
         derivers.into_iter().filter_map(log).chain(paths).collect()
     }
 
     /// Uploads the objects of this source. An error names the object that did not arrive.
     async fn send(self, client: Client, cache: CacheName) -> Result<(), (String, ObjectError)> {
         match self {
-            ObjectSource::Derivation(logs, derivation) => {
+            Self::Derivation(logs, derivation) => {
                 let object = format!("log/{derivation}");
                 let put = async {
                     let read = spawn_blocking(move || logs.read_as_zstd(&derivation)).await;
@@ -85,7 +82,7 @@ impl ObjectSource {
                 };
                 put.await.map_err(|cause| (object, cause))
             }
-            ObjectSource::Path(path) => {
+            Self::Path(path) => {
                 // The node names NARs by hash, so the URL is known before the path is pushed.
                 let archive = format!("../nar/{}.nar.zst", path.info.nar_hash.nix32());
                 let files = spawn_blocking(move || debug_files(&path.location)).await;
@@ -97,7 +94,7 @@ impl ObjectSource {
                 }
                 Ok(())
             }
-            ObjectSource::Realisation(Realisation { object, text, .. }) => {
+            Self::Realisation(Realisation { object, text, .. }) => {
                 let put = client.put_json(&cache, &object, &text).await;
                 put.map_err(|error| (object, error.into()))
             }
@@ -119,9 +116,9 @@ impl ObjectError {
     /// Whether later objects would fail the same way.
     fn is_persistent(&self) -> bool {
         match self {
-            ObjectError::Log(_) => false,
-            ObjectError::Client(error) => !matches!(error.status(), Some(400 | 413)),
-            ObjectError::Stopping => true,
+            Self::Log(_) => false,
+            Self::Client(error) => !matches!(error.status(), Some(400 | 413)),
+            Self::Stopping => true,
         }
     }
 }

@@ -124,8 +124,8 @@ pub(crate) struct DecisionCounts {
 }
 
 impl DecisionCounts {
-    pub(crate) fn from_plan(plan: &[PlannedPushPath]) -> DecisionCounts {
-        let mut counts = DecisionCounts::default();
+    pub(crate) fn from_plan(plan: &[PlannedPushPath]) -> Self {
+        let mut counts = Self::default();
         for planned in plan {
             *match planned.decision {
                 SendDecision::Send { .. } => &mut counts.send,

@@ -36,10 +36,10 @@ pub(super) struct UploadSession {
 }
 
 impl UploadSession {
-    pub(super) fn new(grant: &SessionGrant, generation: u64) -> Result<UploadSession, ClientError> {
+    pub(super) fn new(grant: &SessionGrant, generation: u64) -> Result<Self, ClientError> {
         let bad = || ClientError::BadResponse("challenge of push session".to_owned(), None);
         let challenge = HEXLOWER.decode(grant.challenge.as_bytes());
-        Ok(UploadSession {
+        Ok(Self {
             id: grant.id.clone(),
             challenge: challenge
                 .map_err(|_| bad())?
@@ -80,13 +80,13 @@ impl SessionSequence {
         plan: PushPlan,
         quarantined: Vec<StorePathHash>,
         first: UploadSession,
-    ) -> SessionSequence {
+    ) -> Self {
         let session = OnceCell::new_with(Some(Some(Arc::new(first))));
         let slot = SessionSlot {
             generation: 0,
             session,
         };
-        SessionSequence {
+        Self {
             client,
             plan,
             quarantined: quarantined.into_iter().collect(),

@@ -26,8 +26,8 @@ struct PushStateInner {
 
 impl PushState {
     /// Marks the paths `failed_earlier` as already failed, without listing them in `failures`.
-    pub(super) fn with_failed(failed_earlier: BTreeSet<StorePath>) -> PushState {
-        let state = PushState::default();
+    pub(super) fn with_failed(failed_earlier: BTreeSet<StorePath>) -> Self {
+        let state = Self::default();
         state.lock().failed_names = failed_earlier;
         state
     }

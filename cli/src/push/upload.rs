@@ -526,9 +526,9 @@ pub(super) struct InFlightLimit {
 
 impl InFlightLimit {
     /// For a node that takes bodies of `body_max` bytes.
-    pub(super) fn new(body_max: u64) -> InFlightLimit {
+    pub(super) fn new(body_max: u64) -> Self {
         let len_max = u32::try_from(body_max).unwrap_or(u32::MAX);
-        InFlightLimit {
+        Self {
             len_max,
             capacity: Semaphore::new(len_max as usize),
         }
@@ -585,8 +585,8 @@ struct PathUpload {
 }
 
 impl PathUpload {
-    fn new() -> PathUpload {
-        PathUpload {
+    fn new() -> Self {
+        Self {
             chunks: Vec::new(),
             proof: None,
             read_bytes: 0,
@@ -613,11 +613,11 @@ enum RoundError {
 
 impl From<ClientError> for RoundError {
     /// Every request but the plan names the session and nothing else that could be unknown.
-    fn from(error: ClientError) -> RoundError {
+    fn from(error: ClientError) -> Self {
         if error.is_not_found() {
-            RoundError::SessionLost
+            Self::SessionLost
         } else {
-            RoundError::Client(error)
+            Self::Client(error)
         }
     }
 }

@@ -19,9 +19,9 @@ pub(crate) struct PushedBuilds {
 }
 
 impl PushedBuilds {
-    pub(crate) fn of(closure: &Closure, is_built: impl Fn(&LocalPath) -> bool) -> PushedBuilds {
+    pub(crate) fn of(closure: &Closure, is_built: impl Fn(&LocalPath) -> bool) -> Self {
         let built = closure.paths.iter().filter(|path| is_built(path));
-        PushedBuilds {
+        Self {
             derivations: built.filter_map(|path| path.info.deriver.clone()).collect(),
             pushed: closure
                 .paths

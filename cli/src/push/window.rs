@@ -71,9 +71,9 @@ pub(super) struct WindowPool {
 
 impl WindowPool {
     /// A pool for `jobs` batches at once.
-    pub(super) fn new(jobs: usize) -> Arc<WindowPool> {
+    pub(super) fn new(jobs: usize) -> Arc<Self> {
         let windows = (jobs * 2).clamp(WINDOWS_MIN, WINDOWS_MAX);
-        Arc::new(WindowPool {
+        Arc::new(Self {
             permits: Arc::new(Semaphore::new(windows)),
             spare: Mutex::default(),
         })

@@ -29,7 +29,7 @@ pub(super) struct LoggingGuard {
 }
 
 impl LoggingGuard {
-    pub(super) fn start(ui: &Ui, config: &Config) -> Result<LoggingGuard> {
+    pub(super) fn start(ui: &Ui, config: &Config) -> Result<Self> {
         let level = &config.log.level;
         let otlp_endpoint = &config.log.otlp_endpoint;
         let filter = log_filter(level)
@@ -51,7 +51,7 @@ impl LoggingGuard {
                 .with_filter(traced.with_max_level_hint(LevelFilter::DEBUG))
         });
         tracing_subscriber::registry().with(log).with(layer).init();
-        Ok(LoggingGuard { spans })
+        Ok(Self { spans })
     }
 
     /// Flushes pending spans; takes a few seconds at most.

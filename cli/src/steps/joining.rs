@@ -27,22 +27,22 @@ pub(crate) enum JoinOutcome {
 impl JoinOutcome {
     pub(crate) fn renamed(&self) -> &[RenamedCache] {
         match self {
-            JoinOutcome::NewMember(reply) => &reply.renamed,
-            JoinOutcome::AlreadyMember(_, redeemed) => &redeemed.renamed,
+            Self::NewMember(reply) => &reply.renamed,
+            Self::AlreadyMember(_, redeemed) => &redeemed.renamed,
         }
     }
 
     fn dropped(&self) -> &[CacheName] {
         match self {
-            JoinOutcome::NewMember(reply) => &reply.dropped,
-            JoinOutcome::AlreadyMember(_, redeemed) => &redeemed.dropped,
+            Self::NewMember(reply) => &reply.dropped,
+            Self::AlreadyMember(_, redeemed) => &redeemed.dropped,
         }
     }
 
     fn is_shared(&self, name: &CacheName) -> bool {
         match self {
-            JoinOutcome::NewMember(reply) => reply.caches.iter().any(|cache| cache.name == *name),
-            JoinOutcome::AlreadyMember(cluster, _) => {
+            Self::NewMember(reply) => reply.caches.iter().any(|cache| cache.name == *name),
+            Self::AlreadyMember(cluster, _) => {
                 cluster.caches.iter().any(|cache| cache.name == *name)
             }
         }
@@ -50,7 +50,7 @@ impl JoinOutcome {
 
     /// Fails if the node does not have the cluster's caches yet.
     pub(crate) fn check_complete(&self) -> Result<()> {
-        if matches!(self, JoinOutcome::NewMember(reply) if reply.incomplete) {
+        if matches!(self, Self::NewMember(reply) if reply.incomplete) {
             return Err(CliError::Incomplete(JOIN_INCOMPLETE.to_owned()));
         }
         Ok(())

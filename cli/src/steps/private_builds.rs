@@ -14,11 +14,11 @@ pub(crate) struct OtherCachePusher(Option<CacheName>);
 
 impl OtherCachePusher {
     /// `None` if a Nix with these settings has its builds pushed to `cache`, or nowhere.
-    pub(crate) fn find(settings: &NixSettings, cache: &CacheName) -> Option<OtherCachePusher> {
+    pub(crate) fn find(settings: &NixSettings, cache: &CacheName) -> Option<Self> {
         match pushed_cache(settings) {
             Some(other) if other == *cache => None,
             None if hook::in_use(settings).is_none_or(hook::is_of_job) => None,
-            other => Some(OtherCachePusher(other)),
+            other => Some(Self(other)),
         }
     }
 

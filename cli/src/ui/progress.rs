@@ -34,8 +34,8 @@ struct PrinterState {
 }
 
 impl ProgressPrinter {
-    pub(crate) fn new(ui: Ui, lists_failures: bool) -> ProgressPrinter {
-        ProgressPrinter {
+    pub(crate) fn new(ui: Ui, lists_failures: bool) -> Self {
+        Self {
             ui,
             state: Mutex::default(),
             lists_failures,
@@ -192,7 +192,7 @@ pub(crate) struct CountingObserver(pub Arc<dyn PushObserver>, pub Spinner);
 
 impl PushObserver for CountingObserver {
     fn event(&self, event: &PushEvent<'_>) {
-        let CountingObserver(inner, bar) = self;
+        let Self(inner, bar) = self;
         inner.event(event);
         if matches!(event, PushEvent::Pushed { .. } | PushEvent::Failed { .. }) {
             bar.advance();

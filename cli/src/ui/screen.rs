@@ -15,10 +15,10 @@ pub(crate) struct TerminalSize {
 
 impl TerminalSize {
     /// `None` if the stream is no terminal. A serial line reports no size, and counts as 80 by 24.
-    pub(crate) fn from_stream(stream: impl AsFd) -> Option<TerminalSize> {
+    pub(crate) fn from_stream(stream: impl AsFd) -> Option<Self> {
         let size = tcgetwinsize(stream).ok()?;
         let or = |len: u16, usual| if len == 0 { usual } else { usize::from(len) };
-        Some(TerminalSize {
+        Some(Self {
             columns: or(size.ws_col, 80),
             rows: or(size.ws_row, 24),
         })

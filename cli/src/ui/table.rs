@@ -10,8 +10,8 @@ pub(crate) struct Column {
 }
 
 impl Column {
-    pub(crate) fn left(heading: &str, cells: impl IntoIterator<Item = String>) -> Column {
-        Column {
+    pub(crate) fn left(heading: &str, cells: impl IntoIterator<Item = String>) -> Self {
+        Self {
             cells: [heading.to_owned()]
                 .into_iter()
                 .chain(cells)
@@ -21,10 +21,10 @@ impl Column {
         }
     }
 
-    pub(crate) fn right(heading: &str, cells: impl IntoIterator<Item = String>) -> Column {
-        Column {
+    pub(crate) fn right(heading: &str, cells: impl IntoIterator<Item = String>) -> Self {
+        Self {
             aligns_right: true,
-            ..Column::left(heading, cells)
+            ..Self::left(heading, cells)
         }
     }
 

@@ -17,8 +17,8 @@ pub(crate) struct Spinner {
 }
 
 impl Spinner {
-    pub(super) fn new(bars: &MultiProgress, step: &str) -> Spinner {
-        let waiting = Spinner {
+    pub(super) fn new(bars: &MultiProgress, step: &str) -> Self {
+        let waiting = Self {
             bar: bars.add(ProgressBar::new_spinner()),
             announcement: None,
         };

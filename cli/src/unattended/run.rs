@@ -57,8 +57,8 @@ pub(crate) struct PushLimits {
 
 impl PushLimits {
     /// A `timeout` that the user has given is also spent on a node that is down.
-    pub(crate) fn from_now(timeout: Option<Duration>) -> PushLimits {
-        PushLimits {
+    pub(crate) fn from_now(timeout: Option<Duration>) -> Self {
+        Self {
             deadline: Instant::now() + timeout.unwrap_or(Duration::from_secs(60 * 60)),
             outage_max: timeout.unwrap_or(Duration::from_secs(5 * 60)),
         }
@@ -66,8 +66,8 @@ impl PushLimits {
 }
 
 impl PushRun {
-    pub(crate) fn at(dir: &Path) -> PushRun {
-        PushRun {
+    pub(crate) fn at(dir: &Path) -> Self {
+        Self {
             queue: PushQueue::new(dir),
             seen: PushQueue::new(dir.join("seen")),
             excluded: PushQueue::new(dir.join("excluded")),
@@ -75,7 +75,7 @@ impl PushRun {
     }
 
     /// Creates and locks a run in `runs`. The words of `destination` identify where its paths may go.
-    pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(PushRun, RunLock)> {
+    pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(Self, RunLock)> {
         let hash = blake3::hash(destination.join("\n").as_bytes()).to_hex();
         let made = DirBuilder::new().recursive(true).mode(0o700).create(runs);
         made.map_err(CliError::file("create", runs))?;
@@ -85,14 +85,14 @@ impl PushRun {
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(runs)
             .map_err(CliError::file("create a directory in", runs))?;
-        let run = PushRun::at(draft.path());
+        let run = Self::at(draft.path());
         run.seen.create()?;
         let run_lock = run
             .try_lock()
             .ok_or_else(|| QueueError::Busy(runs.to_owned()))?;
         let dir = runs.join(format!("{}-{}", &hash[..DESTINATION_LEN], &run.name()[1..]));
         fs::rename(draft.keep(), &dir).map_err(CliError::file("create", &dir))?;
-        Ok((PushRun::at(&dir), run_lock))
+        Ok((Self::at(&dir), run_lock))
     }
 
     pub(crate) fn name(&self) -> String {
@@ -100,7 +100,7 @@ impl PushRun {
         name.display().to_string()
     }
 
-    pub(crate) fn has_destination_of(&self, other: &PushRun) -> bool {
+    pub(crate) fn has_destination_of(&self, other: &Self) -> bool {
         self.name().get(..DESTINATION_LEN) == other.name().get(..DESTINATION_LEN)
     }
 
@@ -205,7 +205,7 @@ impl PushRun {
             .map_err(CliError::file("read", &runs))?
             .flatten()
         {
-            let earlier = PushRun::at(&dir.path());
+            let earlier = Self::at(&dir.path());
             if earlier.name().starts_with('.') || earlier.name() == self.name() {
                 continue;
             }

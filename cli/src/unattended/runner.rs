@@ -15,14 +15,14 @@ pub(crate) struct JobIdentity {
 
 impl JobIdentity {
     /// Also looks at the processes that have started this one, since sudo drops the variables.
-    pub(crate) fn find() -> JobIdentity {
+    pub(crate) fn find() -> Self {
         environments()
-            .find_map(|environment| JobIdentity::from_environment(&environment))
+            .find_map(|environment| Self::from_environment(&environment))
             .unwrap_or_default()
     }
 
-    fn from_environment(environment: &ProcessEnvironment) -> Option<JobIdentity> {
-        let mut identity = JobIdentity::default();
+    fn from_environment(environment: &ProcessEnvironment) -> Option<Self> {
+        let mut identity = Self::default();
         let value = |name: &&str| environment.get(*name).filter(|value| !value.is_empty());
         for (job, slot) in SERVICES {
             if value(&job[0]).is_none() {
@@ -42,12 +42,12 @@ impl JobIdentity {
     }
 
     /// Whether this job could only begin after `other` had ended.
-    pub(crate) fn is_successor_of(&self, other: &JobIdentity) -> bool {
+    pub(crate) fn is_successor_of(&self, other: &Self) -> bool {
         self.job != other.job && self.slot == other.slot
     }
 
     /// A step without an identity, as when a person cleans up, counts as part of any job.
-    pub(crate) fn may_finish(&self, started: &JobIdentity) -> bool {
+    pub(crate) fn may_finish(&self, started: &Self) -> bool {
         self.job.is_empty() || started.job.is_empty() || self.job == started.job
     }
 }

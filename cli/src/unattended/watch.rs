@@ -34,12 +34,12 @@ pub(crate) enum DirWatch {
 
 impl DirWatch {
     /// Watches `dir`. Polls if the system has no inotify, or this user has reached its limits. Needs a runtime.
-    pub(crate) fn new(dir: &Path, change: WatchedChange) -> io::Result<DirWatch> {
+    pub(crate) fn new(dir: &Path, change: WatchedChange) -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         if let Ok(watch) = InotifyWatch::new(dir, change) {
-            return Ok(DirWatch::Inotify(watch));
+            return Ok(Self::Inotify(watch));
         }
-        PollingWatch::new(dir, change).map(DirWatch::Polling)
+        PollingWatch::new(dir, change).map(Self::Polling)
     }
 
     /// Waits for events. Cancel safe: no event is lost.
@@ -48,8 +48,8 @@ impl DirWatch {
     pub(crate) async fn next(&mut self) -> io::Result<WatchEvents> {
         match self {
             #[cfg(target_os = "linux")]
-            DirWatch::Inotify(watch) => watch.next().await,
-            DirWatch::Polling(watch) => watch.next().await,
+            Self::Inotify(watch) => watch.next().await,
+            Self::Polling(watch) => watch.next().await,
         }
     }
 
@@ -57,8 +57,8 @@ impl DirWatch {
     pub(crate) fn try_next(&mut self) -> io::Result<Option<WatchEvents>> {
         match self {
             #[cfg(target_os = "linux")]
-            DirWatch::Inotify(watch) => watch.try_next(),
-            DirWatch::Polling(watch) => watch.try_next(),
+            Self::Inotify(watch) => watch.try_next(),
+            Self::Polling(watch) => watch.try_next(),
         }
     }
 }
@@ -85,9 +85,9 @@ pub(crate) struct StoreRescan {
 impl StoreRescan {
     /// Starts scanning `dir` for paths that became valid after `since`, but none whose files are older than
     /// the watch. Both times are Unix seconds.
-    pub(crate) fn new(dir: &Path, since: u64, watched_since: u64) -> io::Result<StoreRescan> {
+    pub(crate) fn new(dir: &Path, since: u64, watched_since: u64) -> io::Result<Self> {
         let since = since.saturating_sub(VALID_AFTER_MAX).max(watched_since);
-        Ok(StoreRescan {
+        Ok(Self {
             entries: fs::read_dir(dir)?,
             since: i64::try_from(since).unwrap_or(i64::MAX),
         })

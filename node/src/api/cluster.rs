@@ -651,8 +651,8 @@ pub enum PeerState {
 
 impl PeerState {
     /// The state of a member of a large cluster that may be online, but is dialed only when it is needed.
-    pub fn not_dialed() -> PeerState {
-        PeerState::Away {
+    pub fn not_dialed() -> Self {
+        Self::Away {
             reason: Some("dialed only when needed".to_owned()),
         }
     }
@@ -660,10 +660,10 @@ impl PeerState {
     /// The state in one word, as in JSON.
     pub fn as_str(&self) -> &'static str {
         match self {
-            PeerState::Connected => "connected",
-            PeerState::Away { .. } => "away",
-            PeerState::Left { .. } => "left",
-            PeerState::Banned { .. } => "banned",
+            Self::Connected => "connected",
+            Self::Away { .. } => "away",
+            Self::Left { .. } => "left",
+            Self::Banned { .. } => "banned",
         }
     }
 }
@@ -694,19 +694,19 @@ pub fn is_first_version(version: Option<&str>) -> bool {
 }
 
 impl From<Role> for MemberRole {
-    fn from(role: Role) -> MemberRole {
+    fn from(role: Role) -> Self {
         match role {
-            Role::Member => MemberRole::Member,
-            Role::Keeper => MemberRole::Keeper,
+            Role::Member => Self::Member,
+            Role::Keeper => Self::Keeper,
         }
     }
 }
 
 impl From<MemberRole> for Role {
-    fn from(role: MemberRole) -> Role {
+    fn from(role: MemberRole) -> Self {
         match role {
-            MemberRole::Member => Role::Member,
-            MemberRole::Keeper => Role::Keeper,
+            MemberRole::Member => Self::Member,
+            MemberRole::Keeper => Self::Keeper,
         }
     }
 }
@@ -714,8 +714,8 @@ impl From<MemberRole> for Role {
 impl Display for Role {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         f.write_str(match self {
-            Role::Member => "member",
-            Role::Keeper => "keeper",
+            Self::Member => "member",
+            Self::Keeper => "keeper",
         })
     }
 }

@@ -36,8 +36,8 @@ pub enum NodeLocation {
 
 impl ShellContext {
     /// Creates a context in which commands need no options.
-    pub fn new(location: NodeLocation) -> ShellContext {
-        ShellContext {
+    pub fn new(location: NodeLocation) -> Self {
+        Self {
             location,
             options: String::new(),
             root_program: format!("sudo {PROGRAM}"),
@@ -78,7 +78,7 @@ impl ShellContext {
                 && self.location == NodeLocation::RunByUser
             {
                 // The best guess is that the other machine runs its node as this one does.
-                *span = ShellContext::new(NodeLocation::RunByUser).command(arguments);
+                *span = Self::new(NodeLocation::RunByUser).command(arguments);
             }
         }
         spans.join("`")

@@ -81,8 +81,8 @@ pub struct ServedPath {
 
 impl ServedPath {
     /// Describes a path of which only the source and the narinfo are known.
-    pub fn new(from: &str, info: PathInfo) -> ServedPath {
-        ServedPath {
+    pub fn new(from: &str, info: PathInfo) -> Self {
+        Self {
             from: from.to_owned(),
             is_in_cache: false,
             is_in_own_store: false,

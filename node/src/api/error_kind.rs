@@ -100,10 +100,7 @@ kinds! {
 
 impl ErrorKind {
     /// `None` for the name of a newer node.
-    pub fn from_name(name: &str) -> Option<ErrorKind> {
-        ErrorKind::ALL
-            .iter()
-            .copied()
-            .find(|kind| kind.name() == name)
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
 }

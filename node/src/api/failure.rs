@@ -22,27 +22,27 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    pub(crate) fn new(kind: ErrorKind, message: impl Display) -> Failure {
-        Failure {
+    pub(crate) fn new(kind: ErrorKind, message: impl Display) -> Self {
+        Self {
             kind,
             message: message.to_string(),
             cause: None,
         }
     }
 
-    pub(crate) fn bad_request(message: impl Display) -> Failure {
-        Failure::new(ErrorKind::BadRequest, message)
+    pub(crate) fn bad_request(message: impl Display) -> Self {
+        Self::new(ErrorKind::BadRequest, message)
     }
 
     /// A server-side error whose cause is only logged. A full disk gets its own status, whichever
     /// write failed.
-    pub(crate) fn internal(cause: impl Error + Send + Sync + 'static) -> Failure {
+    pub(crate) fn internal(cause: impl Error + Send + Sync + 'static) -> Self {
         if io_causes(&cause).any(|kind| matches!(kind, StorageFull | QuotaExceeded)) {
-            return Failure::no_space(None, cause);
+            return Self::no_space(None, cause);
         }
-        Failure {
+        Self {
             cause: Some(Box::new(cause)),
-            ..Failure::new(
+            ..Self::new(
                 ErrorKind::Internal,
                 "the node failed; its log has the cause",
             )
@@ -65,7 +65,7 @@ impl Failure {
     }
 
     /// Reports that the size cap is reached if `cap` is given, and else that the disk is full.
-    pub(crate) fn no_space(cap: Option<u64>, cause: impl Error + Send + Sync + 'static) -> Failure {
+    pub(crate) fn no_space(cap: Option<u64>, cause: impl Error + Send + Sync + 'static) -> Self {
         let (kind, message) = match cap {
             Some(cap) => (
                 ErrorKind::CapReached,
@@ -73,7 +73,7 @@ impl Failure {
             ),
             None => (ErrorKind::DiskFull, "the node has no space left".to_owned()),
         };
-        Failure {
+        Self {
             kind,
             message,
             cause: Some(Box::new(cause)),
@@ -82,8 +82,8 @@ impl Failure {
 
     /// A path's references were evicted: either the closure exceeds the size cap, or the client's
     /// narinfo cache predates the eviction.
-    pub(crate) fn reference_evicted(refused: &StoreError) -> Failure {
-        Failure::new(
+    pub(crate) fn reference_evicted(refused: &StoreError) -> Self {
+        Self::new(
             ErrorKind::CapReached,
             format_args!(
                 "no space: {refused} (store.size-cap); to send it again, copy with --option \
@@ -115,32 +115,32 @@ impl Display for Failure {
 }
 
 impl From<StoreError> for Failure {
-    fn from(error: StoreError) -> Failure {
+    fn from(error: StoreError) -> Self {
         match error {
-            StoreError::NoSpace { cap, .. } => Failure::no_space(cap, error),
-            StoreError::ReferenceEvicted { .. } => Failure::reference_evicted(&error),
-            error => Failure::internal(error),
+            StoreError::NoSpace { cap, .. } => Self::no_space(cap, error),
+            StoreError::ReferenceEvicted { .. } => Self::reference_evicted(&error),
+            error => Self::internal(error),
         }
     }
 }
 
 impl From<ImportError> for Failure {
-    fn from(error: ImportError) -> Failure {
+    fn from(error: ImportError) -> Self {
         match error {
             ImportError::Store(error) => error.into(),
-            ImportError::TooLarge(_) => Failure::new(ErrorKind::TooLarge, error),
+            ImportError::TooLarge(_) => Self::new(ErrorKind::TooLarge, error),
             ImportError::Nar(_)
             | ImportError::Source(_)
             | ImportError::Frame { .. }
             | ImportError::WrongChunk(_)
             | ImportError::FrameMismatch
-            | ImportError::Manifest(_) => Failure::bad_request(chain(&error)),
+            | ImportError::Manifest(_) => Self::bad_request(chain(&error)),
         }
     }
 }
 
 impl From<WireError> for Failure {
-    fn from(error: WireError) -> Failure {
-        Failure::bad_request(chain(&error))
+    fn from(error: WireError) -> Self {
+        Self::bad_request(chain(&error))
     }
 }

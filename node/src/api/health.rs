@@ -64,7 +64,7 @@ pub struct FetchSavings {
 
 impl FetchSavings {
     /// Adds the figures of another node or day. The sum counts from the earlier beginning.
-    pub fn add(&mut self, more: &FetchSavings) {
+    pub fn add(&mut self, more: &Self) {
         self.since = self.since.min(more.since);
         self.builds = self.builds.saturating_add(more.builds);
         self.build_seconds = self.build_seconds.saturating_add(more.build_seconds);

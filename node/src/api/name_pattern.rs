@@ -44,7 +44,7 @@ pub struct RegexLikePattern {
 
 impl RegexLikePattern {
     /// Returns `None` for a plain pattern. In `*.tar.*`, `app.tar.*` and `python3.*` the dot is part of a name.
-    pub fn detect(pattern: &str) -> Option<RegexLikePattern> {
+    pub fn detect(pattern: &str) -> Option<Self> {
         let mut suggestion = pattern
             .trim_start_matches('^')
             .trim_end_matches('$')
@@ -70,7 +70,7 @@ impl RegexLikePattern {
             suggestion.insert(0, '*');
         }
         let written = pattern.to_owned();
-        (suggestion != written).then_some(RegexLikePattern {
+        (suggestion != written).then_some(Self {
             written,
             suggestion,
         })
@@ -79,7 +79,7 @@ impl RegexLikePattern {
 
 impl fmt::Display for RegexLikePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RegexLikePattern {
+        let Self {
             written,
             suggestion,
         } = self;
@@ -93,21 +93,21 @@ impl fmt::Display for RegexLikePattern {
 impl FromStr for NamePattern {
     type Err = NamePatternError;
 
-    fn from_str(text: &str) -> Result<NamePattern, NamePatternError> {
+    fn from_str(text: &str) -> Result<Self, NamePatternError> {
         let pattern = text.trim();
         let first_word = pattern.split(['-', '*']).next().unwrap_or_default();
         let example = format!("{:032}-{}", 0, pattern.replace('*', "x"));
         if example.parse::<StorePath>().is_err() || first_word.parse::<StorePathHash>().is_ok() {
             return Err(NamePatternError);
         }
-        Ok(NamePattern(pattern.to_owned()))
+        Ok(Self(pattern.to_owned()))
     }
 }
 
 impl TryFrom<String> for NamePattern {
     type Error = NamePatternError;
 
-    fn try_from(text: String) -> Result<NamePattern, NamePatternError> {
+    fn try_from(text: String) -> Result<Self, NamePatternError> {
         text.parse()
     }
 }

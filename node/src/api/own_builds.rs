@@ -103,7 +103,7 @@ impl UnreplicatedBuilds {
     }
 
     /// Adds the counts for another set of paths.
-    pub fn merge(&mut self, more: UnreplicatedBuilds) {
+    pub fn merge(&mut self, more: Self) {
         let mut bytes = more.only_here_bytes;
         for (reason, paths) in more.reasons {
             self.add(reason, paths, std::mem::take(&mut bytes));
@@ -158,15 +158,15 @@ impl UnreplicatedBuilds {
 impl OnlyHereReason {
     fn description(self) -> &'static str {
         match self {
-            OnlyHereReason::Queued => "queued",
-            OnlyHereReason::HeldBack => "held back",
-            OnlyHereReason::NoSigner => "waiting for a signer",
-            OnlyHereReason::Copying => "being copied",
-            OnlyHereReason::NobodyOn => "waiting, as nobody who takes copies is on",
-            OnlyHereReason::NoRoom => "waiting, as no member has room",
-            OnlyHereReason::Unannounceable => "with too many references to announce",
-            OnlyHereReason::Absent => "no longer in the cache",
-            OnlyHereReason::Other => "waiting",
+            Self::Queued => "queued",
+            Self::HeldBack => "held back",
+            Self::NoSigner => "waiting for a signer",
+            Self::Copying => "being copied",
+            Self::NobodyOn => "waiting, as nobody who takes copies is on",
+            Self::NoRoom => "waiting, as no member has room",
+            Self::Unannounceable => "with too many references to announce",
+            Self::Absent => "no longer in the cache",
+            Self::Other => "waiting",
         }
     }
 }

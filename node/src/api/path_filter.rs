@@ -141,35 +141,35 @@ pub struct UpstreamKeys {
 
 impl UpstreamKeys {
     /// Parses [`CacheView::skip_signed_by`] and [`CacheView::upstream_key_names`]. Malformed keys are ignored.
-    pub fn new(keys: &[String], names: &[String]) -> UpstreamKeys {
-        UpstreamKeys {
+    pub fn new(keys: &[String], names: &[String]) -> Self {
+        Self {
             keys: parse_keys(keys).collect(),
             names: names.to_vec(),
         }
     }
 
     /// Returns the keys whose paths are skipped for a cache: none if it has `cache_everything`.
-    pub fn for_cache(cache: &CacheView) -> UpstreamKeys {
+    pub fn for_cache(cache: &CacheView) -> Self {
         if cache.cache_everything {
-            return UpstreamKeys::default();
+            return Self::default();
         }
-        UpstreamKeys::all_for_cache(cache)
+        Self::all_for_cache(cache)
     }
 
     /// Returns all upstream keys of a cache, even if it has `cache_everything`.
-    pub fn all_for_cache(cache: &CacheView) -> UpstreamKeys {
-        UpstreamKeys::new(&cache.skip_signed_by, &cache.upstream_key_names)
+    pub fn all_for_cache(cache: &CacheView) -> Self {
+        Self::new(&cache.skip_signed_by, &cache.upstream_key_names)
     }
 
     /// Returns the keys for evaluating the inputs of a push: the cache's upstream keys, and the node's public ones.
-    pub fn for_inputs(session: &PushPlanReply) -> UpstreamKeys {
-        UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names)
+    pub fn for_inputs(session: &PushPlanReply) -> Self {
+        Self::new(&session.skip_signed_by, &session.upstream_key_names)
             .with_public(parse_keys(&session.public_upstream_keys))
     }
 
     /// Adds the keys whose signature makes a path public on a node.
-    pub(crate) fn with_public(self, public: impl Iterator<Item = PublicKey>) -> UpstreamKeys {
-        UpstreamKeys {
+    pub(crate) fn with_public(self, public: impl Iterator<Item = PublicKey>) -> Self {
+        Self {
             keys: self.keys.keys().iter().cloned().chain(public).collect(),
             names: self.names,
         }

@@ -35,8 +35,8 @@ pub struct PushPlan {
 
 impl PushPlan {
     /// A plan that opens its own session and does not recheck stored paths.
-    pub fn new(cache: CacheName, paths: Vec<PlanPath>) -> PushPlan {
-        PushPlan {
+    pub fn new(cache: CacheName, paths: Vec<PlanPath>) -> Self {
+        Self {
             cache,
             paths,
             session: None,

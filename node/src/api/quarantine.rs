@@ -16,8 +16,8 @@ pub struct Quarantine {
 
 impl Quarantine {
     /// Reads the quarantine of a path that is listed in [`PushPlanReply::quarantined`].
-    pub fn of(reply: &PushPlanReply, hash: &StorePathHash) -> Quarantine {
-        Quarantine {
+    pub fn of(reply: &PushPlanReply, hash: &StorePathHash) -> Self {
+        Self {
             at: reply.quarantined_at.get(hash).copied(),
             is_of_these_contents: reply.quarantined_contents.get(hash).copied(),
         }

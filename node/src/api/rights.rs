@@ -54,8 +54,8 @@ impl Rights {
         ..Rights::NONE
     };
 
-    const fn uniform(granted: bool) -> Rights {
-        Rights {
+    const fn uniform(granted: bool) -> Self {
+        Self {
             pull: granted,
             push: granted,
             delete: granted,
@@ -69,21 +69,21 @@ impl Rights {
 
     /// Whether any right is granted.
     pub fn has_any(self) -> bool {
-        self != Rights::default()
+        self != Self::default()
     }
 
     /// The union of both sets of rights.
-    pub fn or(self, other: Rights) -> Rights {
+    pub fn or(self, other: Self) -> Self {
         self.combined(other, |one, other| one || other)
     }
 
     /// The intersection of both sets of rights.
-    pub fn and(self, other: Rights) -> Rights {
+    pub fn and(self, other: Self) -> Self {
         self.combined(other, |one, other| one && other)
     }
 
-    fn combined(self, other: Rights, with: impl Fn(bool, bool) -> bool) -> Rights {
-        Rights {
+    fn combined(self, other: Self, with: impl Fn(bool, bool) -> bool) -> Self {
+        Self {
             pull: with(self.pull, other.pull),
             push: with(self.push, other.push),
             delete: with(self.delete, other.delete),
@@ -111,9 +111,7 @@ impl CacheRights {
 
     /// Builds cumulative rights: each pattern also gets the rights of the patterns that contain it.
     /// `None` for too many entries.
-    pub fn cumulative(
-        entries: impl IntoIterator<Item = (CachePattern, Rights)>,
-    ) -> Option<CacheRights> {
+    pub fn cumulative(entries: impl IntoIterator<Item = (CachePattern, Rights)>) -> Option<Self> {
         let entries: Vec<_> = entries.into_iter().collect();
         let total = |pattern: &CachePattern| {
             let wider = entries.iter().filter(|(wide, _)| pattern.is_within(wide));
@@ -131,7 +129,7 @@ impl CacheRights {
                 .unwrap_or(sorted.len());
             sorted.insert(index, (pattern.clone(), total(pattern)));
         }
-        (sorted.len() <= CacheRights::LEN_MAX).then_some(CacheRights(sorted))
+        (sorted.len() <= Self::LEN_MAX).then_some(Self(sorted))
     }
 
     /// The rights on `cache`.
@@ -144,7 +142,7 @@ impl CacheRights {
     }
 
     /// Returns a copy that grants only reading. Empty entries stay, because they hide later ones.
-    pub fn only_pull(&self) -> CacheRights {
+    pub fn only_pull(&self) -> Self {
         let mut narrowed = self.clone();
         for (_, rights) in &mut narrowed.0 {
             *rights = rights.and(Rights::PULL);
@@ -165,7 +163,7 @@ impl Serialize for CacheRights {
 }
 
 impl<'de> Deserialize<'de> for CacheRights {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<CacheRights, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(CacheRightsVisitor)
     }
 }

@@ -112,14 +112,14 @@ pub struct TokenId([u8; 16]);
 
 impl TokenId {
     /// The id of the token with this text.
-    pub fn of(token: &str) -> TokenId {
+    pub fn of(token: &str) -> Self {
         let hash = blake3::hash(token.trim().as_bytes());
-        TokenId(*hash.as_bytes().first_chunk().expect("16 of 32 bytes"))
+        Self(*hash.as_bytes().first_chunk().expect("16 of 32 bytes"))
     }
 
     /// The id with these bytes.
-    pub const fn from_bytes(bytes: [u8; 16]) -> TokenId {
-        TokenId(bytes)
+    pub const fn from_bytes(bytes: [u8; 16]) -> Self {
+        Self(bytes)
     }
 
     /// Its bytes.
@@ -143,13 +143,13 @@ impl Debug for TokenId {
 impl TryFrom<String> for TokenId {
     type Error = &'static str;
 
-    fn try_from(text: String) -> Result<TokenId, &'static str> {
+    fn try_from(text: String) -> Result<Self, &'static str> {
         let bytes = HEXLOWER
             .decode(text.as_bytes())
             .ok()
             .and_then(|bytes| bytes.try_into().ok());
         bytes
-            .map(TokenId)
+            .map(Self)
             .ok_or("not the id of a token: 32 hexadecimal digits")
     }
 }

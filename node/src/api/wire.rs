@@ -47,10 +47,10 @@ impl ChunkHeader {
     }
 
     /// Parses a header; any 40 bytes are valid.
-    pub fn from_bytes(bytes: &[u8; CHUNK_HEADER_LEN]) -> ChunkHeader {
+    pub fn from_bytes(bytes: &[u8; CHUNK_HEADER_LEN]) -> Self {
         let mut id = [0; ID_LEN];
         id.copy_from_slice(&bytes[..ID_LEN]);
-        ChunkHeader {
+        Self {
             id: ChunkId::from_bytes(id),
             raw_len: u32::from_le_bytes([bytes[32], bytes[33], bytes[34], bytes[35]]),
             frame_len: u32::from_le_bytes([bytes[36], bytes[37], bytes[38], bytes[39]]),
@@ -58,9 +58,9 @@ impl ChunkHeader {
     }
 
     /// Splits the next record off a `chunks` body that is wholly in memory.
-    pub fn split(body: &[u8]) -> Result<(ChunkHeader, &[u8], &[u8]), WireError> {
+    pub fn split(body: &[u8]) -> Result<(Self, &[u8], &[u8]), WireError> {
         let (head, rest) = body.split_first_chunk().ok_or(WireError::Truncated)?;
-        let header = ChunkHeader::from_bytes(head);
+        let header = Self::from_bytes(head);
         let split = rest.split_at_checked(header.frame_len as usize);
         let (frame, rest) = split.ok_or(WireError::Truncated)?;
         Ok((header, frame, rest))
@@ -99,10 +99,10 @@ pub struct ChunkProof {
 
 impl ChunkProof {
     /// The proof for the chunk `id`, whose bytes are `plain`, under `challenge`.
-    pub fn new(challenge: &[u8; 32], id: ChunkId, plain: &[u8]) -> ChunkProof {
+    pub fn new(challenge: &[u8; 32], id: ChunkId, plain: &[u8]) -> Self {
         let key = blake3::derive_key(CHUNK_PROOF_CONTEXT, challenge);
         let proof = blake3::keyed_hash(&key, plain);
-        ChunkProof { id, proof }
+        Self { id, proof }
     }
 }
 
@@ -189,8 +189,8 @@ pub struct PossessionHasher(Box<blake3::Hasher>);
 
 impl PossessionHasher {
     /// An empty proof under `challenge`.
-    pub fn new(challenge: &[u8; 32]) -> PossessionHasher {
-        PossessionHasher(Box::new(blake3::Hasher::new_keyed(challenge)))
+    pub fn new(challenge: &[u8; 32]) -> Self {
+        Self(Box::new(blake3::Hasher::new_keyed(challenge)))
     }
 
     /// Adds the plain bytes of the next chunk.

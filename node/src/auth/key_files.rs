@@ -25,8 +25,8 @@ pub(crate) struct KeyFileReader {
 
 impl KeyFileReader {
     /// Reads the files for the first time. Blocks on the disk.
-    pub(crate) fn new(config: &AuthConfig) -> KeyFileReader {
-        let reader = KeyFileReader {
+    pub(crate) fn new(config: &AuthConfig) -> Self {
+        let reader = Self {
             keys: Arc::default(),
             config: config.clone(),
             unread: config.token_keys.clone(),
@@ -34,7 +34,7 @@ impl KeyFileReader {
         reader.read_unread()
     }
 
-    fn read_unread(mut self) -> KeyFileReader {
+    fn read_unread(mut self) -> Self {
         self.unread
             .retain(|file| add_key(&self.keys, &self.config, file).is_err());
         self

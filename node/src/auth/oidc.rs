@@ -68,12 +68,12 @@ pub(crate) enum OidcError {
 }
 
 impl OidcProviders {
-    pub(crate) fn new(providers: &[OidcConfig], proxies: Proxies) -> OidcProviders {
+    pub(crate) fn new(providers: &[OidcConfig], proxies: Proxies) -> Self {
         let provider = |config: &OidcConfig| OidcProvider {
             config: config.clone(),
             keys: Mutex::default(),
         };
-        OidcProviders {
+        Self {
             providers: providers.iter().map(provider).collect(),
             client: DownloadClient::new(
                 client_config(Vec::new()),

@@ -46,8 +46,8 @@ struct PushLogLine {
 }
 
 impl SubjectPushLog {
-    pub(crate) fn new(file: PathBuf) -> SubjectPushLog {
-        SubjectPushLog {
+    pub(crate) fn new(file: PathBuf) -> Self {
+        Self {
             file,
             writing: Mutex::default(),
             last_reply: tokio::sync::Mutex::default(),

@@ -37,8 +37,8 @@ impl TokenText {
 }
 
 impl From<&str> for TokenText {
-    fn from(text: &str) -> TokenText {
-        TokenText(text.to_owned())
+    fn from(text: &str) -> Self {
+        Self(text.to_owned())
     }
 }
 
@@ -192,7 +192,7 @@ impl TokenKeys {
 }
 
 impl AuthToken {
-    fn new(text: &str, claims: TokenClaims, issuer: TokenIssuer) -> AuthToken {
+    fn new(text: &str, claims: TokenClaims, issuer: TokenIssuer) -> Self {
         // Fractional seconds are truncated.
         let seconds = |time: f64| time as u64;
         let (caches, parent) = match (claims.derived, claims.attic) {
@@ -200,7 +200,7 @@ impl AuthToken {
             (None, Some(attic)) => (attic.caches, None),
             (None, None) => (CacheRights::default(), None),
         };
-        AuthToken {
+        Self {
             id: TokenId::of(text),
             text: text.into(),
             subject: claims.sub,

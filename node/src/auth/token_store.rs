@@ -40,7 +40,7 @@ struct TokenStoreContents {
 impl TokenStore {
     /// Reads the store in `file`, which may be missing. If it is damaged, every token is treated as
     /// revoked.
-    pub(crate) fn open(file: PathBuf) -> Result<TokenStore, TokenStoreError> {
+    pub(crate) fn open(file: PathBuf) -> Result<Self, TokenStoreError> {
         let read = match read_list(&file) {
             Ok(text) => serde_json::from_str(&text).map_err(|error| error.to_string()),
             Err(error) if error.is_not_found() => Ok(TokenStoreContents::default()),
@@ -52,7 +52,7 @@ impl TokenStore {
             let error = TokenStoreError::Damaged(file.clone(), damage);
             tracing::error!(%error, "refusing all tokens except the admin token");
         }
-        Ok(TokenStore {
+        Ok(Self {
             file,
             damage,
             contents: RwLock::new(Arc::new(read.unwrap_or_default())),

@@ -52,8 +52,8 @@ struct LocatedNar {
 }
 
 impl BucketChunks {
-    pub(crate) fn new(shared: Arc<SharedBucket>, memory: Arc<Semaphore>) -> BucketChunks {
-        BucketChunks {
+    pub(crate) fn new(shared: Arc<SharedBucket>, memory: Arc<Semaphore>) -> Self {
+        Self {
             shared,
             memory,
             reads: Semaphore::new(READS_MAX),

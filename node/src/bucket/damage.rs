@@ -28,8 +28,8 @@ pub(crate) struct PackDamage {
 }
 
 impl PackDamage {
-    pub(crate) fn new() -> PackDamage {
-        PackDamage {
+    pub(crate) fn new() -> Self {
+        Self {
             packs: BTreeSet::new(),
             unreported: BTreeSet::new(),
             marked: BTreeSet::new(),

@@ -41,14 +41,14 @@ struct LossState {
 }
 
 impl LossTracker {
-    pub(super) fn open(dir: &Path, address: String) -> LossTracker {
+    pub(super) fn open(dir: &Path, address: String) -> Self {
         let saved = read_list(&dir.join(ADDRESS_FILE)).unwrap_or_default();
         let known_address = saved.lines().next().map(str::to_owned);
         let is_changed = known_address
             .as_ref()
             .is_some_and(|known| *known != address);
         let has_loss = is_changed || dir.join(LOSS_MARKER_FILE).exists();
-        LossTracker {
+        Self {
             dir: dir.to_owned(),
             address,
             state: Mutex::new(LossState {

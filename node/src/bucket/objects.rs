@@ -50,7 +50,7 @@ pub enum BucketUrlError {
 impl ReadOnlyBucket {
     /// Opens `s3://BUCKET/PREFIX?endpoint=URL&region=REGION`; only the bucket is required. Finds
     /// credentials as AWS's tools do. Sends no request.
-    pub fn open(text: &str) -> Result<ReadOnlyBucket, BucketUrlError> {
+    pub fn open(text: &str) -> Result<Self, BucketUrlError> {
         let malformed = || BucketUrlError::Url(text.to_owned());
         let url = Url::parse(text).map_err(|_| malformed())?;
         let host = url.host_str().filter(|_| url.scheme() == "s3");
@@ -81,7 +81,7 @@ impl ReadOnlyBucket {
             }
         }
         let bucket = S3Bucket::new(options).map_err(BucketSetupError::Options)?;
-        Ok(ReadOnlyBucket(Arc::new(bucket)))
+        Ok(Self(Arc::new(bucket)))
     }
 
     /// Opens an object of any length. Its first part is requested at once, so several objects load

@@ -12,8 +12,8 @@ pub(crate) struct PrefixedBucket {
 }
 
 impl PrefixedBucket {
-    pub(crate) fn new(inner: Arc<dyn Bucket>, prefix: String) -> PrefixedBucket {
-        PrefixedBucket { inner, prefix }
+    pub(crate) fn new(inner: Arc<dyn Bucket>, prefix: String) -> Self {
+        Self { inner, prefix }
     }
 
     fn key(&self, key: &str) -> String {

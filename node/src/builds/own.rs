@@ -100,8 +100,8 @@ impl ClaimedBuilds {
         local: Arc<Local>,
         context: ClusterContext,
         exchange: Arc<BuildClaimExchange>,
-    ) -> ClaimedBuilds {
-        ClaimedBuilds {
+    ) -> Self {
+        Self {
             local,
             context,
             exchange,

@@ -27,8 +27,8 @@ pub(crate) struct PrivateCache {
 
 impl PrivateCache {
     /// Describes the cluster's cache with this id and configuration.
-    pub(crate) fn from_config(id: CacheId, config: &CacheConfig) -> PrivateCache {
-        PrivateCache {
+    pub(crate) fn from_config(id: CacheId, config: &CacheConfig) -> Self {
+        Self {
             name: config.genesis.name.clone(),
             id: Some(id),
         }
@@ -91,15 +91,15 @@ impl Audience {
     /// Whether all readers of a cluster's cache may see the path.
     pub(crate) fn includes(&self, cache: CacheId) -> bool {
         match self {
-            Audience::Everybody => true,
-            Audience::ReadersOf(caches) => caches.iter().any(|private| private.id == Some(cache)),
-            Audience::Unknown(_) => false,
+            Self::Everybody => true,
+            Self::ReadersOf(caches) => caches.iter().any(|private| private.id == Some(cache)),
+            Self::Unknown(_) => false,
         }
     }
 
     /// Whether the path is known to be private, and the readers of this cache may not see it.
     pub(crate) fn excludes(&self, cache: CacheId) -> bool {
-        matches!(self, Audience::ReadersOf(_)) && !self.includes(cache)
+        matches!(self, Self::ReadersOf(_)) && !self.includes(cache)
     }
 }
 

@@ -17,12 +17,12 @@ pub(crate) struct BuildTrace {
 
 impl BuildTrace {
     /// Reads the object that a cache has under `name`: `build-trace-v2/DERIVATION/OUTPUT.doi`.
-    pub(crate) fn parse(name: &str, text: &[u8]) -> Option<BuildTrace> {
+    pub(crate) fn parse(name: &str, text: &[u8]) -> Option<Self> {
         let (_, name) = name.strip_suffix(".doi")?.split_once('/')?;
         let (derivation, output_name) = name.split_once('/')?;
         let mut json: Value = serde_json::from_slice(text).ok()?;
         let output = value_of(&mut json).get("outPath")?.as_str()?.parse().ok()?;
-        Some(BuildTrace {
+        Some(Self {
             fingerprint: PathFingerprint::for_build_trace(
                 &derivation.parse().ok()?,
                 output_name,

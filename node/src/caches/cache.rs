@@ -45,8 +45,8 @@ pub(crate) struct SharedCache {
 
 impl SharedCache {
     /// Returns `None` for a local cache, which only this node has.
-    pub(crate) fn from_cache(cache: &Arc<Cache>) -> Option<SharedCache> {
-        Some(SharedCache {
+    pub(crate) fn from_cache(cache: &Arc<Cache>) -> Option<Self> {
+        Some(Self {
             id: cache.settings.shared_as?,
             cache: Arc::clone(cache),
         })
@@ -71,7 +71,7 @@ impl Cache {
         settings: CacheSettings,
         keys: SigningSecrets,
         lifecycle: Arc<CacheLifecycle>,
-    ) -> Cache {
+    ) -> Self {
         let (secret, old_secrets) = keys;
         let info = NixCacheInfo {
             store_dir: settings.store_dir.clone(),
@@ -82,7 +82,7 @@ impl Cache {
         let current = public_key.iter().chain(&settings.public_key);
         let own = current.chain(&settings.old_public_keys);
         let known = own.clone().chain(&settings.skip_signed_by);
-        Cache {
+        Self {
             serial,
             name,
             info_text: info.to_string().into(),

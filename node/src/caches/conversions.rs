@@ -11,7 +11,7 @@ use crate::caches::error::CacheError;
 use crate::caches::settings::{CacheSettings, KEYS_MAX, KeyRetirement};
 
 impl CacheSettings {
-    pub(super) fn patched(mut self, patch: &CachePatch) -> Result<CacheSettings, CacheError> {
+    pub(super) fn patched(mut self, patch: &CachePatch) -> Result<Self, CacheError> {
         self.public = patch.public.unwrap_or(self.public);
         self.priority = patch.priority.unwrap_or(self.priority);
         if let Some(store_dir) = &patch.store_dir {

@@ -19,15 +19,15 @@ impl DebugLink {
     /// The link that Nix would write for the key `debuginfo/<build id>.debug`.
     ///
     /// **Source**: `index-debug-info` in Nix's `binary-cache-store.cc`.
-    pub(crate) fn conventional(key: &str, nar: &NarHash) -> Option<DebugLink> {
+    pub(crate) fn conventional(key: &str, nar: &NarHash) -> Option<Self> {
         let (start, rest) = key.strip_prefix(DEBUG_LINKS)?.split_at_checked(2)?;
-        Some(DebugLink {
+        Some(Self {
             archive: plain_archive(nar),
             member: format!("lib/debug/.build-id/{start}/{rest}"),
         })
     }
 
-    pub(crate) fn parse(text: &[u8]) -> Option<DebugLink> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         serde_json::from_slice(text).ok()
     }
 

@@ -29,9 +29,9 @@ pub(super) struct EndedKey {
 }
 
 impl EndedKeys {
-    pub(super) fn load(dir: &DataDir) -> Result<EndedKeys, FileError> {
+    pub(super) fn load(dir: &DataDir) -> Result<Self, FileError> {
         let keys = read(dir)?;
-        Ok(EndedKeys {
+        Ok(Self {
             file: dir.ended_keys(),
             saved: Mutex::new(keys.clone()),
             keys: RwLock::new(keys),

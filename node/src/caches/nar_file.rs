@@ -41,20 +41,20 @@ impl NarSuffix {
 
 impl NarFile {
     /// Returns the name under which the node serves a NAR: its NAR hash, with `.nar.zst`.
-    pub(crate) fn canonical(hash: &NarHash) -> NarFile {
-        NarFile {
+    pub(crate) fn canonical(hash: &NarHash) -> Self {
+        Self {
             hash: *hash.as_bytes(),
             suffix: Zstd,
         }
     }
 
     /// Reads a file name; `None` for anything else.
-    pub(crate) fn parse(text: &str) -> Option<NarFile> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (digits, ending) = text.split_once(".nar")?;
         let mut suffixes = [Plain, Zstd, Xz, Bzip2, Br].into_iter();
         let suffix = suffixes.find(|suffix| suffix.as_str() == ending)?;
         let hash = *FileHash::from_nix32(digits).ok()?.as_bytes();
-        Some(NarFile { hash, suffix })
+        Some(Self { hash, suffix })
     }
 
     /// The URL below a cache at which a narinfo offers it.

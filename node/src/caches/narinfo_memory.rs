@@ -23,9 +23,9 @@ pub(crate) struct NarinfoText {
 }
 
 impl NarinfoText {
-    pub(crate) fn new(body: String) -> NarinfoText {
+    pub(crate) fn new(body: String) -> Self {
         let digest = blake3::hash(body.as_bytes()).to_hex();
-        NarinfoText {
+        Self {
             etag: HeaderValue::try_from(format!("\"{}\"", &digest[..32]))
                 .expect("hexadecimal digits make a header value"),
             body: body.into(),
@@ -82,8 +82,8 @@ struct NarinfoShard {
 
 impl NarinfoMemoryCache {
     /// A cache of about `bytes_max` bytes; 0 disables it.
-    pub(crate) fn new(bytes_max: u64) -> NarinfoMemoryCache {
-        NarinfoMemoryCache {
+    pub(crate) fn new(bytes_max: u64) -> Self {
+        Self {
             shards: Default::default(),
             weight_max: bytes_max / SHARDS as u64,
             generation: AtomicU64::new(0),

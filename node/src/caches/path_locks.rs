@@ -14,8 +14,8 @@ pub(crate) struct PathLocks {
 }
 
 impl Default for PathLocks {
-    fn default() -> PathLocks {
-        PathLocks {
+    fn default() -> Self {
+        Self {
             stripes: [const { Mutex::new(()) }; STRIPES],
             #[cfg(test)]
             waiters: Mutex::default(),

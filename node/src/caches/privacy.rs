@@ -58,9 +58,9 @@ pub(crate) struct PrivacyVersion {
 }
 
 impl PrivacyChecker {
-    pub(crate) fn new(config: &NixStoreConfig, publisher: Publisher) -> PrivacyChecker {
+    pub(crate) fn new(config: &NixStoreConfig, publisher: Publisher) -> Self {
         let configured = config.public_keys.iter().cloned();
-        PrivacyChecker {
+        Self {
             publisher,
             public_keys: configured.chain(NIXOS_KEY.parse().ok()).collect(),
             nix_root: config.root.clone(),

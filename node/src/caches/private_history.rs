@@ -59,14 +59,14 @@ pub(crate) fn short_hash(hash: &StorePathHash) -> u64 {
 }
 
 impl PrivateCacheHistory {
-    pub(super) fn load(dir: &DataDir) -> Result<PrivateCacheHistory, FileError> {
+    pub(super) fn load(dir: &DataDir) -> Result<Self, FileError> {
         let file = dir.private_paths();
         let bytes = match fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             bytes => bytes.map_err(|source| FileError::new("read", &file, source))?,
         };
         let text = String::from_utf8_lossy(&bytes);
-        Ok(PrivateCacheHistory {
+        Ok(Self {
             file,
             caches: RwLock::new(parse(&text)),
             own_paths: RwLock::new(parse_own_paths(&text)),

@@ -68,13 +68,13 @@ impl PublishError {
     pub(crate) fn is_transient(&self) -> bool {
         matches!(
             self,
-            PublishError::Store(_) | PublishError::Commit(_) | PublishError::SignerUnavailable(_)
+            Self::Store(_) | Self::Commit(_) | Self::SignerUnavailable(_)
         )
     }
 }
 
 impl From<StoreError> for PublishError {
-    fn from(error: StoreError) -> PublishError {
-        PublishError::Store(Arc::new(error))
+    fn from(error: StoreError) -> Self {
+        Self::Store(Arc::new(error))
     }
 }

@@ -117,8 +117,8 @@ mod optional_text {
 }
 
 impl Default for CacheSettings {
-    fn default() -> CacheSettings {
-        CacheSettings {
+    fn default() -> Self {
+        Self {
             public: true,
             priority: DEFAULT_PRIORITY,
             store_dir: StoreDir::default(),

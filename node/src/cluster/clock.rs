@@ -13,8 +13,8 @@ pub(super) struct ProtocolClock {
 }
 
 impl ProtocolClock {
-    pub(super) fn new() -> ProtocolClock {
-        ProtocolClock {
+    pub(super) fn new() -> Self {
+        Self {
             start: Instant::now(),
             start_millis: unix_now_millis(),
         }

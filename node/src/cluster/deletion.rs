@@ -42,15 +42,15 @@ enum PeerSync {
 }
 
 impl PeerSync {
-    fn from_context(context: &ClusterContext) -> PeerSync {
+    fn from_context(context: &ClusterContext) -> Self {
         if context.view.is_only_member() {
-            PeerSync::OnlyMember
+            Self::OnlyMember
         } else if context.network.peers().is_empty() {
-            PeerSync::Disconnected
+            Self::Disconnected
         } else if context.view.is_in_sync_with_a_peer() {
-            PeerSync::InSync
+            Self::InSync
         } else {
-            PeerSync::Behind
+            Self::Behind
         }
     }
 }

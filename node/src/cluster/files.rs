@@ -71,16 +71,16 @@ pub(crate) struct Credentials {
 
 impl ClusterFiles {
     /// Locates the files below a data directory, without touching the disk.
-    pub(crate) fn new(data: &DataDir) -> ClusterFiles {
-        ClusterFiles {
+    pub(crate) fn new(data: &DataDir) -> Self {
+        Self {
             dir: data.cluster(),
             left_dir: data.left(),
         }
     }
 
     /// Returns the files that this node saved when it left `cluster`.
-    fn saved_after_leaving(&self, cluster: ClusterId) -> ClusterFiles {
-        ClusterFiles {
+    fn saved_after_leaving(&self, cluster: ClusterId) -> Self {
+        Self {
             dir: self.left_dir.join(cluster.to_string()),
             left_dir: self.left_dir.clone(),
         }
@@ -205,7 +205,7 @@ impl ClusterFiles {
         remove_dir(&saved.dir)
     }
 
-    fn copy_owned_keys(&self, to: &ClusterFiles) -> Result<()> {
+    fn copy_owned_keys(&self, to: &Self) -> Result<()> {
         for cache in caches_in(&self.path(OWNERS))? {
             if let Some(seed) = self.owner_seed(&cache)?.map(Zeroizing::new) {
                 to.write_owned(&cache, &seed, self.epoch_key(&cache)?)?;
@@ -452,13 +452,13 @@ pub enum ClusterFileError {
 }
 
 impl From<FileError> for ClusterFileError {
-    fn from(error: FileError) -> ClusterFileError {
+    fn from(error: FileError) -> Self {
         let is_damage = error.is_damage();
         match error {
             FileError::Io { path, .. } | FileError::Long(path, _) if is_damage => {
-                ClusterFileError::Damaged(path)
+                Self::Damaged(path)
             }
-            error => ClusterFileError::File(error),
+            error => Self::File(error),
         }
     }
 }

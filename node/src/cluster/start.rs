@@ -89,7 +89,7 @@ impl LogComponents {
         writer: LogWriter,
         outbox: Outbox,
         is_temporary: bool,
-    ) -> LogComponents {
+    ) -> Self {
         let ClusterContext { local, view, .. } = context;
         let members = Arc::clone(&writer.keys.members);
         let writer = Arc::new(writer);
@@ -126,7 +126,7 @@ impl LogComponents {
             attachments.clone(),
             retention.clone(),
         ));
-        LogComponents {
+        Self {
             applier: Arc::new(DirectoryApplier::new(configs.clone(), planner.clone())),
             member_records: Arc::new(member_records),
             writer,

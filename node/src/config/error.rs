@@ -28,10 +28,10 @@ pub(super) enum SettingOrigin {
 impl Display for SettingOrigin {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         match self {
-            SettingOrigin::Default => f.write_str("default"),
-            SettingOrigin::Line(file, line) => write!(f, "{}:{line}", file.display()),
-            SettingOrigin::Variable(name) => f.write_str(name),
-            SettingOrigin::Flag(name) => write!(f, "command line ({name})"),
+            Self::Default => f.write_str("default"),
+            Self::Line(file, line) => write!(f, "{}:{line}", file.display()),
+            Self::Variable(name) => f.write_str(name),
+            Self::Flag(name) => write!(f, "command line ({name})"),
         }
     }
 }
@@ -39,7 +39,7 @@ impl Display for SettingOrigin {
 impl SettingOrigin {
     pub(super) fn error(&self, message: &str) -> ConfigError {
         let line = match self {
-            SettingOrigin::Line(_, line) => Some(*line),
+            Self::Line(_, line) => Some(*line),
             _ => None,
         };
         let message = format!("{self}: {message}");

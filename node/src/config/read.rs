@@ -20,8 +20,8 @@ type SpanLocator<'a> = &'a dyn Fn(Range<usize>) -> SettingOrigin;
 
 impl ConfigLayers {
     /// Fails if the file cannot be parsed, and collects all other errors.
-    pub(super) fn read_all(sources: &ConfigSources) -> Result<ConfigLayers, ConfigError> {
-        let mut layers = ConfigLayers::default();
+    pub(super) fn read_all(sources: &ConfigSources) -> Result<Self, ConfigError> {
+        let mut layers = Self::default();
         layers.top.home = sources.env_path("HOME");
         layers.proxies = sources.proxies();
         layers.default_data_dir = sources.own_dir(XdgBaseDir::DATA);

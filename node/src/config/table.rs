@@ -96,7 +96,7 @@ impl SettingsTable {
     }
 
     /// Returns a copy in which the values of the keys that begin with `prefix` are [unquoted](unquote).
-    pub(super) fn with_unquoted(&self, prefix: &str) -> SettingsTable {
+    pub(super) fn with_unquoted(&self, prefix: &str) -> Self {
         let mut table = self.clone();
         for (name, (setting, _)) in &mut table.set {
             if name.starts_with(prefix)

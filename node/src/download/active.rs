@@ -39,13 +39,13 @@ pub(crate) struct Download {
 pub(super) struct PassThroughWindow(OwnedSemaphorePermit);
 
 impl PassThroughWindow {
-    pub(super) async fn reserve(memory: &Arc<Semaphore>, spec: &DownloadSpec) -> PassThroughWindow {
+    pub(super) async fn reserve(memory: &Arc<Semaphore>, spec: &DownloadSpec) -> Self {
         let len = match spec.withheld {
             WithheldBytes::Everything => spec.nar_size,
             WithheldBytes::NarEnd | WithheldBytes::RangeEnd => spec.nar_size.min(WINDOW_LEN),
         };
         let permit = Arc::clone(memory).acquire_many_owned(len as u32).await;
-        PassThroughWindow(permit.expect("the semaphore stays open"))
+        Self(permit.expect("the semaphore stays open"))
     }
 }
 
@@ -225,8 +225,8 @@ impl Download {
         spec: DownloadSpec,
         storage: &Arc<BlockStorage>,
         window: Option<PassThroughWindow>,
-    ) -> Download {
-        Download {
+    ) -> Self {
+        Self {
             lease: storage.store.lease(),
             wire_bytes: Arc::default(),
             nar_bytes: Arc::default(),

@@ -40,8 +40,8 @@ enum BlockLocation {
 
 impl Block {
     /// Creates a block for a chunk that is already in the store. The download's lease must protect that chunk.
-    pub(crate) fn stored(entry: &ManifestEntry) -> Block {
-        Block {
+    pub(crate) fn stored(entry: &ManifestEntry) -> Self {
+        Self {
             origin: Origin::Local,
             plain_len: entry.raw_len,
             location: BlockLocation::Store(*entry),
@@ -81,8 +81,8 @@ pub(super) struct BlockStorage {
 }
 
 impl BlockStorage {
-    pub(super) fn new(store: Store, spool_dir: PathBuf) -> BlockStorage {
-        BlockStorage {
+    pub(super) fn new(store: Store, spool_dir: PathBuf) -> Self {
+        Self {
             store,
             is_ci_job: AtomicBool::new(false),
             spool: Arc::new(Spool::new(spool_dir)),

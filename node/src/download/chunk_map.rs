@@ -19,13 +19,13 @@ pub(crate) struct ChunkMap {
 }
 
 impl ChunkMap {
-    pub(crate) fn new(manifest: Manifest, encoded: Bytes, layout: NarLayout) -> ChunkMap {
+    pub(crate) fn new(manifest: Manifest, encoded: Bytes, layout: NarLayout) -> Self {
         let mut duplicates: HashMap<ChunkId, Vec<u32>> = HashMap::new();
         for (chunk, entry) in (0..).zip(manifest.chunks()) {
             duplicates.entry(entry.id).or_default().push(chunk);
         }
         duplicates.retain(|_, positions| positions.len() > 1);
-        ChunkMap {
+        Self {
             manifest,
             encoded,
             layout: Arc::new(layout),

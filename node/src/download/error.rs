@@ -33,28 +33,28 @@ pub(crate) enum DownloadError {
 }
 
 impl DownloadError {
-    pub(crate) fn unavailable(cause: impl ToString) -> DownloadError {
-        DownloadError::Unavailable(cause.to_string().into())
+    pub(crate) fn unavailable(cause: impl ToString) -> Self {
+        Self::Unavailable(cause.to_string().into())
     }
 }
 
 impl From<io::Error> for DownloadError {
-    fn from(error: io::Error) -> DownloadError {
-        DownloadError::Spool(Arc::new(error))
+    fn from(error: io::Error) -> Self {
+        Self::Spool(Arc::new(error))
     }
 }
 
 impl From<ImportError> for DownloadError {
-    fn from(error: ImportError) -> DownloadError {
+    fn from(error: ImportError) -> Self {
         match error {
-            ImportError::FrameMismatch => DownloadError::WrongNar,
-            error => DownloadError::Store(Arc::new(error)),
+            ImportError::FrameMismatch => Self::WrongNar,
+            error => Self::Store(Arc::new(error)),
         }
     }
 }
 
 impl From<StoreError> for DownloadError {
-    fn from(error: StoreError) -> DownloadError {
+    fn from(error: StoreError) -> Self {
         ImportError::from(error).into()
     }
 }

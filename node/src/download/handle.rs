@@ -15,7 +15,7 @@ pub(crate) struct DownloadHandle {
 impl DownloadHandle {
     /// Opens a handle. The caller must have another handle or hold the table's lock, because a download without handles
     /// may otherwise end at the same time.
-    pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> DownloadHandle {
+    pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> Self {
         if purpose.is_for_client() {
             download.storage.record_client_activity();
         }
@@ -24,12 +24,12 @@ impl DownloadHandle {
             state.handles_opened += 1;
             state.is_urgent |= !purpose.is_for_client();
         });
-        DownloadHandle { download, purpose }
+        Self { download, purpose }
     }
 
     /// Opens another handle, for a client that has requested the NAR.
-    pub(crate) fn clone_for_client(&self) -> DownloadHandle {
-        DownloadHandle::new(self.download(), Purpose::Client)
+    pub(crate) fn clone_for_client(&self) -> Self {
+        Self::new(self.download(), Purpose::Client)
     }
 
     /// Lets the download end with its last handle, without waiting for a client to reconnect.

@@ -40,7 +40,7 @@ pub(crate) enum PublicationKind {
 impl PathPublication {
     /// Publishes the path. A failure is only logged, because the NAR was served and can be downloaded again.
     pub(super) async fn publish(self) {
-        let PathPublication { cache, info, kind } = self;
+        let Self { cache, info, kind } = self;
         let path = info.path.clone();
         let name = cache.name.clone();
         let published = match kind {

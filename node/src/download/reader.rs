@@ -34,11 +34,7 @@ pub(crate) struct DownloadReader {
 
 impl DownloadReader {
     /// Creates a reader. `range` is clipped to the NAR, and becomes empty if the source does not have this encoding.
-    pub(crate) fn new(
-        handle: DownloadHandle,
-        encoding: NarEncoding,
-        range: Range<u64>,
-    ) -> DownloadReader {
+    pub(crate) fn new(handle: DownloadHandle, encoding: NarEncoding, range: Range<u64>) -> Self {
         let len = handle.spec.len(encoding).unwrap_or(0);
         let range = range.start.min(len)..range.end.min(len);
         let id = handle.update(|state| {
@@ -46,7 +42,7 @@ impl DownloadReader {
             (state.readers).insert(state.readers_opened, (encoding, range.start));
             state.readers_opened
         });
-        DownloadReader {
+        Self {
             handle,
             id,
             encoding,

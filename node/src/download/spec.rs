@@ -38,7 +38,7 @@ impl DownloadSpec {
         self.len(NarEncoding::Frames).unwrap_or(self.nar_size)
     }
 
-    pub(super) fn contradicts(&self, other: &DownloadSpec) -> bool {
+    pub(super) fn contradicts(&self, other: &Self) -> bool {
         (self.nar_size, self.file) != (other.nar_size, other.file)
     }
 }
@@ -56,8 +56,8 @@ pub(crate) struct DownloadKey {
 }
 
 impl DownloadKey {
-    pub(crate) fn new(origin: Origin, nar: NarHash) -> DownloadKey {
-        DownloadKey {
+    pub(crate) fn new(origin: Origin, nar: NarHash) -> Self {
+        Self {
             origin,
             nar,
             cache: None,
@@ -67,11 +67,11 @@ impl DownloadKey {
     }
 
     /// Returns the key for a NAR of the cluster's caches.
-    pub(crate) fn from_object(object: &NarObject) -> DownloadKey {
-        DownloadKey {
+    pub(crate) fn from_object(object: &NarObject) -> Self {
+        Self {
             cache: object.cache,
             manifest: Some(object.manifest),
-            ..DownloadKey::new(Origin::Peer, object.nar)
+            ..Self::new(Origin::Peer, object.nar)
         }
     }
 }
@@ -102,14 +102,14 @@ pub(crate) enum Purpose {
 
 impl Purpose {
     pub(super) fn is_for_client(self) -> bool {
-        matches!(self, Purpose::Client | Purpose::Ahead)
+        matches!(self, Self::Client | Self::Ahead)
     }
 
     pub(super) fn urgency(self) -> DownloadUrgency {
         match self {
-            Purpose::Client | Purpose::Peer => DownloadUrgency::Client,
-            Purpose::Ahead => DownloadUrgency::Ahead,
-            Purpose::Copy => DownloadUrgency::Copy,
+            Self::Client | Self::Peer => DownloadUrgency::Client,
+            Self::Ahead => DownloadUrgency::Ahead,
+            Self::Copy => DownloadUrgency::Copy,
         }
     }
 }

@@ -31,8 +31,8 @@ pub(super) struct SpoolExtent {
 }
 
 impl Spool {
-    pub(super) fn new(dir: PathBuf) -> Spool {
-        Spool {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self {
             dir,
             file_len: SHARED_FILE_LEN,
             current: Mutex::default(),
@@ -40,10 +40,10 @@ impl Spool {
     }
 
     /// Creates a separate spool if the NAR is large, so that its disk space is freed as soon as its download ends.
-    pub(super) fn dedicated_spool(&self, len: u64) -> Option<Spool> {
-        (len >= SHARED_FILE_LEN).then(|| Spool {
+    pub(super) fn dedicated_spool(&self, len: u64) -> Option<Self> {
+        (len >= SHARED_FILE_LEN).then(|| Self {
             file_len: DEDICATED_FILE_LEN,
-            ..Spool::new(self.dir.clone())
+            ..Self::new(self.dir.clone())
         })
     }
 

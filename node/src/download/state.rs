@@ -65,8 +65,8 @@ impl BlockSlot {
 }
 
 impl DownloadState {
-    pub(super) fn new(withheld: WithheldBytes, is_pass_through: bool) -> DownloadState {
-        DownloadState {
+    pub(super) fn new(withheld: WithheldBytes, is_pass_through: bool) -> Self {
+        Self {
             slots: Vec::new(),
             sections: None,
             is_pass_through,

@@ -36,8 +36,8 @@ pub(super) struct StoreQueue {
 }
 
 impl StoreQueue {
-    pub(super) fn new(stop: CancellationToken) -> StoreQueue {
-        StoreQueue {
+    pub(super) fn new(stop: CancellationToken) -> Self {
+        Self {
             background_permits: Semaphore::new(BACKGROUND_MAX),
             urgent_permits: Semaphore::new(URGENT_MAX),
             is_queue_long: Arc::default(),

@@ -54,9 +54,9 @@ pub(super) struct NarHasher {
 }
 
 impl NarHasher {
-    pub(super) fn new(download: &Download) -> NarHasher {
+    pub(super) fn new(download: &Download) -> Self {
         let needs_listing = download.spec.file.is_some() && !download.is_pass_through();
-        NarHasher {
+        Self {
             digest: Sha256::default(),
             parser: needs_listing.then(|| NarParser::new(NarLimits::default())),
             len: 0,

@@ -36,8 +36,8 @@ pub(crate) struct UploadBacklog {
 }
 
 impl Default for UploadBacklog {
-    fn default() -> UploadBacklog {
-        UploadBacklog {
+    fn default() -> Self {
+        Self {
             queue: WorkQueue::new(WAITING_MAX),
             adopted: Notify::new(),
             state: Mutex::default(),

@@ -20,9 +20,9 @@ pub(crate) struct BucketChecker {
 }
 
 impl BucketChecker {
-    pub(crate) fn new(local: Arc<Local>) -> BucketChecker {
+    pub(crate) fn new(local: Arc<Local>) -> Self {
         let passed_at = Mutex::default();
-        BucketChecker { local, passed_at }
+        Self { local, passed_at }
     }
 
     /// Fails unless the server passes the check, or recently has. Without its guarantees, collection could lose data.

@@ -51,8 +51,8 @@ impl BucketCollector {
         checker: Arc<BucketChecker>,
         history: Arc<GcHistory>,
         tasks: ClusterTasks,
-    ) -> BucketCollector {
-        BucketCollector {
+    ) -> Self {
+        Self {
             writer,
             checker,
             history,
@@ -176,8 +176,8 @@ pub(super) struct PeriodicCollector {
 }
 
 impl PeriodicCollector {
-    pub(super) fn new(collector: &Arc<BucketCollector>) -> PeriodicCollector {
-        PeriodicCollector {
+    pub(super) fn new(collector: &Arc<BucketCollector>) -> Self {
+        Self {
             due: Instant::now() + collector.writer.context.local.config.gc.interval,
             collector: Arc::clone(collector),
         }

@@ -40,8 +40,8 @@ pub(super) struct BucketIndexer {
 }
 
 impl BucketIndexer {
-    pub(super) fn new(writer: &Arc<BucketUploader>) -> BucketIndexer {
-        BucketIndexer {
+    pub(super) fn new(writer: &Arc<BucketUploader>) -> Self {
+        Self {
             writer: Arc::clone(writer),
             logs: JournalLogReader::open(writer),
             lost_paths: LostPathDetector::new(writer),

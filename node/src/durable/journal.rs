@@ -55,10 +55,10 @@ impl JournalWriter {
         log: &Arc<LogWriter>,
         bucket: &Arc<SharedBucket>,
         backlog: &UploadBacklog,
-    ) -> JournalWriter {
+    ) -> Self {
         let mut failures = 0;
         loop {
-            let error = match JournalWriter::open(context, members, log, bucket).await {
+            let error = match Self::open(context, members, log, bucket).await {
                 Ok(journal) => return journal,
                 Err(error) => error,
             };
@@ -73,7 +73,7 @@ impl JournalWriter {
         members: &Arc<Members>,
         log: &Arc<LogWriter>,
         bucket: &Arc<SharedBucket>,
-    ) -> Result<JournalWriter, WriteError> {
+    ) -> Result<Self, WriteError> {
         let ClusterContext { local, view, .. } = context;
         let files = members.files.clone();
         let saved = blocking(move || files.list(POSITION_FILE)).await;
@@ -111,7 +111,7 @@ impl JournalWriter {
         // The numbering continues after a loss, because members remember their positions in this journal.
         let number = end.last.as_deref().max(last_saved).map_or(0, entry_number);
         bucket.own_entry.lock().clone_from(&end.last);
-        Ok(JournalWriter {
+        Ok(Self {
             local: Arc::clone(local),
             view: view.clone(),
             members: Arc::clone(members),

@@ -31,7 +31,7 @@ pub(super) enum LogUpdateRoute {
 }
 
 impl LogUpdateRoute {
-    pub(super) fn current(context: &ClusterContext) -> LogUpdateRoute {
+    pub(super) fn current(context: &ClusterContext) -> Self {
         let keepers = context.view.other_keepers_with_bucket();
         let present = keepers
             .iter()
@@ -41,15 +41,15 @@ impl LogUpdateRoute {
         let has_indirect_route =
             context.network.is_dialing_on_demand() && !context.network.peers().is_empty();
         if present == keepers.len() {
-            LogUpdateRoute::Members
+            Self::Members
         } else if context.is_keeper() {
-            LogUpdateRoute::Bucket
+            Self::Bucket
         } else if has_indirect_route {
-            LogUpdateRoute::Members
+            Self::Members
         } else if present > 0 {
-            LogUpdateRoute::Both
+            Self::Both
         } else {
-            LogUpdateRoute::Bucket
+            Self::Bucket
         }
     }
 }
@@ -70,14 +70,14 @@ pub(super) struct JournalLogReader {
 }
 
 impl JournalLogReader {
-    pub(super) fn open(writer: &Arc<BucketUploader>) -> JournalLogReader {
+    pub(super) fn open(writer: &Arc<BucketUploader>) -> Self {
         let saved: BTreeMap<NodeId, String> = writer
             .files
             .list(POSITIONS_FILE)
             .lines()
             .filter_map(|key| Some((parse_entry_key(key)?.0, key.to_owned())))
             .collect();
-        JournalLogReader {
+        Self {
             writer: Arc::clone(writer),
             opened_at: Instant::now(),
             positions: saved.clone(),

@@ -32,8 +32,8 @@ pub(super) struct RecordSample {
 }
 
 impl LostPathDetector {
-    pub(super) fn new(writer: &Arc<BucketUploader>) -> LostPathDetector {
-        LostPathDetector {
+    pub(super) fn new(writer: &Arc<BucketUploader>) -> Self {
+        Self {
             writer: Arc::clone(writer),
             sampled: BTreeMap::new(),
             vanished: 0,

@@ -28,8 +28,8 @@ pub(super) struct NarDownloader {
 }
 
 impl NarDownloader {
-    pub(super) fn new(source: Arc<PathFetcher>, backlog: Arc<UploadBacklog>) -> NarDownloader {
-        NarDownloader {
+    pub(super) fn new(source: Arc<PathFetcher>, backlog: Arc<UploadBacklog>) -> Self {
+        Self {
             source,
             backlog,
             tasks: JoinSet::new(),

@@ -40,8 +40,8 @@ impl PackUploader {
         store: Store,
         bucket: Arc<SharedBucket>,
         excluded: Arc<BTreeSet<PackId>>,
-    ) -> PackUploader {
-        PackUploader {
+    ) -> Self {
+        Self {
             store,
             bucket,
             excluded,

@@ -18,7 +18,7 @@ pub(super) struct ReuploadList {
 }
 
 impl ReuploadList {
-    pub(super) fn open(files: ClusterFiles) -> ReuploadList {
+    pub(super) fn open(files: ClusterFiles) -> Self {
         let paths = files
             .list(LIST_FILE)
             .lines()
@@ -27,7 +27,7 @@ impl ReuploadList {
                 Some((cache.parse().ok()?, hash.parse().ok()?))
             })
             .collect();
-        ReuploadList {
+        Self {
             files,
             paths: Mutex::new(paths),
         }

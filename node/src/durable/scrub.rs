@@ -41,7 +41,7 @@ pub(super) struct BucketScrubber {
 }
 
 impl BucketScrubber {
-    pub(super) fn new(collector: &Arc<BucketCollector>) -> BucketScrubber {
+    pub(super) fn new(collector: &Arc<BucketCollector>) -> Self {
         let writer = &collector.writer;
         let period = writer
             .context
@@ -50,7 +50,7 @@ impl BucketScrubber {
             .s3
             .as_ref()
             .map(|s3| s3.scrub_period);
-        BucketScrubber {
+        Self {
             schedule: ScrubSchedule::resume(period.unwrap_or_default(), &writer.files),
             collector: Arc::clone(collector),
             vanished: 0,
@@ -119,10 +119,10 @@ struct ScrubSchedule {
 }
 
 impl ScrubSchedule {
-    fn resume(period: Duration, files: &ClusterFiles) -> ScrubSchedule {
+    fn resume(period: Duration, files: &ClusterFiles) -> Self {
         let saved = files.list(SCHEDULE_FILE).trim().parse().ok();
         let done = saved.map_or_else(since_1970, Duration::from_secs);
-        ScrubSchedule { period, done }
+        Self { period, done }
     }
 
     /// Records that all due packs have been verified.

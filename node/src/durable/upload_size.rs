@@ -13,11 +13,11 @@ pub(crate) struct UploadLimits {
 
 impl UploadLimits {
     /// An unknown speed is treated as slow.
-    pub(crate) fn for_speed(bytes_per_second: Option<u64>) -> UploadLimits {
+    pub(crate) fn for_speed(bytes_per_second: Option<u64>) -> Self {
         let len = bytes_per_second.unwrap_or(0).saturating_mul(UPLOAD_SECONDS);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         let pack_len = len.clamp(PACK_LEN_MIN, PACK_LEN_TARGET);
-        UploadLimits {
+        Self {
             pack_len,
             uploads_max: if pack_len < PACK_LEN_TARGET { 1 } else { 3 },
         }

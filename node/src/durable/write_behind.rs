@@ -86,8 +86,8 @@ pub(super) struct WriteBehindWorker {
 }
 
 impl WriteBehindWorker {
-    pub(super) fn new(writer: &Arc<BucketUploader>) -> WriteBehindWorker {
-        WriteBehindWorker {
+    pub(super) fn new(writer: &Arc<BucketUploader>) -> Self {
+        Self {
             missing: NarDownloader::new(Arc::clone(&writer.paths), Arc::clone(&writer.backlog)),
             writer: Arc::clone(writer),
             scan_at: Instant::now(),
@@ -165,9 +165,9 @@ impl BucketUploader {
         bucket: Arc<SharedBucket>,
         paths: Arc<PathFetcher>,
         configs: Arc<CacheConfigWriter>,
-    ) -> BucketUploader {
+    ) -> Self {
         let reuploads = ReuploadList::open(ClusterFiles::new(&paths.context.local.data));
-        BucketUploader {
+        Self {
             bucket,
             log: Arc::clone(&configs.writer),
             files: ClusterFiles::new(&paths.context.local.data),

@@ -18,8 +18,8 @@ pub(crate) struct AnnouncedNar {
 }
 
 impl AnnouncedNar {
-    pub(crate) fn of(record: &PathRecord) -> AnnouncedNar {
-        AnnouncedNar {
+    pub(crate) fn of(record: &PathRecord) -> Self {
+        Self {
             cache: record.cache,
             nar: record.info.nar_hash,
             manifest: record.manifest,

@@ -128,8 +128,8 @@ pub(crate) struct ReceivedFrame {
 
 impl ReceivedFrame {
     /// Wraps a frame that was read from the bucket, which needs no credit.
-    pub(crate) fn from_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> ReceivedFrame {
-        ReceivedFrame {
+    pub(crate) fn from_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> Self {
+        Self {
             bytes,
             is_delta: false,
             consumed: Arc::default(),
@@ -172,9 +172,9 @@ enum ReplySource {
 
 impl PendingCall {
     /// Wraps a request to which a local task replies, as it does for the bucket.
-    pub(crate) fn from_task(id: CallId, task: AbortHandle) -> PendingCall {
+    pub(crate) fn from_task(id: CallId, task: AbortHandle) -> Self {
         let source = ReplySource::Task(task);
-        PendingCall { id, source }
+        Self { id, source }
     }
 }
 
@@ -232,7 +232,7 @@ impl RequestLink {
     pub(crate) fn new(
         node: NodeId,
         context: Arc<LinkContext>,
-    ) -> (Arc<RequestLink>, mpsc::Receiver<EncodedFrame>) {
+    ) -> (Arc<Self>, mpsc::Receiver<EncodedFrame>) {
         let (outbox, queue) = mpsc::channel(OUTBOX_MAX);
         let routes = ReplyRoutes {
             open: BTreeMap::new(),
@@ -241,7 +241,7 @@ impl RequestLink {
             is_closed: false,
             used_at: Instant::now(),
         };
-        let link = RequestLink {
+        let link = Self {
             node,
             context,
             outbox,
@@ -255,7 +255,7 @@ impl RequestLink {
 
     /// Sends a request without blocking. Returns `None` if the link is closed, or closes because its queue is full.
     pub(crate) fn request(
-        self: &Arc<RequestLink>,
+        self: &Arc<Self>,
         request: DataRequest,
         listener: &ReplySender,
     ) -> Option<PendingCall> {
@@ -518,24 +518,24 @@ fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, Rep
 
 impl DataRequest {
     fn accepts(&self, reply: &ReplyBody) -> bool {
-        let has_base = matches!(self, DataRequest::Chunks { base: Some(_), .. });
+        let has_base = matches!(self, Self::Chunks { base: Some(_), .. });
         match *reply {
             ReplyBody::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
             ReplyBody::Chunk { chunk, .. } | ReplyBody::NotFound(Some(chunk)) => match self {
-                DataRequest::Chunks { ranges, .. } => ranges
+                Self::Chunks { ranges, .. } => ranges
                     .iter()
                     .any(|range| chunk >= range.first && chunk - range.first < range.count),
-                DataRequest::SmallNar(_) => true,
-                DataRequest::Have(_) | DataRequest::Manifest(_) => false,
+                Self::SmallNar(_) => true,
+                Self::Have(_) | Self::Manifest(_) => false,
             },
             ReplyBody::Have(_)
             | ReplyBody::Gained(_)
             | ReplyBody::Intent(_)
             | ReplyBody::Downloaders(_) => {
-                matches!(self, DataRequest::Have(_))
+                matches!(self, Self::Have(_))
             }
             ReplyBody::Manifest { .. } => {
-                matches!(self, DataRequest::Manifest(_) | DataRequest::SmallNar(_))
+                matches!(self, Self::Manifest(_) | Self::SmallNar(_))
             }
             ReplyBody::Busy(_) | ReplyBody::NotFound(None) | ReplyBody::Error | ReplyBody::Gone => {
                 true
@@ -545,22 +545,22 @@ impl DataRequest {
 
     fn replies_max(&self) -> u32 {
         match self {
-            DataRequest::Have(_) => HAVES_MAX,
-            DataRequest::Manifest(_) => MANIFEST_PARTS_MAX,
-            DataRequest::SmallNar(_) => SMALL_NAR_REPLIES_MAX,
-            DataRequest::Chunks { ranges, .. } => ranges.iter().map(|range| range.count).sum(),
+            Self::Have(_) => HAVES_MAX,
+            Self::Manifest(_) => MANIFEST_PARTS_MAX,
+            Self::SmallNar(_) => SMALL_NAR_REPLIES_MAX,
+            Self::Chunks { ranges, .. } => ranges.iter().map(|range| range.count).sum(),
         }
     }
 
     fn into_frame(self, req: RequestNumber) -> Frame {
         match self {
-            DataRequest::Have(object) => Frame::HaveQuery { req, object },
-            DataRequest::Manifest(object) => Frame::ManifestQuery { req, object },
-            DataRequest::SmallNar(object) => Frame::GetMany {
+            Self::Have(object) => Frame::HaveQuery { req, object },
+            Self::Manifest(object) => Frame::ManifestQuery { req, object },
+            Self::SmallNar(object) => Frame::GetMany {
                 req,
                 objects: vec![object],
             },
-            DataRequest::Chunks {
+            Self::Chunks {
                 object,
                 ranges,
                 priority,

@@ -15,9 +15,9 @@ pub(super) struct RateLimit {
 
 impl RateLimit {
     /// Limits sending to `rate` bytes per second. `None` is unlimited.
-    pub(super) fn new(rate: Option<NonZeroU64>) -> RateLimit {
+    pub(super) fn new(rate: Option<NonZeroU64>) -> Self {
         let free_at = Mutex::new(Instant::now());
-        RateLimit { rate, free_at }
+        Self { rate, free_at }
     }
 
     /// Returns the limit in bytes per second.

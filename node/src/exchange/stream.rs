@@ -30,8 +30,8 @@ pub(crate) struct FrameReader {
 }
 
 impl FrameReader {
-    pub(crate) fn new(receiver: BulkReceiver, cluster: ClusterId) -> FrameReader {
-        FrameReader {
+    pub(crate) fn new(receiver: BulkReceiver, cluster: ClusterId) -> Self {
+        Self {
             receiver,
             decoder: WireDecoder::new(),
             cluster,

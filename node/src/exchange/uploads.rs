@@ -17,8 +17,8 @@ pub(crate) struct UploadLimitReached;
 
 impl UploadLimiter {
     /// `rate` is in bytes per second, or `None` for no limit.
-    pub(crate) fn new(rate: Option<NonZeroU64>) -> UploadLimiter {
-        UploadLimiter(RateLimit::new(rate))
+    pub(crate) fn new(rate: Option<NonZeroU64>) -> Self {
+        Self(RateLimit::new(rate))
     }
 
     /// Prepares a reply, and waits until its `nar_bytes` may be sent. A reply that would wait long is refused and uses

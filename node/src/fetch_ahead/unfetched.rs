@@ -17,8 +17,8 @@ pub(super) type ClientKey = (u32, Option<IpAddr>);
 pub(super) struct UnfetchedPaths(ExpiringMap<(ClientKey, NarHash), Arc<Mutex<Vec<StorePathHash>>>>);
 
 impl UnfetchedPaths {
-    pub(super) fn new() -> UnfetchedPaths {
-        UnfetchedPaths(expiring_map(REMEMBERED_FOR, PATHS_MAX))
+    pub(super) fn new() -> Self {
+        Self(expiring_map(REMEMBERED_FOR, PATHS_MAX))
     }
 
     /// Records that a run of Nix has ended without fetching these paths.

@@ -55,8 +55,8 @@ pub(crate) fn routes() -> Router<Arc<HttpServer>> {
 struct AtticFailure(Failure);
 
 impl<E: Into<Failure>> From<E> for AtticFailure {
-    fn from(error: E) -> AtticFailure {
-        AtticFailure(error.into())
+    fn from(error: E) -> Self {
+        Self(error.into())
     }
 }
 
@@ -355,14 +355,14 @@ struct AtticCacheConfig {
 }
 
 impl AtticCacheConfig {
-    fn new(view: CacheView, base: &str) -> AtticCacheConfig {
+    fn new(view: CacheView, base: &str) -> Self {
         let mut names = Vec::new();
         if !view.cache_everything {
             let known = view.skip_signed_by.iter().flat_map(|key| key.parse());
             names.extend(known.map(|key: PublicKey| key.name().to_owned()));
             names.extend(view.upstream_key_names);
         }
-        AtticCacheConfig {
+        Self {
             substituter_endpoint: format!("{base}{}", view.name),
             api_endpoint: base.to_owned(),
             public_key: view.public_key,

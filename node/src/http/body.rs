@@ -34,19 +34,19 @@ enum BodyContent {
 }
 
 impl Body {
-    fn new(content: BodyContent) -> Body {
-        Body {
+    fn new(content: BodyContent) -> Self {
+        Self {
             content,
             _request_guard: None,
         }
     }
 
-    pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
-        Body::new(BodyContent::Bytes(Some(bytes.into())))
+    pub(crate) fn full(bytes: impl Into<Bytes>) -> Self {
+        Self::new(BodyContent::Bytes(Some(bytes.into())))
     }
 
-    pub(crate) fn empty() -> Body {
-        Body::new(BodyContent::Bytes(None))
+    pub(crate) fn empty() -> Self {
+        Self::new(BodyContent::Bytes(None))
     }
 
     /// Yields exactly `len` bytes, or an error that makes the server break the connection.
@@ -55,7 +55,7 @@ impl Body {
         reader: NarBody,
         len: u64,
         fetch: Option<TrackedFetch>,
-    ) -> Body {
+    ) -> Self {
         let start = (Arc::clone(server), reader, len, fetch);
         let blocks =
             stream::try_unfold(start, |(server, mut reader, left, mut fetch)| async move {
@@ -72,14 +72,14 @@ impl Body {
                 }
                 Ok(Some((block, (server, reader, left, fetch))))
             });
-        Body::new(BodyContent::Nar(Box::pin(blocks), len))
+        Self::new(BodyContent::Nar(Box::pin(blocks), len))
     }
 
-    pub(crate) fn from_axum(body: axum::body::Body) -> Body {
-        Body::new(BodyContent::Axum(body))
+    pub(crate) fn from_axum(body: axum::body::Body) -> Self {
+        Self::new(BodyContent::Axum(body))
     }
 
-    pub(super) fn with_guard(mut self, guard: RequestGuard) -> Body {
+    pub(super) fn with_guard(mut self, guard: RequestGuard) -> Self {
         self._request_guard = Some(guard);
         self
     }
@@ -135,11 +135,11 @@ impl NarBody {
     /// Returns the next block and its origin. `remaining` is the number of bytes that are still to be sent.
     async fn next(&mut self, left: u64) -> Result<Option<(Origin, Bytes)>, NarBodyError> {
         match self {
-            NarBody::Store(reader) => Ok(reader
+            Self::Store(reader) => Ok(reader
                 .next_block(left)
                 .await?
                 .map(|block| (Origin::Local, block))),
-            NarBody::Download(reader) => Ok(reader.next().await.inspect_err(|error| {
+            Self::Download(reader) => Ok(reader.next().await.inspect_err(|error| {
                 tracing::warn!(cause = chain(error), "NAR broke off");
             })?),
         }

@@ -39,8 +39,8 @@ impl ClientAddress for tokio::net::unix::SocketAddr {
 }
 
 impl ConnectedClient {
-    pub(super) fn new(address: &impl ClientAddress) -> ConnectedClient {
-        ConnectedClient {
+    pub(super) fn new(address: &impl ClientAddress) -> Self {
+        Self {
             ip: address.ip(),
             sessions: Mutex::default(),
         }

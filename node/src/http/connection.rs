@@ -54,9 +54,9 @@ pub(crate) enum ConnectionState {
 
 impl ConnectionActivity {
     /// A new connection on a server started at `start`.
-    pub(crate) fn new(start: Instant) -> ConnectionActivity {
+    pub(crate) fn new(start: Instant) -> Self {
         let now = timestamp(start, Instant::now());
-        ConnectionActivity {
+        Self {
             start,
             requests: AtomicU32::new(0),
             head_since: AtomicU64::new(now),
@@ -67,7 +67,7 @@ impl ConnectionActivity {
     }
 
     /// Marks a request as in flight until the guard is dropped.
-    pub(crate) fn begin_request(self: &Arc<ConnectionActivity>) -> RequestGuard {
+    pub(crate) fn begin_request(self: &Arc<Self>) -> RequestGuard {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.head_since.store(0, Ordering::Relaxed);
         self.is_refused.store(false, Ordering::Relaxed);

@@ -18,8 +18,8 @@ pub(crate) struct LingeringClose {
 }
 
 impl LingeringClose {
-    pub(crate) fn new() -> LingeringClose {
-        LingeringClose {
+    pub(crate) fn new() -> Self {
+        Self {
             deadline: Instant::now() + TIME_MAX,
             pause: Box::pin(sleep(PAUSE_MAX)),
         }

@@ -96,7 +96,7 @@ impl FromRequestParts<Arc<HttpServer>> for SessionRequest {
             .to_owned();
         let session = server.services.sessions.find(&id, Instant::now())?;
         check_push_right(server, &caller, &session.cache)?;
-        Ok(SessionRequest {
+        Ok(Self {
             caller,
             id,
             session,

@@ -17,8 +17,8 @@ use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 pub(crate) struct RecentRefusals(Mutex<ExpiringMap<String, (ErrorKind, String)>>);
 
 impl RecentRefusals {
-    pub(crate) fn new() -> RecentRefusals {
-        RecentRefusals(Mutex::new(ExpiringMap::new(MapLimits {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new(ExpiringMap::new(MapLimits {
             ttl: REMEMBERED_FOR,
             len_max: REFUSALS_MAX,
             weight_max: REFUSALS_MAX,

@@ -69,7 +69,7 @@ struct ConnectionPool {
 }
 
 impl ConnectionPool {
-    fn new(endpoint: HttpEndpoint, max: usize) -> ConnectionPool {
+    fn new(endpoint: HttpEndpoint, max: usize) -> Self {
         let config = &endpoint.server.local.config.http;
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
@@ -79,7 +79,7 @@ impl ConnectionPool {
             .max_buf_size(BUFFER_LEN_MAX)
             // A client may close its write side after sending a request.
             .half_close(true);
-        ConnectionPool {
+        Self {
             timeouts: ConnectionTimeouts {
                 head: config.header_timeout,
                 idle: config.idle_timeout,

@@ -36,9 +36,9 @@ pub(crate) struct HttpServer {
 }
 
 impl HttpServer {
-    pub(crate) fn new(services: &Arc<Services>) -> Arc<HttpServer> {
+    pub(crate) fn new(services: &Arc<Services>) -> Arc<Self> {
         let config = &services.local.config;
-        Arc::new(HttpServer {
+        Arc::new(Self {
             local: Arc::clone(&services.local),
             services: Arc::clone(services),
             hosts: AllowedHosts(config.http.allowed_host_names()),

@@ -30,9 +30,9 @@ impl StoredNarReader {
         server: &Arc<HttpServer>,
         first: BlockReadResult,
         repair: Option<NarRepair>,
-    ) -> StoredNarReader {
+    ) -> Self {
         server.nar_bodies.fetch_add(1, Ordering::Relaxed);
-        StoredNarReader {
+        Self {
             server: Arc::clone(server),
             next: Box::pin(future::ready(first)),
             permit: None,

@@ -70,32 +70,32 @@ impl<'a> RequestTarget<'a> {
 }
 
 impl CacheObject {
-    fn parse(rest: &str) -> Option<CacheObject> {
+    fn parse(rest: &str) -> Option<Self> {
         if let Some(name) = rest.strip_prefix("log/") {
             return parse_log_name(name);
         }
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
         if path == "nix-cache-info" {
-            return Some(CacheObject::CacheInfo);
+            return Some(Self::CacheInfo);
         }
         // A pin's name may end like that of another object.
         if let Some(name) = path.strip_prefix("pins/") {
             let name = percent_decode(name)?;
-            return is_pin_name(&name).then_some(CacheObject::Pin(name));
+            return is_pin_name(&name).then_some(Self::Pin(name));
         }
         if let Some(hash) = path.strip_suffix(".narinfo") {
-            return hash.parse().ok().map(CacheObject::NarInfo);
+            return hash.parse().ok().map(Self::NarInfo);
         }
         if let Some(hash) = path.strip_suffix(".ls") {
-            return hash.parse().ok().map(CacheObject::Listing);
+            return hash.parse().ok().map(Self::Listing);
         }
         let (folder, name) = path.split_once('/')?;
         match folder {
             "nar" if name.len() == ATTIC_NAR_NAME_LEN => {
                 let hash = name.strip_suffix(".nar")?.parse();
-                hash.ok().map(CacheObject::AtticNar)
+                hash.ok().map(Self::AtticNar)
             }
-            "nar" => NarFile::parse(name).map(|file| CacheObject::Nar {
+            "nar" => NarFile::parse(name).map(|file| Self::Nar {
                 file,
                 path: path_in_query(query),
             }),

@@ -27,8 +27,8 @@ pub(crate) struct JobsCluster {
 }
 
 impl JobContext {
-    pub(crate) fn new(local: Arc<Local>) -> JobContext {
-        JobContext {
+    pub(crate) fn new(local: Arc<Local>) -> Self {
+        Self {
             local,
             cluster: ClusterSlot::default(),
             history: Arc::default(),

@@ -25,8 +25,8 @@ pub(crate) struct UnattachedUploads {
 
 impl UnattachedUploads {
     /// Starts with a search due, because the node may have stopped before its last one.
-    pub(crate) fn new() -> UnattachedUploads {
-        UnattachedUploads {
+    pub(crate) fn new() -> Self {
+        Self {
             is_due: AtomicBool::new(true),
             added: Notify::new(),
             last_link_at: Mutex::default(),

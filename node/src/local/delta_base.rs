@@ -35,7 +35,7 @@ pub(crate) enum BaseError {
 }
 
 impl DeltaBase {
-    pub(crate) fn in_store(store: &Store, info: &PathInfo) -> Result<DeltaBase, BaseError> {
+    pub(crate) fn in_store(store: &Store, info: &PathInfo) -> Result<Self, BaseError> {
         if info.nar_size > STORED_LEN_MAX {
             return Err(BaseError::Unusable);
         }
@@ -44,28 +44,26 @@ impl DeltaBase {
             .ok()
             .flatten()
             .ok_or(BaseError::Unusable)?;
-        Ok(DeltaBase::new(info, BaseStorage::Store(reader)))
+        Ok(Self::new(info, BaseStorage::Store(reader)))
     }
 
     pub(crate) fn in_nix_store(
         nix_store: &LocalNixStore,
         info: &PathInfo,
-    ) -> Result<DeltaBase, BaseError> {
+    ) -> Result<Self, BaseError> {
         if info.nar_size > SEARCHED_LEN_MAX {
             return Err(BaseError::Unusable);
         }
         // Checking the size is enough, because a delta against a damaged base fails its checksum.
         match nix_store.check(info, CheckLevel::Size) {
-            CheckOutcome::Passed(checked) => {
-                Ok(DeltaBase::new(info, BaseStorage::NixStore(checked)))
-            }
+            CheckOutcome::Passed(checked) => Ok(Self::new(info, BaseStorage::NixStore(checked))),
             CheckOutcome::Busy => Err(BaseError::Busy),
             CheckOutcome::Unusable => Err(BaseError::Unusable),
         }
     }
 
-    fn new(info: &PathInfo, storage: BaseStorage) -> DeltaBase {
-        DeltaBase {
+    fn new(info: &PathInfo, storage: BaseStorage) -> Self {
+        Self {
             name: DeltaBaseId {
                 path: *info.path.hash(),
                 nar: info.nar_hash,

@@ -23,8 +23,8 @@ pub(crate) struct RemovalLists {
 }
 
 impl RemovalLists {
-    pub(super) fn new(dir: PathBuf) -> RemovalLists {
-        RemovalLists {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self {
             dir,
             writing: Mutex::default(),
         }

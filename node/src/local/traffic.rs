@@ -60,7 +60,7 @@ pub(crate) struct TrafficFile {
 
 impl TrafficFile {
     /// Reads the file. If it is missing or damaged, counting starts now.
-    pub(super) fn open(file: PathBuf) -> TrafficFile {
+    pub(super) fn open(file: PathBuf) -> Self {
         let saved = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
@@ -72,7 +72,7 @@ impl TrafficFile {
             ..TrafficHistory::default()
         });
         history.days_since.get_or_insert_with(unix_now);
-        TrafficFile {
+        Self {
             file,
             before_start: history.total,
             saved: Mutex::new(history.clone()),

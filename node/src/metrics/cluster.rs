@@ -11,8 +11,8 @@ use crate::metrics::table::{ScrapedGauge, register};
 pub(crate) struct ClusterMetrics([(ScrapedGauge, Counter); CLUSTER_METRICS.len()]);
 
 impl ClusterMetrics {
-    pub(super) fn new(registry: &mut Registry) -> ClusterMetrics {
-        ClusterMetrics(CLUSTER_METRICS.map(|(kind, name, help)| {
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        Self(CLUSTER_METRICS.map(|(kind, name, help)| {
             let name = format!("mesh_{name}");
             // Earlier versions exported only gauges, so counters keep theirs for compatibility.
             let gauge = register(registry, &name, help);

@@ -20,8 +20,8 @@ pub(crate) struct LostSettings {
 
 impl LostSettings {
     /// Compares `record` with `conf`. Finds nothing without a record, or if this user may not read `conf`. Blocks.
-    pub(crate) fn find(record: &Path, conf: &Path, queue: &Path) -> LostSettings {
-        let mut lost = LostSettings::default();
+    pub(crate) fn find(record: &Path, conf: &Path, queue: &Path) -> Self {
+        let mut lost = Self::default();
         let mut recorded = Vec::new();
         read_assignments(record, 0, &mut recorded);
         if recorded.is_empty()

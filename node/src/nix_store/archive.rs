@@ -40,10 +40,10 @@ enum NarSegment {
 
 impl NarFileMap {
     /// Lists the files below `root`, and reads none. `nar_size` is as for [`dump_framing`].
-    pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<NarFileMap, DumpError> {
-        let file_map = RefCell::new(NarFileMap {
+    pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<Self, DumpError> {
+        let file_map = RefCell::new(Self {
             root: root.to_owned(),
-            ..NarFileMap::default()
+            ..Self::default()
         });
         dump_framing(
             root,

@@ -80,7 +80,7 @@ impl NixStoreReader for PathCatalog {
     }
 
     fn location(&self, path: &StorePath) -> PathBuf {
-        PathCatalog::location(self, path)
+        Self::location(self, path)
     }
 
     fn referrers(&self, paths: &BTreeSet<StorePath>) -> io::Result<BTreeSet<StorePath>> {
@@ -103,8 +103,8 @@ impl NixStoreReader for PathCatalog {
 }
 
 impl PathCatalog {
-    pub(super) fn new(root: &Path) -> PathCatalog {
-        PathCatalog {
+    pub(super) fn new(root: &Path) -> Self {
+        Self {
             root: root.to_owned(),
             database: Mutex::default(),
             session: Mutex::new(DaemonSession::new(root.join(SOCKET))),

@@ -54,7 +54,7 @@ impl VerifiedPath {
         location: &Path,
         info: &PathInfo,
         check: CheckLevel,
-    ) -> Result<Option<VerifiedPath>, DumpError> {
+    ) -> Result<Option<Self>, DumpError> {
         let mut file_map = NarFileMap::list(location, Some(info.nar_size))?;
         if file_map.len != info.nar_size {
             return Ok(None);
@@ -65,7 +65,7 @@ impl VerifiedPath {
         {
             return Ok(None);
         }
-        Ok(Some(VerifiedPath {
+        Ok(Some(Self {
             info: info.clone(),
             file_map,
             chunks: OnceLock::new(),
@@ -93,7 +93,7 @@ impl VerifiedPath {
     }
 
     /// The region of `base`, an older version, that has the files of piece `number`. `None` if it has none of them.
-    pub(crate) fn region_in(&self, base: &VerifiedPath, number: u64) -> Option<BaseRegion> {
+    pub(crate) fn region_in(&self, base: &Self, number: u64) -> Option<BaseRegion> {
         let piece = piece_range(number, self.file_map.len);
         let len = piece.end - piece.start;
         let start = self.files().start_in(base.files(), piece)?;
@@ -181,7 +181,7 @@ impl PathCheckerState {
 }
 
 impl PathChecker {
-    pub(super) fn open(file: PathBuf) -> PathChecker {
+    pub(super) fn open(file: PathBuf) -> Self {
         let damaged = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
@@ -190,7 +190,7 @@ impl PathChecker {
             passed: ExpiringMap::new(PASSED_LIMITS),
             damaged: damaged.unwrap_or_default(),
         };
-        PathChecker {
+        Self {
             file,
             state: Mutex::new(state),
             check_ended: Condvar::new(),

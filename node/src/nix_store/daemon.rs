@@ -17,11 +17,11 @@ use crate::nix_store::entry::{CatalogEntry, CatalogRecord};
 pub(super) struct NixDaemon<S = UnixStream>(NixWireReader<BufReader<S>>);
 
 impl NixDaemon {
-    pub(super) fn connect(socket: &Path) -> io::Result<NixDaemon> {
+    pub(super) fn connect(socket: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
-        NixDaemon::handshake(stream)
+        Self::handshake(stream)
     }
 
     /// Returns when the daemon's worker has exited, so that a process that waits for the worker's

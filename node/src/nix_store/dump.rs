@@ -47,9 +47,9 @@ pub enum DumpError {
 }
 
 impl DumpError {
-    pub(super) fn read_error(path: &Path, source: io::Error) -> DumpError {
+    pub(super) fn read_error(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();
-        DumpError::Read { path, source }
+        Self::Read { path, source }
     }
 }
 
@@ -269,19 +269,19 @@ impl<S: FnMut(&[u8])> TreeWalk<'_, '_, S> {
 
 impl CaseHack {
     /// Decides by listing the entire tree. The suffix is longer than a name's padding, so it changes the NAR's size.
-    fn detect(root: &Path, nar_size: u64) -> Result<CaseHack, DumpError> {
+    fn detect(root: &Path, nar_size: u64) -> Result<Self, DumpError> {
         if dump_framing(root, None, &mut |_| {}, &mut |_, _| {})? == nar_size {
-            Ok(CaseHack::Off)
+            Ok(Self::Off)
         } else {
-            Ok(CaseHack::On)
+            Ok(Self::On)
         }
     }
 
     /// The name that a file has in the NAR.
     fn name_in_nar(self, name: &OsStr) -> &[u8] {
         match self {
-            CaseHack::On => before_suffix(name).unwrap_or(name.as_bytes()),
-            CaseHack::Off | CaseHack::Unknown { .. } => name.as_bytes(),
+            Self::On => before_suffix(name).unwrap_or(name.as_bytes()),
+            Self::Off | Self::Unknown { .. } => name.as_bytes(),
         }
     }
 }

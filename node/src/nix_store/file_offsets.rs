@@ -23,8 +23,8 @@ struct FileKey {
 
 impl FileOffsets {
     /// Takes the path of each file below the root, and the range of its contents in the NAR.
-    pub(super) fn new<'a>(files: impl Iterator<Item = (&'a [u8], Range<u64>)>) -> FileOffsets {
-        let mut offsets = FileOffsets {
+    pub(super) fn new<'a>(files: impl Iterator<Item = (&'a [u8], Range<u64>)>) -> Self {
+        let mut offsets = Self {
             files: Vec::new(),
             by_key: HashMap::new(),
         };
@@ -50,7 +50,7 @@ impl FileOffsets {
     /// Where `piece` would begin in `base`. `None` if the base has none of its files.
     ///
     /// Of the files that both have, the one with the most bytes in the piece decides.
-    pub(super) fn start_in(&self, base: &FileOffsets, piece: Range<u64>) -> Option<u64> {
+    pub(super) fn start_in(&self, base: &Self, piece: Range<u64>) -> Option<u64> {
         let overlap = |file: &Range<u64>| file.start.max(piece.start)..file.end.min(piece.end);
         let first = self
             .files

@@ -27,7 +27,7 @@ pub(crate) struct PathFilterSet {
 
 impl PathFilterSet {
     /// Builds a new filter. `keys` must be sorted and without duplicates.
-    pub(super) fn new(keys: &[u64]) -> Option<PathFilterSet> {
+    pub(super) fn new(keys: &[u64]) -> Option<Self> {
         let built = BinaryFuse8::try_from(keys).ok()?;
         let mut filter = [&[0; HEAD_LEN], built.dma_fingerprints()].concat();
         built.dma_copy_descriptor_to(&mut filter);
@@ -38,11 +38,11 @@ impl PathFilterSet {
             removed: Vec::new(),
         };
         let filter = filter.into();
-        Some(PathFilterSet { summary, filter })
+        Some(Self { summary, filter })
     }
 
     /// Represents `keys` as changes to this filter, which was built from `base`. `None` if there are too many changes.
-    pub(super) fn with_changes(&self, base: &[u64], keys: &[u64]) -> Option<PathFilterSet> {
+    pub(super) fn with_changes(&self, base: &[u64], keys: &[u64]) -> Option<Self> {
         let only_in = |one: &[u64], other: &[u64]| {
             let only: Vec<u64> = one
                 .iter()
@@ -57,11 +57,11 @@ impl PathFilterSet {
             ..self.summary
         };
         let filter = self.filter.clone();
-        Some(PathFilterSet { summary, filter })
+        Some(Self { summary, filter })
     }
 
     /// Validates a set from a peer. The library trusts the lengths in a filter, and would panic on wrong ones.
-    pub(crate) fn from_peer(summary: FilterSummary, filter: Bytes) -> Option<PathFilterSet> {
+    pub(crate) fn from_peer(summary: FilterSummary, filter: Bytes) -> Option<Self> {
         let word = |at: usize| filter.get(at..)?.first_chunk().copied();
         let number = |at| word(at).map(u32::from_le_bytes).map(u64::from);
         let segment = number(8)?;
@@ -72,7 +72,7 @@ impl PathFilterSet {
             && starts > 0
             && starts.is_multiple_of(segment)
             && starts + 2 * segment == (filter.len() - HEAD_LEN) as u64;
-        fits.then_some(PathFilterSet { summary, filter })
+        fits.then_some(Self { summary, filter })
     }
 
     pub(crate) fn summary(&self) -> &FilterSummary {

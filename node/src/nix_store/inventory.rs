@@ -33,7 +33,7 @@ impl OfferInventory {
         catalog: &PathCatalog,
         rules: &OfferRules,
         privacy: &PrivacySnapshot,
-    ) -> io::Result<OfferInventory> {
+    ) -> io::Result<Self> {
         let mut keys = BTreeMap::<OfferScope, Vec<u64>>::new();
         let mut paths = Vec::new();
         let mut local_builds = BTreeSet::new();
@@ -74,7 +74,7 @@ impl OfferInventory {
             Some((scope, set))
         });
         let sets = sets.collect();
-        Ok(OfferInventory {
+        Ok(Self {
             sets,
             paths,
             local_builds,

@@ -23,7 +23,7 @@ pub(crate) enum OfferScope {
 
 impl OfferScope {
     pub(crate) fn covers(self, cache: Option<CacheId>) -> bool {
-        self == OfferScope::AllMembers || cache.map(OfferScope::ReadersOf) == Some(self)
+        self == Self::AllMembers || cache.map(Self::ReadersOf) == Some(self)
     }
 }
 
@@ -46,8 +46,8 @@ impl OfferRules {
         shares_builds: bool,
         caches: impl IntoIterator<Item = &'a Arc<Cache>>,
         now: u64,
-    ) -> OfferRules {
-        let mut rules = OfferRules {
+    ) -> Self {
+        let mut rules = Self {
             config: config.clone(),
             cache_keys: Vec::new(),
             required_keys: Vec::new(),

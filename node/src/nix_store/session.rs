@@ -24,8 +24,8 @@ pub(super) struct DaemonSession {
 }
 
 impl DaemonSession {
-    pub(super) fn new(socket: PathBuf) -> DaemonSession {
-        DaemonSession {
+    pub(super) fn new(socket: PathBuf) -> Self {
+        Self {
             socket,
             connection: None,
             roots: HashMap::new(),

@@ -41,9 +41,9 @@ pub(super) struct PolicyStateVersion {
 }
 
 impl PolicyStateVersion {
-    pub(super) fn new(privacy: &PrivacySnapshot, cache: CacheId) -> PolicyStateVersion {
+    pub(super) fn new(privacy: &PrivacySnapshot, cache: CacheId) -> Self {
         let cluster = privacy.cluster.as_ref();
-        PolicyStateVersion {
+        Self {
             cache,
             privacy: privacy.version.clone(),
             quarantine_times: cluster
@@ -53,8 +53,8 @@ impl PolicyStateVersion {
 }
 
 impl SharedBuildFilter {
-    pub(super) fn new(data: &DataDir) -> SharedBuildFilter {
-        SharedBuildFilter {
+    pub(super) fn new(data: &DataDir) -> Self {
+        Self {
             queue: data.queue(),
             clean_builds: Mutex::default(),
         }

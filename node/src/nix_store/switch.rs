@@ -37,11 +37,11 @@ struct SavedSharingChoice {
 
 impl SharingSwitch {
     /// Loads the saved choice. A damaged file counts as no choice, which shares nothing.
-    pub(super) fn open(file: PathBuf, config: &NixStoreConfig) -> SharingSwitch {
+    pub(super) fn open(file: PathBuf, config: &NixStoreConfig) -> Self {
         let saved = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
-        SharingSwitch {
+        Self {
             file,
             configured: config.share,
             always_shares_builds: config.share_local_builds,

@@ -119,7 +119,7 @@ pub(super) struct SocketPath(pub(super) PathBuf);
 impl ListenAddress for SocketPath {
     type Listener = UnixListener;
 
-    async fn bind(&self) -> io::Result<(UnixListener, SocketPath)> {
+    async fn bind(&self) -> io::Result<(UnixListener, Self)> {
         Ok((bind_unix(&self.0)?, self.clone()))
     }
 

@@ -36,8 +36,8 @@ impl BucketProvider {
         exchange: &ChunkExchange,
         finder: Arc<PathFinder>,
         provenance: Arc<NarProvenance>,
-    ) -> Arc<BucketProvider> {
-        Arc::new(BucketProvider {
+    ) -> Arc<Self> {
+        Arc::new(Self {
             chunks: Arc::new(BucketChunks::new(Arc::clone(&bucket), exchange.memory())),
             bucket,
             finder,

@@ -66,7 +66,7 @@ pub(crate) struct ChunkProvider {
 
 impl ChunkProvider {
     /// Starts the server, which ends with `tasks`.
-    pub(crate) fn start(tasks: &ClusterTasks, parts: ChunkProviderParts) -> ChunkProvider {
+    pub(crate) fn start(tasks: &ClusterTasks, parts: ChunkProviderParts) -> Self {
         let (inbox, incoming) = mpsc::channel(INBOX_MAX);
         let (report, stats) = watch::channel(ProviderStats::default());
         let server = ChunkServer {
@@ -85,7 +85,7 @@ impl ChunkProvider {
             offers: BTreeMap::new(),
         };
         tasks.spawn_once("chunk server", server.run(incoming));
-        ChunkProvider { stats }
+        Self { stats }
     }
 
     /// Returns the load statistics, which are at most a second old.

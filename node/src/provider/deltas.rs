@@ -29,8 +29,8 @@ pub(crate) struct DeltaEncoder {
 type BaseAccessKey = (NodeId, CacheId, DeltaBaseId);
 
 impl DeltaEncoder {
-    pub(crate) fn new(source: Arc<dyn DeltaBaseSource>) -> Arc<DeltaEncoder> {
-        Arc::new(DeltaEncoder {
+    pub(crate) fn new(source: Arc<dyn DeltaBaseSource>) -> Arc<Self> {
+        Arc::new(Self {
             source,
             open_bases: Mutex::new(ExpiringMap::new(OPEN_BASES)),
             queue: Arc::new(Semaphore::new(THREADS + WAITING_MAX)),

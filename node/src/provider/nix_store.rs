@@ -45,8 +45,8 @@ pub(crate) struct NixStoreWatcher {
 }
 
 impl NixStoreWatcher {
-    pub(crate) fn new(local: Arc<Local>) -> NixStoreWatcher {
-        NixStoreWatcher {
+    pub(crate) fn new(local: Arc<Local>) -> Self {
+        Self {
             local,
             idle_since: None,
         }
@@ -97,8 +97,8 @@ pub(crate) struct OfferAnnouncer {
 }
 
 impl OfferAnnouncer {
-    pub(crate) fn new(provider: &Arc<NixStoreProvider>) -> OfferAnnouncer {
-        OfferAnnouncer {
+    pub(crate) fn new(provider: &Arc<NixStoreProvider>) -> Self {
+        Self {
             changes: provider
                 .context
                 .events
@@ -159,8 +159,8 @@ impl NixStoreProvider {
         context: ClusterContext,
         exchange: ChunkExchange,
         deltas: Arc<DeltaEncoder>,
-    ) -> NixStoreProvider {
-        NixStoreProvider {
+    ) -> Self {
+        Self {
             narinfos: Arc::new(NarinfoResponder::new(context.clone())),
             local,
             context,

@@ -190,9 +190,9 @@ struct ReplyChunks {
 }
 
 impl ReplyChunks {
-    fn new(bytes_left: u64) -> ReplyChunks {
+    fn new(bytes_left: u64) -> Self {
         let chunks = Vec::new();
-        ReplyChunks { chunks, bytes_left }
+        Self { chunks, bytes_left }
     }
 
     /// Adds the chunk if it fits, and returns whether it did. The first chunk always fits.

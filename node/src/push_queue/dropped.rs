@@ -45,12 +45,8 @@ pub enum DropCause {
 impl DroppedCounts {
     /// Reads the counts of a queue. Deletes those that are too old, and the reserved builds that have
     /// reached a private cache.
-    pub fn read(
-        queue: &Path,
-        now: u64,
-        is_private: impl Fn(&StorePathHash) -> bool,
-    ) -> DroppedCounts {
-        let mut dropped = DroppedCounts::default();
+    pub fn read(queue: &Path, now: u64, is_private: impl Fn(&StorePathHash) -> bool) -> Self {
+        let mut dropped = Self::default();
         let reserved = fs::read_dir(queue.join(DIR).join(RESERVED));
         for file in reserved.into_iter().flatten().flatten() {
             let since = file

@@ -28,7 +28,7 @@ pub enum HoldBackCause {
 
 impl HoldBackStatus {
     /// The inverse of [`HoldBackCause::reason`].
-    pub(super) fn from_reason(reason: &str) -> Option<HoldBackStatus> {
+    pub(super) fn from_reason(reason: &str) -> Option<Self> {
         let causes = [
             HoldBackCause::Private,
             HoldBackCause::Unknown,
@@ -38,7 +38,7 @@ impl HoldBackStatus {
             .into_iter()
             .find(|cause| reason.contains(cause.phrase()))?;
         let is_own = reason.starts_with(&format!("it {}", cause.phrase()));
-        Some(HoldBackStatus { cause, is_own })
+        Some(Self { cause, is_own })
     }
 }
 
@@ -57,9 +57,9 @@ impl HoldBackCause {
     /// This text must not change: older versions recognise a path that is held back only by it.
     fn phrase(self) -> &'static str {
         match self {
-            HoldBackCause::Private => "comes from a private cache",
-            HoldBackCause::Unknown => "may come from a private cache",
-            HoldBackCause::Quarantined => "is quarantined",
+            Self::Private => "comes from a private cache",
+            Self::Unknown => "may come from a private cache",
+            Self::Quarantined => "is quarantined",
         }
     }
 }

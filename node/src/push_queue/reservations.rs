@@ -20,8 +20,8 @@ pub struct ExecReservations(pub PathBuf);
 
 impl ExecReservations {
     /// The reservations that the worker of a queue honours.
-    pub fn of_queue(queue: &Path) -> ExecReservations {
-        ExecReservations(queue.join("reservations"))
+    pub fn of_queue(queue: &Path) -> Self {
+        Self(queue.join("reservations"))
     }
 
     /// Creates the directory for a CI job, writable by all users.

@@ -28,38 +28,36 @@ impl PrefetchHandle {
         downloads: &Arc<Downloads>,
         nar: Arc<dyn RemoteNar>,
         sides: Option<RaceSources>,
-    ) -> Option<PrefetchHandle> {
+    ) -> Option<Self> {
         Some(match sides {
-            Some(sides) => {
-                PrefetchHandle::Race(DownloadRace::start(downloads, sides, Purpose::Ahead))
-            }
-            None => PrefetchHandle::Single(downloads.start_spooled(nar, Purpose::Ahead).ok()?),
+            Some(sides) => Self::Race(DownloadRace::start(downloads, sides, Purpose::Ahead)),
+            None => Self::Single(downloads.start_spooled(nar, Purpose::Ahead).ok()?),
         })
     }
 
     /// Waits until the NAR is verified. The returned future does not keep the download running.
     pub(crate) fn until_verified(&self) -> BoxFuture<'static, Result<(), DownloadError>> {
         match self {
-            PrefetchHandle::Single(handle) => {
+            Self::Single(handle) => {
                 let download = handle.download();
                 Box::pin(async move { download.until_verified().await })
             }
-            PrefetchHandle::Race(race) => Box::pin(race.until_verified()),
+            Self::Race(race) => Box::pin(race.until_verified()),
         }
     }
 
     pub(crate) fn has_failed(&self) -> bool {
         match self {
-            PrefetchHandle::Single(handle) => handle.has_failed(),
-            PrefetchHandle::Race(race) => race.has_failed(),
+            Self::Single(handle) => handle.has_failed(),
+            Self::Race(race) => race.has_failed(),
         }
     }
 
     /// Returns the kind of source that delivers the NAR, or `None` while a race is undecided.
     pub(crate) fn origin(&self) -> Option<Origin> {
         match self {
-            PrefetchHandle::Single(handle) => Some(handle.spec.key.origin),
-            PrefetchHandle::Race(race) => race.origin(),
+            Self::Single(handle) => Some(handle.spec.key.origin),
+            Self::Race(race) => race.origin(),
         }
     }
 }
@@ -74,8 +72,8 @@ impl RemoteNarReader {
     /// Returns the next bytes and their origin, or `None` at the end of the range. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
         match self {
-            RemoteNarReader::Single(reader) => reader.next().await,
-            RemoteNarReader::Race(reader) => reader.next().await,
+            Self::Single(reader) => reader.next().await,
+            Self::Race(reader) => reader.next().await,
         }
     }
 }

@@ -115,7 +115,7 @@ impl Cluster {
         checker: &Arc<BucketChecker>,
         credentials: Credentials,
         start_reason: StartReason,
-    ) -> Result<(Cluster, ReactorQueues), ClusterError> {
+    ) -> Result<(Self, ReactorQueues), ClusterError> {
         let local = &jobs.local;
         let tasks = ClusterTasks::default();
         let id = credentials.genesis.cluster_id();
@@ -202,7 +202,7 @@ impl Cluster {
         });
         let names = Arc::new(names);
         let nix_stores = Arc::clone(&sources.nix_stores);
-        let cluster = Cluster {
+        let cluster = Self {
             builds: BuildAdvisor::new(local.clone(), context.clone(), names.clone(), nix_stores),
             view: context.view.clone(),
             members: Arc::clone(&parts.member_records.members),

@@ -19,36 +19,34 @@ use crate::service::state::push_sessions::SessionError;
 use crate::sys::task::blocking;
 
 impl From<CacheError> for Failure {
-    fn from(error: CacheError) -> Failure {
+    fn from(error: CacheError) -> Self {
         match error {
-            CacheError::Absent(_) => Failure::new(ErrorKind::NoSuchCache, error),
+            CacheError::Absent(_) => Self::new(ErrorKind::NoSuchCache, error),
             CacheError::Exists(_)
             | CacheError::SameFiles { .. }
             | CacheError::NotEmpty(_)
-            | CacheError::EndedKey { .. } => Failure::new(ErrorKind::Conflict, error),
+            | CacheError::EndedKey { .. } => Self::new(ErrorKind::Conflict, error),
             CacheError::Key(_)
             | CacheError::TooManyKeys(_)
             | CacheError::TooLong(_)
             | CacheError::StoreDir(_)
-            | CacheError::Reserved(_) => Failure::bad_request(error),
+            | CacheError::Reserved(_) => Self::bad_request(error),
             CacheError::Store(error) => error.into(),
             CacheError::Settings { .. }
             | CacheError::KeyFile { .. }
             | CacheError::StrayFile(_)
-            | CacheError::File(_) => Failure::internal(error),
+            | CacheError::File(_) => Self::internal(error),
         }
     }
 }
 
 impl From<ShareError> for Failure {
-    fn from(error: ShareError) -> Failure {
+    fn from(error: ShareError) -> Self {
         match error {
-            ShareError::NotOwner | ShareError::Orphaned => {
-                Failure::new(ErrorKind::Forbidden, error)
-            }
-            ShareError::OldOwner => Failure::new(ErrorKind::Conflict, error),
+            ShareError::NotOwner | ShareError::Orphaned => Self::new(ErrorKind::Forbidden, error),
+            ShareError::OldOwner => Self::new(ErrorKind::Conflict, error),
             ShareError::OutOfTouch | ShareError::NotInLog | ShareError::NoKey => {
-                Failure::new(ErrorKind::Busy, error)
+                Self::new(ErrorKind::Busy, error)
             }
             ShareError::Commit(error) => error.into(),
             ShareError::Cache(error) => error.into(),
@@ -56,100 +54,94 @@ impl From<ShareError> for Failure {
             ShareError::Outbox(_)
             | ShareError::File(_)
             | ShareError::Keys(_)
-            | ShareError::Log(_) => Failure::internal(error),
+            | ShareError::Log(_) => Self::internal(error),
         }
     }
 }
 
 impl From<CommitError> for Failure {
-    fn from(error: CommitError) -> Failure {
+    fn from(error: CommitError) -> Self {
         match error {
-            CommitError::Stopped => Failure::new(ErrorKind::Busy, error),
+            CommitError::Stopped => Self::new(ErrorKind::Busy, error),
             // Clients repeat a request to a busy node, and each attempt would wait for the log again.
-            CommitError::Refused | CommitError::TimedOut => {
-                Failure::new(ErrorKind::Conflict, error)
-            }
+            CommitError::Refused | CommitError::TimedOut => Self::new(ErrorKind::Conflict, error),
         }
     }
 }
 
 impl From<IssueError> for Failure {
-    fn from(error: IssueError) -> Failure {
+    fn from(error: IssueError) -> Self {
         match &error {
-            IssueError::NotAnIssuer => Failure::new(ErrorKind::NotIssuer, error),
+            IssueError::NotAnIssuer => Self::new(ErrorKind::NotIssuer, error),
             IssueError::Invite(_) | IssueError::Ticket(_) | IssueError::OtherKey => {
-                Failure::bad_request(error)
+                Self::bad_request(error)
             }
-            IssueError::File(_) => Failure::internal(error),
+            IssueError::File(_) => Self::internal(error),
         }
     }
 }
 
 impl From<ExpireError> for Failure {
-    fn from(error: ExpireError) -> Failure {
+    fn from(error: ExpireError) -> Self {
         match error {
             ExpireError::Store(error) => error.into(),
             ExpireError::Share(error) => error.into(),
-            ExpireError::Log(_) => Failure::internal(error),
+            ExpireError::Log(_) => Self::internal(error),
         }
     }
 }
 
 impl From<PublishError> for Failure {
-    fn from(error: PublishError) -> Failure {
+    fn from(error: PublishError) -> Self {
         match &error {
             PublishError::Store(cause) | PublishError::Commit(cause) => match **cause {
-                StoreError::NoSpace { cap, .. } => Failure::no_space(cap, error),
-                StoreError::ReferenceEvicted { .. } => Failure::reference_evicted(cause),
-                _ => Failure::internal(error),
+                StoreError::NoSpace { cap, .. } => Self::no_space(cap, error),
+                StoreError::ReferenceEvicted { .. } => Self::reference_evicted(cause),
+                _ => Self::internal(error),
             },
-            PublishError::ContentsDiffer => Failure::new(ErrorKind::Conflict, error),
-            PublishError::Quota(..) => Failure::new(ErrorKind::QuotaReached, error),
+            PublishError::ContentsDiffer => Self::new(ErrorKind::Conflict, error),
+            PublishError::Quota(..) => Self::new(ErrorKind::QuotaReached, error),
             PublishError::NoKey(_) | PublishError::NotSigned(_) | PublishError::Excluded(_) => {
-                Failure::new(ErrorKind::Forbidden, error)
+                Self::new(ErrorKind::Forbidden, error)
             }
-            PublishError::SignerUnavailable(_) => Failure::new(ErrorKind::Busy, error),
+            PublishError::SignerUnavailable(_) => Self::new(ErrorKind::Busy, error),
             PublishError::Outbox(_)
             | PublishError::PrivateHistory(_)
-            | PublishError::Pushers(_) => Failure::internal(error),
-            PublishError::CacheGone => Failure::new(ErrorKind::NoSuchCache, error),
+            | PublishError::Pushers(_) => Self::internal(error),
+            PublishError::CacheGone => Self::new(ErrorKind::NoSuchCache, error),
             PublishError::NarAbsent
             | PublishError::Mismatch(_)
             | PublishError::BadSignature(_)
             | PublishError::Unsigned(_)
             | PublishError::TooManySignatures(_)
-            | PublishError::Duplicate => Failure::bad_request(error),
+            | PublishError::Duplicate => Self::bad_request(error),
         }
     }
 }
 
 impl From<SessionError> for Failure {
-    fn from(error: SessionError) -> Failure {
+    fn from(error: SessionError) -> Self {
         match error {
-            SessionError::Unknown => Failure::new(ErrorKind::NotFound, error),
-            SessionError::Busy(_) | SessionError::TooManyIds => {
-                Failure::new(ErrorKind::Busy, error)
-            }
-            SessionError::Full | SessionError::ListsFull => {
-                Failure::new(ErrorKind::TooLarge, error)
-            }
-            SessionError::Gap(_) => Failure::new(ErrorKind::Conflict, error),
+            SessionError::Unknown => Self::new(ErrorKind::NotFound, error),
+            SessionError::Busy(_) | SessionError::TooManyIds => Self::new(ErrorKind::Busy, error),
+            SessionError::Full | SessionError::ListsFull => Self::new(ErrorKind::TooLarge, error),
+            SessionError::Gap(_) => Self::new(ErrorKind::Conflict, error),
         }
     }
 }
 
 impl From<TokenStoreError> for Failure {
-    fn from(error: TokenStoreError) -> Failure {
+    fn from(error: TokenStoreError) -> Self {
         match error {
-            TokenStoreError::Full(_) => Failure::new(ErrorKind::Conflict, error),
-            TokenStoreError::File(_) | TokenStoreError::Damaged { .. } => Failure::internal(error),
+            TokenStoreError::Full(_) => Self::new(ErrorKind::Conflict, error),
+            TokenStoreError::File(_) | TokenStoreError::Damaged { .. } => Self::internal(error),
         }
     }
 }
 
 impl From<ClusterFileError> for Failure {
-    fn from(error: ClusterFileError) -> Failure {
-        Failure::internal(error)
+    fn from(error: ClusterFileError) -> Self {
+        Self::internal(error)
     }
 }
 

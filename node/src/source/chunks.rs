@@ -48,7 +48,7 @@ impl ChunkFetcher {
         exchange: ChunkExchange,
         bucket: Option<Arc<SharedBucket>>,
         holders: Arc<dyn HolderLookup>,
-    ) -> (Arc<ChunkFetcher>, mpsc::Receiver<provider::ProviderEvent>) {
+    ) -> (Arc<Self>, mpsc::Receiver<provider::ProviderEvent>) {
         let (progress, receiver) = mpsc::channel(PROGRESS_MAX);
         let bucket = bucket.map(|bucket| Arc::new(BucketChunks::new(bucket, exchange.memory())));
         let context = ChunkTransferContext {
@@ -61,7 +61,7 @@ impl ChunkFetcher {
             totals: Mutex::default(),
             stop: CancellationToken::new(),
         };
-        (Arc::new(ChunkFetcher(Arc::new(context))), receiver)
+        (Arc::new(Self(Arc::new(context))), receiver)
     }
 
     pub(crate) fn spec(nar: &AnnouncedNar, keep_as: (u32, StorePathHash)) -> DownloadSpec {

@@ -132,7 +132,7 @@ impl RemoteNar for ClusterNar {
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
-        let ClusterNar { paths, record, .. } = self;
+        let Self { paths, record, .. } = self;
         paths
             .provenance
             .mark_supplied(AnnouncedNar::of(record).object());

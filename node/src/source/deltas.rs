@@ -29,8 +29,8 @@ pub(super) struct DecodedDelta {
 }
 
 impl DeltaDecoder {
-    pub(crate) fn new(base: DeltaBase, members: Vec<NodeId>, saved_bytes: Counter) -> DeltaDecoder {
-        DeltaDecoder {
+    pub(crate) fn new(base: DeltaBase, members: Vec<NodeId>, saved_bytes: Counter) -> Self {
+        Self {
             base,
             members,
             saved_bytes,
@@ -38,10 +38,10 @@ impl DeltaDecoder {
         }
     }
 
-    pub(super) async fn open(local: &Arc<Local>, chosen: BaseCandidate) -> Option<DeltaDecoder> {
+    pub(super) async fn open(local: &Arc<Local>, chosen: BaseCandidate) -> Option<Self> {
         let base = chosen.open(local).await?;
         let saved_bytes = local.metrics.delta_saved.clone();
-        Some(DeltaDecoder::new(base, chosen.members, saved_bytes))
+        Some(Self::new(base, chosen.members, saved_bytes))
     }
 
     /// Returns whether the next request to a member may name the base.

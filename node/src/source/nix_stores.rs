@@ -118,9 +118,9 @@ impl NixStoreSource {
         exchange: ChunkExchange,
         tasks: ClusterTasks,
         peer_sync: StartupSync,
-    ) -> Arc<NixStoreSource> {
+    ) -> Arc<Self> {
         let (end, has_synced) = watch::channel(false);
-        let stores = Arc::new(NixStoreSource {
+        let stores = Arc::new(Self {
             bases: Arc::new(DeltaBaseFinder::new(context.clone())),
             local,
             context,

@@ -29,7 +29,7 @@ pub(super) struct PublicCaches {
 }
 
 impl PublicCaches {
-    pub(super) fn new(local: Arc<Local>, upstreams: Arc<UpstreamSource>) -> PublicCaches {
+    pub(super) fn new(local: Arc<Local>, upstreams: Arc<UpstreamSource>) -> Self {
         let mut keys = Vec::new();
         if local.config.pull_through.public_caches {
             keys.extend(
@@ -42,7 +42,7 @@ impl PublicCaches {
                     .map(Arc::new),
             );
         }
-        PublicCaches {
+        Self {
             local,
             upstreams,
             keys,

@@ -55,9 +55,9 @@ type ServedPathVersion = (u32, StorePathHash, NarHash);
 type SpeedMeterKey = (Option<Url>, HolderDistance);
 
 impl RaceFinder {
-    pub(crate) fn new(finder: Arc<PathFinder>, upstreams: Arc<UpstreamSource>) -> RaceFinder {
+    pub(crate) fn new(finder: Arc<PathFinder>, upstreams: Arc<UpstreamSource>) -> Self {
         let local = Arc::clone(&finder.context.local);
-        RaceFinder {
+        Self {
             public_caches: PublicCaches::new(local, Arc::clone(&upstreams)),
             meters: Mutex::default(),
             served: Mutex::new(expiring_map(SERVED_FOR, SERVED_MAX)),

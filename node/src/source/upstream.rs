@@ -95,13 +95,13 @@ impl Worker for PriorityFetcher {
 
 impl UpstreamSource {
     /// `metrics` are in the order of the configured upstreams. This sends no request.
-    pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> UpstreamSource {
+    pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Self {
         let lookups = Arc::new(NarinfoLookups::new(
             &local.config,
             local.config.upstreams.iter().cloned().zip(metrics),
         ));
         let permits = || DownloadPermits::new(local.config.pull_through.downloads_max);
-        UpstreamSource {
+        Self {
             context: Arc::new(UpstreamContext {
                 lookups: Arc::clone(&lookups),
                 publisher: local.publisher.clone(),
@@ -123,7 +123,7 @@ impl UpstreamSource {
         cache: &Cache,
         url: Url,
         public_keys: Vec<PublicKey>,
-    ) -> UpstreamSource {
+    ) -> Self {
         let config = UpstreamConfig {
             url,
             public_keys,
@@ -146,7 +146,7 @@ impl UpstreamSource {
         }
         lookups.closing = self.lookups.closing.clone();
         let lookups = Arc::new(lookups);
-        UpstreamSource {
+        Self {
             context: Arc::new(UpstreamContext {
                 lookups: Arc::clone(&lookups),
                 publisher: local.publisher.clone(),

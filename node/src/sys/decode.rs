@@ -35,40 +35,40 @@ pub enum CompressionFormat {
 }
 
 impl From<Compression> for CompressionFormat {
-    fn from(compression: Compression) -> CompressionFormat {
+    fn from(compression: Compression) -> Self {
         match compression {
-            Compression::None => CompressionFormat::Identity,
-            Compression::Zstd => CompressionFormat::Zstd,
-            Compression::Xz => CompressionFormat::Xz,
-            Compression::Bzip2 => CompressionFormat::Bzip2,
-            Compression::Gzip => CompressionFormat::Gzip,
-            Compression::Br => CompressionFormat::Br,
+            Compression::None => Self::Identity,
+            Compression::Zstd => Self::Zstd,
+            Compression::Xz => Self::Xz,
+            Compression::Bzip2 => Self::Bzip2,
+            Compression::Gzip => Self::Gzip,
+            Compression::Br => Self::Br,
         }
     }
 }
 
 impl CompressionFormat {
     /// Parses a `Content-CompressionFormat`. Nix sends `none` for uncompressed data.
-    pub(crate) fn from_content_encoding(name: &str) -> Option<CompressionFormat> {
+    pub(crate) fn from_content_encoding(name: &str) -> Option<Self> {
         Some(match name.trim().to_ascii_lowercase().as_str() {
-            "identity" | "none" | "" => CompressionFormat::Identity,
-            "gzip" | "x-gzip" => CompressionFormat::Gzip,
-            "br" => CompressionFormat::Br,
-            "zstd" => CompressionFormat::Zstd,
-            "xz" => CompressionFormat::Xz,
-            "bzip2" => CompressionFormat::Bzip2,
+            "identity" | "none" | "" => Self::Identity,
+            "gzip" | "x-gzip" => Self::Gzip,
+            "br" => Self::Br,
+            "zstd" => Self::Zstd,
+            "xz" => Self::Xz,
+            "bzip2" => Self::Bzip2,
             _ => return None,
         })
     }
 
     /// Detects the format from the first [`MAGIC_LEN`] bytes, or all bytes of a shorter input.
     /// Brotli and plain data have no magic number and yield `None`.
-    pub fn sniff(start: &[u8]) -> Option<CompressionFormat> {
+    pub fn sniff(start: &[u8]) -> Option<Self> {
         match start {
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => Some(CompressionFormat::Zstd),
-            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(CompressionFormat::Xz),
-            [b'B', b'Z', b'h', ..] => Some(CompressionFormat::Bzip2),
-            [0x1f, 0x8b, ..] => Some(CompressionFormat::Gzip),
+            [0x28, 0xb5, 0x2f, 0xfd, ..] => Some(Self::Zstd),
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
+            [b'B', b'Z', b'h', ..] => Some(Self::Bzip2),
+            [0x1f, 0x8b, ..] => Some(Self::Gzip),
             _ => None,
         }
     }

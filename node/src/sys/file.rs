@@ -42,8 +42,8 @@ pub enum FileError {
 }
 
 impl FileError {
-    pub(crate) fn new(action: &'static str, path: &Path, source: io::Error) -> FileError {
-        FileError::Io {
+    pub(crate) fn new(action: &'static str, path: &Path, source: io::Error) -> Self {
+        Self::Io {
             action,
             path: path.to_owned(),
             source,
@@ -53,9 +53,9 @@ impl FileError {
     /// Whether the file's contents are corrupt.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
-            FileError::Io { source, .. } => source.kind() == io::ErrorKind::InvalidData,
-            FileError::Long(..) => true,
-            FileError::Mode { .. } | FileError::Locked(_) => false,
+            Self::Io { source, .. } => source.kind() == io::ErrorKind::InvalidData,
+            Self::Long(..) => true,
+            Self::Mode { .. } | Self::Locked(_) => false,
         }
     }
 
@@ -67,10 +67,8 @@ impl FileError {
     /// The kind of the I/O error behind it.
     pub(crate) fn kind(&self) -> io::ErrorKind {
         match self {
-            FileError::Io { source, .. } => source.kind(),
-            FileError::Mode { .. } | FileError::Long(..) | FileError::Locked(_) => {
-                io::ErrorKind::Other
-            }
+            Self::Io { source, .. } => source.kind(),
+            Self::Mode { .. } | Self::Long(..) | Self::Locked(_) => io::ErrorKind::Other,
         }
     }
 }

@@ -64,7 +64,7 @@ impl DownloadClient {
         proxies: Proxies,
         connect_timeout: Duration,
         read_timeout: Duration,
-    ) -> DownloadClient {
+    ) -> Self {
         let options = HttpClientOptions {
             connect_timeout: Some(connect_timeout),
             response_timeout: Some(read_timeout),
@@ -74,15 +74,15 @@ impl DownloadClient {
             proxies,
         };
         let http = HttpClient::new(tls, options);
-        DownloadClient {
+        Self {
             http,
             read_timeout,
             login: None,
         }
     }
 
-    pub(crate) fn with_login(self, login: Option<ServerLogin>) -> DownloadClient {
-        DownloadClient {
+    pub(crate) fn with_login(self, login: Option<ServerLogin>) -> Self {
+        Self {
             login: login.map(Arc::new),
             ..self
         }

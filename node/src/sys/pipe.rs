@@ -21,9 +21,9 @@ pub(crate) struct BodyReader {
 
 impl BodyReader {
     /// A reader and the sender that feeds it.
-    pub(crate) fn channel() -> (Sender<PipeMessage>, BodyReader) {
+    pub(crate) fn channel() -> (Sender<PipeMessage>, Self) {
         let (sender, parts) = channel(QUEUE_LEN);
-        let reader = BodyReader {
+        let reader = Self {
             parts,
             current: Bytes::new(),
             ended: false,

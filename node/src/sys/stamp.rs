@@ -11,9 +11,9 @@ pub struct FileStamp(Option<(u64, u64, i64, i64)>);
 
 impl FileStamp {
     /// The present stamp of `file`, or of the file that it links to.
-    pub fn of(file: &Path) -> FileStamp {
+    pub fn of(file: &Path) -> Self {
         // Nix sets all modification times to 1, so only the inode's change time differs.
         let file = file.metadata().ok();
-        FileStamp(file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())))
+        Self(file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())))
     }
 }

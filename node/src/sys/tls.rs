@@ -97,7 +97,7 @@ struct TrustStore {
 }
 
 impl TrustStore {
-    fn load(extra: &[CertificateDer<'static>]) -> TrustStore {
+    fn load(extra: &[CertificateDer<'static>]) -> Self {
         let system = rustls_native_certs::load_native_certs();
         let load_error = system
             .certs
@@ -109,7 +109,7 @@ impl TrustStore {
         let certificates = [extra, &system.certs].concat();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
-        TrustStore {
+        Self {
             certificates,
             roots,
             load_error,

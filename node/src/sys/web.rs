@@ -44,8 +44,8 @@ pub struct WebError(#[from] FetchError);
 
 impl WebClient {
     /// A client with these TLS settings and proxies.
-    pub fn new(tls: ClientConfig, proxies: Proxies) -> WebClient {
-        WebClient(DownloadClient::new(tls, proxies, TIMEOUT, TIMEOUT))
+    pub fn new(tls: ClientConfig, proxies: Proxies) -> Self {
+        Self(DownloadClient::new(tls, proxies, TIMEOUT, TIMEOUT))
     }
 
     /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and

@@ -84,8 +84,8 @@ pub(crate) struct WorkerSet {
 
 impl WorkerSet {
     /// An empty set whose workers run until `stop` turns true.
-    pub(crate) fn new(stop: watch::Receiver<bool>, failures: WorkerFailures) -> WorkerSet {
-        WorkerSet {
+    pub(crate) fn new(stop: watch::Receiver<bool>, failures: WorkerFailures) -> Self {
+        Self {
             tasks: TaskSet::default(),
             stop,
             failures,

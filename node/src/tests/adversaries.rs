@@ -302,10 +302,10 @@ struct RequesterStream {
 }
 
 impl RequesterStream {
-    async fn greet(stream: BulkStream) -> RequesterStream {
+    async fn greet(stream: BulkStream) -> Self {
         let (sender, receiver) = stream.split();
         let decoder = WireDecoder::new();
-        let mut requester = RequesterStream {
+        let mut requester = Self {
             sender,
             receiver,
             decoder,

@@ -32,7 +32,7 @@ struct WriterPair {
 
 impl WriterPair {
     /// `name` is the public cache `main`, or a private cache to create.
-    async fn with_pushed_path(name: &'static str) -> WriterPair {
+    async fn with_pushed_path(name: &'static str) -> Self {
         let one = TestMember::start().await;
         let two = TestMember::start().await;
         one.post("/cluster/init", json!({})).await;
@@ -52,7 +52,7 @@ impl WriterPair {
         })
         .await;
         let (hash, _) = one.publish(name, 1, noise(name, 50_000)).await;
-        let mut pair = WriterPair {
+        let mut pair = Self {
             one,
             two,
             name,

@@ -55,26 +55,26 @@ pub(super) struct TestKeeper {
 }
 
 impl TestKeeper {
-    async fn start(bucket: MemoryBucket) -> TestKeeper {
-        TestKeeper::with(bucket, &[]).await
+    async fn start(bucket: MemoryBucket) -> Self {
+        Self::with(bucket, &[]).await
     }
 
-    async fn with(bucket: MemoryBucket, flags: &[(&'static str, &str)]) -> TestKeeper {
+    async fn with(bucket: MemoryBucket, flags: &[(&'static str, &str)]) -> Self {
         let bucket = Arc::new(bucket);
         let member = with_bucket(TestMember::with(flags).await, bucket.clone());
-        TestKeeper { member, bucket }
+        Self { member, bucket }
     }
 
     /// The only node of a cluster, which has the cache `main`.
-    pub(super) async fn start_founder(bucket: MemoryBucket) -> TestKeeper {
-        let keeper = TestKeeper::start(bucket).await;
+    pub(super) async fn start_founder(bucket: MemoryBucket) -> Self {
+        let keeper = Self::start(bucket).await;
         keeper.member.post("/cluster/init", json!({})).await;
         keeper
     }
 
     /// A founder with one durable path of about `len` bytes.
-    async fn with_path(len: usize) -> (TestKeeper, StorePathHash, AnnouncedNar) {
-        let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
+    async fn with_path(len: usize) -> (Self, StorePathHash, AnnouncedNar) {
+        let keeper = Self::start_founder(MemoryBucket::new()).await;
         let (path, announced) = keeper.push_durable(1, noise("one", len)).await;
         (keeper, path, announced)
     }
@@ -113,9 +113,9 @@ impl TestKeeper {
     }
 
     /// Admits another keeper on the same bucket and waits until both see each other.
-    async fn admit_keeper(&self) -> TestKeeper {
+    async fn admit_keeper(&self) -> Self {
         let keepers = self.member.cluster().view.keepers().len() + 1;
-        let other = TestKeeper::start(self.bucket.new_shared_client()).await;
+        let other = Self::start(self.bucket.new_shared_client()).await;
         let terms = json!({
             "role": "keeper", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
         });
@@ -133,7 +133,7 @@ impl TestKeeper {
     }
 
     /// Simulates a partition by banning `other`.
-    async fn partition_from(&self, other: &TestKeeper) {
+    async fn partition_from(&self, other: &Self) {
         let one = self.member.cluster();
         let two = other.member.cluster();
         let long = Duration::from_secs(600);
@@ -976,9 +976,9 @@ struct StallingBucket {
 }
 
 impl StallingBucket {
-    fn new(bucket: MemoryBucket) -> StallingBucket {
+    fn new(bucket: MemoryBucket) -> Self {
         let is_responding = watch::Sender::new(false);
-        StallingBucket {
+        Self {
             bucket,
             is_responding,
         }

@@ -47,13 +47,13 @@ struct DeltaFixture {
 }
 
 impl DeltaFixture {
-    async fn new(serving: ServingMode, len: usize) -> DeltaFixture {
+    async fn new(serving: ServingMode, len: usize) -> Self {
         let (client, mut holders, announced) =
             client_and_holders(&version(2, len), vec![serving]).await;
         let holder = holders.remove(0);
         until("the link", || !client.network.peers().is_empty()).await;
         slow_down(&client.exchange, holder.node);
-        DeltaFixture {
+        Self {
             client,
             holder,
             announced,

@@ -26,7 +26,7 @@ struct CiJobFixture {
 }
 
 impl CiJobFixture {
-    async fn new() -> CiJobFixture {
+    async fn new() -> Self {
         let office = TestMember::start().await;
         office.post("/cluster/init", json!({})).await;
         office
@@ -49,7 +49,7 @@ impl CiJobFixture {
                 && office.cluster().view.is_temporary(job.id())
         })
         .await;
-        CiJobFixture {
+        Self {
             office,
             job,
             hash,

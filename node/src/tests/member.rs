@@ -41,36 +41,36 @@ pub(super) struct TestMember {
 }
 
 impl TestMember {
-    pub(super) async fn start() -> TestMember {
-        TestMember::with(&[]).await
+    pub(super) async fn start() -> Self {
+        Self::with(&[]).await
     }
 
     /// Starts a member with extra settings.
-    pub(super) async fn with(flags: &[(&'static str, &str)]) -> TestMember {
-        TestMember::from_node(InProcessNode::start(CONFIG, flags).await)
+    pub(super) async fn with(flags: &[(&'static str, &str)]) -> Self {
+        Self::from_node(InProcessNode::start(CONFIG, flags).await)
     }
 
     /// The same node after a restart.
-    pub(super) async fn restart(self) -> TestMember {
-        TestMember::boot(self.stop().await).await
+    pub(super) async fn restart(self) -> Self {
+        Self::boot(self.stop().await).await
     }
 
     pub(super) async fn stop(self) -> InProcessNode {
-        let TestMember { services, mut node } = self;
+        let Self { services, mut node } = self;
         // They hold the store.
         drop(services);
         node.stop().await;
         node
     }
 
-    pub(super) async fn boot(mut node: InProcessNode) -> TestMember {
+    pub(super) async fn boot(mut node: InProcessNode) -> Self {
         node.boot().await;
-        TestMember::from_node(node)
+        Self::from_node(node)
     }
 
-    fn from_node(node: InProcessNode) -> TestMember {
+    fn from_node(node: InProcessNode) -> Self {
         let services = Arc::clone(node.running().services());
-        TestMember { services, node }
+        Self { services, node }
     }
 
     /// Posts to the admin API and expects success.
@@ -91,7 +91,7 @@ impl TestMember {
     }
 
     /// Lets `other` join, and waits for its first log record: until then, its queries are refused.
-    pub(super) async fn admit(&self, other: &TestMember, read: &str, write: &[&str]) {
+    pub(super) async fn admit(&self, other: &Self, read: &str, write: &[&str]) {
         let terms = json!({
             "role": "member", "read": [read], "write": write, "expires_seconds": 600, "uses": 1,
         });
@@ -165,7 +165,7 @@ impl TestMember {
     /// Asks this member to keep a path, until it has decided.
     pub(super) async fn final_keep_reply(
         &self,
-        requester: &TestMember,
+        requester: &Self,
         cache: CacheId,
         hash: StorePathHash,
     ) -> KeepReply {
@@ -283,23 +283,19 @@ impl TestMember {
         (hash, published.await)
     }
 
-    pub(super) async fn send_query(&self, other: &TestMember, query: PeerQuery) -> Bytes {
+    pub(super) async fn send_query(&self, other: &Self, query: PeerQuery) -> Bytes {
         self.try_send_query(other, &query).await.unwrap()
     }
 
     /// The bytes of the reply to any query, also one that no honest member sends.
-    pub(super) async fn try_send_query(
-        &self,
-        other: &TestMember,
-        query: &PeerQuery,
-    ) -> Option<Bytes> {
+    pub(super) async fn try_send_query(&self, other: &Self, query: &PeerQuery) -> Option<Bytes> {
         let network = &self.cluster().context.network;
         let reply = network.request(other.id(), SlotPolicy::Any, query.encode());
         reply.await.ok()
     }
 
     /// Whether `other` withholds a NAR. A refusal is silent, so this waits only briefly.
-    pub(super) async fn is_refused(&self, other: &TestMember, announced: &AnnouncedNar) -> bool {
+    pub(super) async fn is_refused(&self, other: &Self, announced: &AnnouncedNar) -> bool {
         let shortly = Instant::now() + Duration::from_millis(500);
         !self.can_fetch(other, announced, shortly).await
     }
@@ -307,7 +303,7 @@ impl TestMember {
     /// Tries to fetch a NAR directly from `other`, given all its metadata.
     pub(super) async fn can_fetch(
         &self,
-        other: &TestMember,
+        other: &Self,
         announced: &AnnouncedNar,
         deadline: Instant,
     ) -> bool {

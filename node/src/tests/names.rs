@@ -14,7 +14,7 @@ use crate::tests::world::{noise, until};
 
 impl TestMember {
     /// Admits a node with full read and write access.
-    async fn let_in(&self, other: &TestMember) -> JoinReply {
+    async fn let_in(&self, other: &Self) -> JoinReply {
         let terms = json!({
             "role": "member", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
         });

@@ -232,7 +232,7 @@ impl RemoteNar for StalledNar {
     }
 
     fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
-        Box::new(StalledNar(self.0))
+        Box::new(Self(self.0))
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {

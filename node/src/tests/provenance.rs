@@ -22,7 +22,7 @@ impl TestMember {
     }
 
     /// Makes a public cache of the cluster, and waits until the others have it.
-    pub(super) async fn create_public_cache(&self, name: &str, others: &[&TestMember]) -> CacheId {
+    pub(super) async fn create_public_cache(&self, name: &str, others: &[&Self]) -> CacheId {
         let create = json!({ "name": name, "settings": { "public": true } });
         let created = self.post("/caches", create).await;
         assert_eq!(created["shared"], true);
@@ -59,7 +59,7 @@ impl TestMember {
         hash
     }
 
-    async fn access(&self, peer: &TestMember, announced: &AnnouncedNar) -> ObjectAccess {
+    async fn access(&self, peer: &Self, announced: &AnnouncedNar) -> ObjectAccess {
         let cluster = self.cluster();
         let peer = peer.node();
         let object = announced.object();
@@ -81,7 +81,7 @@ impl TestMember {
     }
 
     /// Replicates a path to this node, as if `pusher` had requested it.
-    async fn keep(&self, pusher: &TestMember, cache: CacheId, hash: StorePathHash) {
+    async fn keep(&self, pusher: &Self, cache: CacheId, hash: StorePathHash) {
         let cluster = self.cluster();
         until("its own log to name it", || {
             cluster.view.member(cluster.context.me).is_some()

@@ -65,9 +65,9 @@ struct PrivateFixture {
 
 impl PrivateFixture {
     /// Computes the hashes on a node of its own.
-    async fn new() -> PrivateFixture {
+    async fn new() -> Self {
         let other = TestMember::start().await;
-        let (path, nar) = other.publish("main", 1, PrivateFixture::contents()).await;
+        let (path, nar) = other.publish("main", 1, Self::contents()).await;
         let manifest = other.services.local.store.manifest(&nar.nar).unwrap();
         let ids = manifest
             .unwrap()
@@ -75,7 +75,7 @@ impl PrivateFixture {
             .iter()
             .map(|chunk| chunk.id)
             .collect::<Vec<_>>();
-        PrivateFixture {
+        Self {
             path,
             nar,
             chunk_ids: ids.iter().flat_map(|id| *id.as_bytes()).collect(),
@@ -97,7 +97,7 @@ impl PrivateFixture {
     async fn add_to(&self, member: &TestMember) -> CacheId {
         let create = json!({ "name": VAULT, "settings": { "public": false } });
         member.post("/caches", create).await;
-        member.publish(VAULT, 1, PrivateFixture::contents()).await;
+        member.publish(VAULT, 1, Self::contents()).await;
         member.until_known(member.cache_id(VAULT), &self.path).await;
         let store = &member.services.local.store;
         store
@@ -125,8 +125,8 @@ struct ProbeRequest {
 }
 
 impl ProbeRequest {
-    fn json(method: &'static str, target: &str, body: &Value) -> ProbeRequest {
-        ProbeRequest {
+    fn json(method: &'static str, target: &str, body: &Value) -> Self {
+        Self {
             method,
             target: target.to_owned(),
             body: body.to_string().into_bytes(),
@@ -141,16 +141,16 @@ enum ProbeClient {
 }
 
 impl ProbeClient {
-    fn admin(member: &TestMember) -> ProbeClient {
-        ProbeClient::Tcp(member.node.address(), Some(member.node.token().to_owned()))
+    fn admin(member: &TestMember) -> Self {
+        Self::Tcp(member.node.address(), Some(member.node.token().to_owned()))
     }
 
-    async fn with_rights_on_main(member: &TestMember, rights: Value) -> ProbeClient {
+    async fn with_rights_on_main(member: &TestMember, rights: Value) -> Self {
         let caches = json!({ "main": rights });
         let create = json!({ "subject": "client", "validity_seconds": 600, "caches": caches });
         let created = member.post("/tokens", create).await;
         let token = created["token"].as_str().unwrap().to_owned();
-        ProbeClient::Tcp(member.node.address(), Some(token))
+        Self::Tcp(member.node.address(), Some(token))
     }
 
     /// Returns the whole response.
@@ -162,17 +162,15 @@ impl ProbeClient {
             call.target,
             call.body.len()
         );
-        if let ProbeClient::Tcp(_, Some(token)) = self {
+        if let Self::Tcp(_, Some(token)) = self {
             head += &format!("Authorization: Bearer {token}\r\n");
         }
         let request = [head.as_bytes(), b"\r\n", &call.body].concat();
         match self {
-            ProbeClient::Tcp(address, _) => {
+            Self::Tcp(address, _) => {
                 exchange(TcpStream::connect(address).await.unwrap(), &request).await
             }
-            ProbeClient::Guest(path) => {
-                exchange(UnixStream::connect(path).await.unwrap(), &request).await
-            }
+            Self::Guest(path) => exchange(UnixStream::connect(path).await.unwrap(), &request).await,
         }
     }
 

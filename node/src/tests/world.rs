@@ -78,7 +78,7 @@ pub(super) enum ServingMode {
 type StreamHandlerFn = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
 
 impl TestPeer {
-    pub(super) async fn start(seed: u8, serving: ServingMode) -> TestPeer {
+    pub(super) async fn start(seed: u8, serving: ServingMode) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
         let identity = Identity::from_seed([seed; 32]);
@@ -126,7 +126,7 @@ impl TestPeer {
                 streams,
             },
         );
-        TestPeer {
+        Self {
             node,
             network,
             store,
@@ -142,7 +142,7 @@ impl TestPeer {
     }
 
     /// Connects to another peer.
-    pub(super) async fn connect(&self, other: &TestPeer) {
+    pub(super) async fn connect(&self, other: &Self) {
         let addresses = || other.network.listen_addresses();
         until("the peer listens", || !addresses().is_empty()).await;
         self.network.dial(addresses().remove(0)).await.unwrap();
@@ -202,17 +202,14 @@ impl TestFetcher {
         spool_dir: &Path,
         exchange: &ChunkExchange,
         holders: Arc<dyn HolderLookup>,
-    ) -> (
-        TestFetcher,
-        mpsc::Receiver<attic_p2p::provider::ProviderEvent>,
-    ) {
+    ) -> (Self, mpsc::Receiver<attic_p2p::provider::ProviderEvent>) {
         let (chunks, progress) = ChunkFetcher::new(exchange.clone(), None, holders);
         let downloads = Downloads::new(store.clone(), spool_dir.to_owned());
-        (TestFetcher { downloads, chunks }, progress)
+        (Self { downloads, chunks }, progress)
     }
 
-    pub(super) fn of(cluster: &Cluster) -> TestFetcher {
-        TestFetcher {
+    pub(super) fn of(cluster: &Cluster) -> Self {
+        Self {
             downloads: Arc::clone(&cluster.paths().downloads),
             chunks: Arc::clone(&cluster.paths().chunks),
         }

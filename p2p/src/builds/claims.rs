@@ -100,8 +100,8 @@ struct MemberClaims {
 
 impl ClaimTable {
     /// Creates an empty table for the node `me`.
-    pub fn new(me: NodeId, now: UnixMillis) -> ClaimTable {
-        ClaimTable {
+    pub fn new(me: NodeId, now: UnixMillis) -> Self {
+        Self {
             me,
             version: now.0,
             cache: None,

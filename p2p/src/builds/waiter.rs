@@ -43,8 +43,8 @@ struct ActiveWait {
 
 impl BuildWaiter {
     /// Creates a waiter. No wait for a build lasts longer than `limit`, even if its builder changes.
-    pub fn new(limit: Duration) -> BuildWaiter {
-        BuildWaiter {
+    pub fn new(limit: Duration) -> Self {
+        Self {
             limit,
             waits: BTreeMap::new(),
             given_up: BTreeSet::new(),

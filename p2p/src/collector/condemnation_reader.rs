@@ -19,7 +19,7 @@ pub(super) struct CondemnationReader {
 
 impl CondemnationReader {
     /// Starts from all keys below [`CONDEMNATIONS`], and queues each keeper's newest version.
-    pub(super) fn from_listing(keys: Vec<&str>) -> Result<CondemnationReader, BadCondemnation> {
+    pub(super) fn from_listing(keys: Vec<&str>) -> Result<Self, BadCondemnation> {
         // Some S3 tools create placeholder objects for directories.
         let is_directory = |key: &str| key.starts_with(CONDEMNATIONS) && key.ends_with('/');
         let is_known = |key: &str| parse_condemnations_key(key).is_some() || is_directory(key);
@@ -34,7 +34,7 @@ impl CondemnationReader {
             });
         let unread = unread.collect();
         let condemned = BTreeSet::new();
-        Ok(CondemnationReader { unread, condemned })
+        Ok(Self { unread, condemned })
     }
 
     pub(super) fn is_done(&self) -> bool {

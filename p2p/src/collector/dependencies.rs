@@ -28,17 +28,14 @@ pub(super) struct RecordDependency {
 
 impl PackDependencies {
     /// `pack` maps pack numbers to ids.
-    pub(super) fn new(
-        open: Vec<RecordDependency>,
-        pack: impl Fn(u32) -> PackId,
-    ) -> PackDependencies {
+    pub(super) fn new(open: Vec<RecordDependency>, pack: impl Fn(u32) -> PackId) -> Self {
         let packs = open
             .iter()
             .flat_map(RecordDependency::packs)
             .map(|number| (number, pack(number)))
             .collect();
         let saved = BTreeSet::new();
-        PackDependencies { saved, open, packs }.resolve()
+        Self { saved, open, packs }.resolve()
     }
 
     /// The packs of all alternatives.
@@ -49,7 +46,7 @@ impl PackDependencies {
     }
 
     /// Drops alternatives that rely on one of these packs.
-    pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> PackDependencies {
+    pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> Self {
         let is_reliable = |number: &u32| !unreliable.contains(&self.packs[number]);
         for RecordDependency { alternatives, .. } in &mut self.open {
             alternatives.retain(|packs| packs.iter().all(is_reliable));
@@ -58,7 +55,7 @@ impl PackDependencies {
     }
 
     /// Saves the packs of dependencies without an alternative, and drops the dependencies whose packs are all saved.
-    fn resolve(mut self) -> PackDependencies {
+    fn resolve(mut self) -> Self {
         for dependency in &self.open {
             if dependency.alternatives.is_empty() {
                 let needs = dependency.needs.iter().map(|number| self.packs[number]);

@@ -84,8 +84,8 @@ pub struct SafetyLimits {
 }
 
 impl Default for SafetyLimits {
-    fn default() -> SafetyLimits {
-        SafetyLimits {
+    fn default() -> Self {
+        Self {
             share_max_percent: 20,
             unreferenced_age: Duration::from_secs(48 * 60 * 60),
             clocks_apart_max: Duration::from_secs(60 * 60),
@@ -109,10 +109,7 @@ pub enum PackState {
 impl PackState {
     /// Whether the pack should be deleted.
     pub fn is_garbage(self) -> bool {
-        matches!(
-            self,
-            PackState::Dead | PackState::Replaced | PackState::Unreferenced
-        )
+        matches!(self, Self::Dead | Self::Replaced | Self::Unreferenced)
     }
 }
 
@@ -191,10 +188,7 @@ pub struct PlanTotals {
 
 impl CollectionPlan {
     /// Builds a plan. Calls `liveness` once per referenced record.
-    pub fn new(
-        input: PlanInput<'_>,
-        mut liveness: impl FnMut(&RecordId) -> Liveness,
-    ) -> CollectionPlan {
+    pub fn new(input: PlanInput<'_>, mut liveness: impl FnMut(&RecordId) -> Liveness) -> Self {
         let mut listed = input.listed.to_vec();
         listed.sort_unstable_by_key(|listed| listed.pack);
         listed.dedup_by_key(|listed| listed.pack);
@@ -251,7 +245,7 @@ impl CollectionPlan {
             .zip(&kept)
             .map(|(listed, tally)| (*listed, pack_state(listed, tally, &input)));
         let packs: Vec<(ListedPack, PackState)> = states.collect();
-        CollectionPlan {
+        Self {
             abort_reasons: abort_reasons(&input, &packs, lost),
             totals: totals(&packs),
             packs,
@@ -286,12 +280,12 @@ impl CollectionPlan {
 
 impl RepackReason {
     /// The reason to rewrite a pack with at most `live_len` needed bytes, if any.
-    fn for_pack(listed: &ListedPack, live_len: u64) -> Option<RepackReason> {
+    fn for_pack(listed: &ListedPack, live_len: u64) -> Option<Self> {
         // Exclude the framing, or a tiny pack would be rewritten forever.
         if live_len.saturating_mul(2) < listed.len.saturating_sub(FRAME_LEN) {
-            return Some(RepackReason::Sparse);
+            return Some(Self::Sparse);
         }
-        (listed.len < SMALL_LEN).then_some(RepackReason::Small)
+        (listed.len < SMALL_LEN).then_some(Self::Small)
     }
 }
 

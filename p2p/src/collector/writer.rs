@@ -65,8 +65,8 @@ pub struct DurabilityResult {
 
 impl DurabilityWriter {
     /// Starts with the records' references. The bucket must have acknowledged all new packs.
-    pub fn new(references: Vec<PackReference>) -> DurabilityWriter {
-        DurabilityWriter::WriteReferences(WriteReferencesStep { references })
+    pub fn new(references: Vec<PackReference>) -> Self {
+        Self::WriteReferences(WriteReferencesStep { references })
     }
 }
 

@@ -84,8 +84,8 @@ pub enum CopyStatus {
 
 impl CacheMembers {
     /// Collects the members of a cache. The result is empty if the directory does not know the cache.
-    pub fn new(directory: &Directory, cache: CacheId, local_state: LocalNodeState) -> CacheMembers {
-        let mut cache_members = CacheMembers {
+    pub fn new(directory: &Directory, cache: CacheId, local_state: LocalNodeState) -> Self {
+        let mut cache_members = Self {
             me: local_state.me,
             cache,
             replicas: local_state.replicas,

@@ -58,8 +58,8 @@ impl PlanTrigger {
     /// How closely the stored path is compared with the directory.
     pub fn depth(self) -> SweepDepth {
         match self {
-            PlanTrigger::Change | PlanTrigger::Rejoin => SweepDepth::Records,
-            PlanTrigger::Queue | PlanTrigger::Sweep | PlanTrigger::NoCapacity => SweepDepth::Store,
+            Self::Change | Self::Rejoin => SweepDepth::Records,
+            Self::Queue | Self::Sweep | Self::NoCapacity => SweepDepth::Store,
         }
     }
 }

@@ -14,20 +14,20 @@ pub(super) struct CandidateGroup {
 
 impl CandidateGroup {
     /// All groups of the node `me`. Except for the ring, they share one ranking, so they overlap where they can.
-    pub(super) fn all(list: &MemberList, me: NodeId) -> Vec<CandidateGroup> {
+    pub(super) fn all(list: &MemberList, me: NodeId) -> Vec<Self> {
         let persistent = list.limits.persistent;
         let quarter = persistent.div_ceil(4);
         let mut groups = vec![
-            CandidateGroup::ranked(list, me, persistent, |_| true),
-            CandidateGroup::ring(list, me),
-            CandidateGroup::ranked(list, me, quarter, |member| member.may_take_over),
+            Self::ranked(list, me, persistent, |_| true),
+            Self::ring(list, me),
+            Self::ranked(list, me, quarter, |member| member.may_take_over),
             // Members that keep every path fetch only from connected members.
-            CandidateGroup::ranked(list, me, quarter, |member| member.keeps_all),
+            Self::ranked(list, me, quarter, |member| member.keeps_all),
         ];
-        groups.extend(CandidateGroup::hubs(list, me, HUBS_PER_KIND));
+        groups.extend(Self::hubs(list, me, HUBS_PER_KIND));
         // Keepers share the work of writing the bucket only with connected keepers.
         if list.members.get(&me).is_some_and(|member| member.is_keeper) {
-            groups.push(CandidateGroup::ranked(list, me, persistent, |member| {
+            groups.push(Self::ranked(list, me, persistent, |member| {
                 member.is_keeper
             }));
         }
@@ -35,29 +35,28 @@ impl CandidateGroup {
     }
 
     /// The hubs through which `node` may be reachable. Includes one spare, as one of its own may be offline.
-    pub(super) fn hubs_of(list: &MemberList, node: NodeId) -> [CandidateGroup; 2] {
-        let mut groups = CandidateGroup::hubs(list, node, HUBS_PER_KIND + 1);
+    pub(super) fn hubs_of(list: &MemberList, node: NodeId) -> [Self; 2] {
+        let mut groups = Self::hubs(list, node, HUBS_PER_KIND + 1);
         for group in &mut groups {
             group.candidates.truncate(HUBS_TRIED_MAX);
         }
         groups
     }
 
-    fn hubs(list: &MemberList, origin: NodeId, count: usize) -> [CandidateGroup; 2] {
-        [HubKind::Configured, HubKind::Public].map(|hub| {
-            CandidateGroup::ranked(list, origin, count, |member| member.hub == Some(hub))
-        })
+    fn hubs(list: &MemberList, origin: NodeId, count: usize) -> [Self; 2] {
+        [HubKind::Configured, HubKind::Public]
+            .map(|hub| Self::ranked(list, origin, count, |member| member.hub == Some(hub)))
     }
 
     /// The next member by id. These links form a ring, which keeps all mutually reachable members connected.
-    fn ring(list: &MemberList, me: NodeId) -> CandidateGroup {
+    fn ring(list: &MemberList, me: NodeId) -> Self {
         let mut candidates: Vec<NodeId> = list
             .lasting()
             .map(|(node, _)| node)
             .filter(|node| *node != me)
             .collect();
         candidates.sort_by_key(|node| *node < me);
-        CandidateGroup {
+        Self {
             candidates,
             count: 1,
         }
@@ -68,14 +67,14 @@ impl CandidateGroup {
         origin: NodeId,
         count: usize,
         is_candidate: impl Fn(&ListedMember) -> bool,
-    ) -> CandidateGroup {
+    ) -> Self {
         let mut candidates: Vec<NodeId> = list
             .lasting()
             .filter(|(node, member)| *node != origin && is_candidate(member))
             .map(|(node, _)| node)
             .collect();
         candidates.sort_by_cached_key(|node| distance(&origin, node));
-        CandidateGroup { candidates, count }
+        Self { candidates, count }
     }
 }
 

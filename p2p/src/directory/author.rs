@@ -25,15 +25,15 @@ pub struct LogTip {
 }
 
 impl LogTip {
-    pub(super) fn before_first(node: NodeId, cluster: &ClusterId) -> LogTip {
+    pub(super) fn before_first(node: NodeId, cluster: &ClusterId) -> Self {
         let id = SegmentId::before_first(cluster);
-        LogTip { node, seq: 0, id }
+        Self { node, seq: 0, id }
     }
 
-    fn from_segment(segment: &Segment) -> LogTip {
+    fn from_segment(segment: &Segment) -> Self {
         let &SegmentHead { node, seq, .. } = segment.head();
         let id = segment.id();
-        LogTip { node, seq, id }
+        Self { node, seq, id }
     }
 }
 
@@ -65,12 +65,12 @@ pub(crate) struct CheckpointParts {
 }
 
 impl CheckpointParts {
-    fn begin(start: u64, parts: u32, jumped: bool) -> CheckpointParts {
-        CheckpointParts {
+    fn begin(start: u64, parts: u32, jumped: bool) -> Self {
+        Self {
             start,
             parts,
             jumped,
-            ..CheckpointParts::default()
+            ..Self::default()
         }
     }
 
@@ -211,8 +211,8 @@ pub(crate) enum FoldStep {
 }
 
 impl AuthorLog {
-    pub(crate) fn new(node: NodeId, cluster: &ClusterId) -> AuthorLog {
-        AuthorLog {
+    pub(crate) fn new(node: NodeId, cluster: &ClusterId) -> Self {
+        Self {
             head: LogTip::before_first(node, cluster),
             base: None,
             run: None,

@@ -55,8 +55,8 @@ impl LiveRecord {
 }
 
 impl LiveRecords {
-    pub(super) fn new(author: NodeId) -> LiveRecords {
-        LiveRecords {
+    pub(super) fn new(author: NodeId) -> Self {
+        Self {
             author,
             records: Vec::new(),
             shortened: BTreeMap::new(),

@@ -33,7 +33,7 @@ impl Directory {
             .members_at(now)
             .filter_map(|member| self.presence(member.node))
             .filter(|presence| {
-                !presence.is_temporary && !Directory::is_past_tombstone_lifetime(presence.at, now)
+                !presence.is_temporary && !Self::is_past_tombstone_lifetime(presence.at, now)
             })
             .map(|presence| presence.at)
             .min();

@@ -79,11 +79,7 @@ impl Directory {
     }
 
     /// Copies the uncarried proofs and revocations from `old`.
-    pub(super) fn inherit(
-        &mut self,
-        old: &Directory,
-        log: &mut dyn LogStore,
-    ) -> Result<(), LogError> {
+    pub(super) fn inherit(&mut self, old: &Self, log: &mut dyn LogStore) -> Result<(), LogError> {
         for proof in old.forks.uncarried() {
             self.fold_fork(proof.clone(), None);
         }

@@ -36,8 +36,8 @@ struct LiveTagSet {
 }
 
 impl LiveTagSet {
-    fn new(all: Vec<NarTag>) -> LiveTagSet {
-        LiveTagSet {
+    fn new(all: Vec<NarTag>) -> Self {
+        Self {
             missing: all.iter().copied().collect(),
             restated: BTreeSet::new(),
             all,

@@ -13,9 +13,9 @@ pub(crate) struct RecordPos {
 
 impl RecordPos {
     /// The position in a record id (a *dot*). `None` if its segment number is too large to exist.
-    pub(crate) fn of(dot: &RecordId) -> Option<RecordPos> {
+    pub(crate) fn of(dot: &RecordId) -> Option<Self> {
         let seq = u32::try_from(dot.seq).ok()?;
         let index = dot.index;
-        Some(RecordPos { seq, index })
+        Some(Self { seq, index })
     }
 }

@@ -58,10 +58,7 @@ impl Rejection {
     pub(crate) fn is_misbehaviour(&self) -> bool {
         matches!(
             self,
-            Rejection::NotMember
-                | Rejection::WrongCluster
-                | Rejection::Misplaced
-                | Rejection::Malformed(_)
+            Self::NotMember | Self::WrongCluster | Self::Misplaced | Self::Malformed(_)
         )
     }
 }

@@ -226,12 +226,12 @@ impl Directory {
             .map(|member| member.node)
             .filter(|node| *node != me);
         let last_contact = others.map(|node| UnixTime(self.hlc(node) / 1000)).max();
-        last_contact.is_some_and(|at| Directory::is_past_tombstone_lifetime(at, now))
+        last_contact.is_some_and(|at| Self::is_past_tombstone_lifetime(at, now))
     }
 
     /// Whether a member that was last in contact at `then` may have missed a removal whose tombstone has expired.
     pub fn is_past_tombstone_lifetime(then: UnixTime, now: UnixTime) -> bool {
-        now.since(then) > Directory::TOMBSTONE_LIFETIME - CLOCK_MARGIN
+        now.since(then) > Self::TOMBSTONE_LIFETIME - CLOCK_MARGIN
     }
 
     /// Why a path is no longer in a cache. `None` if it is there, or nothing is known of it.
@@ -589,9 +589,9 @@ impl Directory {
     pub(super) fn retain_live_tombstones(&self, by: u32, tombstones: &mut TombstoneRecord) -> bool {
         // Unlike the log's clock, the time of a heartbeat recovers from a jump into the future.
         let presence = self.presence(self.nodes.name(by));
-        if presence.is_some_and(|presence| {
-            presence.at.since(tombstones.at) > Directory::TOMBSTONE_LIFETIME
-        }) {
+        if presence
+            .is_some_and(|presence| presence.at.since(tombstones.at) > Self::TOMBSTONE_LIFETIME)
+        {
             return false;
         }
         let at = unix_seconds(tombstones.at);

@@ -39,7 +39,7 @@ pub enum Liveness {
 impl Liveness {
     /// Whether the record's data is certainly no longer needed.
     pub fn is_dead(self) -> bool {
-        self == Liveness::Dead
+        self == Self::Dead
     }
 }
 

@@ -18,11 +18,11 @@ pub(super) struct ChunkStates {
 }
 
 impl ChunkStates {
-    pub(super) fn new(layout: Arc<NarLayout>) -> ChunkStates {
+    pub(super) fn new(layout: Arc<NarLayout>) -> Self {
         let counts: Vec<u32> = (0..layout.sections())
             .map(|section| layout.chunks_of(section).len() as u32)
             .collect();
-        ChunkStates {
+        Self {
             request_counts: vec![0; layout.chunk_count() as usize],
             missing: counts.clone(),
             open: counts,

@@ -30,12 +30,12 @@ pub enum Tier {
 impl Tier {
     /// Whether this is a member on the same local network, by cable or by Wi-Fi.
     pub fn is_local(self) -> bool {
-        self <= Tier::Wireless
+        self <= Self::Wireless
     }
 
     /// Whether this is a member from which a local network should fetch each byte only once.
     pub fn is_far(self) -> bool {
-        !matches!(self, Tier::Lan | Tier::Origin)
+        !matches!(self, Self::Lan | Self::Origin)
     }
 }
 
@@ -45,8 +45,8 @@ pub struct RequestId(pub(super) u32);
 
 impl RequestId {
     /// The id with this sequence number.
-    pub const fn from_number(number: u32) -> RequestId {
-        RequestId(number)
+    pub const fn from_number(number: u32) -> Self {
+        Self(number)
     }
 
     /// The request's sequence number, counting up from 0.

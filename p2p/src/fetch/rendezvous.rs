@@ -22,8 +22,8 @@ pub(super) struct CrowdRanking {
 }
 
 impl CrowdRanking {
-    pub(super) fn new(now: Duration) -> CrowdRanking {
-        CrowdRanking {
+    pub(super) fn new(now: Duration) -> Self {
+        Self {
             progressed_at: now,
             sources_version: u64::MAX,
             ranks: Vec::new(),

@@ -72,8 +72,8 @@ pub(super) struct SourceTable {
 }
 
 impl SourceTable {
-    pub(super) fn new(nar: NarHash, sections: u32) -> SourceTable {
-        SourceTable {
+    pub(super) fn new(nar: NarHash, sections: u32) -> Self {
+        Self {
             nar,
             map: BTreeMap::new(),
             source_counts: vec![0; sections as usize],

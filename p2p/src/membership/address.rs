@@ -27,12 +27,11 @@ impl NodeAddress {
     pub const LEN_MAX: usize = 128;
 
     /// The address `multiaddr` of `node`. Dialability is not checked.
-    pub fn new(multiaddr: &str, node: NodeId) -> Result<NodeAddress, AddressError> {
+    pub fn new(multiaddr: &str, node: NodeId) -> Result<Self, AddressError> {
         let is_printable = multiaddr.bytes().all(|byte| byte.is_ascii_graphic());
-        let fits =
-            is_printable && multiaddr.len() <= NodeAddress::LEN_MAX && multiaddr.starts_with('/');
+        let fits = is_printable && multiaddr.len() <= Self::LEN_MAX && multiaddr.starts_with('/');
         let multiaddr = fits.then(|| multiaddr.to_owned()).ok_or(AddressError)?;
-        Ok(NodeAddress { multiaddr, node })
+        Ok(Self { multiaddr, node })
     }
 
     /// The text to dial.
@@ -56,9 +55,9 @@ impl Display for NodeAddress {
 impl FromStr for NodeAddress {
     type Err = AddressError;
 
-    fn from_str(text: &str) -> Result<NodeAddress, AddressError> {
+    fn from_str(text: &str) -> Result<Self, AddressError> {
         let (multiaddr, node) = text.rsplit_once("/p2p/").ok_or(AddressError)?;
-        NodeAddress::new(multiaddr, node.parse().map_err(|_| AddressError)?)
+        Self::new(multiaddr, node.parse().map_err(|_| AddressError)?)
     }
 }
 
@@ -77,8 +76,8 @@ struct RawAddress {
 impl TryFrom<RawAddress> for NodeAddress {
     type Error = AddressError;
 
-    fn try_from(raw: RawAddress) -> Result<NodeAddress, AddressError> {
-        NodeAddress::new(&raw.multiaddr, raw.node)
+    fn try_from(raw: RawAddress) -> Result<Self, AddressError> {
+        Self::new(&raw.multiaddr, raw.node)
     }
 }
 

@@ -37,7 +37,7 @@ impl ClusterBackup {
 impl FromStr for ClusterBackup {
     type Err = GenesisError;
 
-    fn from_str(text: &str) -> Result<ClusterBackup, GenesisError> {
+    fn from_str(text: &str) -> Result<Self, GenesisError> {
         let mut text = strip_mail_formatting(text);
         let has_genesis = text.contains(GENESIS_PREFIX);
         let key = take_base64(&mut text, KEY_TEXT_PREFIX, |bytes| {
@@ -52,7 +52,7 @@ impl FromStr for ClusterBackup {
         if has_genesis && genesis.is_none() {
             return Err(GenesisError::Malformed);
         }
-        Ok(ClusterBackup {
+        Ok(Self {
             key,
             genesis,
             addresses: find_addresses(&text),

@@ -84,13 +84,13 @@ impl Certificate {
         issuer: CertIssuer,
         now: UnixTime,
         serial: SerialNumber,
-    ) -> Certificate {
-        let full = now.plus(Certificate::LIFETIME);
+    ) -> Self {
+        let full = now.plus(Self::LIFETIME);
         let not_after = match &issuer {
             CertIssuer::Cluster => full,
             CertIssuer::Delegate(delegation) => full.min(delegation.value().not_after),
         };
-        Certificate {
+        Self {
             version: VERSION,
             cluster,
             node: subject.node,
@@ -122,7 +122,7 @@ impl Certificate {
 
     /// Whether this certificate makes `other` redundant: `other` allows nothing more, and if it withholds signing keys,
     /// this one does too.
-    pub fn covers(&self, other: &Certificate) -> bool {
+    pub fn covers(&self, other: &Self) -> bool {
         other.role <= self.role
             && other.scopes.is_within(&self.scopes)
             && (self.scopes.is_keyless() || !other.scopes.is_keyless())

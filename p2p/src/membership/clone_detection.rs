@@ -53,8 +53,8 @@ struct HandshakeNotes {
 
 impl StartTracker {
     /// Creates the detector for one start of the node. `start_id` must be random.
-    pub fn new(identity: Identity, start_id: u64) -> StartTracker {
-        StartTracker {
+    pub fn new(identity: Identity, start_id: u64) -> Self {
+        Self {
             identity,
             start_id,
             notes_signed: 0,

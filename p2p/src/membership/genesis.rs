@@ -46,12 +46,11 @@ impl ClusterGenesis {
     }
 
     /// Accepts only the canonical output of [`Self::encode`], so that a record has exactly one id.
-    pub fn decode(bytes: &[u8]) -> Result<ClusterGenesis, GenesisError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, GenesisError> {
         if let Some(&found) = bytes.first().filter(|found| **found > VERSION) {
             return Err(GenesisError::Version(found));
         }
-        let genesis: ClusterGenesis =
-            postcard::from_bytes(bytes).map_err(|_| GenesisError::Malformed)?;
+        let genesis: Self = postcard::from_bytes(bytes).map_err(|_| GenesisError::Malformed)?;
         if genesis.version != VERSION || genesis.encode() != bytes {
             return Err(GenesisError::Malformed);
         }
@@ -91,20 +90,20 @@ impl Debug for ClusterName {
 impl FromStr for ClusterName {
     type Err = GenesisError;
 
-    fn from_str(text: &str) -> Result<ClusterName, GenesisError> {
+    fn from_str(text: &str) -> Result<Self, GenesisError> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, ' ' | '.' | '_' | '-');
         let named = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-        if !named || text.len() > ClusterName::LEN_MAX || !text.chars().all(allowed) {
+        if !named || text.len() > Self::LEN_MAX || !text.chars().all(allowed) {
             return Err(GenesisError::Name);
         }
-        Ok(ClusterName(text.into()))
+        Ok(Self(text.into()))
     }
 }
 
 impl TryFrom<String> for ClusterName {
     type Error = GenesisError;
 
-    fn try_from(text: String) -> Result<ClusterName, GenesisError> {
+    fn try_from(text: String) -> Result<Self, GenesisError> {
         text.parse()
     }
 }
@@ -119,8 +118,8 @@ pub struct ClusterKey(SigningKey);
 
 impl ClusterKey {
     /// Derives the key from `seed`, which must be random.
-    pub fn from_seed(seed: [u8; 32]) -> ClusterKey {
-        ClusterKey(SigningKey::from_bytes(&seed))
+    pub fn from_seed(seed: [u8; 32]) -> Self {
+        Self(SigningKey::from_bytes(&seed))
     }
 
     /// The text form: a secret, to be written to a private file and nowhere else.
@@ -164,10 +163,10 @@ impl FromStr for ClusterKey {
     type Err = GenesisError;
 
     /// Accepts exactly the output of [`ClusterKey::to_text`]: no spaces, no line end, no other padding.
-    fn from_str(text: &str) -> Result<ClusterKey, GenesisError> {
+    fn from_str(text: &str) -> Result<Self, GenesisError> {
         let digits = text.strip_prefix(KEY_TEXT_PREFIX);
         let seed = digits.and_then(|digits| BASE64.decode(digits.as_bytes()).ok()?.try_into().ok());
-        seed.map(ClusterKey::from_seed)
+        seed.map(Self::from_seed)
             // The decoder also accepts concatenated padded texts.
             .filter(|key| key.to_text() == text)
             .ok_or(GenesisError::Key)

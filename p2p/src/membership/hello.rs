@@ -57,14 +57,14 @@ impl JoinCredential {
         joiner: NodeId,
         listener: NodeId,
         sealing_key: SealingKey,
-    ) -> JoinCredential {
+    ) -> Self {
         let proof = JoinProof {
             cluster,
             joiner,
             listener,
             sealing_key,
         };
-        JoinCredential {
+        Self {
             invite: key.id(),
             proof: Signed::new(proof, key),
         }
@@ -93,7 +93,7 @@ impl Hello {
     }
 
     /// Reads what [`Hello::encode`] wrote. No signature is verified.
-    pub fn decode(bytes: &[u8]) -> Result<Hello, Refusal> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
         decode(bytes)
     }
 }
@@ -133,17 +133,17 @@ impl HelloReply {
     /// Encodes [`Refusal::Revoked`] followed by the revocation, so that the dialer can verify it.
     /// Older versions ignore the trailing bytes.
     pub fn encode_revoked(revocation: &Signed<Revocation>) -> Vec<u8> {
-        encode(&(HelloReply::Refused(Refusal::Revoked), revocation))
+        encode(&(Self::Refused(Refusal::Revoked), revocation))
     }
 
     /// The revocation appended by [`HelloReply::encode_revoked`], if any. The signature is not verified.
     pub fn appended_revocation(bytes: &[u8]) -> Option<Signed<Revocation>> {
-        let (reply, revocation) = decode::<(HelloReply, Signed<Revocation>)>(bytes).ok()?;
-        (reply == HelloReply::Refused(Refusal::Revoked)).then_some(revocation)
+        let (reply, revocation) = decode::<(Self, Signed<Revocation>)>(bytes).ok()?;
+        (reply == Self::Refused(Refusal::Revoked)).then_some(revocation)
     }
 
     /// Reads what [`HelloReply::encode`] wrote. No signature is verified.
-    pub fn decode(bytes: &[u8]) -> Result<HelloReply, Refusal> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
         decode(bytes)
     }
 }

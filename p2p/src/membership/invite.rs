@@ -25,8 +25,8 @@ pub struct InviteKey(SigningKey);
 
 impl InviteKey {
     /// Derives the key from `seed`, which must be random.
-    pub fn from_seed(seed: [u8; 32]) -> InviteKey {
-        InviteKey(SigningKey::from_bytes(&seed))
+    pub fn from_seed(seed: [u8; 32]) -> Self {
+        Self(SigningKey::from_bytes(&seed))
     }
 
     /// The public key, which identifies the invitation.
@@ -69,8 +69,8 @@ pub struct InviteTerms {
 
 impl InviteTerms {
     /// The terms of the open ticket with this delegation.
-    pub fn from_delegation(delegation: &Delegation) -> InviteTerms {
-        InviteTerms {
+    pub fn from_delegation(delegation: &Delegation) -> Self {
+        Self {
             role: delegation.role,
             scopes: delegation.scopes.clone(),
             not_after: delegation.not_after,
@@ -92,11 +92,11 @@ impl Invite {
     pub const USES_MAX: u32 = 1024;
 
     /// Creates an unused invitation for `uses` nodes.
-    pub fn new(key: NodeId, terms: InviteTerms, uses: u32) -> Result<Invite, InviteError> {
-        if !(1..=Invite::USES_MAX).contains(&uses) {
+    pub fn new(key: NodeId, terms: InviteTerms, uses: u32) -> Result<Self, InviteError> {
+        if !(1..=Self::USES_MAX).contains(&uses) {
             return Err(InviteError::Uses(uses));
         }
-        Ok(Invite {
+        Ok(Self {
             key,
             terms,
             uses,
@@ -142,10 +142,10 @@ impl InviteTable {
     /// Adds `invite`. Expired invitations are dropped only when the table is full, so that a late
     /// joiner gets an accurate error.
     pub fn add(&mut self, invite: Invite, now: UnixTime) -> Result<(), InviteError> {
-        if self.by_key.len() >= InviteTable::COUNT_MAX {
+        if self.by_key.len() >= Self::COUNT_MAX {
             self.by_key.retain(|_, known| now <= known.terms.not_after);
         }
-        if self.by_key.len() >= InviteTable::COUNT_MAX {
+        if self.by_key.len() >= Self::COUNT_MAX {
             return Err(InviteError::Full);
         }
         self.insert(invite)
@@ -201,16 +201,16 @@ struct RawInviteTable(
 );
 
 impl From<InviteTable> for RawInviteTable {
-    fn from(invites: InviteTable) -> RawInviteTable {
-        RawInviteTable(invites.by_key.into_values().collect())
+    fn from(invites: InviteTable) -> Self {
+        Self(invites.by_key.into_values().collect())
     }
 }
 
 impl TryFrom<RawInviteTable> for InviteTable {
     type Error = InviteError;
 
-    fn try_from(raw: RawInviteTable) -> Result<InviteTable, InviteError> {
-        let mut invites = InviteTable::default();
+    fn try_from(raw: RawInviteTable) -> Result<Self, InviteError> {
+        let mut invites = Self::default();
         for read in raw.0 {
             let mut invite = Invite::new(read.key, read.terms, read.uses)?;
             invite.redeemed = read.redeemed;

@@ -18,12 +18,10 @@ pub enum LegacyNodePolicy {
 impl LegacyNodePolicy {
     pub(super) fn check(self, role: Role) -> Result<(), Refusal> {
         match self {
-            LegacyNodePolicy::Admitted => Ok(()),
-            LegacyNodePolicy::NotAsKeepers if role != Role::Keeper => Ok(()),
+            Self::Admitted => Ok(()),
+            Self::NotAsKeepers if role != Role::Keeper => Ok(()),
             // Of the refusals that an older program can read, only this one asks for an update.
-            LegacyNodePolicy::NotAsKeepers | LegacyNodePolicy::Refused => {
-                Err(Refusal::VersionTooNew { known: VERSION })
-            }
+            Self::NotAsKeepers | Self::Refused => Err(Refusal::VersionTooNew { known: VERSION }),
         }
     }
 }

@@ -76,16 +76,16 @@ impl Refusal {
 }
 
 impl From<CertificateError> for Refusal {
-    fn from(error: CertificateError) -> Refusal {
+    fn from(error: CertificateError) -> Self {
         match error {
             CertificateError::Version(found) if found > VERSION => {
-                Refusal::VersionTooNew { known: VERSION }
+                Self::VersionTooNew { known: VERSION }
             }
-            CertificateError::Version(..) => Refusal::Malformed,
-            CertificateError::Cluster(..) => Refusal::OtherCluster,
-            CertificateError::Expired(not_after) => Refusal::Expired { not_after },
+            CertificateError::Version(..) => Self::Malformed,
+            CertificateError::Cluster(..) => Self::OtherCluster,
+            CertificateError::Expired(not_after) => Self::Expired { not_after },
             CertificateError::Signature | CertificateError::Rights | CertificateError::Lifetime => {
-                Refusal::NotAMember
+                Self::NotAMember
             }
         }
     }

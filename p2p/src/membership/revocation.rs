@@ -42,8 +42,8 @@ pub struct Revocation {
 
 impl Revocation {
     /// A revocation of `subject` that leaves its log as it is.
-    pub fn new(cluster: ClusterId, subject: RevokeTarget, at: UnixTime) -> Revocation {
-        Revocation {
+    pub fn new(cluster: ClusterId, subject: RevokeTarget, at: UnixTime) -> Self {
+        Self {
             version: VERSION,
             cluster,
             subject,
@@ -68,9 +68,9 @@ impl RevokeTarget {
     /// The subject that withdraws a ticket: it admits no more nodes, while those that have joined stay.
     ///
     /// It names a key that nobody has. Older versions thus store and forward it, and do nothing else.
-    pub fn withdrawal(ticket: NodeId) -> RevokeTarget {
+    pub fn withdrawal(ticket: NodeId) -> Self {
         let key = blake3::derive_key("attic-node withdrawn ticket 1", ticket.as_bytes());
-        RevokeTarget::Invite(NodeId::from_bytes(key))
+        Self::Invite(NodeId::from_bytes(key))
     }
 }
 
@@ -123,7 +123,7 @@ impl RevocationSet {
             return Ok(false);
         }
         self.by_subject.insert(subject, revocation);
-        if self.by_subject.len() > RevocationSet::COUNT_MAX {
+        if self.by_subject.len() > Self::COUNT_MAX {
             let dropped = self.by_subject.pop_last();
             return Ok(dropped.is_none_or(|(last, _)| last != subject));
         }

@@ -38,12 +38,12 @@ pub struct MemberRights {
 impl MemberRights {
     /// Creates the rights that follow `earlier`. They make `node` an ordinary member, not an administrator.
     pub fn after(
-        earlier: Option<&MemberRights>,
+        earlier: Option<&Self>,
         (cluster, node): (ClusterId, NodeId),
         role: Role,
         scopes: Scopes,
-    ) -> MemberRights {
-        MemberRights {
+    ) -> Self {
+        Self {
             cluster,
             node,
             version: earlier.map_or(1, |earlier| earlier.version.saturating_add(1)),
@@ -55,8 +55,8 @@ impl MemberRights {
     }
 
     /// Makes the member an administrator, which may write the bucket and has all scopes.
-    pub fn as_admin(self) -> MemberRights {
-        MemberRights {
+    pub fn as_admin(self) -> Self {
+        Self {
             role: Role::Keeper,
             scopes: Scopes::all(),
             admin: true,
@@ -121,15 +121,11 @@ pub enum ClusterKeyAction {
 
 impl ClusterKeyAction {
     /// `None` if nothing is to do: the node has the key if and only if its `own` rights say so.
-    pub fn of(
-        has_key: bool,
-        own: Option<&MemberRights>,
-        has_other_admin: bool,
-    ) -> Option<ClusterKeyAction> {
+    pub fn of(has_key: bool, own: Option<&MemberRights>, has_other_admin: bool) -> Option<Self> {
         match (has_key, own.map(|own| own.admin)) {
-            (false, Some(true)) => Some(ClusterKeyAction::Fetch),
-            (true, Some(false)) if has_other_admin => Some(ClusterKeyAction::Release),
-            (true, None | Some(false)) => Some(ClusterKeyAction::Claim),
+            (false, Some(true)) => Some(Self::Fetch),
+            (true, Some(false)) if has_other_admin => Some(Self::Release),
+            (true, None | Some(false)) => Some(Self::Claim),
             (true, Some(true)) | (false, None | Some(false)) => None,
         }
     }

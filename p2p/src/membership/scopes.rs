@@ -35,17 +35,17 @@ impl Scopes {
     pub fn new(
         mut read: Vec<CachePattern>,
         mut write: Vec<CachePattern>,
-    ) -> Result<Scopes, ScopesError> {
+    ) -> Result<Self, ScopesError> {
         for patterns in [&mut read, &mut write] {
             patterns.sort_unstable();
             patterns.dedup();
-            if patterns.len() > Scopes::PATTERNS_MAX {
+            if patterns.len() > Self::PATTERNS_MAX {
                 return Err(ScopesError::Count(patterns.len()));
             }
         }
         let is_keyless = read.contains(&CachePattern::no_key());
         read.retain(|pattern| *pattern != CachePattern::no_key());
-        Ok(Scopes {
+        Ok(Self {
             read,
             write,
             is_keyless,
@@ -55,9 +55,9 @@ impl Scopes {
     /// The same scopes for a node that gets no signing key.
     ///
     /// **Errors**: the flag is encoded as a read pattern, and the limit on read patterns is reached.
-    pub fn keyless(mut self) -> Result<Scopes, ScopesError> {
+    pub fn keyless(mut self) -> Result<Self, ScopesError> {
         self.read.push(CachePattern::no_key());
-        Scopes::new(self.read, self.write)
+        Self::new(self.read, self.write)
     }
 
     /// Whether the node gets no signing key, so that other members sign its pushes.
@@ -66,8 +66,8 @@ impl Scopes {
     }
 
     /// Reads every cache, writes none.
-    pub fn read_all() -> Scopes {
-        Scopes {
+    pub fn read_all() -> Self {
+        Self {
             read: vec![CachePattern::any()],
             write: Vec::new(),
             is_keyless: false,
@@ -75,8 +75,8 @@ impl Scopes {
     }
 
     /// Reads and writes every cache.
-    pub fn all() -> Scopes {
-        Scopes {
+    pub fn all() -> Self {
+        Self {
             read: vec![CachePattern::any()],
             write: vec![CachePattern::any()],
             is_keyless: false,
@@ -118,7 +118,7 @@ impl Scopes {
     }
 
     /// Scopes that allow all that either allows. A right with too many patterns becomes `*`.
-    pub fn union(&self, other: &Scopes) -> Scopes {
+    pub fn union(&self, other: &Self) -> Self {
         let may_sign = self.may_sign_any() || other.may_sign_any();
         let is_keyless = (self.is_keyless || other.is_keyless) && !may_sign;
         let join = |one: &[CachePattern], other: &[CachePattern], len_max: usize| {
@@ -130,10 +130,10 @@ impl Scopes {
             }
             all
         };
-        let reads_max = Scopes::PATTERNS_MAX - usize::from(is_keyless);
-        Scopes {
+        let reads_max = Self::PATTERNS_MAX - usize::from(is_keyless);
+        Self {
             read: join(&self.read, &other.read, reads_max),
-            write: join(&self.write, &other.write, Scopes::PATTERNS_MAX),
+            write: join(&self.write, &other.write, Self::PATTERNS_MAX),
             is_keyless,
         }
     }
@@ -141,7 +141,7 @@ impl Scopes {
     /// Whether `outer` allows everything that these scopes allow.
     ///
     /// Conservative: each pattern must be within a single pattern of `outer`.
-    pub fn is_within(&self, outer: &Scopes) -> bool {
+    pub fn is_within(&self, outer: &Self) -> bool {
         let covers = |outer: &[CachePattern], own: &CachePattern| {
             outer.iter().any(|wide| own.is_within(wide))
         };
@@ -162,19 +162,19 @@ struct RawScopes {
 impl TryFrom<RawScopes> for Scopes {
     type Error = ScopesError;
 
-    fn try_from(raw: RawScopes) -> Result<Scopes, ScopesError> {
-        Scopes::new(raw.read, raw.write)
+    fn try_from(raw: RawScopes) -> Result<Self, ScopesError> {
+        Self::new(raw.read, raw.write)
     }
 }
 
 impl From<Scopes> for RawScopes {
-    fn from(scopes: Scopes) -> RawScopes {
+    fn from(scopes: Scopes) -> Self {
         let mut read = scopes.read;
         if scopes.is_keyless {
             read.push(CachePattern::no_key());
             read.sort_unstable();
         }
-        RawScopes {
+        Self {
             read,
             write: scopes.write,
         }
@@ -190,12 +190,12 @@ pub struct CachePattern(Box<str>);
 
 impl CachePattern {
     /// The pattern that every cache matches.
-    pub fn any() -> CachePattern {
-        CachePattern("*".into())
+    pub fn any() -> Self {
+        Self("*".into())
     }
 
-    fn no_key() -> CachePattern {
-        CachePattern("-no-key".into())
+    fn no_key() -> Self {
+        Self("-no-key".into())
     }
 
     /// Its text.
@@ -209,7 +209,7 @@ impl CachePattern {
     }
 
     /// Whether `outer` matches every name that this pattern matches.
-    pub fn is_within(&self, outer: &CachePattern) -> bool {
+    pub fn is_within(&self, outer: &Self) -> bool {
         glob(outer.0.as_bytes(), self.0.as_bytes())
     }
 }
@@ -259,7 +259,7 @@ impl Debug for CachePattern {
 impl FromStr for CachePattern {
     type Err = ScopesError;
 
-    fn from_str(text: &str) -> Result<CachePattern, ScopesError> {
+    fn from_str(text: &str) -> Result<Self, ScopesError> {
         if text.is_empty() || text.len() > CacheName::LEN_MAX {
             return Err(ScopesError::Length(text.len()));
         }
@@ -267,7 +267,7 @@ impl FromStr for CachePattern {
             |c: &char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '+' | '*');
         match text.chars().find(is_invalid) {
             Some(found) => Err(ScopesError::Character(found)),
-            None => Ok(CachePattern(text.into())),
+            None => Ok(Self(text.into())),
         }
     }
 }
@@ -275,7 +275,7 @@ impl FromStr for CachePattern {
 impl TryFrom<String> for CachePattern {
     type Error = ScopesError;
 
-    fn try_from(text: String) -> Result<CachePattern, ScopesError> {
+    fn try_from(text: String) -> Result<Self, ScopesError> {
         text.parse()
     }
 }

@@ -31,8 +31,8 @@ pub struct SealingKey([u8; 32]);
 
 impl SealingKey {
     /// The key with these bytes, an X25519 public key.
-    pub const fn from_bytes(bytes: [u8; 32]) -> SealingKey {
-        SealingKey(bytes)
+    pub const fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(bytes)
     }
 
     /// Converts the cluster's public key to X25519, so secrets can be sealed to it while its holder
@@ -40,9 +40,9 @@ impl SealingKey {
     ///
     /// **Errors**: [`SealError::Key`] for an invalid public key. **Source**: RFC 7748, section 4.1.
     /// IACR ePrint 2021/509 shows that one key may both sign and decrypt with this construction.
-    pub fn of_cluster(cluster_key: &NodeId) -> Result<SealingKey, SealError> {
+    pub fn of_cluster(cluster_key: &NodeId) -> Result<Self, SealError> {
         let key = VerifyingKey::from_bytes(cluster_key.as_bytes()).map_err(|_| SealError::Key)?;
-        Ok(SealingKey(key.to_montgomery().to_bytes()))
+        Ok(Self(key.to_montgomery().to_bytes()))
     }
 
     /// Its bytes.
@@ -78,13 +78,13 @@ pub struct OpeningKey(StaticSecret);
 
 impl OpeningKey {
     /// The key of the node with this identity.
-    pub fn from_identity(identity: &Identity) -> OpeningKey {
-        OpeningKey(identity.derive_secret(OPENING_KEY_CONTEXT).into())
+    pub fn from_identity(identity: &Identity) -> Self {
+        Self(identity.derive_secret(OPENING_KEY_CONTEXT).into())
     }
 
     /// The opening key derived from the cluster key.
-    pub fn of_cluster(key: &ClusterKey) -> OpeningKey {
-        OpeningKey(StaticSecret::from(key.opening_secret()))
+    pub fn of_cluster(key: &ClusterKey) -> Self {
+        Self(StaticSecret::from(key.opening_secret()))
     }
 
     /// Its public half, for the certificate.
@@ -141,8 +141,8 @@ pub struct ScopeKey(Zeroizing<[u8; 32]>);
 
 impl ScopeKey {
     /// The key with these bytes, which must be random.
-    pub fn from_bytes(bytes: [u8; 32]) -> ScopeKey {
-        ScopeKey(Zeroizing::new(bytes))
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(Zeroizing::new(bytes))
     }
 
     /// The key bytes. Share them only sealed to a reader.

@@ -62,8 +62,8 @@ impl Ticket {
         mut addresses: Vec<NodeAddress>,
         key: InviteKey,
         kind: TicketKind,
-    ) -> Result<Ticket, TicketError> {
-        addresses.truncate(Ticket::ADDRESSES_MAX);
+    ) -> Result<Self, TicketError> {
+        addresses.truncate(Self::ADDRESSES_MAX);
         if let TicketKind::Open(delegation) = &kind {
             let delegation = delegation
                 .verify_chain(&genesis)
@@ -72,7 +72,7 @@ impl Ticket {
                 return Err(TicketError::Forged);
             }
         }
-        Ok(Ticket {
+        Ok(Self {
             genesis,
             addresses,
             key,
@@ -162,10 +162,10 @@ impl FromStr for Ticket {
     type Err = TicketError;
 
     /// Ignores surrounding whitespace. Any other extra character is an error.
-    fn from_str(text: &str) -> Result<Ticket, TicketError> {
+    fn from_str(text: &str) -> Result<Self, TicketError> {
         let text = text.trim_ascii();
         let digits = strip_prefix(text)?;
-        if text.len() > Ticket::TEXT_LEN_MAX {
+        if text.len() > Self::TEXT_LEN_MAX {
             return Err(TicketError::NotATicket);
         }
         let bytes = BASE32
@@ -185,7 +185,7 @@ impl FromStr for Ticket {
             return Err(TicketError::Forged);
         }
         let key = InviteKey::from_seed(payload.seed);
-        Ticket::new(payload.genesis, payload.addresses, key, payload.kind)
+        Self::new(payload.genesis, payload.addresses, key, payload.kind)
     }
 }
 

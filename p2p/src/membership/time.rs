@@ -17,12 +17,12 @@ pub struct UnixTime(pub u64);
 
 impl UnixTime {
     /// Adds the whole seconds of `span`, saturating.
-    pub const fn plus(self, span: Duration) -> UnixTime {
-        UnixTime(self.0.saturating_add(span.as_secs()))
+    pub const fn plus(self, span: Duration) -> Self {
+        Self(self.0.saturating_add(span.as_secs()))
     }
 
     /// How much later this is than `earlier`; zero if it is not.
-    pub const fn since(self, earlier: UnixTime) -> Duration {
+    pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_secs(self.0.saturating_sub(earlier.0))
     }
 

@@ -97,7 +97,7 @@ impl Behaviour {
         identity: &Identity,
         options: &NetworkOptions,
         circuits: Option<relay::client::Behaviour>,
-    ) -> Result<Behaviour, NetworkStartError> {
+    ) -> Result<Self, NetworkStartError> {
         let peer_id = identity.peer_id();
         let relay = (options.relay_server).then(|| RelayServer::new(peer_id));
         let reservations_max = relay.as_ref().map_or(0, |_| RESERVATIONS_MAX);
@@ -124,7 +124,7 @@ impl Behaviour {
         let ping = ping::Config::new()
             .with_interval(PING_INTERVAL)
             .with_timeout(PING_TIMEOUT);
-        Ok(Behaviour {
+        Ok(Self {
             limits: connection_limits::Behaviour::new(limits),
             blocked: allow_block_list::Behaviour::default(),
             gossip: gossip(identity, options)

@@ -39,9 +39,9 @@ pub(crate) struct MdnsDiscovery {
 }
 
 impl MdnsDiscovery {
-    pub(crate) fn new(me: NodeId) -> MdnsDiscovery {
+    pub(crate) fn new(me: NodeId) -> Self {
         let (sender, sightings) = mpsc::channel(SIGHTINGS_MAX);
-        MdnsDiscovery {
+        Self {
             me,
             responders: BTreeMap::new(),
             sender,

@@ -63,8 +63,8 @@ pub struct GossipTopic(Arc<str>);
 
 impl GossipTopic {
     /// The topic with this name.
-    pub fn new(name: impl Into<Arc<str>>) -> GossipTopic {
-        GossipTopic(name.into())
+    pub fn new(name: impl Into<Arc<str>>) -> Self {
+        Self(name.into())
     }
 
     /// Its name.

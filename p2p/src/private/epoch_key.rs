@@ -22,19 +22,19 @@ impl EpochKey {
 
     /// Derives an epoch's key from the owner's seed, at one hash per later epoch. `None` if the
     /// epoch is out of range.
-    pub fn derive(owner_seed: &[u8; 32], epoch: u32) -> Option<EpochKey> {
-        let last = EpochKey {
-            epoch: EpochKey::EPOCH_MAX,
+    pub fn derive(owner_seed: &[u8; 32], epoch: u32) -> Option<Self> {
+        let last = Self {
+            epoch: Self::EPOCH_MAX,
             key: ScopeKey::from_bytes(blake3::derive_key(LAST_CONTEXT, owner_seed)),
         };
         let key = last.key_at(epoch)?;
-        Some(EpochKey { epoch, key })
+        Some(Self { epoch, key })
     }
 
     /// Wraps an epoch's key. `None` if the epoch is out of range.
-    pub fn new(epoch: u32, key: ScopeKey) -> Option<EpochKey> {
-        let is_valid = (1..=EpochKey::EPOCH_MAX).contains(&epoch);
-        is_valid.then_some(EpochKey { epoch, key })
+    pub fn new(epoch: u32, key: ScopeKey) -> Option<Self> {
+        let is_valid = (1..=Self::EPOCH_MAX).contains(&epoch);
+        is_valid.then_some(Self { epoch, key })
     }
 
     /// The epoch number.
@@ -65,10 +65,10 @@ impl EpochKey {
     }
 
     /// Reads what [`EpochKey::to_bytes`] wrote; `None` for anything else.
-    pub fn from_bytes(bytes: &[u8]) -> Option<EpochKey> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (epoch, key) = bytes.split_first_chunk()?;
         let key = ScopeKey::from_bytes(key.try_into().ok()?);
-        EpochKey::new(u32::from_be_bytes(*epoch), key)
+        Self::new(u32::from_be_bytes(*epoch), key)
     }
 }
 

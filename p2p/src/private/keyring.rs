@@ -24,8 +24,8 @@ impl Keyring {
     pub const CACHES_MAX: usize = 1024;
 
     /// Creates an empty keyring.
-    pub fn new(cluster: ClusterId) -> Keyring {
-        Keyring {
+    pub fn new(cluster: ClusterId) -> Self {
+        Self {
             cluster,
             keys: BTreeMap::new(),
         }
@@ -34,7 +34,7 @@ impl Keyring {
     /// Adds a key. Returns false if the keyring is full or already has this or a later epoch.
     pub fn insert(&mut self, cache: CacheId, key: EpochKey) -> bool {
         let known = self.keys.get(&cache).map(EpochKey::epoch);
-        let is_full = known.is_none() && self.keys.len() >= Keyring::CACHES_MAX;
+        let is_full = known.is_none() && self.keys.len() >= Self::CACHES_MAX;
         if is_full || known >= Some(key.epoch()) {
             return false;
         }

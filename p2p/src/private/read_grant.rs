@@ -38,7 +38,7 @@ impl GrantSecret {
         expected: Right,
         opening_key: &OpeningKey,
         cluster: ClusterId,
-    ) -> Option<GrantSecret> {
+    ) -> Option<Self> {
         let KeyGrant { cache, node, .. } = *grant.value();
         if grant.value().right != expected {
             return None;
@@ -49,7 +49,7 @@ impl GrantSecret {
             recipient: node,
         };
         let plain = opening_key.open(&context, &grant.value().sealed).ok()?;
-        let (secret, _) = postcard::take_from_bytes::<GrantSecret>(&plain).ok()?;
+        let (secret, _) = postcard::take_from_bytes::<Self>(&plain).ok()?;
         let is_from_owner =
             secret.genesis.cache_id() == cache && grant.verify(&secret.genesis.owner).is_ok();
         is_from_owner.then_some(secret)

@@ -76,8 +76,8 @@ pub(super) enum ResponsePart {
 }
 
 impl Default for ServedPeer {
-    fn default() -> ServedPeer {
-        ServedPeer {
+    fn default() -> Self {
+        Self {
             responses: VecDeque::new(),
             pending_lookups: 0,
             unsent: 0,

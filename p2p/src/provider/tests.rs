@@ -57,8 +57,8 @@ struct ProviderWithStore {
 }
 
 impl ProviderWithStore {
-    fn new(chunks: usize) -> ProviderWithStore {
-        ProviderWithStore {
+    fn new(chunks: usize) -> Self {
+        Self {
             provider: ProviderScheduler::new(),
             layout: Arc::new(NarLayout::new(vec![CHUNK_LEN; chunks]).unwrap()),
             now: Duration::ZERO,

@@ -134,8 +134,8 @@ fn true_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D:
 
 impl CacheConfig {
     /// The first version of a public cache, without keys or limits.
-    pub fn new(genesis: CacheGenesis) -> CacheConfig {
-        CacheConfig {
+    pub fn new(genesis: CacheGenesis) -> Self {
+        Self {
             genesis,
             version: 1,
             public_keys: Vec::new(),
@@ -170,7 +170,7 @@ impl CacheConfig {
 
     /// Whether the encoding is so long that members would refuse to read it.
     pub fn is_too_long(&self) -> bool {
-        postcard::to_stdvec(self).expect("plain data").len() > CacheConfig::LEN_MAX
+        postcard::to_stdvec(self).expect("plain data").len() > Self::LEN_MAX
     }
 }
 

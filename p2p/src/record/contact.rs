@@ -31,8 +31,8 @@ impl MemberContact {
         agent: &str,
         addresses: impl IntoIterator<Item = Multiaddr>,
         hub: Option<HubKind>,
-    ) -> MemberContact {
-        MemberContact {
+    ) -> Self {
+        Self {
             agent: agent.chars().take(AGENT_LEN_MAX).collect(),
             addresses: addresses
                 .into_iter()
@@ -48,13 +48,13 @@ impl MemberContact {
         postcard::to_stdvec(&(&self.agent, addresses, self.hub)).expect("plain data")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<MemberContact> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let ((agent, addresses), rest) =
             postcard::take_from_bytes::<(&str, Vec<Vec<u8>>)>(bytes).ok()?;
         let addresses = addresses
             .into_iter()
             .filter_map(|bytes| Multiaddr::try_from(bytes).ok());
-        Some(MemberContact::new(
+        Some(Self::new(
             agent,
             addresses,
             postcard::from_bytes(rest).unwrap_or_default(),

@@ -108,7 +108,7 @@ impl CacheConfig {
 
     /// Merges the lower-ranked `other` into this configuration: its keys, earlier key expiries, a destruction, and a
     /// later change of the required keys or the tenant mark. The newest key becomes the signing key.
-    pub fn merge(&mut self, other: &CacheConfig) {
+    pub fn merge(&mut self, other: &Self) {
         let required = self.required.iter().chain(&other.required).cloned();
         self.required = required.max_by_key(RequiredKeys::rank);
         self.tenant = self.tenant.max(other.tenant);

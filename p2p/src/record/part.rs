@@ -45,28 +45,26 @@ impl PathRecord {
     }
 
     /// Reads what [`PathRecord::to_message`] wrote; `None` for anything else.
-    pub fn from_message(bytes: &[u8]) -> Option<PathRecord> {
+    pub fn from_message(bytes: &[u8]) -> Option<Self> {
         match postcard::take_from_bytes::<(u8, &[u8])>(bytes).ok()? {
-            ((kind::PATH, body), []) if body.len() <= PathRecord::LEN_MAX => {
-                PathRecord::decode(body)
-            }
+            ((kind::PATH, body), []) if body.len() <= Self::LEN_MAX => Self::decode(body),
             _ => None,
         }
     }
 
     /// Reassembles this head's path from the bytes of its parts. `None` if they belong to another path.
-    pub(crate) fn join_parts(&self, parts: &[u8]) -> Option<PathRecord> {
-        PathRecord::decode(parts).filter(|complete| complete.head() == *self)
+    pub(crate) fn join_parts(&self, parts: &[u8]) -> Option<Self> {
+        Self::decode(parts).filter(|complete| complete.head() == *self)
     }
 
-    fn head(&self) -> PathRecord {
+    fn head(&self) -> Self {
         let info = PathInfo::new(
             self.info.path.clone(),
             self.info.nar_hash,
             self.info.nar_size,
         );
         let renews = self.renews.clone();
-        PathRecord {
+        Self {
             info,
             renews,
             pushers: self.pushers.clone(),
@@ -75,7 +73,7 @@ impl PathRecord {
     }
 
     fn encode_bounded(&self) -> Result<Vec<u8>, RecordError> {
-        let encoded = Some(self.encode()).filter(|encoded| encoded.len() <= PathRecord::LEN_MAX);
+        let encoded = Some(self.encode()).filter(|encoded| encoded.len() <= Self::LEN_MAX);
         encoded.ok_or(RecordError::Length)
     }
 }

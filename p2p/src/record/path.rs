@@ -139,7 +139,7 @@ impl PathRecord {
         encoded
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<PathRecord> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (wire, rest) = postcard::take_from_bytes::<WirePathRecord<'_>>(bytes).ok()?;
         // Version 1 ended here, version 2 after `used_at`, version 3 after `renews`.
         let (used_at, rest) = read_or(UnixTime(0), rest)?;
@@ -150,13 +150,13 @@ impl PathRecord {
             Ok((seen, rest)) => (Some(seen), postcard::from_bytes(rest).unwrap_or_default()),
             Err(_) => (None, FirstPushers::default()),
         };
-        if renews.len() > PathRecord::RENEWS_MAX || wire.nar_size == 0 {
+        if renews.len() > Self::RENEWS_MAX || wire.nar_size == 0 {
             return None;
         }
         let references = wire.references.iter().map(WirePath::parse);
         let signatures = wire.signatures.iter().map(WireSignature::parse);
         let deriver = wire.deriver.map(|path| StorePath::new(path.0, path.1));
-        Some(PathRecord {
+        Some(Self {
             cache: wire.cache,
             info: PathInfo {
                 path: wire.path.parse()?,

@@ -25,9 +25,9 @@ pub struct MemberPresence {
 
 impl MemberPresence {
     /// Whether both say the same, apart from the time.
-    pub fn matches_except_time(&self, other: &MemberPresence) -> bool {
+    pub fn matches_except_time(&self, other: &Self) -> bool {
         *other
-            == MemberPresence {
+            == Self {
                 at: other.at,
                 ..*self
             }
@@ -54,7 +54,7 @@ impl MemberPresence {
         postcard::to_extend(&(self.abilities, self.policy), encoded).expect("plain data")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<MemberPresence> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let ((at, is_temporary), rest) = postcard::take_from_bytes(bytes).ok()?;
         // Version 0.2.0 ended here.
         let (abilities, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
@@ -62,7 +62,7 @@ impl MemberPresence {
         let ((is_paused, is_spared_as_relay), rest) =
             postcard::take_from_bytes(rest).unwrap_or_default();
         let is_wireless = postcard::from_bytes(rest).unwrap_or_default();
-        Some(MemberPresence {
+        Some(Self {
             at,
             is_temporary,
             abilities,
@@ -117,12 +117,12 @@ impl Abilities {
     );
 
     /// The union of these abilities and `more`.
-    pub fn with(self, more: Abilities) -> Abilities {
-        Abilities(self.0 | more.0)
+    pub fn with(self, more: Self) -> Self {
+        Self(self.0 | more.0)
     }
 
     /// Whether all of `required` are among these abilities.
-    pub fn contains(self, required: Abilities) -> bool {
+    pub fn contains(self, required: Self) -> bool {
         self.0 & required.0 == required.0
     }
 }

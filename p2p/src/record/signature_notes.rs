@@ -45,7 +45,7 @@ impl SignatureNotes {
         postcard::to_stdvec(&wire).expect("plain data")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<SignatureNotes> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let ((cache, ended_keys, wire), _) =
             postcard::take_from_bytes::<WireSignatureNotes<'_>>(bytes).ok()?;
         let mut paths = Vec::new();
@@ -56,7 +56,7 @@ impl SignatureNotes {
                 .collect::<Option<_>>()?;
             paths.push(SignatureNote { hash, signatures });
         }
-        Some(SignatureNotes {
+        Some(Self {
             cache,
             ended_keys,
             paths,

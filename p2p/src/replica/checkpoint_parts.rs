@@ -24,10 +24,7 @@ pub(super) struct CheckpointWriter {
 
 impl CheckpointWriter {
     /// Plans the parts of a checkpoint. `None` if it would have too many.
-    pub(super) fn new(
-        live: LiveRecords,
-        certificate: &Signed<Certificate>,
-    ) -> Option<CheckpointWriter> {
+    pub(super) fn new(live: LiveRecords, certificate: &Signed<Certificate>) -> Option<Self> {
         let own = live.preamble(certificate);
         let preamble: VecDeque<_> = (0u16..)
             .zip(own.iter().filter_map(|record| record.encode().ok()))
@@ -50,7 +47,7 @@ impl CheckpointWriter {
         if parts.len() > PARTS_MAX as usize {
             return None;
         }
-        Some(CheckpointWriter {
+        Some(Self {
             preamble,
             live,
             parts,

@@ -19,8 +19,8 @@ pub(super) struct PeerSpeed {
 }
 
 impl Default for PeerSpeed {
-    fn default() -> PeerSpeed {
-        PeerSpeed {
+    fn default() -> Self {
+        Self {
             window: WINDOW_FIRST,
             rate: None,
             round_trip: Duration::MAX,

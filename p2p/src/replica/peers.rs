@@ -63,8 +63,8 @@ pub(super) struct SyncSession {
 }
 
 impl SyncSession {
-    pub(super) fn new(peer: NodeId) -> SyncSession {
-        SyncSession {
+    pub(super) fn new(peer: NodeId) -> Self {
+        Self {
             peer,
             first_id: 0,
             id: 0,
@@ -137,10 +137,10 @@ pub(super) struct LogStartBounds {
 }
 
 impl SyncScheduler {
-    pub(super) fn new(seed: u64) -> SyncScheduler {
-        SyncScheduler {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
             random: SplitMix64::new(seed),
-            ..SyncScheduler::default()
+            ..Self::default()
         }
     }
 

@@ -25,7 +25,7 @@ impl WaitingSegments {
         }
         if self.bytes + len > BYTES_MAX {
             // Otherwise segments that never fit could fill the buffer forever.
-            *self = WaitingSegments::default();
+            *self = Self::default();
         }
         self.bytes += len;
         self.segments.insert(key, segment);

@@ -16,8 +16,8 @@ pub(crate) struct RelayTransport {
 }
 
 impl RelayTransport {
-    pub(crate) fn new(client: client::Transport) -> RelayTransport {
-        RelayTransport {
+    pub(crate) fn new(client: client::Transport) -> Self {
+        Self {
             client,
             listeners: HashMap::new(),
         }

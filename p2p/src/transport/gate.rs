@@ -66,11 +66,11 @@ impl RefusalReason {
     pub const LEN_MAX: usize = 512;
 
     /// A refusal for `reason`.
-    pub fn new(reason: impl Display) -> RefusalReason {
+    pub fn new(reason: impl Display) -> Self {
         let text = reason.to_string().replace(char::is_control, "");
-        let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= RefusalReason::LEN_MAX;
+        let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= Self::LEN_MAX;
         let kept = text.char_indices().take_while(fits);
-        RefusalReason(kept.map(|(_, c)| c).collect())
+        Self(kept.map(|(_, c)| c).collect())
     }
 }
 

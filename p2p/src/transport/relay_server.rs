@@ -51,7 +51,7 @@ struct CircuitRequest {
 impl RelayServer {
     /// Raises libp2p's limits, which suit public relays. This relay serves only members, and a whole office of them may
     /// share one address.
-    pub(crate) fn new(local_peer: PeerId) -> RelayServer {
+    pub(crate) fn new(local_peer: PeerId) -> Self {
         let has_capacity = Arc::new(AtomicBool::new(true));
         let decision = Arc::clone(&has_capacity);
         let limiter = move |_, _: &Multiaddr, _| decision.load(Ordering::Relaxed);
@@ -74,7 +74,7 @@ impl RelayServer {
         relay.on_swarm_event(FromSwarm::ExternalAddrConfirmed(ExternalAddrConfirmed {
             addr,
         }));
-        RelayServer {
+        Self {
             relay,
             circuits: Vec::new(),
             opening: Vec::new(),

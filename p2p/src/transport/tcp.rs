@@ -45,7 +45,7 @@ pub(crate) struct HolePunchPort {
 }
 
 impl HolePunchPort {
-    pub(crate) fn reserve() -> io::Result<HolePunchPort> {
+    pub(crate) fn reserve() -> io::Result<Self> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
         // Reuse is enabled after binding, or the system could choose a port that another program shares.
@@ -54,7 +54,7 @@ impl HolePunchPort {
             .local_addr()?
             .as_socket()
             .ok_or(io::ErrorKind::Unsupported)?;
-        Ok(HolePunchPort {
+        Ok(Self {
             number: address.port(),
             _socket: socket,
         })
@@ -66,8 +66,8 @@ impl TcpTransport {
         addresses: LocalAddressMonitor,
         punch_port: Option<HolePunchPort>,
         congestion_control: Option<Arc<str>>,
-    ) -> TcpTransport {
-        TcpTransport {
+    ) -> Self {
+        Self {
             listeners: tcp::tokio::Transport::default(),
             addresses,
             punch_port,

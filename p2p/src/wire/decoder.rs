@@ -21,8 +21,8 @@ pub struct WireDecoder {
 
 impl WireDecoder {
     /// A decoder at the beginning of a stream.
-    pub fn new() -> WireDecoder {
-        WireDecoder::default()
+    pub fn new() -> Self {
+        Self::default()
     }
 
     /// Takes the next bytes of the stream.

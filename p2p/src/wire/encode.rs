@@ -40,7 +40,7 @@ impl Frame {
     /// Encodes the frame. The caller must respect its type's limits, or peers cannot decode it.
     pub fn encode(&self) -> EncodedFrame {
         let mut out = BytesMut::new();
-        if let Frame::Get {
+        if let Self::Get {
             base: Some(base), ..
         } = self
         {
@@ -65,10 +65,10 @@ impl Frame {
     /// The cache that a request names, if any.
     fn cache(&self) -> Option<CacheId> {
         match self {
-            Frame::HaveQuery { object, .. }
-            | Frame::Get { object, .. }
-            | Frame::ManifestQuery { object, .. } => object.cache,
-            Frame::GetMany { objects, .. } => objects.first()?.cache,
+            Self::HaveQuery { object, .. }
+            | Self::Get { object, .. }
+            | Self::ManifestQuery { object, .. } => object.cache,
+            Self::GetMany { objects, .. } => objects.first()?.cache,
             _ => None,
         }
     }
@@ -76,40 +76,40 @@ impl Frame {
     /// Appends the payload's fields to `out`, puts its bulk bytes into `body`, and returns the header's fields.
     fn put_payload(&self, out: &mut BytesMut, body: &mut Bytes) -> FrameHeader {
         match self {
-            Frame::Hello(hello) => {
+            Self::Hello(hello) => {
                 out.put_u16(hello.protocol);
                 out.put_u32(hello.capabilities);
                 out.put_u32(hello.window);
                 out.put_slice(hello.cluster.as_bytes());
                 (kind::HELLO, 0, 0)
             }
-            Frame::HaveQuery { req, object } => {
+            Self::HaveQuery { req, object } => {
                 put_object(out, object);
                 (kind::HAVE_QUERY, 0, *req)
             }
-            Frame::Have { req, have } => {
+            Self::Have { req, have } => {
                 put_have(out, have);
                 (kind::HAVE, 0, *req)
             }
-            Frame::HaveDelta { req, sections } => {
+            Self::HaveDelta { req, sections } => {
                 for section in sections {
                     out.put_u32(*section);
                 }
                 (kind::HAVE_DELTA, 0, *req)
             }
-            Frame::Intent { req, sections } => {
+            Self::Intent { req, sections } => {
                 for section in sections {
                     out.put_u32(*section);
                 }
                 (kind::INTENT, 0, *req)
             }
-            Frame::Others { req, nodes } => {
+            Self::Others { req, nodes } => {
                 for node in nodes {
                     out.put_slice(node.as_bytes());
                 }
                 (kind::OTHERS, 0, *req)
             }
-            Frame::Get {
+            Self::Get {
                 req,
                 object,
                 ranges,
@@ -126,13 +126,13 @@ impl Frame {
                 }
                 (kind::GET, 0, *req)
             }
-            Frame::GetMany { req, objects } => {
+            Self::GetMany { req, objects } => {
                 for object in objects {
                     put_object(out, object);
                 }
                 (kind::GET_MANY, 0, *req)
             }
-            Frame::Data {
+            Self::Data {
                 req,
                 chunk,
                 last,
@@ -142,7 +142,7 @@ impl Frame {
                 *body = bytes.clone();
                 (kind::DATA, if *last { FLAG_LAST } else { 0 }, *req)
             }
-            Frame::Delta {
+            Self::Delta {
                 req,
                 chunk,
                 last,
@@ -152,7 +152,7 @@ impl Frame {
                 *body = bytes.clone();
                 (kind::DELTA, if *last { FLAG_LAST } else { 0 }, *req)
             }
-            Frame::Manifest {
+            Self::Manifest {
                 req,
                 offset,
                 total,
@@ -163,29 +163,29 @@ impl Frame {
                 *body = bytes.clone();
                 (kind::MANIFEST, 0, *req)
             }
-            Frame::Busy { req, retry } => {
+            Self::Busy { req, retry } => {
                 put_millis(out, *retry);
                 (kind::BUSY, 0, *req)
             }
-            Frame::NotFound { req, chunk } => {
+            Self::NotFound { req, chunk } => {
                 if let Some(chunk) = chunk {
                     out.put_u32(*chunk);
                 }
                 (kind::NOT_FOUND, 0, *req)
             }
-            Frame::Error { req, code } => {
+            Self::Error { req, code } => {
                 out.put_u16(code.number());
                 (kind::ERROR, 0, *req)
             }
-            Frame::Credit { bytes } => {
+            Self::Credit { bytes } => {
                 out.put_u32(*bytes);
                 (kind::CREDIT, 0, 0)
             }
-            Frame::ManifestQuery { req, object } => {
+            Self::ManifestQuery { req, object } => {
                 put_object(out, object);
                 (kind::MANIFEST_QUERY, 0, *req)
             }
-            Frame::Cancel { req } => (kind::CANCEL, 0, *req),
+            Self::Cancel { req } => (kind::CANCEL, 0, *req),
         }
     }
 }

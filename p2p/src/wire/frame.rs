@@ -271,23 +271,23 @@ pub enum FrameDecodeError {
 }
 
 impl RequestErrorCode {
-    pub(super) fn from_number(number: u16) -> RequestErrorCode {
+    pub(super) fn from_number(number: u16) -> Self {
         match number {
-            1 => RequestErrorCode::Expired,
-            2 => RequestErrorCode::Forbidden,
-            3 => RequestErrorCode::Malformed,
-            4 => RequestErrorCode::Internal,
-            other => RequestErrorCode::Other(other),
+            1 => Self::Expired,
+            2 => Self::Forbidden,
+            3 => Self::Malformed,
+            4 => Self::Internal,
+            other => Self::Other(other),
         }
     }
 
     pub(super) fn number(self) -> u16 {
         match self {
-            RequestErrorCode::Expired => 1,
-            RequestErrorCode::Forbidden => 2,
-            RequestErrorCode::Malformed => 3,
-            RequestErrorCode::Internal => 4,
-            RequestErrorCode::Other(number) => number,
+            Self::Expired => 1,
+            Self::Forbidden => 2,
+            Self::Malformed => 3,
+            Self::Internal => 4,
+            Self::Other(number) => number,
         }
     }
 }

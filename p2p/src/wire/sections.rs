@@ -43,7 +43,7 @@ pub enum LayoutError {
 
 impl NarLayout {
     /// The layout of chunks whose frames have these lengths.
-    pub fn new(frame_lens: impl IntoIterator<Item = u32>) -> Result<NarLayout, LayoutError> {
+    pub fn new(frame_lens: impl IntoIterator<Item = u32>) -> Result<Self, LayoutError> {
         let mut offsets = vec![0];
         let mut end = 0;
         for len in frame_lens {
@@ -74,7 +74,7 @@ impl NarLayout {
         if first_chunks.last() != Some(&chunks) {
             first_chunks.push(chunks);
         }
-        Ok(NarLayout {
+        Ok(Self {
             offsets,
             first_chunks,
             sections,
@@ -82,8 +82,8 @@ impl NarLayout {
     }
 
     /// The layout of the NAR that a manifest describes.
-    pub fn from_manifest(manifest: &Manifest) -> Result<NarLayout, LayoutError> {
-        NarLayout::new(manifest.chunks().iter().map(|entry| entry.frame_len))
+    pub fn from_manifest(manifest: &Manifest) -> Result<Self, LayoutError> {
+        Self::new(manifest.chunks().iter().map(|entry| entry.frame_len))
     }
 
     /// Number of chunks; at least one.
@@ -138,8 +138,8 @@ pub struct SectionSet {
 
 impl SectionSet {
     /// An empty set over `len` sections.
-    pub fn empty(len: u32) -> SectionSet {
-        SectionSet {
+    pub fn empty(len: u32) -> Self {
+        Self {
             words: vec![0; len.div_ceil(WORD) as usize],
             len,
             count: 0,
@@ -147,8 +147,8 @@ impl SectionSet {
     }
 
     /// All of `len` sections.
-    pub fn full(len: u32) -> SectionSet {
-        let mut set = SectionSet::empty(len);
+    pub fn full(len: u32) -> Self {
+        let mut set = Self::empty(len);
         for section in 0..len {
             set.insert(section);
         }
@@ -213,7 +213,7 @@ impl SectionSet {
     }
 
     /// Reads what [`SectionSet::to_bytes`] wrote; `None` for another length or a bit too many.
-    pub(crate) fn from_bytes(len: u32, bytes: &[u8]) -> Option<SectionSet> {
+    pub(crate) fn from_bytes(len: u32, bytes: &[u8]) -> Option<Self> {
         if bytes.len() != bitmap_len(len) {
             return None;
         }
@@ -228,7 +228,7 @@ impl SectionSet {
             used => words.last()? >> used,
         };
         let count = words.iter().map(|word| word.count_ones()).sum();
-        (beyond == 0).then_some(SectionSet { words, len, count })
+        (beyond == 0).then_some(Self { words, len, count })
     }
 }
 

@@ -95,14 +95,14 @@ impl ConsistencyGuarantee {
 impl fmt::Display for ConsistencyGuarantee {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            ConsistencyGuarantee::PutThenGet => "put, then get",
-            ConsistencyGuarantee::PutThenHead => "put, then head",
-            ConsistencyGuarantee::PutThenList => "put, then list",
-            ConsistencyGuarantee::Paging => "pages of a listing",
-            ConsistencyGuarantee::DeleteThenGet => "delete, then get",
-            ConsistencyGuarantee::DeleteThenHead => "delete, then head",
-            ConsistencyGuarantee::DeleteThenList => "delete, then list",
-            ConsistencyGuarantee::Clock => "clock",
+            Self::PutThenGet => "put, then get",
+            Self::PutThenHead => "put, then head",
+            Self::PutThenList => "put, then list",
+            Self::Paging => "pages of a listing",
+            Self::DeleteThenGet => "delete, then get",
+            Self::DeleteThenHead => "delete, then head",
+            Self::DeleteThenList => "delete, then list",
+            Self::Clock => "clock",
         })
     }
 }
@@ -110,9 +110,9 @@ impl fmt::Display for ConsistencyGuarantee {
 impl fmt::Display for CheckStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CheckStatus::Holds => f.write_str("holds"),
-            CheckStatus::Violated { reason } => write!(f, "VIOLATED: {reason}"),
-            CheckStatus::Unknown { reason } => write!(f, "unknown: {reason}"),
+            Self::Holds => f.write_str("holds"),
+            Self::Violated { reason } => write!(f, "VIOLATED: {reason}"),
+            Self::Unknown { reason } => write!(f, "unknown: {reason}"),
         }
     }
 }
@@ -187,15 +187,15 @@ impl ResultCollector {
 }
 
 impl From<BucketError> for CheckStatus {
-    fn from(error: BucketError) -> CheckStatus {
+    fn from(error: BucketError) -> Self {
         let reason = error.to_string();
         match error {
             // The server did respond, but wrongly, so these errors are violations.
             BucketError::InvalidResponse { .. }
             | BucketError::NotFound { .. }
             | BucketError::TooLong { .. }
-            | BucketError::Truncated { .. } => CheckStatus::Violated { reason },
-            _ => CheckStatus::Unknown { reason },
+            | BucketError::Truncated { .. } => Self::Violated { reason },
+            _ => Self::Unknown { reason },
         }
     }
 }

@@ -20,8 +20,8 @@ pub struct BucketIndex {
 impl BucketIndex {
     /// Opens or creates the index in `dir`. The caller must ensure that only one process has it open. After an error,
     /// the directory may be removed and filled again.
-    pub fn open(dir: &Path) -> Result<BucketIndex, LocatorError> {
-        ChunkLocator::open(dir).map(|locator| BucketIndex { locator })
+    pub fn open(dir: &Path) -> Result<Self, LocatorError> {
+        ChunkLocator::open(dir).map(|locator| Self { locator })
     }
 
     /// The indexed packs.

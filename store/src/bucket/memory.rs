@@ -105,14 +105,14 @@ struct MemoryClientState {
 }
 
 impl Default for MemoryBucket {
-    fn default() -> MemoryBucket {
-        MemoryBucket::new()
+    fn default() -> Self {
+        Self::new()
     }
 }
 
 impl MemoryBucket {
     /// An empty, fault-free bucket whose clock is set to the Unix epoch.
-    pub fn new() -> MemoryBucket {
+    pub fn new() -> Self {
         let server = MemoryServerState {
             objects: BTreeMap::new(),
             pending: Vec::new(),
@@ -122,19 +122,19 @@ impl MemoryBucket {
             now: SystemTime::UNIX_EPOCH,
             archived: BTreeSet::new(),
         };
-        MemoryBucket::client_of(Arc::new(Mutex::new(server)))
+        Self::client_of(Arc::new(Mutex::new(server)))
     }
 
     /// Another client of the same objects, without faults of its own.
-    pub fn new_shared_client(&self) -> MemoryBucket {
-        MemoryBucket::client_of(Arc::clone(&self.server))
+    pub fn new_shared_client(&self) -> Self {
+        Self::client_of(Arc::clone(&self.server))
     }
 
-    fn client_of(server: Arc<Mutex<MemoryServerState>>) -> MemoryBucket {
+    fn client_of(server: Arc<Mutex<MemoryServerState>>) -> Self {
         let client = Mutex::<MemoryClientState>::default();
         // Uploads complete instantly.
         client.lock().health.upload_bytes_per_second = Some(u64::MAX);
-        MemoryBucket { server, client }
+        Self { server, client }
     }
 
     /// Injects `faults` into this client's next requests, in order, before any random faults.

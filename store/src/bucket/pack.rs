@@ -32,8 +32,8 @@ impl PackId {
     }
 
     /// Parses an object key. `None` if the key does not name a pack.
-    pub fn from_object_key(key: &str) -> Option<PackId> {
-        let id: PackId = key.rsplit_once('/')?.1.parse().ok()?;
+    pub fn from_object_key(key: &str) -> Option<Self> {
+        let id: Self = key.rsplit_once('/')?.1.parse().ok()?;
         (id.object_key() == key).then_some(id)
     }
 }
@@ -93,7 +93,7 @@ impl PackContents {
 
 impl PackBuilder {
     /// An empty pack. `random` supplies the id and salt and must never be reused.
-    pub fn new(random: [u8; 24]) -> PackBuilder {
+    pub fn new(random: [u8; 24]) -> Self {
         let (id, salt) = random.split_first_chunk().expect("16 of 24 bytes");
         let salt = salt.first_chunk().expect("the other 8");
         let id = PackId::from_bytes(*id);
@@ -101,7 +101,7 @@ impl PackBuilder {
         let mut bytes = Vec::with_capacity(PACK_LEN_TARGET + EXTRA_CAPACITY);
         bytes.extend_from_slice(&pack::encode_head(id, salt));
         let entries = Vec::new();
-        PackBuilder {
+        Self {
             id,
             salt,
             bytes,

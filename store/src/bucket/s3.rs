@@ -80,18 +80,18 @@ struct S3ClientState {
 
 impl S3Bucket {
     /// Creates a client. Sends no request, so the bucket may not exist.
-    pub fn new(options: S3Options) -> Result<S3Bucket, S3OptionsError> {
+    pub fn new(options: S3Options) -> Result<Self, S3OptionsError> {
         options.check()?;
-        Ok(S3Bucket::from_checked_options(options))
+        Ok(Self::from_checked_options(options))
     }
 
-    fn from_checked_options(options: S3Options) -> S3Bucket {
+    fn from_checked_options(options: S3Options) -> Self {
         let clock = ServerClock::default();
         let name = match &options.endpoint {
             Some(endpoint) => format!("{} at {endpoint}", options.bucket),
             None => options.bucket.clone(),
         };
-        S3Bucket {
+        Self {
             client: build_client(&options, &clock),
             options,
             name,
@@ -488,7 +488,7 @@ impl Bucket for S3Bucket {
     }
 
     fn new_client(&self, page_len: u16) -> Option<Arc<dyn Bucket>> {
-        Some(Arc::new(S3Bucket::from_checked_options(S3Options {
+        Some(Arc::new(Self::from_checked_options(S3Options {
             page_len: Some(page_len),
             ..self.options.clone()
         })))

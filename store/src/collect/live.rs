@@ -39,7 +39,7 @@ impl LiveHashSet {
     }
 
     /// Ends insertion and prepares for lookups.
-    pub(super) fn seal(mut self) -> LiveHashSet {
+    pub(super) fn seal(mut self) -> Self {
         self.prefixes.sort_unstable();
         self.prefixes.dedup();
         self.sealed = true;

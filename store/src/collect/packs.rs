@@ -29,8 +29,8 @@ struct PackUsage {
 
 impl PackUsage {
     /// A pack with no records counted.
-    fn empty(pack: PackId, len: u64) -> PackUsage {
-        PackUsage {
+    fn empty(pack: PackId, len: u64) -> Self {
+        Self {
             pack,
             len,
             live_bytes: 0,

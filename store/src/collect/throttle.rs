@@ -17,8 +17,8 @@ pub(super) struct RewriteThrottle {
 }
 
 impl RewriteThrottle {
-    pub(super) fn begin() -> RewriteThrottle {
-        RewriteThrottle {
+    pub(super) fn begin() -> Self {
+        Self {
             started_at: Instant::now(),
             copied: 0,
         }

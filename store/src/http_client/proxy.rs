@@ -65,16 +65,12 @@ impl AddressWatcher {
 }
 
 impl ProxyConnector {
-    pub(super) fn new(
-        tcp: HttpConnector,
-        proxies: &Proxies,
-        watches_addresses: bool,
-    ) -> ProxyConnector {
+    pub(super) fn new(tcp: HttpConnector, proxies: &Proxies, watches_addresses: bool) -> Self {
         let matcher = Matcher::builder()
             .http(&proxies.http)
             .https(&proxies.https)
             .no(proxies.except.join(","));
-        ProxyConnector {
+        Self {
             tcp,
             matcher: Arc::new(matcher.build()),
             watcher: watches_addresses.then(Arc::default),

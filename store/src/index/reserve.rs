@@ -26,12 +26,12 @@ pub(super) struct LogSpaceReserve {
 
 impl LogSpaceReserve {
     /// A reserve of about `len` bytes for the existing log at `path`.
-    pub(super) fn open(path: PathBuf, len: u64) -> Result<LogSpaceReserve> {
+    pub(super) fn open(path: PathBuf, len: u64) -> Result<Self> {
         let file = File::options()
             .write(true)
             .open(&path)
             .context("open", &path)?;
-        Ok(LogSpaceReserve {
+        Ok(Self {
             path,
             file,
             len,

@@ -30,16 +30,16 @@ pub(super) enum SealStatus {
 
 impl IndexSealGuard {
     /// Creates the guard for the open index in `dir`, and removes any old seal.
-    pub(super) fn new(dir: &Path) -> IndexSealGuard {
+    pub(super) fn new(dir: &Path) -> Self {
         let _ = fs::remove_file(dir.join(FILE));
-        IndexSealGuard {
+        Self {
             dir: dir.to_owned(),
         }
     }
 
     /// Verifies and removes the seal of the index in `dir`. Reads all its files.
     pub(super) fn check_and_remove(dir: &Path) -> SealStatus {
-        let written = IndexSealGuard::read(dir);
+        let written = Self::read(dir);
         let _ = fs::remove_file(dir.join(FILE));
         let Some(written) = written else {
             return SealStatus::Absent;

@@ -87,7 +87,7 @@ pub(super) struct CacheSummaryTable {
 
 impl CacheSummaryTable {
     /// Loads the saved summaries, if they were saved under this `seal`, and removes their file.
-    pub(super) fn open(index_dir: &Path, seal: Option<[u8; 8]>) -> CacheSummaryTable {
+    pub(super) fn open(index_dir: &Path, seal: Option<[u8; 8]>) -> Self {
         let saved = fs::read(summaries_path(index_dir)).unwrap_or_default();
         let _ = fs::remove_file(summaries_path(index_dir));
         let load = || {
@@ -95,7 +95,7 @@ impl CacheSummaryTable {
             (u64::from_le_bytes(*expected) == checksum(body))
                 .then(|| postcard::from_bytes(body).ok())?
         };
-        CacheSummaryTable {
+        Self {
             index_dir: index_dir.to_owned(),
             by_cache: Mutex::new(load().unwrap_or_default()),
         }

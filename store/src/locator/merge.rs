@@ -130,8 +130,8 @@ struct PackRenumbering {
 }
 
 impl PackRenumbering {
-    fn collect(runs: &[Arc<SortedRun>], live: impl Fn(PackId) -> bool) -> PackRenumbering {
-        let mut packs = PackRenumbering::default();
+    fn collect(runs: &[Arc<SortedRun>], live: impl Fn(PackId) -> bool) -> Self {
+        let mut packs = Self::default();
         let mut known = HashMap::new();
         for run in runs {
             let mut numbers = Vec::with_capacity(run.tail.packs.len());
@@ -223,8 +223,8 @@ impl<'a> RunCursor<'a> {
 }
 
 impl From<io::Error> for MergeError {
-    fn from(error: io::Error) -> MergeError {
-        MergeError::Target(error)
+    fn from(error: io::Error) -> Self {
+        Self::Target(error)
     }
 }
 

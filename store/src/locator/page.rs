@@ -22,8 +22,8 @@ pub(super) struct PageEntry {
 }
 
 impl PageEntry {
-    fn decode(bytes: &[u8; ENTRY_LEN]) -> PageEntry {
-        PageEntry {
+    fn decode(bytes: &[u8; ENTRY_LEN]) -> Self {
+        Self {
             id: ChunkId::from_bytes(array_at(bytes, 0)),
             pack: u32_at(bytes, 32),
             offset: u32_at(bytes, 36),

@@ -15,8 +15,8 @@ pub struct BenchmarkLocator(ChunkLocator);
 
 impl BenchmarkLocator {
     /// Opens the table in `dir` as the store does.
-    pub fn open(dir: &Path) -> Result<BenchmarkLocator, LocatorError> {
-        ChunkLocator::open(dir).map(BenchmarkLocator)
+    pub fn open(dir: &Path) -> Result<Self, LocatorError> {
+        ChunkLocator::open(dir).map(Self)
     }
 
     /// Inserts a pack's entries (id, offset, raw length, frame length) and runs one maintenance

@@ -69,8 +69,8 @@ pub(super) struct RunPackCount {
 }
 
 impl SortedRun {
-    pub(super) fn new(path: PathBuf, file: File, tail: RunMetadata) -> SortedRun {
-        SortedRun {
+    pub(super) fn new(path: PathBuf, file: File, tail: RunMetadata) -> Self {
+        Self {
             path,
             file,
             tail,
@@ -82,9 +82,9 @@ impl SortedRun {
     ///
     /// Reads and checks all but the pages.
     /// Fails only if the file cannot be opened.
-    pub(super) fn open(path: &Path) -> io::Result<Option<SortedRun>> {
+    pub(super) fn open(path: &Path) -> io::Result<Option<Self>> {
         let file = File::open(path)?;
-        Ok(read_tail(&file).map(|tail| SortedRun::new(path.to_owned(), file, tail)))
+        Ok(read_tail(&file).map(|tail| Self::new(path.to_owned(), file, tail)))
     }
 
     /// The first copy of a chunk that `is_servable` accepts, newest pack first.
@@ -170,15 +170,15 @@ impl SortedRun {
 
 impl FlushSpan {
     /// The combined span of adjacent runs.
-    pub(super) fn union(self, other: FlushSpan) -> FlushSpan {
-        FlushSpan {
+    pub(super) fn union(self, other: Self) -> Self {
+        Self {
             first: self.first.min(other.first),
             last: self.last.max(other.last),
         }
     }
 
     /// Whether a run with this span supersedes a run with span `other`.
-    pub(super) fn contains(self, other: FlushSpan) -> bool {
+    pub(super) fn contains(self, other: Self) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 
@@ -217,10 +217,10 @@ impl RunTrailer {
         bytes
     }
 
-    fn decode(bytes: &[u8; TRAILER_LEN]) -> Option<RunTrailer> {
+    fn decode(bytes: &[u8; TRAILER_LEN]) -> Option<Self> {
         let intact =
             bytes.starts_with(MAGIC) && u64_at(bytes, 56) == XxHash3_64::oneshot(&bytes[..56]);
-        intact.then(|| RunTrailer {
+        intact.then(|| Self {
             entries: u64_at(bytes, 8),
             span: FlushSpan {
                 first: u64_at(bytes, 16),

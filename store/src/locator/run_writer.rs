@@ -29,7 +29,7 @@ impl RunWriter {
         span: FlushSpan,
         packs: impl IntoIterator<Item = PackId>,
         entries_max: u64,
-    ) -> io::Result<RunWriter> {
+    ) -> io::Result<Self> {
         let path = dir.join(span.file_name());
         let file = AtomicFile::create(&path, DEFAULT_MODE)?;
         let tail = RunMetadata {
@@ -43,7 +43,7 @@ impl RunWriter {
                 .collect(),
         };
         let out = BufWriter::with_capacity(BUFFER_LEN, file);
-        Ok(RunWriter {
+        Ok(Self {
             path,
             out,
             tail,

@@ -76,18 +76,18 @@ pub(super) struct RunsSnapshot {
 
 impl LocatorState {
     /// The state after opening these runs, oldest first.
-    pub(super) fn new(runs: Vec<Arc<SortedRun>>) -> LocatorState {
+    pub(super) fn new(runs: Vec<Arc<SortedRun>>) -> Self {
         let packs = runs
             .iter()
             .flat_map(|run| &run.tail.packs)
             .map(|pack| (pack.id, PackStatus::Covered))
             .collect();
         let last_flush = runs.iter().map(|run| run.tail.span.last).max();
-        LocatorState {
+        Self {
             packs,
             next_flush: last_flush.map_or(0, |last| last + 1),
             runs: Arc::new(runs),
-            ..LocatorState::default()
+            ..Self::default()
         }
     }
 

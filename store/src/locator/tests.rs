@@ -466,12 +466,12 @@ struct LocatorModel {
 }
 
 impl LocatorModel {
-    fn new() -> LocatorModel {
+    fn new() -> Self {
         let dir = TempDir::new().expect("directory");
-        let locator = LocatorModel::open(dir.path());
+        let locator = Self::open(dir.path());
         let packs = BTreeMap::new();
         let bad = BTreeSet::new();
-        LocatorModel {
+        Self {
             dir,
             locator,
             packs,
@@ -551,7 +551,7 @@ impl LocatorModel {
         {
             change(&run, byte, cut);
         }
-        self.locator = LocatorModel::open(self.dir.path());
+        self.locator = Self::open(self.dir.path());
         self.locator
             .retain_packs(&self.packs.keys().copied().collect());
         self.writers = [self.next_pack, self.next_pack + 1, self.next_pack + 2];

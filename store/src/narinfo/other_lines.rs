@@ -33,7 +33,7 @@ impl UnknownLines {
     }
 
     /// Adds the lines of `new`. Existing fields win on a name conflict; all signatures are kept.
-    pub fn merge(&mut self, new: &UnknownLines) {
+    pub fn merge(&mut self, new: &Self) {
         let here: BTreeSet<Box<str>> = self.iter().map(|line| field_name(line).into()).collect();
         for line in new.iter() {
             if field_name(line) == SIGNATURE || !here.contains(field_name(line)) {

@@ -29,7 +29,7 @@ pub(crate) struct PackWriter {
 
 impl PackWriter {
     /// Creates the pack `id` below `root` and makes its name durable.
-    pub(crate) fn create(root: &Path, id: PackId, salt: PackSalt) -> Result<PackWriter> {
+    pub(crate) fn create(root: &Path, id: PackId, salt: PackSalt) -> Result<Self> {
         let path = pack_path(root, id);
         let folder = path.parent().expect("a pack lies in a folder");
         let create = || -> io::Result<File> {
@@ -42,11 +42,11 @@ impl PackWriter {
         };
         let file = create().context("create pack", &path)?;
         let file = PackFile::new(id, path, file, salt);
-        Ok(PackWriter::new(file, HEAD_LEN, Vec::new()))
+        Ok(Self::new(file, HEAD_LEN, Vec::new()))
     }
 
     /// Reopens a pack whose writer died, to seal it.
-    pub(crate) fn resume(root: &Path, id: PackId, contents: PackRecordList) -> Result<PackWriter> {
+    pub(crate) fn resume(root: &Path, id: PackId, contents: PackRecordList) -> Result<Self> {
         let path = pack_path(root, id);
         let file = OpenOptions::new()
             .read(true)
@@ -55,13 +55,13 @@ impl PackWriter {
             .context("open pack", &path)?;
         let salt = read_salt(&file).context("read pack", &path)?;
         let file = PackFile::new(id, path, file, salt);
-        Ok(PackWriter::new(file, contents.len, contents.entries))
+        Ok(Self::new(file, contents.len, contents.entries))
     }
 
-    fn new(file: PackFile, len: u64, entries: Vec<FooterEntry>) -> PackWriter {
+    fn new(file: PackFile, len: u64, entries: Vec<FooterEntry>) -> Self {
         file.written.store(len, Ordering::Release);
         let file = Arc::new(file);
-        PackWriter { file, len, entries }
+        Self { file, len, entries }
     }
 
     /// The pack, for reading and syncing.

@@ -23,8 +23,8 @@ pub(crate) struct EmergencySpaceFile {
 
 impl EmergencySpaceFile {
     /// Creates the handle for the store in `dir`. Does not touch disk.
-    pub(super) fn new(dir: &Path, len: u64) -> EmergencySpaceFile {
-        EmergencySpaceFile {
+    pub(super) fn new(dir: &Path, len: u64) -> Self {
+        Self {
             path: dir.join("ballast"),
             len,
             is_short: AtomicBool::new(true),

@@ -19,13 +19,13 @@ pub(crate) struct LocatedNar {
 }
 
 impl LocatedNar {
-    pub(crate) fn new(manifest: Manifest, locations: Vec<ChunkLocation>) -> LocatedNar {
+    pub(crate) fn new(manifest: Manifest, locations: Vec<ChunkLocation>) -> Self {
         let mut packs = BTreeMap::new();
         for at in &locations {
             let end: &mut u64 = packs.entry(at.pack).or_default();
             *end = record_end(at).max(*end);
         }
-        LocatedNar {
+        Self {
             manifest,
             locations,
             packs,

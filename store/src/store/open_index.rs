@@ -26,9 +26,9 @@ pub(crate) struct ReopenableIndex {
 
 impl ReopenableIndex {
     /// Opens the index in `dir`, and makes a new one if it is damaged.
-    pub(super) fn new(dir: PathBuf, reserve: u64) -> Result<ReopenableIndex> {
+    pub(super) fn new(dir: PathBuf, reserve: u64) -> Result<Self> {
         let index = open(&dir, reserve)?;
-        Ok(ReopenableIndex {
+        Ok(Self {
             dir,
             reserve,
             current: RwLock::new(Some(Arc::new(index))),

@@ -22,7 +22,7 @@ pub struct StoreOptions {
 
 impl Default for StoreOptions {
     fn default() -> Self {
-        StoreOptions {
+        Self {
             pack_len_target: 32 << 20,
             size_cap: None,
             upload_grace: Duration::from_secs(24 * 3600),

@@ -27,7 +27,7 @@ struct ReservedNumbers {
 
 impl SequenceAllocator {
     /// Starts above every number reserved so far.
-    pub(super) fn open(dir: &Path) -> Result<SequenceAllocator> {
+    pub(super) fn open(dir: &Path) -> Result<Self> {
         let path = dir.join("sequence");
         let next = match fs::read(&path) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).trim().parse().ok(),
@@ -38,7 +38,7 @@ impl SequenceAllocator {
             tracing::warn!(file = %path.display(), "sequence file is damaged; skipping far past the highest known row number");
         }
         let (next, gap) = next.map_or((1, GAP), |next| (next, 0));
-        Ok(SequenceAllocator {
+        Ok(Self {
             path,
             gap,
             state: Mutex::new(ReservedNumbers { next, limit: next }),

@@ -63,7 +63,7 @@ impl ClockHistory {
     ///
     /// If the file is missing, the clock is assumed to have been correct so far. If it is damaged,
     /// all data counts as new.
-    pub(super) fn open(dir: &Path) -> ClockHistory {
+    pub(super) fn open(dir: &Path) -> Self {
         let file = dir.join("timeline");
         let state = match fs::read_to_string(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound => ClockHistoryState::default(),
@@ -73,7 +73,7 @@ impl ClockHistory {
             }),
         };
         let boot = boot_id().unwrap_or_default();
-        let timeline = ClockHistory {
+        let timeline = Self {
             file,
             boot,
             state: Mutex::new(state),
@@ -139,15 +139,15 @@ impl ClockHistory {
 
 impl ClockHistoryState {
     /// A state in which all stored data counts as new.
-    fn unknown() -> ClockHistoryState {
+    fn unknown() -> Self {
         let begun = ClockSample {
             shown: 0,
             passed: 0,
         };
         let is_used = true;
-        ClockHistoryState {
+        Self {
             spans: SteadyClockSpans(vec![SteadyClockSpan { begun, is_used }]),
-            ..ClockHistoryState::default()
+            ..Self::default()
         }
     }
 

@@ -32,7 +32,7 @@ pub(super) struct PushSizes {
 }
 
 impl DemoMember {
-    pub(super) async fn start(dir: &Path, name: &str) -> Result<DemoMember> {
+    pub(super) async fn start(dir: &Path, name: &str) -> Result<Self> {
         let program = own_program().map_err(CliError::file("find", "attic-node"))?;
         let mut command = Command::new(&program);
         command.args(["demo", "--node", name]).current_dir(dir);
@@ -50,7 +50,7 @@ impl DemoMember {
             _ = process.wait() => return Err(CliError::Incomplete(format!("{name} did not start"))),
         }
         let endpoint = endpoint_at(serving_address(&data)?)?;
-        Ok(DemoMember {
+        Ok(Self {
             client: Client::new(endpoint, read_token(&data.admin_token())?)?,
             cache: "main".parse().expect("it is a valid name"),
             _process: process,

@@ -23,7 +23,7 @@ pub(super) struct DemoPackages {
 }
 
 impl DemoPackages {
-    pub(super) fn write(dir: &Path) -> io::Result<DemoPackages> {
+    pub(super) fn write(dir: &Path) -> io::Result<Self> {
         let mut contents = Vec::new();
         let program = File::open(own_program()?)?;
         program.take(CONTENTS_LEN_MAX).read_to_end(&mut contents)?;
@@ -38,7 +38,7 @@ impl DemoPackages {
             io::Result::Ok(Closure::new(StoreDir::default(), paths))
         };
         let (head, tail) = app.split_at(app.len() / 2);
-        Ok(DemoPackages {
+        Ok(Self {
             old: closure("app-1.0", app)?,
             new: closure("app-1.1", &[head, b"one more line\n", tail].concat())?,
             library: library.info.path,

@@ -16,8 +16,8 @@ pub(super) struct ChildGuard(Child);
 
 impl ChildGuard {
     /// The process gets a group of its own, so Ctrl-C reaches only the demo.
-    pub(super) fn spawn(command: &mut Command) -> io::Result<ChildGuard> {
-        command.process_group(0).spawn().map(ChildGuard)
+    pub(super) fn spawn(command: &mut Command) -> io::Result<Self> {
+        command.process_group(0).spawn().map(Self)
     }
 
     /// Waits for the process to exit. Cancel safe.

@@ -56,7 +56,7 @@ struct GroupSignalProbe {
 }
 
 impl GroupSignalProbe {
-    fn start() -> Option<GroupSignalProbe> {
+    fn start() -> Option<Self> {
         let mut shell = Command::new("/bin/sh");
         shell
             .args(["-c", "read -r line"])
@@ -67,7 +67,7 @@ impl GroupSignalProbe {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let mut process = shell.spawn().ok()?;
-        Some(GroupSignalProbe {
+        Some(Self {
             _input: process.stdin.take(),
             process,
         })

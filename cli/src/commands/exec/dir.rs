@@ -24,19 +24,19 @@ pub(super) struct ExecDir {
 }
 
 impl ExecDir {
-    pub(super) fn for_socket(store: &LocalStore) -> Result<ExecDir> {
-        ExecDir::create_in(&private_dir(store, |dir| {
+    pub(super) fn for_socket(store: &LocalStore) -> Result<Self> {
+        Self::create_in(&private_dir(store, |dir| {
             dir.as_os_str().len() <= SOCKET_DIR_LEN_MAX
         })?)
     }
 
-    pub(super) fn for_hook(store: &LocalStore) -> Result<ExecDir> {
-        ExecDir::create_in(&private_dir(store, |dir| {
+    pub(super) fn for_hook(store: &LocalStore) -> Result<Self> {
+        Self::create_in(&private_dir(store, |dir| {
             dir.to_str().is_some_and(is_value) && may_execute_in(dir)
         })?)
     }
 
-    fn create_in(private: &Path) -> Result<ExecDir> {
+    fn create_in(private: &Path) -> Result<Self> {
         let all = private.join("exec");
         let make = || {
             DirBuilder::new().recursive(true).mode(0o700).create(&all)?;
@@ -47,7 +47,7 @@ impl ExecDir {
             let dir = builder.tempdir_in(&all)?.keep();
             let lock = File::open(&dir)?;
             let _ = lock.try_lock();
-            Ok(ExecDir { dir, lock })
+            Ok(Self { dir, lock })
         };
         make().map_err(CliError::file("create a directory in", &all))
     }

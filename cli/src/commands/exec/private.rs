@@ -28,7 +28,7 @@ pub(super) struct BuildReserver {
 
 impl BuildReserver {
     /// Warns if the builds would still become public. Returns `None` if nothing else would push them.
-    pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<BuildReserver> {
+    pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Self> {
         warn_of_shared_builds(context, cache).await;
         let other = OtherCachePusher::find(&NixSettings::of_user().unwrap_or_default(), cache)?;
         let mut reservations = BuildReservations {
@@ -50,7 +50,7 @@ impl BuildReserver {
             derivations,
             stopped,
         ));
-        Some(BuildReserver { begun, stop, task })
+        Some(Self { begun, stop, task })
     }
 
     pub(super) async fn stop(self) {

@@ -58,7 +58,7 @@ impl ExecBuildWatcher {
         store: &LocalStore,
         run: &PushRun,
         begun: Option<UnboundedSender<String>>,
-    ) -> Result<ExecBuildWatcher> {
+    ) -> Result<Self> {
         let settings = NixSettings::of_user().map_err(CliError::NixSettings)?;
         let reservations: Vec<ExecReservations> =
             JobDir::all().iter().map(JobDir::reservations).collect();
@@ -83,7 +83,7 @@ impl ExecBuildWatcher {
                 reservations,
             };
             let method = queuer.serve(listener, daemon, begun);
-            ExecBuildWatcher { exec_dir, method }
+            Self { exec_dir, method }
         } else {
             let exec_dir = ExecDir::for_hook(store)?;
             let hook = RunHookScript {
@@ -102,7 +102,7 @@ impl ExecBuildWatcher {
                 .map_err(CliError::file("write", &file))?;
             config += &format!("\n{} = {}", hook::SETTING, file.display());
             let later_script = hook.pass_through_script(next);
-            ExecBuildWatcher {
+            Self {
                 exec_dir,
                 method: WatchMethod::Hook { later_script },
             }

@@ -24,9 +24,9 @@ pub(super) enum TargetCache {
 impl TargetCache {
     pub(super) fn label(self) -> &'static str {
         match self {
-            TargetCache::New => "new",
-            TargetCache::Empty => "empty so far",
-            TargetCache::Existing => "there",
+            Self::New => "new",
+            Self::Empty => "empty so far",
+            Self::Existing => "there",
         }
     }
 }

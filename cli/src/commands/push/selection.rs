@@ -118,34 +118,24 @@ pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<P
 impl PathSelection {
     /// Selects from the machine's store, and tries the usual location first. Reading Nix's settings would start Nix
     /// once more, which takes about as long as the query itself.
-    fn from_system_store(
-        arguments: &[PathBuf],
-        options: SelectionOptions,
-    ) -> Result<PathSelection> {
+    fn from_system_store(arguments: &[PathBuf], options: SelectionOptions) -> Result<Self> {
         if options.build_closure || has_flake(arguments) {
             // A build that fails must not run twice.
-            return PathSelection::of(LocalStore::system(), arguments, options);
+            return Self::of(LocalStore::system(), arguments, options);
         }
         let assumed = LocalStore::assumed();
-        let selected = PathSelection::of(assumed.clone(), arguments, options);
-        if selected
-            .as_ref()
-            .is_ok_and(PathSelection::is_store_confirmed)
-        {
+        let selected = Self::of(assumed.clone(), arguments, options);
+        if selected.as_ref().is_ok_and(Self::is_store_confirmed) {
             return selected;
         }
         let store = LocalStore::system();
         if store == assumed {
             return selected;
         }
-        PathSelection::of(store, arguments, options)
+        Self::of(store, arguments, options)
     }
 
-    fn of(
-        store: LocalStore,
-        arguments: &[PathBuf],
-        options: SelectionOptions,
-    ) -> Result<PathSelection> {
+    fn of(store: LocalStore, arguments: &[PathBuf], options: SelectionOptions) -> Result<Self> {
         let mut named = BTreeSet::new();
         let mut reasons = BTreeMap::new();
         for argument in arguments {
@@ -160,7 +150,7 @@ impl PathSelection {
         let invalid = closure.invalid.iter();
         reasons.extend(invalid.map(|path| (path.to_string(), INVALID.to_owned())));
         let invalid = !closure.invalid.is_empty();
-        Ok(PathSelection {
+        Ok(Self {
             store,
             closure,
             unusable: UnusableArguments { reasons, invalid },

@@ -31,10 +31,7 @@ pub(super) struct StatusSnapshot {
 }
 
 impl StatusSnapshot {
-    pub(super) async fn fetch(
-        context: &Context,
-        before: Option<StatusSnapshot>,
-    ) -> Result<StatusSnapshot> {
+    pub(super) async fn fetch(context: &Context, before: Option<Self>) -> Result<Self> {
         let client = context.viewer()?;
         let mut status = match before {
             Some(_) => client.recent_status().await?,
@@ -53,12 +50,12 @@ impl StatusSnapshot {
         if let Some(before) = before.filter(|before| {
             before.next_collection.is_some() && before.dry_run_at.elapsed() < 30 * WATCH_INTERVAL
         }) {
-            return Ok(StatusSnapshot { status, ..before });
+            return Ok(Self { status, ..before });
         }
         // A node with a large cache responds with 503 until its dry run has finished.
         let client = client.with_retries(RetryPolicy::NONE);
         let dry_run = timeout(WATCH_INTERVAL, client.next_collection()).await;
-        Ok(StatusSnapshot {
+        Ok(Self {
             status,
             is_guest: matches!(&dry_run, Ok(Err(error)) if matches!(error.status(), Some(401 | 403))),
             next_collection: dry_run.ok().and_then(Result::ok),

@@ -33,10 +33,10 @@ pub(super) struct WatcherStatus {
 
 impl MetricsFileWriter {
     /// The first write is due immediately. Needs a runtime.
-    pub(super) fn new(file: PathBuf, cache: CacheName, ui: Ui) -> MetricsFileWriter {
+    pub(super) fn new(file: PathBuf, cache: CacheName, ui: Ui) -> Self {
         let mut tick = interval(WRITE_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        MetricsFileWriter {
+        Self {
             file,
             cache,
             ui,

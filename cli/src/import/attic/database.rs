@@ -59,7 +59,7 @@ pub(super) struct ChunkRow {
 
 impl AtticDatabase {
     /// Opens a file without changing it.
-    pub(super) fn open(path: &Path) -> Result<AtticDatabase> {
+    pub(super) fn open(path: &Path) -> Result<Self> {
         let connection = sqlite::open(path).map_err(|error| match error {
             SqliteOpenError::File(source) => ImportError::File(path.to_owned(), source),
             SqliteOpenError::NotSqlite => ImportError::NotSqlite(path.to_owned()),
@@ -69,7 +69,7 @@ impl AtticDatabase {
                 source,
             },
         })?;
-        Ok(AtticDatabase(Mutex::new(connection)))
+        Ok(Self(Mutex::new(connection)))
     }
 
     /// Caches that were not deleted, by name.

@@ -43,11 +43,11 @@ enum ChunkFileLocation {
 impl AtticStorage {
     /// The directory that attic keeps files in, a copy of its bucket, or the bucket itself at an
     /// [`s3://` URL](ReadOnlyBucket::open).
-    pub(crate) fn open(location: &str) -> Result<AtticStorage> {
+    pub(crate) fn open(location: &str) -> Result<Self> {
         if location.starts_with("s3:") {
-            return Ok(AtticStorage::Bucket(ReadOnlyBucket::open(location)?));
+            return Ok(Self::Bucket(ReadOnlyBucket::open(location)?));
         }
-        open_directory(location).map(AtticStorage::Directory)
+        open_directory(location).map(Self::Directory)
     }
 
     /// The file of a chunk, if it is there.
@@ -58,8 +58,8 @@ impl AtticStorage {
             .map_err(|error| ImportError::Malformed(error.to_string()))?;
         let name = file_name(&row.remote_file)?;
         let path = match self {
-            AtticStorage::Directory(dir) => find_file(dir, &name)?,
-            AtticStorage::Bucket(_) => Some(PathBuf::new()),
+            Self::Directory(dir) => find_file(dir, &name)?,
+            Self::Bucket(_) => Some(PathBuf::new()),
         };
         Ok(path.map(|path| StoredChunk {
             name,
@@ -72,8 +72,8 @@ impl AtticStorage {
     pub(super) fn read(&self, chunk: &StoredChunk) -> Result<BufReader<Box<dyn Read>>> {
         let StoredChunk { name, path, .. } = chunk;
         let reader: Box<dyn Read> = match self {
-            AtticStorage::Directory(_) => Box::new(File::open(path).map_err(read_error(path))?),
-            AtticStorage::Bucket(objects) => Box::new(objects.read(name)),
+            Self::Directory(_) => Box::new(File::open(path).map_err(read_error(path))?),
+            Self::Bucket(objects) => Box::new(objects.read(name)),
         };
         Ok(BufReader::with_capacity(BUFFER_LEN, reader))
     }

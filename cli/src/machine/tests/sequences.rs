@@ -44,7 +44,7 @@ enum MachineEvent {
 impl SetupCommand {
     /// The number of times that the command locks the machine.
     fn phases(self) -> usize {
-        if matches!(self, SetupCommand::Install { .. } | SetupCommand::Uninstall) {
+        if matches!(self, Self::Install { .. } | Self::Uninstall) {
             2
         } else {
             1
@@ -55,8 +55,8 @@ impl SetupCommand {
         let cache = |index: usize| &node.caches[index % node.caches.len()];
         let is_abandoned = |_: &str| true;
         match (self, phase) {
-            (SetupCommand::Install { .. }, 0) => desired.service = Some(ServiceId::Running),
-            (SetupCommand::Install { push, follows }, _) => {
+            (Self::Install { .. }, 0) => desired.service = Some(ServiceId::Running),
+            (Self::Install { push, follows }, _) => {
                 node.correct(desired, is_abandoned);
                 node.install(desired, STORE, desired.new_caches.is_none(), follows);
                 if push {
@@ -64,36 +64,36 @@ impl SetupCommand {
                     desired.pusher = Some(cache(0).name.clone());
                 }
             }
-            (SetupCommand::Uninstall, 0) => {
+            (Self::Uninstall, 0) => {
                 desired.clear_nix();
                 desired.netrcs[0].set(TokenUser::Machine, HOST, None);
             }
-            (SetupCommand::Uninstall, _) => desired.service = Some(ServiceId::Purged),
-            (SetupCommand::Use(index), _) => {
+            (Self::Uninstall, _) => desired.service = Some(ServiceId::Purged),
+            (Self::Use(index), _) => {
                 desired.use_cache(&cache(index).name, &cache(index).substituter);
                 desired.has_current_defaults = true;
                 node.correct(desired, is_abandoned);
                 desired.netrcs[0].set(TokenUser::Machine, HOST, Some("of-the-machine"));
             }
-            (SetupCommand::Unuse(index), _) => {
+            (Self::Unuse(index), _) => {
                 for url in desired.urls(&cache(index).name) {
                     desired.unuse_cache(&cache(index).name, &url);
                 }
             }
-            (SetupCommand::BuildOnce { is_on: false, .. }, _) => {
+            (Self::BuildOnce { is_on: false, .. }, _) => {
                 desired.build_hook = BuildHookSetup::default()
             }
-            (SetupCommand::BuildOnce { has_variable, .. }, _) => {
+            (Self::BuildOnce { has_variable, .. }, _) => {
                 let hook = HookState::running("build".to_owned());
                 desired.build_hook = BuildHookSetup { hook, has_variable };
             }
-            (SetupCommand::StartJob(index), _) => {
+            (Self::StartJob(index), _) => {
                 desired.job_caches = job_caches(index);
                 desired.job_hook = HookState::running("job".to_owned());
                 desired.netrcs[0].set(TokenUser::Job, HOST, Some("of-the-job"));
             }
-            (SetupCommand::FinishJob, _) => desired.end_job(),
-            (SetupCommand::Follow, _) => {
+            (Self::FinishJob, _) => desired.end_job(),
+            (Self::Follow, _) => {
                 node.correct(desired, is_abandoned);
                 node.add_new_caches(desired, STORE);
             }

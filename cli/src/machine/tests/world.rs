@@ -34,7 +34,7 @@ pub(super) struct FakeMachine {
 }
 
 impl FakeMachine {
-    pub(super) fn new(conf: &str) -> FakeMachine {
+    pub(super) fn new(conf: &str) -> Self {
         let mut system = SystemState {
             daemon: Some(DaemonState {
                 restart_command: Some("systemctl restart nix-daemon".to_owned()),
@@ -44,7 +44,7 @@ impl FakeMachine {
             ..SystemState::default()
         };
         system.services.manager = Some(ServiceManager::Systemd);
-        let mut world = FakeMachine {
+        let mut world = Self {
             files: BTreeMap::from([(CONF.into(), conf.into())]),
             system,
             loaded: conf.into(),

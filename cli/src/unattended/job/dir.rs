@@ -20,20 +20,20 @@ use crate::unattended::runner::JobIdentity;
 pub(crate) struct JobDir(pub(super) PathBuf);
 
 impl JobDir {
-    pub(crate) fn own() -> Option<JobDir> {
+    pub(crate) fn own() -> Option<Self> {
         if geteuid().is_root() {
-            return Some(JobDir(ROOT_JOB_DIR.into()));
+            return Some(Self(ROOT_JOB_DIR.into()));
         }
-        Some(JobDir(state_home()?.join("ci")))
+        Some(Self(state_home()?.join("ci")))
     }
 
     /// The directories that may contain this user's jobs: their own, root's, and the sudo caller's.
-    pub(crate) fn all() -> Vec<JobDir> {
-        let mut all: Vec<JobDir> = JobDir::own().into_iter().collect();
-        all.push(JobDir(ROOT_JOB_DIR.into()));
+    pub(crate) fn all() -> Vec<Self> {
+        let mut all: Vec<Self> = Self::own().into_iter().collect();
+        all.push(Self(ROOT_JOB_DIR.into()));
         all.dedup();
         let home = sudo_user().and_then(|user| home_of(&user));
-        all.extend(home.map(|home| JobDir(home.join(".local/state/attic-node/ci"))));
+        all.extend(home.map(|home| Self(home.join(".local/state/attic-node/ci"))));
         all
     }
 

@@ -23,7 +23,7 @@ impl InotifyWatch {
     /// Watches `dir`. Needs a runtime.
     ///
     /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
-    pub(super) fn new(dir: &Path, change: WatchedChange) -> io::Result<InotifyWatch> {
+    pub(super) fn new(dir: &Path, change: WatchedChange) -> io::Result<Self> {
         let flags = match change {
             WatchedChange::Written => WatchFlags::CLOSE_WRITE,
             WatchedChange::Unlocked => WatchFlags::DELETE,
@@ -35,7 +35,7 @@ impl InotifyWatch {
             reason = "sound for a descriptor that is owned and never replaced; its successor is unsafe"
         )]
         let inotify = AsyncFd::new(inotify)?;
-        Ok(InotifyWatch {
+        Ok(Self {
             inotify,
             quiet_at: unix_now(),
         })

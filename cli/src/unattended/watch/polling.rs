@@ -29,7 +29,7 @@ enum DirSnapshot {
 
 impl PollingWatch {
     /// Watches `dir`. Blocks on the disk.
-    pub(super) fn new(dir: &Path, change: WatchedChange) -> io::Result<PollingWatch> {
+    pub(super) fn new(dir: &Path, change: WatchedChange) -> io::Result<Self> {
         let snapshot = match change {
             WatchedChange::Written => DirSnapshot::Files {
                 at: unix_now(),
@@ -37,7 +37,7 @@ impl PollingWatch {
             },
             WatchedChange::Unlocked => DirSnapshot::Store(StoreListing::read(dir)?),
         };
-        Ok(PollingWatch {
+        Ok(Self {
             dir: dir.to_owned(),
             snapshot,
             next_poll: Instant::now() + INTERVAL,
@@ -91,7 +91,7 @@ struct StoreListing {
 
 impl StoreListing {
     /// Reads names only: a status for each entry of a large store would take many seconds.
-    fn read(dir: &Path) -> io::Result<StoreListing> {
+    fn read(dir: &Path) -> io::Result<Self> {
         let modified = dir.metadata()?.modified()?;
         let is_recent = modified.elapsed().is_ok_and(|age| age < CLOCK_TICK_MAX);
         let mut unlocked = HashSet::new();
@@ -109,7 +109,7 @@ impl StoreListing {
         for name in locked {
             unlocked.remove(&name);
         }
-        Ok(StoreListing {
+        Ok(Self {
             unlocked,
             modified: (!is_recent).then_some(modified),
         })
@@ -120,7 +120,7 @@ impl StoreListing {
         if self.modified == Some(dir.metadata()?.modified()?) {
             return Ok(Vec::new());
         }
-        let before = replace(self, StoreListing::read(dir)?);
+        let before = replace(self, Self::read(dir)?);
         let mut locks = Vec::new();
         self.unlocked.retain(|name| {
             if before.unlocked.contains(name) {

@@ -128,8 +128,8 @@ struct BucketFixture {
 }
 
 impl BucketFixture {
-    fn new() -> BucketFixture {
-        BucketFixture {
+    fn new() -> Self {
+        Self {
             bucket: MemoryBucket::new(),
             keeper: Identity::from_seed([1; 32]),
             entries: 0,

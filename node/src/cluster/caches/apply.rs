@@ -51,11 +51,8 @@ pub(crate) struct DirectoryApplier {
 }
 
 impl DirectoryApplier {
-    pub(crate) fn new(
-        configs: Arc<CacheConfigWriter>,
-        planner: Arc<PathPlanner>,
-    ) -> DirectoryApplier {
-        DirectoryApplier {
+    pub(crate) fn new(configs: Arc<CacheConfigWriter>, planner: Arc<PathPlanner>) -> Self {
+        Self {
             local: Arc::clone(&configs.local),
             view: configs.view.clone(),
             members: Arc::clone(&configs.members),

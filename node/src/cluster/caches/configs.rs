@@ -44,8 +44,8 @@ impl CacheConfigWriter {
         members: Arc<Members>,
         announcer: Arc<PathAnnouncer>,
         retention: Arc<Retention>,
-    ) -> CacheConfigWriter {
-        CacheConfigWriter {
+    ) -> Self {
+        Self {
             writer: Arc::clone(&announcer.writer),
             local,
             view,

@@ -102,18 +102,18 @@ pub(crate) fn steps_at_start() -> ApplySteps {
 impl fmt::Display for ApplyStep {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            ApplyStep::SyncLogs => "write the cluster's logs",
-            ApplyStep::Members => "apply the rights of members",
-            ApplyStep::ReaderKeys => "install the keys of private caches",
-            ApplyStep::AnnounceCaches => "announce this node's caches",
-            ApplyStep::Caches => "apply the settings of caches",
-            ApplyStep::SigningKeys => "install signing keys",
-            ApplyStep::MergeConfigs => "merge changes of a cache",
-            ApplyStep::Grants => "grant keys to members",
-            ApplyStep::PrivateHistory => "save the list of private paths",
-            ApplyStep::AllPins | ApplyStep::Pins(_) => "copy pins to the store",
-            ApplyStep::AllPaths => "review the stored paths",
-            ApplyStep::Rejoin => "reconcile a reattached cache",
+            Self::SyncLogs => "write the cluster's logs",
+            Self::Members => "apply the rights of members",
+            Self::ReaderKeys => "install the keys of private caches",
+            Self::AnnounceCaches => "announce this node's caches",
+            Self::Caches => "apply the settings of caches",
+            Self::SigningKeys => "install signing keys",
+            Self::MergeConfigs => "merge changes of a cache",
+            Self::Grants => "grant keys to members",
+            Self::PrivateHistory => "save the list of private paths",
+            Self::AllPins | Self::Pins(_) => "copy pins to the store",
+            Self::AllPaths => "review the stored paths",
+            Self::Rejoin => "reconcile a reattached cache",
         })
     }
 }

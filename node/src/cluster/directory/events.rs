@@ -29,8 +29,8 @@ pub(crate) struct ClusterEvents(Arc<[EventChannel; ClusterEvent::OfferChanged as
 type EventChannel = (watch::Sender<()>, watch::Receiver<()>);
 
 impl Default for ClusterEvents {
-    fn default() -> ClusterEvents {
-        ClusterEvents(Arc::new(std::array::from_fn(|_| watch::channel(()))))
+    fn default() -> Self {
+        Self(Arc::new(std::array::from_fn(|_| watch::channel(()))))
     }
 }
 

@@ -71,7 +71,7 @@ impl LogFiles {
     /// Opens the logs in `dir` for the node `own`, and truncates partially written entries at their ends.
     ///
     /// **Errors**: the directory or a file cannot be used. A file that is not named after a node is ignored.
-    pub(crate) fn open(dir: &Path, own: NodeId) -> io::Result<LogFiles> {
+    pub(crate) fn open(dir: &Path, own: NodeId) -> io::Result<Self> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let mut logs = BTreeMap::new();
         for entry in fs::read_dir(dir)? {
@@ -96,7 +96,7 @@ impl LogFiles {
             File::open(dir)?.sync_all()?;
         }
         let others = logs.keys().filter(|node| **node != own);
-        Ok(LogFiles {
+        Ok(Self {
             dir: dir.to_owned(),
             own,
             reserve: DiskReserve::default(),
@@ -254,7 +254,7 @@ impl LogStore for LogFiles {
     /// Syncs without releasing any lock, so it suits only logs that have no concurrent readers.
     fn sync(&mut self) -> Result<(), LogError> {
         let logs = RefCell::new(self);
-        LogFiles::sync_all(&|| RefMut::map(logs.borrow_mut(), |logs| &mut **logs))
+        Self::sync_all(&|| RefMut::map(logs.borrow_mut(), |logs| &mut **logs))
     }
 
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError> {

@@ -61,9 +61,9 @@ pub(crate) struct NarProvenance {
 }
 
 impl NarProvenance {
-    pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> NarProvenance {
+    pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> Self {
         let supplied = Mutex::new(expiring_map(SUPPLIED_TTL, SUPPLIED_MAX));
-        NarProvenance {
+        Self {
             local,
             view,
             supplied,

@@ -56,9 +56,9 @@ impl Deref for DirectoryGuard<'_> {
 }
 
 impl DirectoryView {
-    pub(crate) fn new(replica: Replica<LogStorage>, me: NodeId) -> DirectoryView {
+    pub(crate) fn new(replica: Replica<LogStorage>, me: NodeId) -> Self {
         let replica = Arc::new(Mutex::new(replica));
-        DirectoryView {
+        Self {
             replica,
             sync_lock: Arc::default(),
             bucket: Arc::default(),

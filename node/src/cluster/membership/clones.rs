@@ -39,14 +39,14 @@ struct CloneEvidence {
 }
 
 impl CloneTracker {
-    pub(crate) fn new(identity: &Identity, files: ClusterFiles) -> CloneTracker {
+    pub(crate) fn new(identity: &Identity, files: ClusterFiles) -> Self {
         let state = Mutex::new(CloneEvidence {
             starts: StartTracker::new(identity.clone(), u64::from_le_bytes(random())),
             proven_at: None,
             was_proven: false,
             had_handshake: false,
         });
-        CloneTracker { files, state }
+        Self { files, state }
     }
 
     pub(crate) fn is_clone_running(&self) -> bool {
@@ -90,9 +90,9 @@ pub(crate) struct CloneWatcher {
 }
 
 impl CloneWatcher {
-    pub(crate) fn new(clones: &Arc<CloneTracker>, network: &Network) -> CloneWatcher {
+    pub(crate) fn new(clones: &Arc<CloneTracker>, network: &Network) -> Self {
         let saved = clones.files.list(OWN_ADDRESSES);
-        CloneWatcher {
+        Self {
             clones: Arc::clone(clones),
             network: network.clone(),
             known: saved.lines().flat_map(str::parse).collect(),

@@ -74,12 +74,12 @@ impl Members {
         identity: &Identity,
         files: ClusterFiles,
         credentials: Credentials,
-    ) -> Result<Members, ClusterFileError> {
+    ) -> Result<Self, ClusterFileError> {
         let invites = RwLock::new(files.invites()?);
         let membership = LocalMembership::Member(credentials.certificate);
         let key = credentials.cluster_key;
-        let members = Members::new(identity, files, credentials.genesis, membership, key);
-        Ok(Members { invites, ..members })
+        let members = Self::new(identity, files, credentials.genesis, membership, key);
+        Ok(Self { invites, ..members })
     }
 
     /// Creates the state in memory. Nothing is written to `files` until the node is a member.
@@ -89,8 +89,8 @@ impl Members {
         genesis: ClusterGenesis,
         membership: LocalMembership,
         cluster_key: Option<ClusterKey>,
-    ) -> Members {
-        Members {
+    ) -> Self {
+        Self {
             view: RwLock::new(Arc::new(GateSnapshot {
                 node: identity.node_id(),
                 sealing_key: OpeningKey::from_identity(identity).sealing_key(),

@@ -29,7 +29,7 @@ pub(crate) struct AddressBook {
 
 impl AddressBook {
     /// Restores the book from `saved`, which is the result of [`AddressBook::remembered`] in an earlier run.
-    pub(crate) fn new(saved: &[Multiaddr]) -> AddressBook {
+    pub(crate) fn new(saved: &[Multiaddr]) -> Self {
         let (named, addresses) = saved
             .iter()
             .filter_map(|full_address| {
@@ -41,7 +41,7 @@ impl AddressBook {
                 ))
             })
             .partition(|(_, address)| is_named(address));
-        AddressBook {
+        Self {
             addresses: Mutex::new(addresses),
             named: Mutex::new(named),
             added: Notify::new(),
@@ -231,21 +231,21 @@ enum Reachability {
 }
 
 impl Reachability {
-    fn of(peer: &PeerInfo, address: &Multiaddr) -> Reachability {
+    fn of(peer: &PeerInfo, address: &Multiaddr) -> Self {
         let is_dialed = peer.is_dialable && peer.addresses.first() == Some(address);
         let is_remote = is_dialed && peer.tier != Tier::Lan;
         if peer.relay.is_some() {
-            Reachability::Failed
+            Self::Failed
         } else if is_remote && is_public(address) {
-            Reachability::PublicRemote
+            Self::PublicRemote
         } else if is_remote {
-            Reachability::PrivateRemote
+            Self::PrivateRemote
         } else if !is_likely_public(address) {
-            Reachability::Local
+            Self::Local
         } else if is_dialed {
-            Reachability::PublicDialed
+            Self::PublicDialed
         } else {
-            Reachability::Public
+            Self::Public
         }
     }
 }
@@ -323,16 +323,16 @@ pub(crate) enum AddressScope {
 }
 
 impl AddressScope {
-    pub(crate) fn of(address: &Multiaddr) -> AddressScope {
+    pub(crate) fn of(address: &Multiaddr) -> Self {
         let text = address.to_string();
         let scopes = [
-            ("/ip4/127.", AddressScope::Host),
-            ("/ip6/::1/", AddressScope::Host),
-            ("/ip4/169.254.", AddressScope::Link),
-            ("/ip6/fe80:", AddressScope::Link),
+            ("/ip4/127.", Self::Host),
+            ("/ip6/::1/", Self::Host),
+            ("/ip4/169.254.", Self::Link),
+            ("/ip6/fe80:", Self::Link),
         ];
         let scope = scopes.iter().find(|(prefix, _)| text.starts_with(prefix));
-        scope.map_or(AddressScope::Routed, |(_, address_scope)| *address_scope)
+        scope.map_or(Self::Routed, |(_, address_scope)| *address_scope)
     }
 }
 

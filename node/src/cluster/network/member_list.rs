@@ -27,8 +27,8 @@ pub(crate) struct MemberListUpdater {
 }
 
 impl MemberListUpdater {
-    pub(crate) fn new(context: &ClusterContext, book: &Arc<AddressBook>) -> MemberListUpdater {
-        MemberListUpdater {
+    pub(crate) fn new(context: &ClusterContext, book: &Arc<AddressBook>) -> Self {
+        Self {
             context: context.clone(),
             book: Arc::clone(book),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),

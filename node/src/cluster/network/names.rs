@@ -34,7 +34,7 @@ pub(crate) struct NodeLabel {
 
 impl NodeNames {
     /// Parses the saved names, skipping invalid lines.
-    pub(crate) fn parse(text: &str) -> NodeNames {
+    pub(crate) fn parse(text: &str) -> Self {
         let labels = text.lines().filter_map(|line| {
             let (node, rest) = line.split_once(' ')?;
             let mut fields = rest.split('\t');
@@ -45,7 +45,7 @@ impl NodeNames {
             };
             Some((node.parse().ok()?, label))
         });
-        NodeNames {
+        Self {
             labels: Mutex::new(labels.collect()),
             written: Mutex::new(text.to_owned()),
         }
@@ -130,9 +130,9 @@ impl NodeNames {
 
 impl NodeLabel {
     /// Parses an agent string, which has the form `attic-node/VERSION NAME`.
-    pub(crate) fn from_agent(agent: &str) -> NodeLabel {
+    pub(crate) fn from_agent(agent: &str) -> Self {
         let (program, name) = agent.split_once(' ').unwrap_or((agent, ""));
-        NodeLabel {
+        Self {
             name: sanitize_name(name),
             version: program.strip_prefix(PROGRAM).and_then(sanitize_version),
             last_seen: None,

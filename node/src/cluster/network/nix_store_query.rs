@@ -80,15 +80,15 @@ impl StoreReply {
     /// Returns the bytes that this reply carries, such as the piece that a [`StoreQuery::Nar`] requested.
     pub(crate) fn frame(&self) -> Option<&Bytes> {
         match self {
-            StoreReply::Bytes(frame)
-            | StoreReply::Delta(frame)
-            | StoreReply::RegionDelta(_, frame)
-            | StoreReply::Unhashed(frame) => Some(frame),
-            StoreReply::Unavailable
-            | StoreReply::RetryLater
-            | StoreReply::Intact
-            | StoreReply::Offer(_)
-            | StoreReply::Explanation(_) => None,
+            Self::Bytes(frame)
+            | Self::Delta(frame)
+            | Self::RegionDelta(_, frame)
+            | Self::Unhashed(frame) => Some(frame),
+            Self::Unavailable
+            | Self::RetryLater
+            | Self::Intact
+            | Self::Offer(_)
+            | Self::Explanation(_) => None,
         }
     }
 }

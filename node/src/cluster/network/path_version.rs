@@ -12,8 +12,8 @@ pub(crate) struct PathVersion {
 }
 
 impl PathVersion {
-    pub(crate) fn of(info: &PathInfo) -> PathVersion {
-        PathVersion {
+    pub(crate) fn of(info: &PathInfo) -> Self {
+        Self {
             hash: *info.path.hash(),
             nar: NarTag::of(&info.nar_hash),
         }

@@ -40,8 +40,8 @@ pub(crate) struct PeerExchange {
 }
 
 impl PeerExchange {
-    pub(crate) fn new(context: &ClusterContext) -> PeerExchange {
-        PeerExchange {
+    pub(crate) fn new(context: &ClusterContext) -> Self {
+        Self {
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
             context: context.clone(),
             has_changed: false,

@@ -218,9 +218,9 @@ pub(crate) struct PeerAddresses {
 
 impl PeerAddresses {
     /// Keeps only the first [`PEER_ADDRESSES_MAX`] of `addresses`.
-    pub(crate) fn new(node: NodeId, addresses: &[Multiaddr]) -> PeerAddresses {
+    pub(crate) fn new(node: NodeId, addresses: &[Multiaddr]) -> Self {
         let addresses = addresses.iter().take(PEER_ADDRESSES_MAX);
-        PeerAddresses {
+        Self {
             node,
             addresses: addresses.map(|address| address.to_vec().into()).collect(),
         }
@@ -246,22 +246,23 @@ impl PeerQuery {
     }
 
     /// Returns `None` for malformed input or an overlong list.
-    pub(crate) fn decode(bytes: &Bytes) -> Option<PeerQuery> {
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
         if bytes.len() > REQUEST_LEN_MAX {
             return None;
         }
         let query = postcard::from_bytes(bytes).ok()?;
         let is_within_limits = match &query {
-            PeerQuery::Paths { hashes, .. }
-            | PeerQuery::LegacyFetchPaths { hashes, .. }
-            | PeerQuery::LegacyPromise { hashes, .. }
-            | PeerQuery::Store(StoreQuery::Paths { hashes, .. })
-            | PeerQuery::Countersign { hashes, .. } => hashes.len() <= HASHES_MAX,
-            PeerQuery::Keep(KeepRequest { versions, .. })
-            | PeerQuery::InBucket { versions, .. } => versions.len() <= HASHES_MAX,
-            PeerQuery::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,
-            PeerQuery::FindPrivate(hashes) => hashes.len() <= PRIVATE_MAX,
-            PeerQuery::Damaged(packs) => packs.len() <= PACKS_MAX,
+            Self::Paths { hashes, .. }
+            | Self::LegacyFetchPaths { hashes, .. }
+            | Self::LegacyPromise { hashes, .. }
+            | Self::Store(StoreQuery::Paths { hashes, .. })
+            | Self::Countersign { hashes, .. } => hashes.len() <= HASHES_MAX,
+            Self::Keep(KeepRequest { versions, .. }) | Self::InBucket { versions, .. } => {
+                versions.len() <= HASHES_MAX
+            }
+            Self::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,
+            Self::FindPrivate(hashes) => hashes.len() <= PRIVATE_MAX,
+            Self::Damaged(packs) => packs.len() <= PACKS_MAX,
             _ => true,
         };
         is_within_limits.then_some(query)
@@ -274,25 +275,25 @@ impl PeerReply {
     }
 
     /// Builds a `Paths` reply. Records that would exceed the size limit become `None`.
-    pub(crate) fn paths(records: impl Iterator<Item = Option<PathRecord>>) -> PeerReply {
+    pub(crate) fn paths(records: impl Iterator<Item = Option<PathRecord>>) -> Self {
         let mut remaining_len = PATHS_LEN_MAX;
         let message = |record: Option<PathRecord>| {
             let message = record?.to_message().ok()?;
             remaining_len = remaining_len.checked_sub(message.len())?;
             Some(message.into())
         };
-        PeerReply::Paths(records.map(message).collect())
+        Self::Paths(records.map(message).collect())
     }
 
     /// Returns `None` for malformed input or an overlong list.
-    pub(crate) fn decode(bytes: &Bytes) -> Option<PeerReply> {
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
         if bytes.len() > RESPONSE_LEN_MAX {
             return None;
         }
         let is_long = |peer: &PeerAddresses| peer.addresses.len() > PEER_ADDRESSES_MAX;
         match postcard::from_bytes(bytes).ok()? {
-            PeerReply::Peers(peers) if peers.len() > PEERS_MAX || peers.iter().any(is_long) => None,
-            PeerReply::Health(json) if json.len() > HEALTH_LEN_MAX => None,
+            Self::Peers(peers) if peers.len() > PEERS_MAX || peers.iter().any(is_long) => None,
+            Self::Health(json) if json.len() > HEALTH_LEN_MAX => None,
             reply => Some(reply),
         }
     }
@@ -324,8 +325,8 @@ impl PullReply {
     /// Returns the total length of the compressed chunks.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
-            PullReply::Unavailable => 0,
-            PullReply::Chunks(chunks) | PullReply::AllSoFar(chunks) => {
+            Self::Unavailable => 0,
+            Self::Chunks(chunks) | Self::AllSoFar(chunks) => {
                 chunks.iter().map(|chunk| chunk.frame.len() as u64).sum()
             }
         }

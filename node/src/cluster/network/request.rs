@@ -270,14 +270,14 @@ impl PeerRequest for StoreQuery {
 
     fn send_policy(&self) -> SendPolicy {
         match self {
-            StoreQuery::Nar { .. } => SendPolicy::PIECE,
-            StoreQuery::Explain { .. } => SendPolicy::CONNECTED_ONLY,
-            StoreQuery::Changed
-            | StoreQuery::Offer
-            | StoreQuery::Filter { .. }
-            | StoreQuery::Hash { .. }
-            | StoreQuery::Path { .. }
-            | StoreQuery::Paths { .. } => SendPolicy::LIKELY_HIT,
+            Self::Nar { .. } => SendPolicy::PIECE,
+            Self::Explain { .. } => SendPolicy::CONNECTED_ONLY,
+            Self::Changed
+            | Self::Offer
+            | Self::Filter { .. }
+            | Self::Hash { .. }
+            | Self::Path { .. }
+            | Self::Paths { .. } => SendPolicy::LIKELY_HIT,
         }
     }
 

@@ -69,12 +69,8 @@ pub(crate) struct PathAnnouncer {
 }
 
 impl PathAnnouncer {
-    pub(crate) fn new(
-        outbox: Outbox,
-        members: Arc<Members>,
-        promises: Arc<Promises>,
-    ) -> PathAnnouncer {
-        PathAnnouncer {
+    pub(crate) fn new(outbox: Outbox, members: Arc<Members>, promises: Arc<Promises>) -> Self {
+        Self {
             local: Arc::clone(&promises.context.local),
             view: promises.context.view.clone(),
             writer: Arc::clone(&promises.writer),

@@ -30,8 +30,8 @@ pub(crate) struct AttachmentTracker {
 }
 
 impl AttachmentTracker {
-    pub(crate) fn new(promises: Arc<Promises>) -> AttachmentTracker {
-        AttachmentTracker {
+    pub(crate) fn new(promises: Arc<Promises>) -> Self {
+        Self {
             context: promises.context.clone(),
             promises,
             recent_uploads: Mutex::default(),

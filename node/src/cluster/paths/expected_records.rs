@@ -13,8 +13,8 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 pub(crate) struct ExpectedRecords(Mutex<ExpiringMap<PathKey, ()>>);
 
 impl Default for ExpectedRecords {
-    fn default() -> ExpectedRecords {
-        ExpectedRecords(Mutex::new(expiring_map(EXPECTED_TTL, EXPECTED_MAX)))
+    fn default() -> Self {
+        Self(Mutex::new(expiring_map(EXPECTED_TTL, EXPECTED_MAX)))
     }
 }
 

@@ -72,13 +72,13 @@ impl OutboxEntry {
 
 impl Outbox {
     /// Loads the outbox. Entries from older releases have no log position and get `end`.
-    pub(crate) fn open(path: &Path, end: u64) -> io::Result<Outbox> {
+    pub(crate) fn open(path: &Path, end: u64) -> io::Result<Self> {
         let mut file = open_to_append(path)?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         // Corrupt lines are ignored.
         let text = String::from_utf8_lossy(&bytes);
-        let mut outbox = Outbox {
+        let mut outbox = Self {
             path: path.to_owned(),
             file,
             entries: Arc::default(),

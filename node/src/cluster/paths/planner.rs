@@ -61,8 +61,8 @@ impl PathPlanner {
         announcer: Arc<PathAnnouncer>,
         attachments: Arc<AttachmentTracker>,
         retention: Arc<Retention>,
-    ) -> PathPlanner {
-        PathPlanner {
+    ) -> Self {
+        Self {
             context: attachments.context.clone(),
             promises: Arc::clone(&announcer.promises),
             expected_records: ExpectedRecords::default(),

@@ -117,12 +117,8 @@ impl CopyCounter<'_> {
 }
 
 impl Promises {
-    pub(crate) fn new(
-        context: ClusterContext,
-        writer: Arc<LogWriter>,
-        is_temporary: bool,
-    ) -> Promises {
-        Promises {
+    pub(crate) fn new(context: ClusterContext, writer: Arc<LogWriter>, is_temporary: bool) -> Self {
+        Self {
             capacity: CapacityTracker::new(context.local.store.clone()),
             bucket_copies: Arc::new(BucketCopyChecker::new(context.clone())),
             older: LegacyCopies::default(),

@@ -23,8 +23,8 @@ pub(crate) struct PathQueue {
 }
 
 impl Default for PathQueue {
-    fn default() -> PathQueue {
-        PathQueue {
+    fn default() -> Self {
+        Self {
             paths: WorkQueue::new(PATHS_MAX),
             sweeps: Mutex::default(),
             sweep_requested: Notify::new(),

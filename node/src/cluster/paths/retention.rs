@@ -42,8 +42,8 @@ impl Retention {
         local: Arc<Local>,
         view: DirectoryView,
         announcer: Arc<PathAnnouncer>,
-    ) -> Retention {
-        Retention {
+    ) -> Self {
+        Self {
             writer: Arc::clone(&announcer.writer),
             local,
             view,

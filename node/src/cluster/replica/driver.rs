@@ -146,8 +146,8 @@ impl ReplicaDriver {
         topic: GossipTopic,
         counters: watch::Sender<ReplicationCounters>,
         reads: mpsc::Sender<ReactorEvent>,
-    ) -> ReplicaDriver {
-        ReplicaDriver {
+    ) -> Self {
+        Self {
             context: context.clone(),
             exchange,
             topic,

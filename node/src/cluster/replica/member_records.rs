@@ -37,8 +37,8 @@ impl MemberRecords {
         view: DirectoryView,
         local: Arc<Local>,
         is_temporary: bool,
-    ) -> MemberRecords {
-        MemberRecords {
+    ) -> Self {
+        Self {
             is_temporary,
             has_left: AtomicBool::new(false),
             writer,

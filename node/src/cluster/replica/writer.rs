@@ -37,8 +37,8 @@ impl LogWriter {
         keys: PrivateCacheKeys,
         records: mpsc::Sender<RecordBatch>,
         segments: mpsc::Sender<BucketSegments>,
-    ) -> LogWriter {
-        LogWriter {
+    ) -> Self {
+        Self {
             keys,
             records,
             segments,
@@ -150,14 +150,14 @@ impl LogWriter {
 pub(crate) struct PendingCommit(Vec<oneshot::Receiver<bool>>);
 
 impl PendingCommit {
-    fn refused() -> PendingCommit {
+    fn refused() -> Self {
         let (receipt, outcome) = oneshot::channel();
         let _ = receipt.send(false);
-        PendingCommit(vec![outcome])
+        Self(vec![outcome])
     }
 
     /// Makes this commit wait for `other` too.
-    pub(crate) fn add(&mut self, other: PendingCommit) {
+    pub(crate) fn add(&mut self, other: Self) {
         self.0.extend(other.0);
     }
 
@@ -222,7 +222,7 @@ pub(crate) trait HasLogWriter: Send + Sync + Sized + 'static {
 }
 
 impl HasLogWriter for LogWriter {
-    fn writer(&self) -> &LogWriter {
+    fn writer(&self) -> &Self {
         self
     }
 }

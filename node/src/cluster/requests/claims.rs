@@ -30,9 +30,9 @@ pub(crate) struct BuildClaimExchange {
 }
 
 impl BuildClaimExchange {
-    pub(crate) fn new(context: ClusterContext) -> BuildClaimExchange {
+    pub(crate) fn new(context: ClusterContext) -> Self {
         let clock = ProtocolClock::new();
-        BuildClaimExchange {
+        Self {
             claims: Mutex::new(ClaimTable::new(context.me, clock.now())),
             changed: Notify::new(),
             replies: watch::Sender::new(()),
@@ -116,8 +116,8 @@ pub(crate) struct BuildClaimSender {
 }
 
 impl BuildClaimSender {
-    pub(crate) fn new(exchange: &Arc<BuildClaimExchange>) -> BuildClaimSender {
-        BuildClaimSender {
+    pub(crate) fn new(exchange: &Arc<BuildClaimExchange>) -> Self {
+        Self {
             exchange: Arc::clone(exchange),
             requests: TaskSet::default(),
         }

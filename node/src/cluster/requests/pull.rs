@@ -110,8 +110,8 @@ struct PullProgress {
 }
 
 impl PullProgress {
-    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> PullProgress {
-        PullProgress {
+    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> Self {
+        Self {
             size,
             offset: from,
             last_progress_at: now,

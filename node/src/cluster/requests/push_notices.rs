@@ -45,8 +45,8 @@ struct PushWatcher {
 }
 
 impl PushNotices {
-    pub(crate) fn new(context: ClusterContext) -> PushNotices {
-        PushNotices {
+    pub(crate) fn new(context: ClusterContext) -> Self {
+        Self {
             context,
             watches: Mutex::default(),
             own: Mutex::default(),

@@ -26,8 +26,8 @@ pub(crate) struct RemoteSigningState {
 }
 
 impl Default for RemoteSigningState {
-    fn default() -> RemoteSigningState {
-        RemoteSigningState {
+    fn default() -> Self {
+        Self {
             tasks: Mutex::default(),
             granted: Mutex::default(),
             long_paths: Mutex::default(),

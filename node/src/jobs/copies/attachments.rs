@@ -54,11 +54,8 @@ pub(crate) struct UntransferredAttachment {
 }
 
 impl AttachmentCopier {
-    pub(crate) fn new(
-        attachments: Arc<AttachmentTracker>,
-        tasks: ClusterTasks,
-    ) -> AttachmentCopier {
-        AttachmentCopier {
+    pub(crate) fn new(attachments: Arc<AttachmentTracker>, tasks: ClusterTasks) -> Self {
+        Self {
             context: attachments.context.clone(),
             attachments,
             tasks,

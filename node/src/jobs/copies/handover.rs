@@ -35,11 +35,8 @@ pub(super) struct HandoverJob {
 }
 
 impl HandoverJob {
-    pub(super) fn new(
-        planner: &Arc<PathPlanner>,
-        responder: &Arc<PromiseResponder>,
-    ) -> HandoverJob {
-        HandoverJob {
+    pub(super) fn new(planner: &Arc<PathPlanner>, responder: &Arc<PromiseResponder>) -> Self {
+        Self {
             planner: Arc::clone(planner),
             responder: Arc::clone(responder),
             pause: CHECK_INTERVAL,

@@ -33,9 +33,9 @@ pub(super) struct ReplicationMonitor {
 }
 
 impl ReplicationMonitor {
-    pub(super) fn new(repair: CopyRepair, tasks: &ClusterTasks) -> ReplicationMonitor {
+    pub(super) fn new(repair: CopyRepair, tasks: &ClusterTasks) -> Self {
         let events = &repair.planner.context.events;
-        ReplicationMonitor {
+        Self {
             schedule: RepairSchedule::new(),
             promises: Arc::clone(&repair.planner.promises),
             tasks: tasks.clone(),

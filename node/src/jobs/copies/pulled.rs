@@ -21,8 +21,8 @@ pub(super) struct PulledPathEvictor {
 }
 
 impl PulledPathEvictor {
-    pub(super) fn new(planner: &Arc<PathPlanner>) -> PulledPathEvictor {
-        PulledPathEvictor {
+    pub(super) fn new(planner: &Arc<PathPlanner>) -> Self {
+        Self {
             planner: Arc::clone(planner),
             garbage: UncollectedGarbage::default(),
         }

@@ -115,8 +115,8 @@ impl PathQueueWorker {
         planner: &Arc<PathPlanner>,
         responder: &Arc<PromiseResponder>,
         copier: &Arc<AttachmentCopier>,
-    ) -> PathQueueWorker {
-        PathQueueWorker {
+    ) -> Self {
+        Self {
             peers_changed: planner.context.events.subscribe(ClusterEvent::PeersChanged),
             planner: Arc::clone(planner),
             responder: Arc::clone(responder),

@@ -41,8 +41,8 @@ pub(super) struct RepairResult {
 }
 
 impl CopyRepair {
-    pub(crate) fn new(planner: &Arc<PathPlanner>, responder: &Arc<PromiseResponder>) -> CopyRepair {
-        CopyRepair {
+    pub(crate) fn new(planner: &Arc<PathPlanner>, responder: &Arc<PromiseResponder>) -> Self {
+        Self {
             planner: Arc::clone(planner),
             responder: Arc::clone(responder),
         }

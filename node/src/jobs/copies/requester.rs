@@ -33,12 +33,8 @@ pub(crate) struct PromiseRequester {
 }
 
 impl PromiseRequester {
-    pub(crate) fn new(
-        responder: Arc<PromiseResponder>,
-        cache: CacheId,
-        goal: SearchGoal,
-    ) -> PromiseRequester {
-        PromiseRequester {
+    pub(crate) fn new(responder: Arc<PromiseResponder>, cache: CacheId, goal: SearchGoal) -> Self {
+        Self {
             responder,
             cache,
             goal,

@@ -95,13 +95,13 @@ impl PromiseResponder {
         owners: &LogComponents,
         paths: Arc<PathFetcher>,
         tasks: ClusterTasks,
-    ) -> PromiseResponder {
+    ) -> Self {
         let state = ResponderState {
             working: BTreeSet::new(),
             failed: expiring_map(FAILED_TTL, REMEMBERED_MAX),
             checked: expiring_map(CHECKED_TTL, REMEMBERED_MAX),
         };
-        PromiseResponder {
+        Self {
             context: paths.context.clone(),
             promises: Arc::clone(&owners.promises),
             paths,

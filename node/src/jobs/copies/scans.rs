@@ -26,8 +26,8 @@ pub(super) struct PathScanWorker {
 }
 
 impl PathScanWorker {
-    pub(super) fn new(planner: &Arc<PathPlanner>, monitor: ReplicationMonitor) -> PathScanWorker {
-        PathScanWorker {
+    pub(super) fn new(planner: &Arc<PathPlanner>, monitor: ReplicationMonitor) -> Self {
+        Self {
             planner: Arc::clone(planner),
             sweeper: StoreSweeper::new(planner),
             monitor,

@@ -31,9 +31,9 @@ pub(super) struct RepairSchedule {
 }
 
 impl RepairSchedule {
-    pub(super) fn new() -> RepairSchedule {
+    pub(super) fn new() -> Self {
         let settled_at = Instant::now() + SETTLE_DELAY;
-        RepairSchedule {
+        Self {
             count_at: settled_at,
             repair_at: settled_at,
             rested_at: settled_at,

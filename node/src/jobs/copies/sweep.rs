@@ -38,8 +38,8 @@ struct LastSweep {
 }
 
 impl StoreSweeper {
-    pub(super) fn new(planner: &Arc<PathPlanner>) -> StoreSweeper {
-        StoreSweeper {
+    pub(super) fn new(planner: &Arc<PathPlanner>) -> Self {
+        Self {
             planner: Arc::clone(planner),
             last_seen: None,
             last_sweep: LastSweep::ended_now(Duration::ZERO),
@@ -90,9 +90,9 @@ fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), ShareError> {
 }
 
 impl StoreChangeMarker {
-    fn read(planner: &PathPlanner) -> StoreChangeMarker {
+    fn read(planner: &PathPlanner) -> Self {
         let store = &planner.context.local.store;
-        StoreChangeMarker {
+        Self {
             evicted_paths: store.evicted_paths(),
             damaged_nars: store.usage().damaged_nars,
             is_being_announced: planner.announcer.estimate_unpaged_paths() > 0,
@@ -101,8 +101,8 @@ impl StoreChangeMarker {
 }
 
 impl LastSweep {
-    fn ended_now(took: Duration) -> LastSweep {
-        LastSweep {
+    fn ended_now(took: Duration) -> Self {
+        Self {
             ended_at: Instant::now(),
             took,
         }

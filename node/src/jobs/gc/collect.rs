@@ -138,9 +138,9 @@ pub(crate) struct StoreCollector {
 }
 
 impl StoreCollector {
-    pub(crate) fn new(jobs: Arc<JobContext>) -> StoreCollector {
+    pub(crate) fn new(jobs: Arc<JobContext>) -> Self {
         let due = Instant::now() + jobs.local.config.gc.interval;
-        StoreCollector {
+        Self {
             jobs,
             due,
             excess_after_run: 0,

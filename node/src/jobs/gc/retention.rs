@@ -182,15 +182,15 @@ struct CacheExpiry {
 }
 
 impl CacheExpiry {
-    fn expired(unused: UnusedPaths) -> CacheExpiry {
-        CacheExpiry {
+    fn expired(unused: UnusedPaths) -> Self {
+        Self {
             unused,
             blocked: None,
         }
     }
 
-    fn blocked(why: impl ToString) -> CacheExpiry {
-        CacheExpiry {
+    fn blocked(why: impl ToString) -> Self {
+        Self {
             unused: UnusedPaths::default(),
             blocked: Some(why.to_string()),
         }

@@ -47,8 +47,8 @@ enum ResignStage {
 }
 
 impl ResignScan {
-    pub(crate) fn new(key: PublicKey) -> ResignScan {
-        ResignScan {
+    pub(crate) fn new(key: PublicKey) -> Self {
+        Self {
             key,
             stage: ResignStage::StoredPaths,
             after: None,

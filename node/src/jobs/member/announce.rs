@@ -26,8 +26,8 @@ pub(super) struct BacklogAnnouncer {
 }
 
 impl BacklogAnnouncer {
-    pub(super) fn new(parts: &LogComponents) -> BacklogAnnouncer {
-        BacklogAnnouncer {
+    pub(super) fn new(parts: &LogComponents) -> Self {
+        Self {
             announcer: Arc::clone(&parts.announcer),
             configs: Arc::clone(&parts.configs),
             retry_at: None,

@@ -28,8 +28,8 @@ pub(super) struct ClusterKeyWorker {
 }
 
 impl ClusterKeyWorker {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> ClusterKeyWorker {
-        ClusterKeyWorker {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+        Self {
             records: Arc::clone(records),
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
@@ -45,7 +45,7 @@ impl Worker for ClusterKeyWorker {
     }
 
     async fn step(&mut self) -> Result<Duration, ClusterFileError> {
-        let ClusterKeyWorker {
+        let Self {
             records, context, ..
         } = &*self;
         let withdrawn = records

@@ -23,8 +23,8 @@ pub(super) struct ContactAnnouncer {
 }
 
 impl ContactAnnouncer {
-    pub(super) fn new(writer: &Arc<LogWriter>, context: &ClusterContext) -> ContactAnnouncer {
-        ContactAnnouncer {
+    pub(super) fn new(writer: &Arc<LogWriter>, context: &ClusterContext) -> Self {
+        Self {
             writer: Arc::clone(writer),
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),

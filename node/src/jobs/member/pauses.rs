@@ -25,8 +25,8 @@ pub(super) struct PauseAnnouncer {
 }
 
 impl PauseAnnouncer {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> PauseAnnouncer {
-        PauseAnnouncer {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+        Self {
             records: Arc::clone(records),
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::OfferChanged),
@@ -67,8 +67,8 @@ pub(super) struct RelayAvoidanceUpdater {
 }
 
 impl RelayAvoidanceUpdater {
-    pub(super) fn new(context: &ClusterContext) -> RelayAvoidanceUpdater {
-        RelayAvoidanceUpdater {
+    pub(super) fn new(context: &ClusterContext) -> Self {
+        Self {
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
             spared: BTreeSet::new(),

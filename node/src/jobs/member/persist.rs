@@ -29,8 +29,8 @@ pub(super) struct MembershipSaver {
 }
 
 impl MembershipSaver {
-    pub(super) fn new(parts: &LogComponents, addresses: &Arc<AddressBook>) -> MembershipSaver {
-        MembershipSaver {
+    pub(super) fn new(parts: &LogComponents, addresses: &Arc<AddressBook>) -> Self {
+        Self {
             records: Arc::clone(&parts.member_records),
             addresses: Arc::clone(addresses),
             saved: Vec::new(),
@@ -109,8 +109,8 @@ impl PeerNameSaver {
         records: &Arc<MemberRecords>,
         context: &ClusterContext,
         names: &Arc<NodeNames>,
-    ) -> PeerNameSaver {
-        PeerNameSaver {
+    ) -> Self {
+        Self {
             records: Arc::clone(records),
             context: context.clone(),
             names: Arc::clone(names),

@@ -31,11 +31,8 @@ pub(super) struct CertificateRenewer {
 }
 
 impl CertificateRenewer {
-    pub(super) fn new(
-        records: &Arc<MemberRecords>,
-        context: &ClusterContext,
-    ) -> CertificateRenewer {
-        CertificateRenewer {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+        Self {
             records: Arc::clone(records),
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),

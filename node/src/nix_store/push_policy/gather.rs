@@ -48,8 +48,8 @@ pub struct InputReader {
 
 impl InputReader {
     /// `inputs` has the closure of the push, and says which paths are queued, missing and excluded.
-    pub fn new(inputs: InputGraph, push: PushOptions, upstream: UpstreamKeys) -> InputReader {
-        InputReader {
+    pub fn new(inputs: InputGraph, push: PushOptions, upstream: UpstreamKeys) -> Self {
+        Self {
             closure_len: inputs.paths.len(),
             next_round: 0..inputs.paths.len(),
             reservations: None,

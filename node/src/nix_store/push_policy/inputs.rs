@@ -77,8 +77,8 @@ impl GatheredPath {
 
 impl InputGraph {
     /// Begins with the paths of a push. References to other paths are ignored.
-    pub fn from_paths(paths: Vec<ValidPath>) -> InputGraph {
-        let mut inputs = InputGraph::default();
+    pub fn from_paths(paths: Vec<ValidPath>) -> Self {
+        let mut inputs = Self::default();
         let paths: Vec<Arc<ValidPath>> = paths.into_iter().map(Arc::new).collect();
         for valid in &paths {
             let known = Some(Arc::clone(valid));

@@ -162,11 +162,11 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
 }
 
 impl InputOrigin {
-    fn of_build(derivation: Option<String>) -> InputOrigin {
+    fn of_build(derivation: Option<String>) -> Self {
         match derivation {
-            Some(text) if fixed_output_path(&text).is_some() => InputOrigin::Download,
-            Some(text) => InputOrigin::Build(text),
-            None => InputOrigin::Unknown,
+            Some(text) if fixed_output_path(&text).is_some() => Self::Download,
+            Some(text) => Self::Build(text),
+            None => Self::Unknown,
         }
     }
 }

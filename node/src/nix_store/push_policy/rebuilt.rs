@@ -13,13 +13,11 @@ impl QuarantineMatch {
         quarantine: Quarantine,
         valid: Option<&ValidPath>,
         entry: Option<&QueueEntry>,
-    ) -> QuarantineMatch {
+    ) -> Self {
         match valid {
-            Some(valid) if is_built_since(valid, entry, quarantine) => QuarantineMatch::No,
-            Some(_) if quarantine.is_of_these_contents == Some(false) => {
-                QuarantineMatch::OtherBytes
-            }
-            Some(_) | None => QuarantineMatch::TheseBytes,
+            Some(valid) if is_built_since(valid, entry, quarantine) => Self::No,
+            Some(_) if quarantine.is_of_these_contents == Some(false) => Self::OtherBytes,
+            Some(_) | None => Self::TheseBytes,
         }
     }
 }

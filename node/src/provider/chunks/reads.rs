@@ -93,8 +93,8 @@ impl OpenNar {
     pub(super) async fn from_bucket(
         bucket: Arc<BucketChunks>,
         object: NarObject,
-        known: Option<OpenNar>,
-    ) -> Option<OpenNar> {
+        known: Option<Self>,
+    ) -> Option<Self> {
         if let Some(known) = known
             && matches!(known.location, NarLocation::Bucket(_))
             && known.local_copy.have == Have::Complete
@@ -103,14 +103,14 @@ impl OpenNar {
         }
         let local_copy = bucket.describe_copy(object).await?;
         let location = NarLocation::Bucket(bucket);
-        Some(OpenNar {
+        Some(Self {
             local_copy,
             location,
         })
     }
 
     /// Opens a NAR that is being downloaded. Returns `None` until its manifest is known.
-    pub(super) fn from_download(download: Arc<Download>) -> Option<OpenNar> {
+    pub(super) fn from_download(download: Arc<Download>) -> Option<Self> {
         let map = download.chunk_map()?;
         let local_copy = LocalCopy {
             is_remote: false,
@@ -119,7 +119,7 @@ impl OpenNar {
             have: download.available_sections(),
         };
         let location = NarLocation::Download(download);
-        Some(OpenNar {
+        Some(Self {
             local_copy,
             location,
         })
@@ -174,10 +174,7 @@ pub(super) struct ChunkRun {
 }
 
 impl ChunkRun {
-    fn filled<E: Error + 'static>(
-        mut self,
-        read: impl FnOnce(&mut ChunkRun) -> Result<(), E>,
-    ) -> ChunkRun {
+    fn filled<E: Error + 'static>(mut self, read: impl FnOnce(&mut Self) -> Result<(), E>) -> Self {
         if let Err(error) = read(&mut self) {
             tracing::error!(nar = %self.object.nar, cause = chain(&error), "read NAR for a peer");
         }

@@ -22,17 +22,17 @@ pub(super) struct LevelTuner {
 }
 
 impl LevelTuner {
-    pub(super) fn new(now: Instant) -> LevelTuner {
-        LevelTuner::at_step(0, now)
+    pub(super) fn new(now: Instant) -> Self {
+        Self::at_step(0, now)
     }
 
     /// Starts at the highest level, because on a slow link the pieces may be too far apart to make a sample.
-    pub(super) fn for_slow_link(now: Instant) -> LevelTuner {
-        LevelTuner::at_step(LEVELS.len() - 1, now)
+    pub(super) fn for_slow_link(now: Instant) -> Self {
+        Self::at_step(LEVELS.len() - 1, now)
     }
 
-    fn at_step(step: usize, now: Instant) -> LevelTuner {
-        LevelTuner {
+    fn at_step(step: usize, now: Instant) -> Self {
+        Self {
             step,
             sample_started_at: now,
             busy_time: Duration::ZERO,
@@ -48,7 +48,7 @@ impl LevelTuner {
     /// Records that a piece is ready to be sent, and adjusts the level at the end of a sample.
     pub(super) fn record_piece(&mut self, requested_at: Instant, now: Instant) {
         if requested_at.saturating_duration_since(self.prepared_at) > PAUSE_MIN {
-            *self = LevelTuner::at_step(self.step, requested_at);
+            *self = Self::at_step(self.step, requested_at);
         }
         // Requests come in bursts, and the time in which they overlap counts once.
         self.busy_time += now.saturating_duration_since(requested_at.max(self.prepared_at));
@@ -57,7 +57,7 @@ impl LevelTuner {
         let elapsed = now.saturating_duration_since(self.sample_started_at);
         if self.pieces >= SAMPLE_PIECES && elapsed >= SAMPLE_TIME {
             let load = self.busy_time.as_secs_f64() / elapsed.as_secs_f64();
-            *self = LevelTuner::at_step(self.step_for(load), now);
+            *self = Self::at_step(self.step_for(load), now);
         }
     }
 

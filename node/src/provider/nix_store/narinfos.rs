@@ -37,8 +37,8 @@ pub(super) struct PathsRequest {
 }
 
 impl NarinfoResponder {
-    pub(super) fn new(context: ClusterContext) -> NarinfoResponder {
-        NarinfoResponder {
+    pub(super) fn new(context: ClusterContext) -> Self {
+        Self {
             context,
             grants: Mutex::new(ExpiringMap::new(GRANTS)),
             sent: Mutex::new(expiring_map(SENT_FOR, GRANTS.len_max)),

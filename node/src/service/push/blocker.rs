@@ -15,31 +15,28 @@ pub(crate) enum PushBlocker {
 
 impl PushBlocker {
     /// Returns `None` if nothing blocks a push to `cache`. Blocks on the disk.
-    pub(crate) fn find(services: &Services, cache: &Cache) -> Option<PushBlocker> {
+    pub(crate) fn find(services: &Services, cache: &Cache) -> Option<Self> {
         match (services.cluster.get(), cache.settings.shared_as) {
-            (None, _) => has_unused_ticket(&services.local).then_some(PushBlocker::NotJoined),
-            (Some(cluster), None) => cluster.is_joining().then_some(PushBlocker::NotJoined),
+            (None, _) => has_unused_ticket(&services.local).then_some(Self::NotJoined),
+            (Some(cluster), None) => cluster.is_joining().then_some(Self::NotJoined),
             (Some(cluster), Some(id)) => {
                 let context = &cluster.context;
-                (context.is_keyless_writer(id) && !context.has_signer(id))
-                    .then_some(PushBlocker::NoSigner)
+                (context.is_keyless_writer(id) && !context.has_signer(id)).then_some(Self::NoSigner)
             }
         }
     }
 
     pub(crate) fn cause(self) -> &'static str {
         match self {
-            PushBlocker::NotJoined => "the node has not joined the cluster of its ticket yet",
-            PushBlocker::NoSigner => "no member with the signing key is connected",
+            Self::NotJoined => "the node has not joined the cluster of its ticket yet",
+            Self::NoSigner => "no member with the signing key is connected",
         }
     }
 
     pub(crate) fn hint(self) -> &'static str {
         match self {
-            PushBlocker::NotJoined => "They are pushed once it has joined.",
-            PushBlocker::NoSigner => {
-                "This member has --no-key. They are pushed once a signer is back."
-            }
+            Self::NotJoined => "They are pushed once it has joined.",
+            Self::NoSigner => "This member has --no-key. They are pushed once a signer is back.",
         }
     }
 }

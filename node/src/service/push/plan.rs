@@ -202,7 +202,7 @@ struct CiJobCluster {
 }
 
 impl CiJobCluster {
-    fn for_cache(services: &Services, cache: &Cache) -> Option<CiJobCluster> {
+    fn for_cache(services: &Services, cache: &Cache) -> Option<Self> {
         let (shared, cluster) = services.as_shared(cache)?;
         if !cluster.members.files.is_temporary() {
             return None;
@@ -210,7 +210,7 @@ impl CiJobCluster {
         let members = cluster.owners.promises.copy_counter(shared.id).members;
         let mut servers = members.servers().to_vec();
         servers.retain(|node| members.is_available(*node));
-        Some(CiJobCluster {
+        Some(Self {
             cluster,
             cache: shared.id,
             servers,

@@ -272,14 +272,14 @@ fn refused(why: &str) -> SignReply {
 
 /// Converts an error to a reply with the detail a client would get. Local faults become `Failed`.
 impl<E: Into<Failure>> From<E> for SignReply {
-    fn from(error: E) -> SignReply {
+    fn from(error: E) -> Self {
         let failure: Failure = error.into();
         // An exceeded quota is permanent, unlike a full disk.
         match (failure.kind(), failure.into_message()) {
             (ErrorKind::DiskFull | ErrorKind::CapReached | ErrorKind::Internal, why) => {
-                SignReply::Failed(why)
+                Self::Failed(why)
             }
-            (_, why) => SignReply::Refused(why),
+            (_, why) => Self::Refused(why),
         }
     }
 }

@@ -65,8 +65,8 @@ impl PublishProgress {
     /// future is dropped.
     pub(crate) async fn results(self) -> Vec<Result<(), PublishError>> {
         match self {
-            PublishProgress::Done(results) => results,
-            PublishProgress::Unsigned(signing, infos) => signing.results(infos).await,
+            Self::Done(results) => results,
+            Self::Unsigned(signing, infos) => signing.results(infos).await,
         }
     }
 }
@@ -88,7 +88,7 @@ impl Services {
     /// [`Publisher::publish`](crate::caches::publish::Publisher::publish). Without the cache's key, defers
     /// to other members. Blocks, but never on another node.
     pub(crate) fn publish(
-        self: &Arc<Services>,
+        self: &Arc<Self>,
         caller: &Caller,
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,
@@ -99,7 +99,7 @@ impl Services {
 
     /// Like [`publish`](Self::publish), for a client that has sent build times and marked fetched references.
     pub(crate) fn publish_as(
-        self: &Arc<Services>,
+        self: &Arc<Self>,
         caller: &Caller,
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,

@@ -24,8 +24,8 @@ pub(crate) struct RecentFetches {
 }
 
 impl RecentFetches {
-    pub(crate) fn new() -> RecentFetches {
-        RecentFetches {
+    pub(crate) fn new() -> Self {
+        Self {
             begun: Mutex::new(expiring_map(TTL, LEN_MAX)),
             counted: Mutex::new(expiring_map(TTL, LEN_MAX)),
             builds: Mutex::default(),

@@ -27,8 +27,8 @@ pub(crate) struct GcPreview {
 }
 
 impl GcPreview {
-    pub(crate) fn new(jobs: Arc<JobContext>) -> GcPreview {
-        GcPreview {
+    pub(crate) fn new(jobs: Arc<JobContext>) -> Self {
+        Self {
             jobs,
             running: Arc::default(),
             last: Mutex::default(),

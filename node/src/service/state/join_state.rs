@@ -26,6 +26,6 @@ pub(crate) struct CacheNameChanges {
 
 impl JoinState {
     pub(crate) fn is_complete(&self) -> bool {
-        matches!(self, JoinState::Complete(_))
+        matches!(self, Self::Complete(_))
     }
 }

@@ -91,8 +91,8 @@ struct ProvenChunks {
 
 impl PushSessionTable {
     /// At most `max` sessions, each ending when unused for `idle`.
-    pub(crate) fn new(max: usize, idle: Duration) -> PushSessionTable {
-        PushSessionTable {
+    pub(crate) fn new(max: usize, idle: Duration) -> Self {
+        Self {
             max,
             idle,
             open: Mutex::default(),

@@ -21,8 +21,8 @@ pub(crate) struct UpstreamPathDownloads {
 }
 
 impl UpstreamPathDownloads {
-    pub(crate) fn new(resolver: Arc<PathResolver>) -> UpstreamPathDownloads {
-        UpstreamPathDownloads {
+    pub(crate) fn new(resolver: Arc<PathResolver>) -> Self {
+        Self {
             resolver,
             pending: Mutex::default(),
             permits: Semaphore::new(RUNNING_MAX),

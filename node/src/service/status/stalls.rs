@@ -43,7 +43,7 @@ pub(crate) struct StalledWork {
 }
 
 impl StalledWork {
-    pub(crate) async fn find(services: &Arc<Services>) -> StalledWork {
+    pub(crate) async fn find(services: &Arc<Services>) -> Self {
         services
             .blocking(|services| {
                 let dir = services.local.data.queue();
@@ -51,7 +51,7 @@ impl StalledWork {
                 let privacy = LazyCell::new(|| services.local.privacy.now());
                 let is_private =
                     |hash: &StorePathHash| !privacy.unsigned_inputs(hash).stored_in.is_empty();
-                StalledWork {
+                Self {
                     own_builds: own_builds::find_all(services, &queue.entries),
                     dropped: DroppedCounts::read(&dir, unix_now(), is_private),
                     held_back: held_back_problem(services, &queue),

@@ -19,9 +19,9 @@ pub(super) struct ChunkDeltaBase {
 
 impl ChunkDeltaBase {
     /// Chooses a region for each chunk. This blocks the thread.
-    pub(super) fn new(decoder: DeltaDecoder, map: &ChunkMap) -> ChunkDeltaBase {
+    pub(super) fn new(decoder: DeltaDecoder, map: &ChunkMap) -> Self {
         let regions = decoder.base.regions(map.manifest.chunks());
-        ChunkDeltaBase { decoder, regions }
+        Self { decoder, regions }
     }
 
     /// Returns the base and regions to name in a request for these chunks, or `None` if this peer may not use the base.

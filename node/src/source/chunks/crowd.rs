@@ -18,8 +18,8 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 pub(super) struct CrowdedHolders(Mutex<ExpiringMap<NodeId, ()>>);
 
 impl CrowdedHolders {
-    pub(super) fn new() -> CrowdedHolders {
-        CrowdedHolders(Mutex::new(expiring_map(CROWDED_FOR, CROWDED_MAX)))
+    pub(super) fn new() -> Self {
+        Self(Mutex::new(expiring_map(CROWDED_FOR, CROWDED_MAX)))
     }
 
     pub(super) fn add(&self, holder: NodeId) {

@@ -36,8 +36,8 @@ struct OpenRequest {
 }
 
 impl ManifestRequests {
-    pub(super) fn new(links: LinkTable) -> ManifestRequests {
-        ManifestRequests {
+    pub(super) fn new(links: LinkTable) -> Self {
+        Self {
             links,
             progressed_at: Instant::now(),
             deferred_at: Instant::now(),

@@ -46,8 +46,8 @@ enum SchedulerSyncState {
 }
 
 impl TransferPeer {
-    pub(super) fn new(tier: Tier, query: PendingCall, link: PeerLink) -> TransferPeer {
-        TransferPeer {
+    pub(super) fn new(tier: Tier, query: PendingCall, link: PeerLink) -> Self {
+        Self {
             tier,
             is_holder: false,
             is_downloader: false,

@@ -56,7 +56,7 @@ impl ChunkScheduler {
         map: Arc<ChunkMap>,
         context: Arc<ChunkTransferContext>,
         listener: ReplySender,
-    ) -> ChunkScheduler {
+    ) -> Self {
         let options = FetchOptions {
             me: context.exchange.me(),
             nar: object.nar,
@@ -70,7 +70,7 @@ impl ChunkScheduler {
             seed: u64::from_be_bytes(random()),
         };
         let fetch = FetchScheduler::new(context.exchange.with_peers(|now, _| now), options);
-        ChunkScheduler {
+        Self {
             download,
             object,
             map,

@@ -26,8 +26,8 @@ pub(super) struct DeltaBaseFinder {
 }
 
 impl DeltaBaseFinder {
-    pub(super) fn new(context: ClusterContext) -> DeltaBaseFinder {
-        DeltaBaseFinder {
+    pub(super) fn new(context: ClusterContext) -> Self {
+        Self {
             context,
             fetched: Mutex::new(expiring_map(REMEMBERED_FOR, FAMILIES_MAX)),
         }

@@ -39,8 +39,8 @@ impl MemberStoreLink {
         context: ClusterContext,
         exchange: ChunkExchange,
         late_pieces: Arc<AtomicUsize>,
-    ) -> MemberStoreLink {
-        MemberStoreLink {
+    ) -> Self {
+        Self {
             node,
             window: Arc::default(),
             link: context.network.link(node),

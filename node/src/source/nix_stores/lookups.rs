@@ -48,8 +48,8 @@ struct QueuedLookup {
 pub(super) struct NoReply;
 
 impl NarinfoBatcher {
-    pub(super) fn new(link: Arc<MemberStoreLink>) -> Arc<NarinfoBatcher> {
-        Arc::new(NarinfoBatcher {
+    pub(super) fn new(link: Arc<MemberStoreLink>) -> Arc<Self> {
+        Arc::new(Self {
             link,
             queue: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),

@@ -65,9 +65,9 @@ impl MissPenalty {
 }
 
 impl MemberStore {
-    pub(super) fn new(link: MemberStoreLink) -> MemberStore {
+    pub(super) fn new(link: MemberStoreLink) -> Self {
         let link = Arc::new(link);
-        MemberStore {
+        Self {
             lookups: NarinfoBatcher::new(Arc::clone(&link)),
             link,
             refreshed: Notify::new(),

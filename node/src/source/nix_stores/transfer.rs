@@ -62,7 +62,7 @@ impl PieceTransfer {
         bases: Arc<DeltaBaseFinder>,
         first_check: CheckLevel,
     ) -> Self {
-        PieceTransfer {
+        Self {
             cache,
             info,
             members,

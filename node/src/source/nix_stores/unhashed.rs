@@ -36,10 +36,10 @@ impl UnhashedSenders {
         info: &PathInfo,
         check: CheckLevel,
         withheld: WithheldBytes,
-    ) -> UnhashedSenders {
+    ) -> Self {
         let hash = *info.path.hash();
         let nar = info.nar_hash;
-        UnhashedSenders {
+        Self {
             nar,
             query: StoreQuery::Hash { cache, hash, nar },
             check,

@@ -150,10 +150,8 @@ impl PieceWindowState {
 }
 
 impl DownloadPriority {
-    pub(super) fn new(
-        is_awaited: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Arc<DownloadPriority> {
-        Arc::new(DownloadPriority {
+    pub(super) fn new(is_awaited: impl Fn() -> bool + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
             is_awaited: Box::new(is_awaited),
             started_at: Instant::now(),
             served_at: Mutex::default(),

@@ -129,8 +129,8 @@ struct ProgressTotals {
 }
 
 impl SpeedMeter {
-    pub(super) fn new(distance: HolderDistance, now: Instant) -> SpeedMeter {
-        SpeedMeter {
+    pub(super) fn new(distance: HolderDistance, now: Instant) -> Self {
+        Self {
             distance,
             ranking: SpeedRanking::default(),
             window: ProgressTotals::default(),
@@ -161,7 +161,7 @@ impl SpeedMeter {
 
     pub(super) fn add(&mut self, sample: &ProgressSample) {
         if self.is_stale(sample.until) {
-            *self = SpeedMeter::new(self.distance, sample.until);
+            *self = Self::new(self.distance, sample.until);
         }
         self.sampled_at = sample.until;
         if self.ranking.is_in_speed_test && sample.is_side_absent {
@@ -312,10 +312,10 @@ impl ProgressTotals {
 impl RaceSide {
     pub(super) const BOTH: [RaceSide; 2] = [RaceSide::Members, RaceSide::PublicCache];
 
-    pub(super) fn other(self) -> RaceSide {
+    pub(super) fn other(self) -> Self {
         match self {
-            RaceSide::Members => RaceSide::PublicCache,
-            RaceSide::PublicCache => RaceSide::Members,
+            Self::Members => Self::PublicCache,
+            Self::PublicCache => Self::Members,
         }
     }
 }

@@ -33,9 +33,9 @@ pub(crate) struct RaceReader {
 }
 
 impl RaceReader {
-    pub(crate) fn new(race: DownloadRace, range: Range<u64>) -> RaceReader {
+    pub(crate) fn new(race: DownloadRace, range: Range<u64>) -> Self {
         race.state.send_modify(|state| state.has_client = true);
-        RaceReader {
+        Self {
             race,
             range,
             inputs: PerSide::default(),

@@ -69,7 +69,7 @@ impl DownloadRace {
         downloads: &Arc<Downloads>,
         sources: RaceSources,
         purpose: Purpose,
-    ) -> DownloadRace {
+    ) -> Self {
         let state = watch::Sender::new(RaceState {
             has_client: purpose == Purpose::Client,
             ..RaceState::default()
@@ -81,7 +81,7 @@ impl DownloadRace {
             state: state.clone(),
             is_awaited: Arc::clone(&is_awaited),
         };
-        DownloadRace {
+        Self {
             state,
             is_awaited,
             _task: AbortOnDropHandle::new(spawn(task.run())),

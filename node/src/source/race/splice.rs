@@ -20,7 +20,7 @@ impl PrefixHash {
     /// Adds one side's `bytes` to its `input`. Returns those that go beyond `self`, the output, and adds them to it.
     pub(super) fn splice(
         &mut self,
-        input: &mut PrefixHash,
+        input: &mut Self,
         mut bytes: Bytes,
     ) -> Result<Bytes, DownloadError> {
         let behind = self.0.count() - input.0.count();

@@ -56,8 +56,8 @@ impl DelegateFinder {
         pulls: Arc<PullClient>,
         planner: Arc<PathPlanner>,
         finder: Arc<PathFinder>,
-    ) -> DelegateFinder {
-        DelegateFinder {
+    ) -> Self {
+        Self {
             context,
             pulls,
             planner,

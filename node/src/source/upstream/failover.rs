@@ -70,8 +70,8 @@ pub(super) struct TransferControl {
 pub(super) struct DownloadPermits(Arc<Semaphore>, usize);
 
 impl DownloadPermits {
-    pub(super) fn new(count: usize) -> DownloadPermits {
-        DownloadPermits(Arc::new(Semaphore::new(count)), count)
+    pub(super) fn new(count: usize) -> Self {
+        Self(Arc::new(Semaphore::new(count)), count)
     }
 
     pub(super) fn taken(&self) -> u32 {
@@ -119,8 +119,8 @@ impl FailoverReader {
         control: &Arc<TransferControl>,
         delegates: VecDeque<DownloadDelegate>,
         permit: Option<OwnedSemaphorePermit>,
-    ) -> FailoverReader {
-        FailoverReader {
+    ) -> Self {
+        Self {
             lookups: Arc::clone(lookups),
             first,
             control: Arc::clone(control),

@@ -37,8 +37,8 @@ pub(crate) struct UpstreamHealth {
 }
 
 impl Default for UpstreamHealth {
-    fn default() -> UpstreamHealth {
-        UpstreamHealth {
+    fn default() -> Self {
+        Self {
             latency: None,
             download_totals: (0.0, 0.0),
             breaker: CircuitBreaker::new(BREAKER),

@@ -78,7 +78,7 @@ impl NarinfoLookups {
     pub(super) fn new(
         config: &Config,
         upstreams: impl IntoIterator<Item = (UpstreamConfig, UpstreamMetrics)>,
-    ) -> NarinfoLookups {
+    ) -> Self {
         let tls = client_config(Vec::new());
         let proxies = &config.pull_through.proxies;
         let upstreams = upstreams.into_iter().map(|(config, metrics)| {
@@ -90,7 +90,7 @@ impl NarinfoLookups {
             );
             UpstreamServer::new(config, client, metrics)
         });
-        NarinfoLookups {
+        Self {
             upstreams: upstreams.collect(),
             nar_size_max: config.store.nar_size_max,
             state: Mutex::new(LookupState::new(config.pull_through.negative_ttl)),
@@ -415,13 +415,13 @@ impl NarinfoLookups {
 }
 
 impl LookupState {
-    fn new(negative_ttl: Duration) -> LookupState {
+    fn new(negative_ttl: Duration) -> Self {
         let bounds = |ttl, len_max| MapLimits {
             ttl,
             len_max,
             weight_max: KNOWN_BYTES,
         };
-        LookupState {
+        Self {
             lookups: BTreeMap::new(),
             hits: ExpiringMap::new(bounds(KNOWN_FOR, KNOWN_MAX)),
             nars: ExpiringMap::new(bounds(NARS_KNOWN_FOR, KNOWN_MAX)),

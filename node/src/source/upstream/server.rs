@@ -43,10 +43,10 @@ impl UpstreamServer {
         mut config: UpstreamConfig,
         client: DownloadClient,
         metrics: UpstreamMetrics,
-    ) -> UpstreamServer {
+    ) -> Self {
         config.priority = config.priority.or_else(|| url_priority(&config.url));
         let (root, login) = config.root_and_login();
-        UpstreamServer {
+        Self {
             client: client.with_login(login),
             root,
             keys: TrustedKeys::new(config.public_keys.clone()),

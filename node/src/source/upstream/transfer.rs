@@ -66,7 +66,7 @@ impl UpstreamNar {
         narinfo: Arc<RawNarinfo>,
         delegation: DelegationPolicy,
     ) -> Self {
-        UpstreamNar {
+        Self {
             context: Arc::clone(context),
             cache: Arc::clone(cache),
             narinfo,

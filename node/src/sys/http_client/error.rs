@@ -62,8 +62,8 @@ impl FetchError {
     /// Classifies the error for the circuit breaker.
     pub(crate) fn kind(&self) -> FetchFailureKind {
         match self {
-            FetchError::Timeout(_)
-            | FetchError::Send(HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_)) => {
+            Self::Timeout(_)
+            | Self::Send(HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_)) => {
                 FetchFailureKind::Timeout
             }
             _ => FetchFailureKind::Immediate,
@@ -71,9 +71,9 @@ impl FetchError {
     }
 
     /// The error for a response that does not carry the file.
-    pub(super) fn from_response(response: &Response<Incoming>) -> FetchError {
+    pub(super) fn from_response(response: &Response<Incoming>) -> Self {
         let header = response.headers().get(RETRY_AFTER);
-        FetchError::Status {
+        Self::Status {
             status: response.status(),
             elsewhere: response.extensions().get().cloned(),
             retry_after: header.and_then(|value| retry_after(value, SystemTime::now())),
@@ -82,7 +82,7 @@ impl FetchError {
 
     pub(crate) fn status(&self) -> Option<u16> {
         match self {
-            FetchError::Status { status, .. } => Some(status.as_u16()),
+            Self::Status { status, .. } => Some(status.as_u16()),
             _ => None,
         }
     }
@@ -95,7 +95,7 @@ impl FetchError {
 
     /// Whether the URL or the credentials are wrong.
     pub(crate) fn is_refusal(&self) -> bool {
-        matches!(self, FetchError::Login(_)) || matches!(self.status(), Some(401 | 403 | 404))
+        matches!(self, Self::Login(_)) || matches!(self.status(), Some(401 | 403 | 404))
     }
 
     /// Whether a retry may succeed.

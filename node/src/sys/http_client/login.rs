@@ -46,8 +46,8 @@ enum LoadedCredentials {
 }
 
 impl ServerLogin {
-    pub(crate) fn new(server: Url, source: LoginSource) -> ServerLogin {
-        ServerLogin {
+    pub(crate) fn new(server: Url, source: LoginSource) -> Self {
+        Self {
             server,
             source,
             cached: Mutex::default(),

@@ -16,8 +16,8 @@ pub(crate) struct RetryState {
 }
 
 impl RetryState {
-    pub(crate) fn within(time_max: Duration) -> RetryState {
-        RetryState {
+    pub(crate) fn within(time_max: Duration) -> Self {
+        Self {
             count: 0,
             time_max,
             first_failure: None,

@@ -20,7 +20,7 @@ pub(crate) struct X509Certificate {
 
 impl X509Certificate {
     /// Parses DER; `None` if it is not a certificate. Does not check its signature.
-    pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate> {
+    pub(crate) fn parse(der: &[u8]) -> Option<Self> {
         let fields = items(*items(AnyRef::from_der(der).ok()?)?.first()?)?;
         let has_version = context_tag(*fields.first()?) == Some(VERSION);
         let fields = &fields[usize::from(has_version)..];
@@ -40,7 +40,7 @@ impl X509Certificate {
         if hosts.is_empty() {
             hosts.extend(common_name(subject));
         }
-        Some(X509Certificate {
+        Some(Self {
             public_key: key.to_der().ok()?.into(),
             is_self_issued: issuer == subject,
             not_before: time(not_before)?,

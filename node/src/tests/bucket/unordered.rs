@@ -63,7 +63,7 @@ impl Bucket for ReverseListingBucket {
     }
 
     fn new_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
-        Some(Arc::new(ReverseListingBucket(self.0.new_shared_client())))
+        Some(Arc::new(Self(self.0.new_shared_client())))
     }
 
     fn counters(&self) -> BucketCounters {

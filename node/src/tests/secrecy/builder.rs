@@ -18,7 +18,7 @@ pub(super) struct FakeNixStore {
 }
 
 impl FakeNixStore {
-    pub(super) fn new() -> FakeNixStore {
+    pub(super) fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
         for dir in ["nix/store", "nix/var/nix/db"] {
             fs::create_dir_all(root.path().join(dir)).unwrap();
@@ -27,7 +27,7 @@ impl FakeNixStore {
         let tables = "CREATE TABLE Refs (referrer, reference); CREATE TABLE ValidPaths \
             (id INTEGER PRIMARY KEY, path, hash, narSize, ultimate, deriver, sigs, ca, registrationTime DEFAULT 1)";
         database.execute_batch(tables).unwrap();
-        FakeNixStore { root, database }
+        Self { root, database }
     }
 
     /// Starts a node that shares the builds of this store.

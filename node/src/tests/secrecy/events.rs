@@ -62,12 +62,12 @@ struct PrivateClusterFixture {
 }
 
 impl PrivateClusterFixture {
-    async fn new(seed: &mut TestRng) -> PrivateClusterFixture {
-        PrivateClusterFixture::after_events(&[], seed).await
+    async fn new(seed: &mut TestRng) -> Self {
+        Self::after_events(&[], seed).await
     }
 
     /// The events happen before the paths become private.
-    async fn after_events(events: &[LifecycleEvent], seed: &mut TestRng) -> PrivateClusterFixture {
+    async fn after_events(events: &[LifecycleEvent], seed: &mut TestRng) -> Self {
         let admin = TestMember::with(&[LONG_DEADLINE]).await;
         let server_store = FakeNixStore::new();
         let laptop_store = FakeNixStore::new();
@@ -94,7 +94,7 @@ impl PrivateClusterFixture {
             })
         };
         let both = [&laptop_store, &server_store];
-        let mut office = PrivateClusterFixture {
+        let mut office = Self {
             kept: group(&both),
             removed: group(&both),
             expired: group(&both),
@@ -194,7 +194,7 @@ impl PrivateClusterFixture {
         }
     }
 
-    async fn with_admin_on(mut self) -> PrivateClusterFixture {
+    async fn with_admin_on(mut self) -> Self {
         if let Err(stopped) = self.admin {
             self.admin = Ok(TestMember::boot(stopped).await);
             self.renew_ticket().await;
@@ -202,7 +202,7 @@ impl PrivateClusterFixture {
         self
     }
 
-    async fn after(self, event: LifecycleEvent) -> PrivateClusterFixture {
+    async fn after(self, event: LifecycleEvent) -> Self {
         let mut office = self.with_admin_on().await;
         match event {
             LifecycleEvent::AdminOff => {

@@ -49,7 +49,7 @@ struct TeamFixture {
 }
 
 impl TeamFixture {
-    async fn new() -> TeamFixture {
+    async fn new() -> Self {
         let stores = [FakeNixStore::new(), FakeNixStore::new()];
         let server = stores[0].start().await;
         let laptop = stores[1].start().await;
@@ -67,7 +67,7 @@ impl TeamFixture {
         };
         let rights =
             json!({ "r": 1, "w": 1, "d": 1, "pin": 1, "cc": 1, "cd": 1, "cr": 1, "cq": 1 });
-        let team = TeamFixture {
+        let team = Self {
             open: build(201),
             secret: build(202),
             token: token(&server, "alice", json!({ "alice-*": rights })).await,
@@ -134,7 +134,7 @@ impl TeamFixture {
         }
     }
 
-    async fn after(mut self, event: TenantAction) -> TeamFixture {
+    async fn after(mut self, event: TenantAction) -> Self {
         if let TenantAction::Restart = event {
             self.laptop = self.laptop.restart().await;
         }
@@ -255,8 +255,8 @@ impl TeamFixture {
     }
 
     /// A team whose open path a tenant has pushed to her private cache, which has this key.
-    async fn with_pushed_path(key: &SecretKey) -> TeamFixture {
-        let team = TeamFixture::new().await;
+    async fn with_pushed_path(key: &SecretKey) -> Self {
+        let team = Self::new().await;
         team.create("alice-own", false, key).await;
         team.push("alice-own", &team.open, &team.token, false).await;
         team.until_spread().await;

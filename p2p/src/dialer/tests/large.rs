@@ -19,8 +19,8 @@ struct SimulatedNode {
 }
 
 impl SimulatedNode {
-    fn settled(me: NodeId, list: &Arc<MemberList>) -> SimulatedNode {
-        let mut host = SimulatedNode {
+    fn settled(me: NodeId, list: &Arc<MemberList>) -> Self {
+        let mut host = Self {
             dialer: Dialer::new(me, 7),
             now: Instant::now(),
             peers: BTreeSet::new(),

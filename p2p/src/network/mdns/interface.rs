@@ -23,7 +23,7 @@ pub(super) struct MdnsInterface {
 impl MdnsInterface {
     /// Lists the interfaces, without link-local IPv6 addresses, which a multiaddr cannot dial. This also leaves out the
     /// host's end of a container's link, which has no other address.
-    pub(super) fn list(listening: &[Multiaddr]) -> io::Result<Vec<MdnsInterface>> {
+    pub(super) fn list(listening: &[Multiaddr]) -> io::Result<Vec<Self>> {
         let mut all: BTreeMap<_, Vec<Multiaddr>> = BTreeMap::new();
         for interface in if_addrs::get_if_addrs()? {
             let source = match interface.ip() {
@@ -42,7 +42,7 @@ impl MdnsInterface {
         }
         Ok(all
             .into_iter()
-            .map(|((index, source), listening)| MdnsInterface {
+            .map(|((index, source), listening)| Self {
                 index,
                 source,
                 listening,

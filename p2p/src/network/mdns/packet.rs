@@ -34,11 +34,11 @@ pub(crate) struct DiscoveredAddress {
 
 impl MdnsPacket {
     /// Decodes a packet. Returns `None` if it is malformed, or about another service.
-    pub(crate) fn decode(bytes: &[u8], source: IpAddr) -> Option<MdnsPacket> {
+    pub(crate) fn decode(bytes: &[u8], source: IpAddr) -> Option<Self> {
         let message = Message::from_vec(bytes).ok()?;
         let service = service_name();
         if message.queries.iter().any(|query| query.name == service) {
-            return Some(MdnsPacket::Query);
+            return Some(Self::Query);
         }
         let pointer = message
             .answers
@@ -69,7 +69,7 @@ impl MdnsPacket {
                 })
             })
             .take(ADDRESSES_MAX);
-        Some(MdnsPacket::Response(sightings.collect()))
+        Some(Self::Response(sightings.collect()))
     }
 }
 

@@ -18,8 +18,8 @@ pub(super) struct MdnsSchedule {
 }
 
 impl MdnsSchedule {
-    pub(super) fn new(now: Instant, jitter: Duration, response_interval: Duration) -> MdnsSchedule {
-        MdnsSchedule {
+    pub(super) fn new(now: Instant, jitter: Duration, response_interval: Duration) -> Self {
+        Self {
             jitter,
             response_interval,
             queries: 0,

@@ -44,7 +44,7 @@ pub(super) struct PeerConnection {
 }
 
 impl PeerConnection {
-    pub(super) fn new(id: ConnectionId, endpoint: &ConnectedPoint) -> PeerConnection {
+    pub(super) fn new(id: ConnectionId, endpoint: &ConnectedPoint) -> Self {
         let direction = if endpoint.is_dialer() {
             ConnectionDirection::Outbound
         } else {
@@ -55,7 +55,7 @@ impl PeerConnection {
             ConnectedPoint::Listener { local_addr, .. } if endpoint.is_relayed() => local_addr,
             _ => endpoint.get_remote_address(),
         };
-        PeerConnection {
+        Self {
             id,
             direction,
             relay: relay_of(address),
@@ -130,8 +130,8 @@ pub(super) struct PendingReroute {
 }
 
 impl PeerConnections {
-    pub(super) fn new(id: PeerId, first: PeerConnection) -> PeerConnections {
-        PeerConnections {
+    pub(super) fn new(id: PeerId, first: PeerConnection) -> Self {
+        Self {
             id,
             since: first.since,
             last_message_at: first.since,

@@ -74,10 +74,10 @@ async fn connects_within(address: Multiaddr, limit: Duration) -> Option<Multiadd
 struct LocalNetworks(Vec<IfAddr>);
 
 impl LocalNetworks {
-    fn of_this_machine() -> LocalNetworks {
+    fn of_this_machine() -> Self {
         let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         interfaces.retain(|interface| !interface.is_p2p() && !interface.is_loopback());
-        LocalNetworks(
+        Self(
             interfaces
                 .into_iter()
                 .map(|interface| interface.addr)

@@ -55,7 +55,7 @@ impl NetworkState {
         events: mpsc::Sender<NetworkEvent>,
         streams: mpsc::Sender<BulkStream>,
         status: watch::Sender<Arc<NetworkStatus>>,
-    ) -> NetworkState {
+    ) -> Self {
         let now = Instant::now();
         let mut dialer = Dialer::new(me, options.seed);
         dialer.set_members(Arc::clone(&options.members));
@@ -68,7 +68,7 @@ impl NetworkState {
         for address in &options.remembered {
             dialer.add(now, address, AddressSource::Remembered);
         }
-        NetworkState {
+        Self {
             options,
             listeners: HashMap::new(),
             me,

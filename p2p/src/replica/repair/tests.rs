@@ -77,14 +77,14 @@ struct TestCluster {
 }
 
 impl TestCluster {
-    fn new(count: u8) -> TestCluster {
-        let mut world = TestCluster {
+    fn new(count: u8) -> Self {
+        let mut world = Self {
             now: UnixMillis(1_800_000_000_000),
             nodes: (1..=count)
                 .map(|number| replica(number, MemoryLog::default()))
                 .collect(),
             wakes: vec![None; usize::from(count)],
-            ..TestCluster::default()
+            ..Self::default()
         };
         (0..world.nodes.len()).for_each(|index| world.connect(index));
         world.run(5_000);
@@ -92,8 +92,8 @@ impl TestCluster {
     }
 
     /// Every node holds NARs of every shard, in segments of its own.
-    fn filled(count: u8) -> TestCluster {
-        let mut world = TestCluster::new(count);
+    fn filled(count: u8) -> Self {
+        let mut world = Self::new(count);
         for index in 0..world.nodes.len() {
             for part in 0..8 {
                 let tags = (0..64).map(|n| tag(part * 64 + n)).collect();

@@ -46,7 +46,7 @@ pub enum AwsSettings {
 impl AwsSettings {
     pub(super) async fn find_key(self, provider: &ProviderConfig) -> Result<Key, SdkError> {
         match self {
-            AwsSettings::Key {
+            Self::Key {
                 id,
                 secret,
                 session_token,
@@ -54,7 +54,7 @@ impl AwsSettings {
                 let key = Key::new(id, secret, session_token, None, "environment");
                 validate_key(key, "the environment")
             }
-            AwsSettings::Profile {
+            Self::Profile {
                 name,
                 config,
                 credentials,

@@ -47,9 +47,9 @@ pub struct CredentialsError(SdkError);
 
 impl S3Credentials {
     /// A fixed key. Surrounding white space is ignored.
-    pub fn new(key_id: &str, secret: &str) -> S3Credentials {
+    pub fn new(key_id: &str, secret: &str) -> Self {
         let key = new_access_key(key_id, secret);
-        S3Credentials::from_source(move || {
+        Self::from_source(move || {
             future::ProvideCredentials::ready(validate_key(key.clone(), "the key"))
         })
     }
@@ -57,8 +57,8 @@ impl S3Credentials {
     /// The key whose id and secret `read` returns. It runs on the caller's thread.
     pub fn read_with<E: Error + Send + Sync + 'static>(
         read: impl Fn() -> Result<(String, String), E> + Send + Sync + 'static,
-    ) -> S3Credentials {
-        S3Credentials::from_source(move || {
+    ) -> Self {
+        Self::from_source(move || {
             let key = read().map(|(key_id, secret)| new_access_key(&key_id, &secret));
             let key = key.map_err(SdkError::invalid_configuration);
             future::ProvideCredentials::ready(key.and_then(|key| validate_key(key, "the key")))
@@ -71,11 +71,11 @@ impl S3Credentials {
         region: &str,
         tls: ClientConfig,
         read: fn() -> io::Result<AwsSettings>,
-    ) -> S3Credentials {
+    ) -> Self {
         let config = ProviderConfig::without_region()
             .with_region(Some(Region::new(region.to_owned())))
             .with_http_client(connector::unpooled_client(tls));
-        S3Credentials::from_source(move || {
+        Self::from_source(move || {
             let config = config.clone();
             future::ProvideCredentials::new(async move {
                 let settings = read().map_err(SdkError::invalid_configuration)?;
@@ -88,8 +88,8 @@ impl S3Credentials {
 
     fn from_source(
         source: impl Fn() -> future::ProvideCredentials<'static> + Send + Sync + 'static,
-    ) -> S3Credentials {
-        S3Credentials {
+    ) -> Self {
+        Self {
             source: Arc::new(source),
             current: Arc::default(),
             used: Arc::new(lock::Mutex::new(VecDeque::new())),

@@ -48,17 +48,14 @@ pub(super) enum AttemptFailure {
 }
 
 impl From<BucketError> for AttemptFailure {
-    fn from(error: BucketError) -> AttemptFailure {
-        AttemptFailure::Permanent(error)
+    fn from(error: BucketError) -> Self {
+        Self::Permanent(error)
     }
 }
 
 impl AttemptFailure {
     pub(super) fn is_retryable(&self) -> bool {
-        !matches!(
-            self,
-            AttemptFailure::BreakerOpen(_) | AttemptFailure::Permanent(_)
-        )
+        !matches!(self, Self::BreakerOpen(_) | Self::Permanent(_))
     }
 
     /// Whether another access key may help. The response to a HEAD has no body, so an expired token
@@ -66,7 +63,7 @@ impl AttemptFailure {
     pub(super) fn may_be_access_key_error(&self) -> bool {
         matches!(
             self,
-            AttemptFailure::Permanent(
+            Self::Permanent(
                 BucketError::Denied { .. }
                     | BucketError::ClockSkew { .. }
                     | BucketError::Other { .. }
@@ -76,34 +73,32 @@ impl AttemptFailure {
 
     /// Whether the server refused the request for now, with no effect.
     pub(super) fn is_throttled(&self) -> bool {
-        matches!(self, AttemptFailure::Busy { .. }) && !self.may_be_applied()
+        matches!(self, Self::Busy { .. }) && !self.may_be_applied()
     }
 
     /// Whether the request may have been applied, or may still be.
     pub(super) fn may_be_applied(&self) -> bool {
         match self {
-            AttemptFailure::Busy { is_certain, .. } => !is_certain,
-            _ => matches!(self, AttemptFailure::Timeout(_) | AttemptFailure::Broken(_)),
+            Self::Busy { is_certain, .. } => !is_certain,
+            _ => matches!(self, Self::Timeout(_) | Self::Broken(_)),
         }
     }
 
     /// The reason, if this failure indicates an outage.
     pub(super) fn outage_reason(&self) -> Option<&str> {
         match self {
-            AttemptFailure::NotSent(reason)
-            | AttemptFailure::Timeout(reason)
-            | AttemptFailure::Broken(reason)
-            | AttemptFailure::ShortBody(reason) => Some(reason),
-            AttemptFailure::BreakerOpen(_)
-            | AttemptFailure::Busy { .. }
-            | AttemptFailure::Permanent(_) => None,
+            Self::NotSent(reason)
+            | Self::Timeout(reason)
+            | Self::Broken(reason)
+            | Self::ShortBody(reason) => Some(reason),
+            Self::BreakerOpen(_) | Self::Busy { .. } | Self::Permanent(_) => None,
         }
     }
 
     /// The retry delay requested by the server.
     pub(super) fn pause(&self) -> Option<Duration> {
         match self {
-            AttemptFailure::Busy { pause, .. } => *pause,
+            Self::Busy { pause, .. } => *pause,
             _ => None,
         }
     }
@@ -114,14 +109,14 @@ impl AttemptFailure {
         let is_unclear = target.operation.is_write() && may_be_applied;
         let bucket = target.bucket.to_owned();
         let reason = match self {
-            AttemptFailure::Permanent(error) => return error,
-            AttemptFailure::ShortBody(reason) => return invalid_response(target, &reason),
-            AttemptFailure::Busy { .. } if !is_unclear => return BucketError::Busy { bucket },
-            AttemptFailure::Busy { .. } => "the server is busy".to_owned(),
-            AttemptFailure::BreakerOpen(reason)
-            | AttemptFailure::NotSent(reason)
-            | AttemptFailure::Timeout(reason)
-            | AttemptFailure::Broken(reason) => reason,
+            Self::Permanent(error) => return error,
+            Self::ShortBody(reason) => return invalid_response(target, &reason),
+            Self::Busy { .. } if !is_unclear => return BucketError::Busy { bucket },
+            Self::Busy { .. } => "the server is busy".to_owned(),
+            Self::BreakerOpen(reason)
+            | Self::NotSent(reason)
+            | Self::Timeout(reason)
+            | Self::Broken(reason) => reason,
         };
         if is_unclear {
             return BucketError::Unclear {
@@ -199,10 +194,10 @@ impl ErrorResponse {
         response: &HttpResponse,
         error: &E,
         credentials: &S3Credentials,
-    ) -> ErrorResponse {
+    ) -> Self {
         let header = |name| response.headers().get(name).map(str::to_owned);
         let seconds = header("retry-after").and_then(|text| text.trim().parse().ok());
-        ErrorResponse {
+        Self {
             status: response.status().as_u16(),
             code: sanitized(error.code().unwrap_or_default()),
             message: sanitized(&credentials.redact(error.message().unwrap_or_default())),

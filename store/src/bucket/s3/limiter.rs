@@ -31,8 +31,8 @@ struct ConcurrencyWindow {
 }
 
 impl ConcurrencyLimiter {
-    pub(super) fn new() -> ConcurrencyLimiter {
-        ConcurrencyLimiter {
+    pub(super) fn new() -> Self {
+        Self {
             permits: Semaphore::new(WINDOW_START),
             window: Mutex::new(ConcurrencyWindow {
                 len: WINDOW_START,

@@ -24,8 +24,8 @@ pub struct S3RetryPolicy {
 }
 
 impl Default for S3RetryPolicy {
-    fn default() -> S3RetryPolicy {
-        S3RetryPolicy {
+    fn default() -> Self {
+        Self {
             tries_max: 6,
             pause_first: Duration::from_millis(200),
             pause_max: Duration::from_secs(10),

@@ -21,8 +21,8 @@ pub struct S3RequestSigner {
 
 impl S3RequestSigner {
     /// A signer with the keys of `source`.
-    pub fn new(source: S3Credentials, region: String) -> S3RequestSigner {
-        S3RequestSigner { source, region }
+    pub fn new(source: S3Credentials, region: String) -> Self {
+        Self { source, region }
     }
 
     /// Looks for another key after a refusal. Returns whether the key has changed since the request `began`.

@@ -61,7 +61,7 @@ impl SegmentSpan {
 }
 
 impl LogFile {
-    pub(super) fn open(path: &Path, author: NodeId) -> io::Result<LogFile> {
+    pub(super) fn open(path: &Path, author: NodeId) -> io::Result<Self> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -69,7 +69,7 @@ impl LogFile {
             .truncate(false)
             .mode(0o600)
             .open(path)?;
-        let mut log = LogFile {
+        let mut log = Self {
             author,
             path: path.to_owned(),
             entries: BTreeMap::new(),
@@ -277,7 +277,7 @@ impl LogFile {
     pub(super) fn rewrite(&mut self, first: u64, patch: Option<(u64, &[u8])>) -> io::Result<()> {
         let path = self.path.with_extension(COPY_EXTENSION);
         let next = AtomicFile::create_via(path.with_extension("tmp"), &path, PRIVATE_MODE)?;
-        let mut log = LogFile {
+        let mut log = Self {
             author: self.author,
             path,
             entries: BTreeMap::new(),

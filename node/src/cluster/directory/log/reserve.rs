@@ -14,9 +14,9 @@ pub(crate) struct DiskReserve {
 
 impl DiskReserve {
     /// Sizes the reserve for the store's disk. The store refuses pushes long before the reserve is reached.
-    pub(crate) fn for_store(store: &Store) -> DiskReserve {
+    pub(crate) fn for_store(store: &Store) -> Self {
         let disk = store.disk_space().map_or(0, |(disk, _)| disk);
-        DiskReserve {
+        Self {
             store: Some(store.clone()),
             free_min: RESERVE_MAX_BYTES.min(disk / 32),
         }

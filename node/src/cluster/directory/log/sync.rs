@@ -16,19 +16,19 @@ impl LogFiles {
     /// Writes the staged segment, and syncs repairs and rewrites.
     ///
     /// **Errors**: the next sync tries again. The result for the staged segment is returned by the next `Log::stage`.
-    pub(crate) fn sync_due<G: DerefMut<Target = LogFiles>>(
+    pub(crate) fn sync_due<G: DerefMut<Target = Self>>(
         lock: &impl Fn() -> G,
     ) -> Result<(), LogError> {
         write_staged(lock);
         let is_sync_requested = take(&mut lock().is_sync_requested);
         if is_sync_requested {
-            LogFiles::sync_all(lock)?;
+            Self::sync_all(lock)?;
         }
         Ok(())
     }
 
     /// Makes all changes so far durable.
-    pub(crate) fn sync_all<G: DerefMut<Target = LogFiles>>(
+    pub(crate) fn sync_all<G: DerefMut<Target = Self>>(
         lock: &impl Fn() -> G,
     ) -> Result<(), LogError> {
         // A retry is needed only if the repair of a damaged segment has rewritten a file during the sync.

@@ -115,12 +115,12 @@ impl ClusterLink for PathAnnouncer {
         hashes: &[StorePathHash],
         cause: Cause,
     ) -> io::Result<Vec<StorePathHash>> {
-        PathAnnouncer::add_to_outbox(self, id, hashes, cause)
+        Self::add_to_outbox(self, id, hashes, cause)
     }
 
     fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: Cause) {
         if let Some(cache) = self.local.caches.find_shared(&id) {
-            PathAnnouncer::announce(self, &cache, hashes, cause);
+            Self::announce(self, &cache, hashes, cause);
         }
     }
 }

@@ -35,8 +35,8 @@ pub(crate) struct BucketCopyChecker {
 }
 
 impl BucketCopyChecker {
-    pub(super) fn new(context: ClusterContext) -> BucketCopyChecker {
-        BucketCopyChecker {
+    pub(super) fn new(context: ClusterContext) -> Self {
+        Self {
             context,
             runtime: Handle::current(),
             results: Mutex::default(),

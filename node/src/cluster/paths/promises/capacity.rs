@@ -44,8 +44,8 @@ pub(crate) struct HandoverRound {
 }
 
 impl CapacityTracker {
-    pub(super) fn new(store: Store) -> CapacityTracker {
-        CapacityTracker {
+    pub(super) fn new(store: Store) -> Self {
+        Self {
             store,
             state: Mutex::default(),
             handover_needed: Notify::new(),

@@ -45,7 +45,7 @@ struct OldPathsFixture {
 }
 
 impl OldPathsFixture {
-    async fn new() -> OldPathsFixture {
+    async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("data").display().to_string();
         let flags = vec![
@@ -81,7 +81,7 @@ impl OldPathsFixture {
         let rows: Vec<_> = (1..3).map(row).collect();
         store.publish(rows.clone()).unwrap();
         let _dir = dir;
-        OldPathsFixture { _dir, node, rows }
+        Self { _dir, node, rows }
     }
 
     /// Requests a file and returns, per path, whether it now counts as used.

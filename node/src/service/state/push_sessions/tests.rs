@@ -14,9 +14,9 @@ struct SessionsFixture {
 }
 
 impl SessionsFixture {
-    fn new(max: usize) -> SessionsFixture {
+    fn new(max: usize) -> Self {
         let tmp = tempfile::tempdir().unwrap();
-        SessionsFixture {
+        Self {
             sessions: PushSessionTable::new(max, Duration::from_secs(60)),
             store: Store::open(tmp.path(), StoreOptions::default()).unwrap(),
             start: Instant::now(),

@@ -77,9 +77,9 @@ struct SimulatedDownload {
 }
 
 impl SimulatedDownload {
-    fn new(distance: HolderDistance) -> SimulatedDownload {
+    fn new(distance: HolderDistance) -> Self {
         let now = Instant::now();
-        SimulatedDownload {
+        Self {
             meter: SpeedMeter::new(distance, now),
             now,
             ratio: 2,
