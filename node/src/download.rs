@@ -78,7 +78,7 @@ pub(crate) struct Downloads {
 pub(crate) struct SpoolGeneration(u64);
 
 impl Downloads {
-    /// `spool_dir` should be on the file system of the store.
+    /// Creates the downloads of a node. `spool_dir` should be on the file system of the store.
     pub(crate) fn new(store: Store, spool_dir: PathBuf) -> Arc<Self> {
         let storage = BlockStorage::new(store, spool_dir);
         let stop = CancellationToken::new();

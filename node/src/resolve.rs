@@ -111,11 +111,8 @@ impl PathResolver {
             head_start,
             has_cache_paths,
         };
-        let mut sources = vec![ranked(
-            self.samples.clone() as Arc<dyn PathSource>,
-            NO_DELAY,
-            false,
-        )];
+        let samples: Arc<dyn PathSource> = self.samples.clone();
+        let mut sources = vec![ranked(samples, NO_DELAY, false)];
         let cluster = match cache.settings.shared_as {
             Some(_) => self.cluster.get_once_started().await,
             None => None,
@@ -132,11 +129,8 @@ impl PathResolver {
         {
             let head_start = path.and_then(|hash| cluster.nix_stores.head_start(id, &hash));
             let before_peers = sources.len();
-            sources.push(ranked(
-                cluster.peers.clone(),
-                head_start.unwrap_or(NO_DELAY),
-                true,
-            ));
+            let peers_delay = head_start.unwrap_or(NO_DELAY);
+            sources.push(ranked(cluster.peers.clone(), peers_delay, true));
             sources.push(ranked(cluster.bucket.clone(), LAN_DELAY, true));
             let index = if head_start.is_some() {
                 before_peers
@@ -226,12 +220,9 @@ impl PathResolver {
             };
             let resolved = match download {
                 PrefetchHandle::Single(handle) => {
-                    read(
-                        nar,
-                        DownloadReader::new(handle.clone_for_client(), query.encoding, range),
-                        selected,
-                    )
-                    .await
+                    let client = handle.clone_for_client();
+                    let reader = DownloadReader::new(client, query.encoding, range);
+                    read(nar, reader, selected).await
                 }
                 PrefetchHandle::Race(race) => {
                     start_reading_race(nar, race, range, selected, wait_until).await
@@ -336,12 +327,8 @@ impl PathResolver {
         let handle = handle
             .inspect_err(|error| log_unavailable(&*path.nar, error))
             .ok()?;
-        read(
-            &*path.nar,
-            DownloadReader::new(handle, query.encoding, range),
-            selected,
-        )
-        .await
+        let reader = DownloadReader::new(handle, query.encoding, range);
+        read(&*path.nar, reader, selected).await
     }
 
     async fn open_stored<T>(
@@ -452,10 +439,8 @@ async fn read<T>(
 ) -> Option<ResolvedNar<T>> {
     let deadline = Instant::now() + nar.spec().timeout;
     let Err(error) = reader.start(deadline).await else {
-        return Some(ResolvedNar::Remote(
-            selected,
-            Some(RemoteNarReader::Single(reader)),
-        ));
+        let reader = RemoteNarReader::Single(reader);
+        return Some(ResolvedNar::Remote(selected, Some(reader)));
     };
     log_unavailable(nar, &error);
     // A transfer from Nix stores fails by itself unless it is queued, so a timeout means that the source is busy.

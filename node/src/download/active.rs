@@ -1,4 +1,5 @@
 //! One running download of a NAR: the state that its transfer, its handles and its task share.
+//! The *spool* buffers its blocks on disk. A *pass-through* is a download that stays in memory and is not stored.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -35,7 +36,7 @@ pub(crate) struct Download {
     pub(super) state: watch::Sender<DownloadState>,
 }
 
-/// The memory that a pass-through (a download that is not stored) has reserved, with one permit for each byte.
+/// The memory that a pass-through has reserved, with one permit for each byte.
 pub(super) struct PassThroughWindow(OwnedSemaphorePermit);
 
 impl PassThroughWindow {
@@ -136,12 +137,12 @@ impl Download {
         self.state.borrow().is_available
     }
 
-    /// Until a restart, gives readers nothing before the NAR is verified.
+    /// Withholds all bytes from readers until the NAR is verified. A restart undoes this.
     pub(crate) fn withhold_everything(&self) {
         self.update(|state| state.withheld = WithheldBytes::Everything);
     }
 
-    /// Until a restart, lets readers begin before the NAR is verified.
+    /// Lets readers begin before the NAR is verified. A restart undoes this.
     pub(crate) fn withhold_only_the_end(&self) {
         self.update(|state| state.withheld = WithheldBytes::RangeEnd);
     }

@@ -1,4 +1,4 @@
-//! The blocks of a NAR that is being downloaded, and their storage in memory, in the spool or in the store.
+//! The blocks of a NAR that is being downloaded, and their storage in memory, the spool (temporary files) or the store.
 
 use std::cell::RefCell;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The chunks of a NAR whose manifest is known, and their division into sections.
+//! The chunks of a NAR whose manifest is known, and their division into *sections* (runs of consecutive chunks).
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -54,13 +54,9 @@ impl Deref for DownloadHandle {
 impl Drop for DownloadHandle {
     fn drop(&mut self) {
         self.download.update(|state| {
-            let index = state
-                .handles
-                .iter()
-                .position(|purpose| *purpose == self.purpose);
-            state
-                .handles
-                .swap_remove(index.expect("`new` has added it"));
+            let handles = &mut state.handles;
+            let index = handles.iter().position(|purpose| *purpose == self.purpose);
+            handles.swap_remove(index.expect("`new` has added it"));
         });
     }
 }

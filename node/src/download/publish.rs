@@ -27,7 +27,7 @@ pub(crate) struct PathPublication {
 pub(crate) enum PublicationKind {
     /// The path is new to the cache: it is signed and announced.
     New(Publisher, Arrival),
-    /// The cluster has a record of the path, and this node becomes one more holder.
+    /// The cluster has a record of the path, and this node becomes one more holder (a node that has the NAR).
     Replica {
         record: Arc<PathRecord>,
         /// The time of the path's last use. A copy in the background does not count as a use.

@@ -39,7 +39,8 @@ impl DownloadReader {
         let range = range.start.min(len)..range.end.min(len);
         let id = handle.update(|state| {
             state.readers_opened += 1;
-            (state.readers).insert(state.readers_opened, (encoding, range.start));
+            let position = (encoding, range.start);
+            state.readers.insert(state.readers_opened, position);
             state.readers_opened
         });
         Self {
@@ -98,10 +99,8 @@ impl DownloadReader {
             (None | Some(Err(_)), _) => 0,
         };
         let read_end = self.range.end.min(self.range.start + READ_LEN);
-        let blocks = state.consecutive_blocks(
-            state.index_at(self.encoding, self.range.start),
-            self.encoding,
-        );
+        let first = state.index_at(self.encoding, self.range.start);
+        let blocks = state.consecutive_blocks(first, self.encoding);
         blocks.take_while(move |(block, _)| block.start < read_end && block.end <= end)
     }
 
@@ -171,9 +170,8 @@ impl DownloadReader {
             if self.range.is_empty() {
                 state.readers.remove(&self.id)
             } else {
-                state
-                    .readers
-                    .insert(self.id, (self.encoding, self.range.start))
+                let position = (self.encoding, self.range.start);
+                state.readers.insert(self.id, position)
             }
         });
     }

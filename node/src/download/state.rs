@@ -17,7 +17,7 @@ use crate::download::spec::{NarEncoding, Purpose, WithheldBytes};
 /// A *pass-through* is a download that is not stored, so releasing a block discards it.
 pub(super) struct DownloadState {
     slots: Vec<BlockSlot>,
-    /// The sections whose chunks have all arrived, once the manifest is known.
+    /// The sections (runs of chunks) that have arrived completely, once the manifest is known.
     pub(super) sections: Option<SectionSet>,
     is_pass_through: bool,
     pub(super) withheld: WithheldBytes,
@@ -170,10 +170,8 @@ impl DownloadState {
     ) -> impl Iterator<Item = (Range<u64>, &Block)> {
         (index..).map_while(move |index| {
             let block = self.block(index)?;
-            Some((
-                self.block_start(index, encoding)..self.slots[index].end(encoding),
-                block,
-            ))
+            let range = self.block_start(index, encoding)..self.slots[index].end(encoding);
+            Some((range, block))
         })
     }
 

@@ -166,7 +166,7 @@ impl DownloadTable {
 
 /// Limits the running transfers from one kind of source. Further clients wait, and other requests are refused.
 const TRANSFERS_MAX: usize = 256;
-/// Limits those of the transfers that no client or peer waits for.
+/// Limits the transfers from one kind of source that only background copies use.
 pub(crate) const COPIES_MAX: usize = 32;
 /// Limits the paths that one download publishes. Further paths are served, and a later request keeps them.
 const PATHS_MAX: usize = 1024;

@@ -122,7 +122,7 @@ pub(crate) struct ReceivedFrame {
     /// Whether `bytes` are a delta against the request's base.
     pub(crate) is_delta: bool,
     consumed: Arc<FreedBytes>,
-    /// Reserved before the frame is passed to its caller.
+    /// The frame's share of the memory budget, which is reserved before the frame is passed to its caller.
     memory: Option<OwnedSemaphorePermit>,
 }
 

@@ -52,11 +52,8 @@ impl BucketProvider {
         let Some(nar) = blocking(move || provider.find_readable_nar(from, request)).await else {
             return false;
         };
-        if !self
-            .bucket
-            .can_deliver(nar.manifest, self.finder.deadline)
-            .await
-        {
+        let deadline = self.finder.deadline;
+        if !self.bucket.can_deliver(nar.manifest, deadline).await {
             return false;
         }
         self.offered

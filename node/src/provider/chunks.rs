@@ -4,7 +4,7 @@
 //! task; lookups and reads run on blocking threads. NARs of the store and the bucket are read ahead in
 //! large runs, and those that are being downloaded chunk by chunk.
 //!
-//! The memory for each peer is limited to [`QUEUE_MAX`] short frames plus the provider's allowance of unsent data. A
+//! The memory for each peer is limited to [`QUEUE_MAX`] short frames plus the scheduler's allowance of unsent data. A
 //! peer that does not read its replies loses its stream. No frames are accepted while [`TASKS_MAX`] lookups and reads
 //! are in flight.
 
@@ -115,7 +115,7 @@ struct ChunkServer {
     threads: Arc<Semaphore>,
     /// The recently opened NARs, each with the time of its last use.
     open_nars: BTreeMap<NarObject, (OpenNar, Instant)>,
-    /// The results of reads that the provider has not been given yet.
+    /// The results of reads that the scheduler has not been given yet.
     ready: VecDeque<ProviderEvent>,
     read_ahead: ReadAheadCache,
     /// The reads whose chunk may be sent as a delta.
@@ -187,7 +187,7 @@ impl ChunkServer {
         self.report.send_replace(self.provider.stats());
     }
 
-    /// Passes an event to the provider and performs the resulting actions.
+    /// Passes an event to the scheduler and performs the resulting actions.
     fn step(&mut self, event: ProviderEvent) {
         for action in self.provider.handle(self.epoch.elapsed(), event) {
             match action {
@@ -284,11 +284,8 @@ impl ChunkServer {
 
     /// Caches an open object for later reads. If too many are open, the idle ones are closed.
     fn keep_open(&mut self, object: NarObject, nar: OpenNar) {
-        if self
-            .open_nars
-            .insert(object, (nar, Instant::now()))
-            .is_some()
-        {
+        let previous = self.open_nars.insert(object, (nar, Instant::now()));
+        if previous.is_some() {
             return;
         }
         let len = |(nar, _): &(OpenNar, Instant)| nar.local_copy.manifest.len();
@@ -300,15 +297,12 @@ impl ChunkServer {
         }
     }
 
-    fn on_task_done(&mut self, on_task_done: ServerTaskResult) {
-        match on_task_done {
+    fn on_task_done(&mut self, result: ServerTaskResult) {
+        match result {
             ServerTaskResult::LookUp(task, object, Some(nar)) => {
-                let local_copy = nar.local_copy.clone();
+                let copy = nar.local_copy.clone();
                 self.keep_open(object, nar);
-                self.step(ProviderEvent::Found {
-                    task,
-                    copy: local_copy,
-                });
+                self.step(ProviderEvent::Found { task, copy });
             }
             ServerTaskResult::LookUp(task, _, None) => self.step(ProviderEvent::Absent { task }),
             ServerTaskResult::Refused(task) => self.step(ProviderEvent::Forbidden { task }),
@@ -326,7 +320,7 @@ impl ChunkServer {
 const INBOX_MAX: usize = 256;
 /// The server stops taking messages while this many lookups and reads are in flight.
 const TASKS_MAX: usize = 512;
-/// A stream with more queued frames is closed. The limit is above the provider's allowance of unsent chunks.
+/// A stream with more queued frames is closed. The limit is above the scheduler's allowance of unsent chunks.
 const QUEUE_MAX: usize = 64 << 10;
 /// These limit the open NARs and the total bytes of their manifests. A NAR with queued requests stays open beyond the
 /// limits, because its peer would otherwise consider it lost.

@@ -98,11 +98,9 @@ pub(crate) struct OfferAnnouncer {
 
 impl OfferAnnouncer {
     pub(crate) fn new(provider: &Arc<NixStoreProvider>) -> Self {
+        let events = &provider.context.events;
         Self {
-            changes: provider
-                .context
-                .events
-                .subscribe(ClusterEvent::OfferChanged),
+            changes: events.subscribe(ClusterEvent::OfferChanged),
             provider: Arc::clone(provider),
             announced: AnnouncedOffers::new(),
             requests: TaskSet::default(),
@@ -440,7 +438,7 @@ impl NixStoreProvider {
     }
 }
 
-/// Replies `Later` if `reply` takes long. The work continues on its thread, and the member sees that this node is up.
+/// Replies `RetryLater` if `reply` is slow. The work continues on its thread, and the member sees that this node is up.
 async fn reply_or_postpone(reply: impl Future<Output = StoreReply>) -> StoreReply {
     timeout(REPLY_WITHIN, reply)
         .await

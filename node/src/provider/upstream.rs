@@ -28,7 +28,7 @@ use crate::source::upstream::UpstreamSource;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Replies to [`PullRequest`] requests, each of which reads the next chunks of a NAR from an offset.
+/// Replies to each [`PullRequest`], which reads the next chunks of a NAR from an offset.
 pub(crate) struct UpstreamProvider {
     pub(crate) local: Arc<Local>,
     pub(crate) view: DirectoryView,
@@ -46,12 +46,8 @@ impl UpstreamProvider {
                 .await
                 .unwrap_or(PullReply::Unavailable)
         };
-        let pulled = match self
-            .exchange
-            .uploads()
-            .admit(prepare, PullReply::bytes)
-            .await
-        {
+        let uploads = self.exchange.uploads();
+        let pulled = match uploads.admit(prepare, PullReply::bytes).await {
             Ok(pulled) => pulled,
             // A signer has no other source for the NAR, and continues to wait after this reply.
             Err(UploadLimitReached) if self.signings.is_granted(from, &pull.nar) => {
@@ -130,13 +126,11 @@ async fn read_from_download(
         has_capacity = reply.push(blocking(move || compress_chunk(&plain)).await?);
     }
     let is_progressing = !reply.chunks.is_empty() || received(reader.handle()) > received_before;
-    Some(
-        if is_progressing && has_capacity && reader.handle().has_client() {
-            PullReply::AllSoFar(reply.chunks)
-        } else {
-            PullReply::Chunks(reply.chunks)
-        },
-    )
+    if is_progressing && has_capacity && reader.handle().has_client() {
+        Some(PullReply::AllSoFar(reply.chunks))
+    } else {
+        Some(PullReply::Chunks(reply.chunks))
+    }
 }
 
 /// Returns the next chunks of a stored NAR, or `None` if it is not stored. This blocks on the disk.

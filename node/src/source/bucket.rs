@@ -10,8 +10,8 @@
 //! The bucket has no transfer of its own. It joins the peers' transfer as one more holder,
 //! [`BUCKET`](crate::bucket::chunks::BUCKET), which replies to the same requests from its packs.
 //!
-//! A node that has no bucket, or cannot reach it, uses a [delegate](crate::cluster::requests::find_bucket_delegate). It does
-//! so only for an announced path, so an ordinary miss costs no request.
+//! A node that has no bucket, or cannot reach it, uses a *delegate*: a member that reads the bucket for it. The node
+//! does so only for an announced path, so an ordinary miss costs no request.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use crate::metrics::Origin;
 use crate::source::cluster_path::PathFetcher;
 use crate::source::{LookupFuture, NarQuery, PathSource, SearchScope};
 
-/// Finds the announced paths whose NAR the bucket can deliver, directly or through another member.
+/// Finds for the resolver the announced paths whose NAR the bucket can deliver, directly or through a delegate.
 pub(crate) struct BucketSource {
     pub(crate) bucket: Option<Arc<SharedBucket>>,
     pub(crate) finder: Arc<PathFinder>,

@@ -39,11 +39,11 @@ mod peer;
 mod scheduler;
 mod transfer;
 
-/// Creates the chunk transfers for the cluster's paths, and ends them all when the node leaves its cluster.
+/// Creates the chunk transfers for the `PathFetcher`, and ends them all when the node leaves its cluster.
 pub(crate) struct ChunkFetcher(Arc<ChunkTransferContext>);
 
 impl ChunkFetcher {
-    /// Also returns a receiver of each transfer's progress, which the chunk server passes on to the waiting peers.
+    /// Creates the fetcher, and a receiver of each transfer's progress, which the chunk server passes on to peers.
     pub(crate) fn new(
         exchange: ChunkExchange,
         bucket: Option<Arc<SharedBucket>>,

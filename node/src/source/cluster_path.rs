@@ -90,10 +90,8 @@ impl PathFetcher {
         let Some(cache) = self.context.local.caches.find_shared(&record.cache) else {
             return false;
         };
-        match self
-            .downloads
-            .start_spooled(self.nar_for_copy(&cache, record), Purpose::Copy)
-        {
+        let nar = self.nar_for_copy(&cache, record);
+        match self.downloads.start_spooled(nar, Purpose::Copy) {
             Ok(handle) => handle.until_stored().await.is_ok(),
             Err(_) => false,
         }
@@ -114,9 +112,8 @@ impl RemoteNar for ClusterNar {
     }
 
     fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
-        self.paths
-            .chunks
-            .new_transfer(AnnouncedNar::of(&self.record))
+        let nar = AnnouncedNar::of(&self.record);
+        self.paths.chunks.new_transfer(nar)
     }
 
     fn members(&self) -> Vec<NodeId> {

@@ -85,7 +85,7 @@ impl PathSource for NixStoreSource {
         )
     }
 
-    /// As a last resort all members are queried, because just after a start no filter has arrived yet.
+    /// As a last resort, this queries all members, because just after a start no filter has arrived yet.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain {
@@ -309,7 +309,8 @@ impl NixStoreSource {
     }
 
     fn member(&self, node: NodeId) -> Arc<MemberStore> {
-        let new = || {
+        let mut members = self.members.lock();
+        let member = members.entry(node).or_insert_with(|| {
             let link = MemberStoreLink::new(
                 node,
                 self.context.clone(),
@@ -317,16 +318,15 @@ impl NixStoreSource {
                 Arc::clone(&self.late_pieces),
             );
             Arc::new(MemberStore::new(link))
-        };
-        Arc::clone(self.members.lock().entry(node).or_insert_with(new))
+        });
+        Arc::clone(member)
     }
 
     fn connected(&self) -> Vec<Arc<MemberStore>> {
-        let known = |node| self.members.lock().get(&node).cloned();
         self.context
             .connected()
             .into_iter()
-            .filter_map(known)
+            .filter_map(|node| self.members.lock().get(&node).cloned())
             .collect()
     }
 }

@@ -146,7 +146,7 @@ impl NarTransfer for OwnStoreTransfer {
 }
 
 impl OwnStoreTransfer {
-    /// Reads one piece of the NAR, which blocks. Returns `None` while other threads are busy checking paths.
+    /// Reads one piece (512 KiB) of the NAR, which blocks. Returns `None` while other threads are busy checking paths.
     fn read_piece(&self, number: u64, download: &Download) -> Result<Option<Block>, DownloadError> {
         let nix_store = &self.nar.local.nix_store;
         let plain = match nix_store.check(&self.nar.info, self.check) {

@@ -44,11 +44,10 @@ impl PeerSource {
         }
         // If an upstream or the bucket has the path too, Nix must not wait for a member that is turned off.
         let is_elsewhere = |record: &PathRecord| {
+            let hash = *record.info.path.hash();
             is_upstream(&context.local, cache, &record.info)
                 || (context.local.bucket.get().is_some()
-                    && context
-                        .view
-                        .is_durable(record.cache, *record.info.path.hash()))
+                    && context.view.is_durable(record.cache, hash))
         };
         let have_holders_timed_out = versions
             .iter()

@@ -32,15 +32,8 @@ impl PublicCaches {
     pub(super) fn new(local: Arc<Local>, upstreams: Arc<UpstreamSource>) -> Self {
         let mut keys = Vec::new();
         if local.config.pull_through.public_caches {
-            keys.extend(
-                local
-                    .config
-                    .nix_store
-                    .public_keys
-                    .iter()
-                    .cloned()
-                    .map(Arc::new),
-            );
+            let trusted = &local.config.nix_store.public_keys;
+            keys.extend(trusted.iter().cloned().map(Arc::new));
         }
         Self {
             local,
@@ -87,10 +80,8 @@ impl PublicCaches {
 
 /// Returns the root URL of the substituter of `key`, if a Nix with these settings uses and trusts it.
 fn substituter_of(key: &PublicKey, lines: &[Assignment]) -> Option<Url> {
-    if !matches!(
-        words(lines, &SWITCH_SETTINGS, "true")[..],
-        ["true" | "yes" | "1"]
-    ) {
+    let substitute = words(lines, &SWITCH_SETTINGS, "true");
+    if !matches!(substitute[..], ["true" | "yes" | "1"]) {
         return None;
     }
     if !is_trusted(key, &words(lines, &KEY_SETTINGS, NIXOS_KEY)) {

@@ -222,14 +222,8 @@ impl RaceFinder {
         let finder = Arc::clone(&self.finder);
         let info = info.clone();
         blocking(move || {
-            is_withdrawn(&finder, id, info.path.hash())
-                || finder
-                    .context
-                    .local
-                    .privacy
-                    .now()
-                    .of_path(&info)
-                    .excludes(id)
+            let privacy = &finder.context.local.privacy;
+            is_withdrawn(&finder, id, info.path.hash()) || privacy.now().of_path(&info).excludes(id)
         })
         .await
     }

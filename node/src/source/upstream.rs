@@ -84,17 +84,13 @@ impl Worker for PriorityFetcher {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let fetch = fetch_priorities(&self.0.upstreams);
-        Ok(self
-            .0
-            .stop
-            .run_until_cancelled(fetch)
-            .await
-            .unwrap_or(UNTIL_WOKEN))
+        let pause = self.0.stop.run_until_cancelled(fetch).await;
+        Ok(pause.unwrap_or(UNTIL_WOKEN))
     }
 }
 
 impl UpstreamSource {
-    /// `metrics` are in the order of the configured upstreams. This sends no request.
+    /// Creates the source, without sending a request. `metrics` are in the order of the configured upstreams.
     pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Self {
         let lookups = Arc::new(NarinfoLookups::new(
             &local.config,

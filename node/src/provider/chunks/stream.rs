@@ -15,7 +15,6 @@ use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, greeting, s
 pub(super) enum StreamMessage {
     /// A frame was received or sent.
     Event(StreamId, ProviderEvent),
-    /// The stream ended.
     Ended(StreamId),
 }
 
@@ -56,7 +55,7 @@ impl StreamTask {
         Ok(())
     }
 
-    /// Sends the provider's frames until the channel closes.
+    /// Sends the chunk server's frames until the channel closes.
     async fn write(
         &self,
         mut sender: BulkSender,

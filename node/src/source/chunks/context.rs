@@ -22,7 +22,7 @@ pub(super) struct ChunkTransferContext {
     pub(super) holders: Arc<dyn HolderLookup>,
     /// The holders from which many neighbours have lately fetched the same NAR.
     pub(super) crowded_holders: CrowdedHolders,
-    /// Tells the provider, which serves other members, which sections a transfer has or is fetching.
+    /// Tells this node's chunk server which sections (runs of chunks) a transfer has or is fetching.
     pub(super) progress: mpsc::Sender<provider::ProviderEvent>,
     /// Wakes a transfer that has no open request, when a peer may have capacity for one.
     pub(super) capacity_freed: Notify,

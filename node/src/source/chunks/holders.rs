@@ -1,4 +1,4 @@
-//! Tells a chunk transfer which peers may have the chunks of a NAR, and which local data it may reuse.
+//! Tells a chunk transfer which peers have a NAR (its *holders*) or parts of it, and which local data it may reuse.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
     /// Returns the connected holders of the NAR, and the bucket. A large cluster dials more holders until it has two.
     fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)>;
 
-    /// Returns the peers that may be downloading the NAR or have just done so, and that `holders` may not name.
+    /// Returns the peers that may be downloading the NAR or have just done so, and that `holders_of` may not name.
     fn readers(&self, _nar: &AnnouncedNar, _holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
         Vec::new()
     }

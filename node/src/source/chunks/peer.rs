@@ -84,7 +84,7 @@ impl TransferPeer {
         }
     }
 
-    /// The scheduler forgets a peer that has nothing, and so has to be told of it again.
+    /// Schedules another update for a peer that has nothing yet, because the scheduler forgets such a peer.
     fn expect_chunks(&mut self) {
         if self.have == Some(Have::Nothing) {
             self.scheduler_sync = SchedulerSyncState::Stale;

@@ -1,4 +1,4 @@
-//! Drives the [`FetchScheduler`] state machine, which decides which chunk to request from which peer, and sends its requests.
+//! Drives the [`FetchScheduler`] state machine, which assigns chunks to peers, and sends its requests.
 //! A *reader* is a client that receives the NAR. A *pass-through* is a download that is not stored.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -225,8 +225,9 @@ impl ChunkScheduler {
             if !matches!(event, FetchEvent::Tick | FetchEvent::ReaderMoved { .. }) {
                 tracing::trace!(nar = %self.object.nar, ?event);
             }
-            let handle = |now, peers: &mut _| self.fetch.handle(now, event, peers);
-            for action in self.context.exchange.with_peers(handle) {
+            let exchange = &self.context.exchange;
+            let actions = exchange.with_peers(|now, peers| self.fetch.handle(now, event, peers));
+            for action in actions {
                 tracing::trace!(nar = %self.object.nar, ?action);
                 events.extend(self.perform(action));
             }
@@ -277,9 +278,8 @@ impl ChunkScheduler {
             FetchAction::Ban { node, time, why } => match why {
                 BanReason::WrongBytes => {
                     let why = "sent bytes that do not match the request";
-                    self.context
-                        .exchange
-                        .enforce_ban(node, time, BanCause::WrongBytes, why);
+                    let exchange = &self.context.exchange;
+                    exchange.enforce_ban(node, time, BanCause::WrongBytes, why);
                 }
             },
             FetchAction::SectionComplete { section } => self.gained.push(section),

@@ -192,11 +192,8 @@ impl RunningChunkTransfer {
     fn request_manifest(&self, requests: &mut ManifestRequests) {
         // A request that is only queued would be queued at another busy peer as well.
         let is_queued = requests.is_queued();
-        let is_idle = |node| {
-            self.context
-                .exchange
-                .with_peers(|now, peers| peers.snapshot(now, node).is_idle())
-        };
+        let exchange = &self.context.exchange;
+        let is_idle = |node| exchange.with_peers(|now, peers| peers.snapshot(now, node).is_idle());
         let ranked = self
             .peers
             .iter()
@@ -264,10 +261,8 @@ impl RunningChunkTransfer {
             }
             let is_damaged = store.is_damaged(&nar.nar);
             let mut local = Vec::new();
-            for (chunk, is_missing) in missing
-                .into_iter()
-                .zip(store.missing(&download.lease, &ids)?)
-            {
+            let are_missing = store.missing(&download.lease, &ids)?;
+            for (chunk, is_missing) in missing.into_iter().zip(are_missing) {
                 let entry = map.entry(chunk);
                 let is_intact = |frame: Bytes| matches_entry(&frame, entry);
                 if !is_missing && (!is_damaged || store.frame(&entry.id)?.is_some_and(is_intact)) {
@@ -316,10 +311,8 @@ impl RunningChunkTransfer {
         self.has_sought_base = true;
         let map = Arc::clone(&scheduler.map);
         let holders = Arc::clone(&self.context.holders);
-        if let Some(decoder) = holders
-            .find_delta_base(self.nar.clone(), Arc::clone(&map), peers)
-            .await
-        {
+        let search = holders.find_delta_base(self.nar.clone(), Arc::clone(&map), peers);
+        if let Some(decoder) = search.await {
             let base = blocking(move || ChunkDeltaBase::new(decoder, &map)).await;
             scheduler.base = Some(Arc::new(base));
         }
@@ -421,7 +414,7 @@ impl RunningChunkTransfer {
             .is_some_and(Tier::is_far)
     }
 
-    /// Reports the sections that come from a far source to the provider. If its queue is full, the next renewal does.
+    /// Tells the provider which sections come from a far source. If its queue is full, the next renewal tells it.
     fn report_intent(&self, scheduler: &mut ChunkScheduler) {
         if let Some(sections) = scheduler.intent.take()
             && !self.download.is_pass_through()
@@ -440,13 +433,9 @@ impl RunningChunkTransfer {
             let download = Arc::clone(&self.download);
             let map = Arc::clone(&scheduler.map);
             let base = scheduler.base.clone();
-            self.batch.spawn(verify_frames(
-                download,
-                map,
-                base,
-                self.delegates.clone(),
-                arrivals,
-            ));
+            let delegates = self.delegates.clone();
+            let check = verify_frames(download, map, base, delegates, arrivals);
+            self.batch.spawn(check);
         }
     }
 
@@ -468,8 +457,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Reports the start, then new sections, to the provider. If its queue is full, the next
-    /// call retries.
+    /// Reports the start, and then new sections, to the provider. If its queue is full, the next call retries.
     fn report_gained(&mut self, scheduler: &mut ChunkScheduler) {
         let has_updates = !(self.is_reported && scheduler.gained.is_empty());
         if has_updates

@@ -52,10 +52,8 @@ impl MemberStoreLink {
 
     /// Returns whether the member runs a version that takes one path per request, and cuts a reply off after 5 s.
     pub(super) fn is_older_version(&self) -> bool {
-        !self
-            .context
-            .view
-            .has_ability(self.node, Abilities::STORE_PATHS)
+        let view = &self.context.view;
+        !view.has_ability(self.node, Abilities::STORE_PATHS)
     }
 
     pub(super) fn is_banned(&self) -> bool {
@@ -145,7 +143,7 @@ impl MemberStoreLink {
         spawn(async move { link.request(query).await }).await.ok()?
     }
 
-    /// Sends a query like `send`, and repeats it for up to `wait_max` while the member replies "later".
+    /// Sends a query like `send`, and repeats it for up to `wait_max` while the member replies `RetryLater`.
     pub(super) async fn send_until_ready(
         self: &Arc<Self>,
         query: &StoreQuery,

@@ -80,7 +80,6 @@ impl MemberStore {
         may_query && self.is_in_filter(cache, hash)
     }
 
-    /// Returns whether one of the member's filters has the path.
     pub(super) fn is_in_filter(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let state = self.state.lock();
         let mut sets = state

@@ -192,8 +192,8 @@ impl PieceFetcher {
         }
     }
 
-    /// Looks for a base, the first time that a member's link is slow. A near link shows that only
-    /// once it is used, so this may be at any piece.
+    /// Looks for a *base* (an older version, against which members send deltas), the first time that a link is slow. A
+    /// near link shows its speed only once it is used, so this may happen at any piece.
     async fn seek_base(&self) {
         if self.decoder.initialized() {
             return;
@@ -342,12 +342,10 @@ impl PieceFetcher {
         let decoder = self
             .decoder()
             .filter(|decoder| decoder.may_offer_to(&peer.link.node) && peer.link.is_slow());
+        let range = piece_range(piece, self.info.nar_size);
         let base = decoder.map(|decoder| {
-            let range = piece_range(piece, self.info.nar_size);
-            (
-                decoder.base.name,
-                scaled_region(range, self.info.nar_size, decoder.base.size),
-            )
+            let region = scaled_region(range.clone(), self.info.nar_size, decoder.base.size);
+            (decoder.base.name, region)
         });
         let check = self.unhashed.check_for(&peer);
         let query = StoreQuery::Nar {
@@ -361,7 +359,6 @@ impl PieceFetcher {
         };
         let mut reply = peer.link.fetch_piece(query, permit).await;
         if let Some(frame) = reply.as_ref().and_then(StoreReply::frame) {
-            let range = piece_range(piece, self.info.nar_size);
             let Download {
                 wire_bytes,
                 nar_bytes,
@@ -403,15 +400,15 @@ impl PieceFetcher {
     ) -> Option<Result<Block, DownloadError>> {
         let decoder = Arc::clone(self.decoder()?);
         let download = Arc::clone(&self.download);
-        let decode = move || {
+        blocking(move || {
             let decoded = decoder.decode(region, &delta, len as usize, |_| true)?;
             Some(download.make_block(ReceivedBlock {
                 origin: Origin::NixStore,
                 plain: decoded.plain,
                 frame: (!download.is_pass_through()).then_some(&decoded.frame),
             }))
-        };
-        blocking(decode).await
+        })
+        .await
     }
 
     /// Decompresses a reply. Returns `None` unless it is a frame of the piece's length.
@@ -424,7 +421,7 @@ impl PieceFetcher {
             return None;
         };
         let download = Arc::clone(&self.download);
-        let unpack = move || {
+        blocking(move || {
             // A frame that saves no space may exceed the length that `decode_frame` allows for a chunk's frame.
             let is_shorter = (frame.len() as u64) < len;
             let plain = if is_shorter {
@@ -439,8 +436,8 @@ impl PieceFetcher {
                     frame: (is_shorter && !download.is_pass_through()).then_some(&frame[..]),
                 })
             })
-        };
-        blocking(unpack).await
+        })
+        .await
     }
 }
 

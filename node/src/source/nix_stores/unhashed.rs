@@ -1,4 +1,4 @@
-//! Tracks the members that have sent pieces of a NAR without hashing their copy of it first.
+//! Tracks the members that have sent pieces (512 KiB parts) of a NAR without hashing their copy of it first.
 //!
 //! This node hashes the NAR, and until then withholds all of it or its end from clients. The senders must hash their
 //! copies after all if the NAR is wrong, or if it is withheld for so long that Nix must get its beginning.
@@ -19,7 +19,7 @@ use crate::nix_store::checks::CheckLevel;
 use crate::source::nix_stores::member::MemberStore;
 use crate::sys::task::spawn;
 
-/// The senders of unhashed pieces in one run of a transfer.
+/// The senders of unhashed pieces in one attempt of a `PieceTransfer`, which creates this and consults it.
 pub(super) struct UnhashedSenders {
     nar: NarHash,
     query: StoreQuery,
@@ -30,7 +30,7 @@ pub(super) struct UnhashedSenders {
 }
 
 impl UnhashedSenders {
-    /// `check` is the least check that members must make in this run.
+    /// Creates an empty set. `check` is the least check that members must make in this attempt.
     pub(super) fn new(
         cache: CacheId,
         info: &PathInfo,

@@ -130,11 +130,8 @@ impl RaceReader {
                 !Arc::ptr_eq(&reader.handle().download(), &handle.download())
             });
             input.get_or_insert_with(|| {
-                let reader = DownloadReader::new(
-                    handle.clone_for_client(),
-                    NarEncoding::Plain,
-                    self.range.clone(),
-                );
+                let client = handle.clone_for_client();
+                let reader = DownloadReader::new(client, NarEncoding::Plain, self.range.clone());
                 (reader, PrefixHash::default())
             });
         }

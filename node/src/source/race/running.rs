@@ -1,4 +1,4 @@
-//! Starts and stops the two downloads of one NAR, from the members and from a public cache, as [`should_fetch`] says.
+//! Starts and stops the downloads of one NAR from its two *sides*, members and public cache, as [`should_fetch`] says.
 //!
 //! A side is given up only if it does not have the NAR or has sent wrong bytes. After any other failure, it is tried
 //! again while the other side runs. The race fails when neither side is left.
@@ -176,11 +176,8 @@ impl RaceTask {
         let may_retry = PerSide::from_fn(|side| self.may_retry(side, &attempts[side]));
         let state = self.state.borrow();
         let left = |download: &SideDownload| {
-            download
-                .handle
-                .spec
-                .nar_size
-                .saturating_sub(download.nar_bytes)
+            let nar_size = download.handle.spec.nar_size;
+            nar_size.saturating_sub(download.nar_bytes)
         };
         ChoiceInputs {
             has_failed: PerSide::from_fn(|side| attempts[side].failure.is_some()),

@@ -30,6 +30,7 @@ pub(crate) struct RaceSources {
     pub(super) cache: Arc<Cache>,
     pub(super) path: StorePathHash,
     pub(super) nar: NarHash,
+    /// Whether all holders are paused or away, so that the members are used only if the public cache fails.
     pub(crate) spares_members: bool,
     pub(super) delegation: DelegationPolicy,
     pub(super) meter: Arc<Mutex<SpeedMeter>>,
@@ -74,7 +75,7 @@ impl RaceSources {
         }
     }
 
-    /// Queries the nearest holders for this node's position among their downloaders, and tells the speed meter.
+    /// Queries the nearest holders for this node's position in the queue for speed tests, and tells the speed meter.
     fn query_queue_position(&self) -> impl Future<Output = ()> + use<> {
         let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);

@@ -85,11 +85,8 @@ impl DelegateFinder {
         ranked.sort_by_cached_key(|node| {
             let takes_no_copies = context.view.copy_policy(*node) == CopyPolicy::Own;
             let cannot_sign = !context.view.may_sign(*node, cache);
-            (
-                cannot_sign,
-                takes_no_copies,
-                context.view.is_wireless(*node),
-            )
+            let is_wireless = context.view.is_wireless(*node);
+            (cannot_sign, takes_no_copies, is_wireless)
         });
         let above = ranked.into_iter().take_while(|node| *node != context.me);
         let skipped = self.skipped.lock();

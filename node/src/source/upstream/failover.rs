@@ -1,10 +1,9 @@
 //! Reads a path's uncompressed NAR from its start, and fails over between upstreams.
 //!
-//! Peers that have the NAR, or are designated to fetch it for the cluster, are tried first.
+//! The node's *delegates*, peers that fetch the NAR once for the local network, are tried before the upstreams.
 //!
-//! An interrupted download is resumed. If that fails or the file is wrong, the same NAR is read
-//! from another upstream, skipping the bytes already read. The reader sees one stream, or an error
-//! when no source is left, and must verify the NAR's hash.
+//! An interrupted download is resumed. If that fails or the file is wrong, the rest of the same NAR is read from
+//! another upstream. The caller sees one stream, or an error when no source is left, and must verify the NAR's hash.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, BufRead, BufReader, Read};
@@ -136,8 +135,7 @@ impl FailoverReader {
         }
     }
 
-    /// Begins again at the first byte, without the peers that were tried and the upstreams that
-    /// were blamed.
+    /// Begins again at the first byte, without the peers that were tried and the upstreams that were blamed.
     pub(super) fn restart(&mut self) {
         self.current = None;
         self.read_len = 0;
@@ -179,8 +177,7 @@ impl FailoverReader {
         }
     }
 
-    /// Checks the file hash after the NAR is verified. A mismatch is harmless, but indicates a
-    /// problem at the upstream.
+    /// Checks the file hash after the NAR is verified. A mismatch is harmless, but indicates a problem at the upstream.
     pub(super) fn check_file(&self) {
         if let Some(fault) = &self.fault {
             tracing::info!(nar = %self.first.info.nar_hash, fault, "NAR taken from elsewhere");
@@ -444,7 +441,6 @@ impl BodyForwarder {
     }
 }
 
-/// A reader that hashes what is read through it.
 struct HashingReader {
     input: Box<dyn BufRead + Send>,
     hash: Arc<Mutex<Sha256>>,

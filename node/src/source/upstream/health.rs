@@ -1,8 +1,7 @@
 //! Tracks the health of an upstream cache with a circuit breaker. This module is pure: time is an argument.
 //!
-//! A timeout opens the breaker for [`PAUSE_MAX`]. Immediate failures cost no time, so they open it
-//! only after several in a row, initially for a second. After the pause one probe is allowed, and a
-//! timely response closes the breaker.
+//! A timeout opens the breaker for [`PAUSE_MAX`]. Immediate failures cost no time, so they open it only after several
+//! in a row, at first for a second. After the pause one probe is allowed, and a timely response closes the breaker.
 //!
 //! An upstream that responds after its timeout is *slow*: it gets no queries during the pause, but
 //! its responses stay usable.

@@ -58,7 +58,6 @@ struct LookupState {
     skipped: ExpiringMap<(usize, NarHash), ()>,
 }
 
-/// A lookup in flight.
 #[derive(Clone)]
 struct RunningLookup {
     query: Arc<NarinfoQuery>,
@@ -103,9 +102,8 @@ impl NarinfoLookups {
 
     /// Returns the path's narinfo, if an upstream of the cache has it.
     ///
-    /// Concurrent callers share one lookup and its deadline, so an overdue lookup is not waited
-    /// for. A retry renews the deadline. Dropping the future does not stop the lookup, and its
-    /// result is cached.
+    /// Concurrent callers share one lookup and its deadline, so an overdue lookup is not waited for. A retry renews the
+    /// deadline. Dropping the future does not stop the lookup, and its result is cached.
     #[instrument(target = REQUEST_SPAN_TARGET, level = "debug", name = "upstream lookup", skip_all)]
     pub(super) async fn find_path(
         self: &Arc<Self>,
@@ -117,8 +115,7 @@ impl NarinfoLookups {
             .await
     }
 
-    /// Finds the path with this NAR on one of the cache's upstreams, using a cached result if
-    /// possible.
+    /// Finds the path with this NAR at one of the cache's upstreams, using a cached result if possible.
     ///
     /// This takes at most [`NAR_LOOKUP_MAX`], which is longer than a narinfo lookup, because the client already has the
     /// narinfo and expects the NAR. Dropping the future is safe.
@@ -134,16 +131,16 @@ impl NarinfoLookups {
             return Some(found);
         }
         // Upstreams may have different NARs for one path.
-        let is_match = |info: &PathInfo| info.nar_hash == *nar && may_show(cache, info);
         let tried = BTreeSet::from([found.upstream]);
-        let other = self.find_elsewhere(&found, &tried, is_match);
+        let other = self.find_elsewhere(&found, &tried, |info: &PathInfo| {
+            info.nar_hash == *nar && may_show(cache, info)
+        });
         let found = timeout_at(deadline.into(), other).await.ok()??;
         self.state().remember_nar(cache.serial, &found);
         Some(found)
     }
 
-    /// Returns a cached hit, or waits for a lookup. `until` maps the time of its latest request
-    /// to a deadline.
+    /// Returns a cached hit, or waits for a lookup. `until` maps the time of the lookup's latest request to a deadline.
     async fn look_up(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -244,8 +241,7 @@ impl NarinfoLookups {
         Some(lookup)
     }
 
-    /// Queries upstreams by priority; the first good response wins. Slower requests still finish,
-    /// to update their upstreams' health.
+    /// Queries upstreams by priority until one has the path. Slower requests still finish, to update their health.
     async fn run(
         self: &Arc<Self>,
         cache: &Cache,
@@ -401,8 +397,7 @@ impl NarinfoLookups {
         self.state().skipped.keep(key, (), 1, Instant::now());
     }
 
-    /// Drops the cached hit for a path whose NAR was unavailable, so the next lookup queries the
-    /// remaining trusted upstreams.
+    /// Drops the cached hit for a path whose NAR was unavailable, so that the next lookup queries the upstreams again.
     pub(super) fn forget(&self, cache: &Cache, info: &PathInfo) {
         let mut state = self.state();
         state.hits.remove(&(cache.serial, *info.path.hash()));

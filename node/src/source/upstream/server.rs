@@ -32,7 +32,6 @@ pub(super) struct UpstreamServer {
     pub(super) priority: AtomicI32,
     pub(super) health: Mutex<UpstreamHealth>,
     pub(super) metrics: UpstreamMetrics,
-    /// Whether an untrusted narinfo was already logged.
     pub(super) has_logged_untrusted: AtomicBool,
     /// Whether clients wait for this upstream's narinfos. If not, a timeout delays nobody and starts no long pause.
     pub(super) delays_lookups: bool,
@@ -163,11 +162,11 @@ impl UpstreamServer {
         let health = self.health();
         let unix = |at: Instant| unix_now().saturating_sub(at.elapsed().as_secs());
         let millis = |latency: Duration| u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
-        let is_refused = |name: &&CacheName| {
+        let refused = self.config.caches.iter().filter(|name| {
             caches
                 .find(name.as_str())
                 .is_some_and(|cache| !self.config.serves(name, cache.settings.public))
-        };
+        });
         UpstreamStatus {
             url: self.config.url.to_string(),
             priority: self.priority.load(Ordering::Relaxed),
@@ -180,13 +179,7 @@ impl UpstreamServer {
             received_bytes: self.metrics.bytes.get(),
             errors: self.metrics.errors.get(),
             unknown_caches: self.unknown_caches(caches),
-            refused_caches: self
-                .config
-                .caches
-                .iter()
-                .filter(is_refused)
-                .cloned()
-                .collect(),
+            refused_caches: refused.cloned().collect(),
         }
     }
 

@@ -82,11 +82,8 @@ impl UpstreamNar {
         if !store.try_retain_nar(&download.lease, info.nar_hash) {
             return Ok(None);
         }
-        if !self
-            .context
-            .publisher
-            .is_readable(&self.cache, &info.nar_hash)?
-        {
+        let publisher = &self.context.publisher;
+        if !publisher.is_readable(&self.cache, &info.nar_hash)? {
             return Ok(None);
         }
         let nar = store
@@ -233,8 +230,8 @@ impl UpstreamTransfer {
             None => {
                 let nar = Arc::clone(&self.nar);
                 let shared = Arc::clone(download);
-                let prepare = move || (nar.stored_chunks(&shared), nar.delegates(&shared));
-                let (stored, delegates) = blocking(prepare).await;
+                let (stored, delegates) =
+                    blocking(move || (nar.stored_chunks(&shared), nar.delegates(&shared))).await;
                 if let Some(blocks) = stored? {
                     for block in blocks {
                         download.append(block).await;
@@ -246,8 +243,8 @@ impl UpstreamTransfer {
         };
         let download = Arc::clone(download);
         let stop = self.stop.clone();
-        let read = move || (read_all(&mut reader, &download, &stop), reader);
-        let (outcome, reader) = blocking(read).await;
+        let (outcome, reader) =
+            blocking(move || (read_all(&mut reader, &download, &stop), reader)).await;
         let came_from_peer = &self.nar.came_from_peer;
         came_from_peer.store(reader.came_from_peer(), Ordering::Relaxed);
         self.reader = Some(reader);

@@ -1,4 +1,5 @@
-//! Finds the peers that may have chunks of a NAR, and gives each its tier (its distance from this node).
+//! Finds the peers that may have chunks of a NAR, and gives each its *tier* (its distance from this node).
+//! A *holder* has the complete NAR. A *delegate* is a peer that reads the NAR from the bucket for this node.
 
 use std::sync::Arc;
 
@@ -46,7 +47,7 @@ impl RunningChunkTransfer {
         self.seek_delegate();
     }
 
-    /// Looks for a peer that reads the bucket for this node. That is billed, so it happens only if no holder delivers.
+    /// Looks for a delegate. Reading the bucket is billed, so this happens only if no holder delivers.
     fn seek_delegate(&mut self) {
         let has_holder = self
             .peers
@@ -64,10 +65,8 @@ impl RunningChunkTransfer {
             && let Some(tier) = self.context.holders.tier(&node)
         {
             // The delegate's earlier reply dates from before it offered the NAR, or before a read of the bucket failed.
-            if self
-                .peers
-                .get(&node)
-                .is_some_and(TransferPeer::is_missing_chunks)
+            let peer = self.peers.get(&node);
+            if peer.is_some_and(TransferPeer::is_missing_chunks)
                 && self.repeated_queries < REPEATED_QUERIES_MAX
             {
                 self.repeated_queries += 1;

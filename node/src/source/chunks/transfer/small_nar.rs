@@ -40,11 +40,8 @@ impl RunningChunkTransfer {
         if !tier.is_local() || exchange.speed(&node)?.time_for(len) > TRANSFER_TIME_MAX {
             return None;
         }
-        let call = exchange.send(
-            node,
-            DataRequest::SmallNar(self.nar.object()),
-            &self.listener,
-        )?;
+        let request = DataRequest::SmallNar(self.nar.object());
+        let call = exchange.send(node, request, &self.listener)?;
         let id = call.id;
         requests.add(node, call);
         Some(id)
@@ -60,14 +57,9 @@ impl RunningChunkTransfer {
         let Ok(Some(frames)) = timeout(WAIT_MAX, self.receive_frames(node, call, map)).await else {
             return Ok(false);
         };
-        let events = verify_frames(
-            Arc::clone(&self.download),
-            Arc::clone(map),
-            None,
-            self.delegates.clone(),
-            frames,
-        )
-        .await?;
+        let download = Arc::clone(&self.download);
+        let delegates = self.delegates.clone();
+        let events = verify_frames(download, Arc::clone(map), None, delegates, frames).await?;
         if events.contains(&FetchEvent::BadChunk { node }) {
             let why = "sent bytes that do not match the request";
             self.context.exchange.ban(node, BanCause::WrongBytes, why);
