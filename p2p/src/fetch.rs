@@ -116,7 +116,7 @@ pub struct FetchScheduler {
     sourceless_since: Option<Duration>,
     searched_at: Option<Duration>,
     is_finished: bool,
-    /// The result of the current call.
+    /// The actions that the current call will return.
     actions: Vec<FetchAction>,
 }
 
@@ -468,7 +468,7 @@ impl FetchScheduler {
 
 /// How often stalls are checked for while requests are in flight.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
-/// The same interval while no request is in flight, or none could move to another source.
+/// Replaces [`CHECK_EVERY`] while no request is in flight, or none could move to another source.
 const IDLE_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The minimum hedging budget, so that a small NAR can still get a second request.
 const HEDGE_BUDGET_MIN: u64 = 512 << 10;

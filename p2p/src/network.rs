@@ -1,12 +1,10 @@
-//! The node's interface to the peer-to-peer network: a [`Network`] for commands and a [`NetworkInbox`] for
-//! events.
+//! The node's interface to the peer-to-peer network: a [`Network`] for commands and a [`NetworkInbox`] for events.
 //!
 //! One task owns all connections and never waits for the node. If the node is too slow, events are
 //! dropped as documented on [`NetworkEvent`], except connects and disconnects. The task restarts
 //! after a panic, and requests fail in the meantime.
 //!
-//! The handle is cheap to clone. Any call may be cancelled, in which case it may or may not take
-//! effect.
+//! The handle is cheap to clone. Any call may be cancelled, in which case it may or may not take effect.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -56,8 +54,7 @@ const STREAMS_MAX: usize = 256;
 /// Capacity of the command queue. Callers wait when it is full.
 const COMMANDS_MAX: usize = 256;
 
-/// A handle to the running network. The network ends when the last one is dropped, and when
-/// [`Network::shutdown`] is called.
+/// A handle to the running network, which ends when the last handle is dropped or on [`Network::shutdown`].
 #[derive(Clone, Debug)]
 pub struct Network {
     pub(crate) commands: mpsc::Sender<NetCommand>,
@@ -95,14 +92,12 @@ impl Network {
             commands: command_receiver,
         };
         supervisor.start()?;
-        Ok((
-            Self {
-                commands,
-                status,
-                links,
-            },
-            NetworkInbox { events, streams },
-        ))
+        let network = Self {
+            commands,
+            status,
+            links,
+        };
+        Ok((network, NetworkInbox { events, streams }))
     }
 
     /// Gossips a message to all subscribers of the topic.
@@ -123,10 +118,8 @@ impl Network {
 
     /// Reports whether a gossip message is accepted. Has no effect after about ten seconds or after a restart.
     pub async fn report_validation(&self, token: GossipToken, decision: GossipDecision) {
-        let _ = self
-            .commands
-            .send(NetCommand::ReportValidation(token, decision))
-            .await;
+        let command = NetCommand::ReportValidation(token, decision);
+        let _ = self.commands.send(command).await;
     }
 
     /// Queues a control request, sends it, and waits for the reply as long as the link makes progress. The request is
@@ -196,10 +189,8 @@ impl Network {
     /// Dials addresses reported by a peer, ignoring any without `/p2p/…`. They never evict other
     /// addresses and are evicted first.
     pub async fn suggest_addresses(&self, addresses: Vec<Multiaddr>) {
-        let _ = self
-            .commands
-            .send(NetCommand::SuggestAddresses(addresses))
-            .await;
+        let command = NetCommand::SuggestAddresses(addresses);
+        let _ = self.commands.send(command).await;
     }
 
     /// Connects to nodes that are known to be online: directly if that is quick, otherwise through a relay. Returns
@@ -221,15 +212,10 @@ impl Network {
         }
         let has_one = |status: &NetworkStatus| nodes.iter().any(|node| status.peer(node).is_some());
         let dial = async {
-            while self
-                .call(|reply| NetCommand::RequestConnection(nodes.to_vec(), reply))
-                .await
-                == Some(true)
-            {
-                if timeout(ON_DEMAND_INTERVAL, self.until(has_one))
-                    .await
-                    .is_ok()
-                {
+            let command = |reply| NetCommand::RequestConnection(nodes.to_vec(), reply);
+            while self.call(command).await == Some(true) {
+                let connected = timeout(ON_DEMAND_INTERVAL, self.until(has_one)).await;
+                if connected.is_ok() {
                     break;
                 }
             }
@@ -239,9 +225,8 @@ impl Network {
 
     /// Like [`Network::reach`], but does not wait. The caller repeats it while it needs the connection.
     pub fn request_connection(&self, nodes: Vec<NodeId>) {
-        let _ = self
-            .commands
-            .try_send(NetCommand::RequestConnection(nodes, oneshot::channel().0));
+        let command = NetCommand::RequestConnection(nodes, oneshot::channel().0);
+        let _ = self.commands.try_send(command);
     }
 
     /// Replaces the member list. Members that are no longer on it are no longer dialed.
@@ -254,8 +239,7 @@ impl Network {
         let _ = self.commands.send(NetCommand::SpareRelays(nodes)).await;
     }
 
-    /// Immediately redials all known disconnected nodes, as after a network change. Includes nodes
-    /// that refused this node.
+    /// Immediately redials all known disconnected nodes, as after a network change, even those that refused this node.
     pub async fn redial_all(&self) {
         let _ = self.commands.send(NetCommand::RedialAll).await;
     }
@@ -286,12 +270,8 @@ impl Network {
 
     /// The ids of the connected peers, in order.
     pub fn peer_ids(&self) -> Vec<NodeId> {
-        self.status
-            .borrow()
-            .peers
-            .iter()
-            .map(|peer| peer.node)
-            .collect()
+        let status = self.status.borrow();
+        status.peers.iter().map(|peer| peer.node).collect()
     }
 
     /// This node's listen addresses, including relayed and external ones.

@@ -77,7 +77,7 @@ pub struct ProviderScheduler {
     /// When a peer was last refused a slot.
     refused_at: Option<Duration>,
     stats: ProviderStats,
-    /// The result of the current call.
+    /// The actions that the current call will return.
     actions: Vec<ProviderAction>,
 }
 
@@ -113,7 +113,6 @@ enum ServeTarget {
     },
 }
 
-/// The result of a read.
 enum ReadResult {
     Frame(Bytes),
     Delta(Bytes),
@@ -183,10 +182,8 @@ impl ProviderScheduler {
         match frame {
             Frame::HaveQuery { req, object } => self.watch(peer, req, object),
             Frame::ManifestQuery { req, object } => {
-                self.admit(
-                    now,
-                    PendingLookup::new(peer, req, object, ServeTarget::Manifest),
-                );
+                let lookup = PendingLookup::new(peer, req, object, ServeTarget::Manifest);
+                self.admit(now, lookup);
             }
             Frame::Get {
                 req,
@@ -207,15 +204,13 @@ impl ProviderScheduler {
             Frame::GetMany { req, objects } => {
                 for (index, object) in (0..).zip(objects) {
                     let req = req.wrapping_add(index);
-                    self.admit(
-                        now,
-                        PendingLookup::new(peer, req, object, ServeTarget::CompleteNar),
-                    );
+                    let lookup = PendingLookup::new(peer, req, object, ServeTarget::CompleteNar);
+                    self.admit(now, lookup);
                 }
             }
             Frame::Cancel { req } => self.cancel(peer, req),
             Frame::Credit { bytes } => self.requester(peer).add_credit(bytes),
-            // Greetings and responses.
+            // Greetings and responses need no action.
             _ => {}
         }
     }
@@ -228,7 +223,7 @@ impl ProviderScheduler {
         self.actions.push(ProviderAction::Send { peer, frame });
     }
 
-    /// The response for both absent and forbidden objects.
+    /// Sends the response that absent and forbidden objects have in common.
     fn send_not_found(&mut self, peer: NodeId, req: RequestNumber) {
         self.send(peer, Frame::NotFound { req, chunk: None });
     }
@@ -282,8 +277,7 @@ impl ProviderScheduler {
 
     fn look_up(&mut self, lookup: PendingLookup) {
         let task = self.new_task();
-        let peer = lookup.peer;
-        let object = lookup.object;
+        let PendingLookup { peer, object, .. } = lookup;
         self.lookups.insert(task, lookup);
         self.actions
             .push(ProviderAction::LookUp { task, peer, object });
@@ -322,8 +316,7 @@ impl ProviderScheduler {
         let Some(lookup) = self.take_lookup(task) else {
             return;
         };
-        let peer = lookup.peer;
-        let req = lookup.req;
+        let PendingLookup { peer, req, .. } = lookup;
         match lookup.content {
             // The watch stays, so the peer is told if this node begins to fetch the object.
             ServeTarget::Have => self.respond_to_watch(peer, req, Have::Nothing),
@@ -338,8 +331,7 @@ impl ProviderScheduler {
         let Some(lookup) = self.take_lookup(task) else {
             return;
         };
-        let peer = lookup.peer;
-        let req = lookup.req;
+        let PendingLookup { peer, req, .. } = lookup;
         if let ServeTarget::Have = lookup.content {
             self.requester(peer).watches.remove(&req);
             self.unwatch(peer, req, &lookup.object);
@@ -360,8 +352,7 @@ impl ProviderScheduler {
         let Some(lookup) = self.take_lookup(task) else {
             return;
         };
-        let peer = lookup.peer;
-        let req = lookup.req;
+        let PendingLookup { peer, req, .. } = lookup;
         let count = copy.layout.chunk_count();
         let in_bounds = |range: &ChunkRange| {
             let end = range.first.checked_add(range.count);
@@ -423,34 +414,28 @@ impl ProviderScheduler {
         let Some(last) = requester.on_read_done(req) else {
             return requester.refund(read.len);
         };
-        let (len, frame) = match outcome {
-            ReadResult::Frame(bytes) => (
-                bytes.len(),
-                Frame::Data {
-                    req,
-                    chunk,
-                    last,
-                    bytes,
-                },
-            ),
-            ReadResult::Delta(bytes) => (
-                bytes.len(),
-                Frame::Delta {
-                    req,
-                    chunk,
-                    last,
-                    bytes,
-                },
-            ),
-            ReadResult::Missing => (
-                0,
-                Frame::NotFound {
-                    req,
-                    chunk: Some(chunk),
-                },
-            ),
+        let len = match &outcome {
+            ReadResult::Frame(bytes) | ReadResult::Delta(bytes) => bytes.len() as u64,
+            ReadResult::Missing => 0,
         };
-        let len = len as u64;
+        let frame = match outcome {
+            ReadResult::Frame(bytes) => Frame::Data {
+                req,
+                chunk,
+                last,
+                bytes,
+            },
+            ReadResult::Delta(bytes) => Frame::Delta {
+                req,
+                chunk,
+                last,
+                bytes,
+            },
+            ReadResult::Missing => Frame::NotFound {
+                req,
+                chunk: Some(chunk),
+            },
+        };
         // The chunk was counted by its frame's length, and the peer returns credit for what arrives.
         requester.refund(read.len.saturating_sub(len));
         requester.unsent += len.saturating_sub(read.len);

@@ -47,7 +47,6 @@ pub(crate) struct BulkBehaviour {
 }
 
 impl BulkBehaviour {
-    /// Opens a stream on this connection.
     pub(crate) fn open(
         &mut self,
         peer_id: PeerId,
@@ -86,10 +85,8 @@ impl BulkBehaviour {
         };
         self.slots
             .retain(|_, [outbound, _]| outbound.strong_count() > 0);
-        self.slots.insert(
-            connection,
-            [&handler.outbound, &handler.inbound].map(Arc::downgrade),
-        );
+        let slots = [&handler.outbound, &handler.inbound].map(Arc::downgrade);
+        self.slots.insert(connection, slots);
         Ok(handler)
     }
 }

@@ -38,8 +38,7 @@ impl FetchScheduler {
             .collect()
     }
 
-    /// A source's rate, or zero if unknown. Wireless sources share the air, so an untried one gets the best rate of
-    /// them.
+    /// A source's rate, or zero if unknown. Wireless sources share the air, so an untried one gets their best rate.
     fn expected_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> u64 {
         let measured = peers.snapshot(now, node).goodput;
         if measured > 0 || self.sources.tier(node) != Some(Tier::Wireless) {

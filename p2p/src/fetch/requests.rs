@@ -13,10 +13,9 @@ pub(super) struct SentRequest {
     /// Outstanding chunks, ascending.
     pub(super) chunks: Vec<u32>,
     pub(super) issued_at: Duration,
-    /// Another request covers the same chunks.
+    /// Whether another request covers the same chunks.
     pub(super) hedged: bool,
-    /// Usable as a round-trip sample: the source was idle when it was sent, and no chunk has
-    /// arrived yet.
+    /// Whether this is a sample of the round trip: the source was idle when it was sent, and no chunk has arrived yet.
     pub(super) measures_rtt: bool,
 }
 
@@ -94,7 +93,6 @@ impl RequestTable {
         self.in_flight.remove(&id).map(|request| request.chunks)
     }
 
-    /// Records the latency of a finished request.
     pub(super) fn record_latency(&mut self, tier: Tier, time: Duration) {
         let latencies = &mut self.latencies[tier as usize];
         if latencies.samples.len() == LATENCY_SAMPLES {

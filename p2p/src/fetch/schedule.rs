@@ -177,9 +177,8 @@ impl FetchScheduler {
     /// The most urgent section with open chunks that one of the `candidates` can serve.
     fn next_section(&self, now: Duration, candidates: &[CandidateSource]) -> Option<u32> {
         let head = self.reader_section();
-        let window = head..head
-            .saturating_add(WINDOW_SECTIONS)
-            .min(self.layout.sections());
+        let window_end = head.saturating_add(WINDOW_SECTIONS);
+        let window = head..window_end.min(self.layout.sections());
         let requestable = |&section: &u32| {
             self.chunks.open_chunk_count(section) > 0
                 && self.is_within_read_ahead(section)
@@ -256,5 +255,5 @@ const BLOCK_MIN: u64 = 128 << 10;
 const BLOCK_MAX: u64 = 4 << 20;
 /// A source with outstanding requests stops counting as active after this much silence.
 const SILENT_AFTER: Duration = Duration::from_millis(100);
-/// Far longer than stall detection takes.
+/// The timeout of a request to the bucket. It is far longer than stall detection takes.
 const ORIGIN_DEADLINE: Duration = Duration::from_secs(15);

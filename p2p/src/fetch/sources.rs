@@ -28,7 +28,7 @@ pub(super) struct ChunkSource {
     pub(super) active_at: Duration,
     /// No requests are sent before this time.
     pub(super) retry_at: Duration,
-    /// Has stalled lately, and is used only for sections that no other source has.
+    /// Whether the source has stalled lately. It is then used only for sections that no other source has.
     pub(super) demoted: bool,
     /// When the source became much slower than comparable sources.
     pub(super) slow_since: Option<Duration>,
@@ -270,7 +270,7 @@ impl SourceTable {
         nearest
     }
 
-    /// How many of the fetching sources come before `local_node` for each section.
+    /// How many of the fetching sources come before `me` for each section.
     pub(super) fn ranks(&self, me: &NodeId) -> Vec<u16> {
         let mine = placement::weight(self.nar.as_bytes(), me);
         let keys: Vec<u64> = self.crowd().map(|source| source.rank_key).collect();

@@ -1,6 +1,6 @@
 //! Takes requests away from stalled sources, and hedges late ones: repeats them at a second source.
-//! `Tier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown. For 30
-//! s, a *demoted* source gets requests only for sections (runs of chunks) that no other has.
+//! `Tier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown.
+//! For 30 s, a *demoted* source gets requests only for sections (runs of chunks) that no other has.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -131,10 +131,8 @@ impl FetchScheduler {
             return false;
         };
         let age = now.saturating_sub(request.issued_at);
-        let silence = peers
-            .snapshot(now, &request.node)
-            .link
-            .silence(now, request.issued_at);
+        let link = peers.snapshot(now, &request.node).link;
+        let silence = link.silence(now, request.issued_at);
         if other.goodput == 0 {
             return silence >= needed.max(HEDGE_AFTER_MIN) || age >= STALLED_AFTER_MAX;
         }
@@ -239,7 +237,7 @@ fn chunk_time(goodput: u64) -> Duration {
     }
 }
 
-/// TCP shares a line unevenly, but not by this much.
+/// A request is outrun if another source would be this many times as fast. TCP never shares a line so unevenly.
 const OUTRUN_FACTOR: u32 = 8;
 /// A source is slow below the median goodput divided by this.
 const SLOW_FRACTION: u64 = 10;

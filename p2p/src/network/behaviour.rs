@@ -30,7 +30,7 @@ const PROTOCOL_VERSION: &str = "/attic/2";
 /// The generation up to version 0.2.0, which accepts 64 streams, and no bulk streams over a circuit.
 pub(crate) const OLDER_PROTOCOL_VERSION: &str = "/attic/1";
 
-/// Connections that peers opened.
+/// The most connections that peers may open.
 const INBOUND_MAX: u32 = 256;
 
 /// Pending outbound connections: this node's dials, and a hole punch for each circuit.
@@ -212,8 +212,7 @@ fn peer_score_params(topics: &[IdentTopic]) -> (PeerScoreParams, PeerScoreThresh
         first_message_deliveries_weight: 0.0,
         mesh_message_deliveries_weight: 0.0,
         mesh_failure_penalty_weight: 0.0,
-        // The count is squared and halves every seven seconds: four in quick succession silence a
-        // peer.
+        // The count is squared and halves every seven seconds: four in quick succession silence a peer.
         invalid_message_deliveries_weight: -10.0,
         invalid_message_deliveries_decay: 0.9,
         ..TopicScoreParams::default()

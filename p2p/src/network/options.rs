@@ -34,8 +34,7 @@ pub struct NetworkOptions {
     pub hole_punching: bool,
     /// Whether to have peers test which of this node's addresses they can reach, and to test theirs.
     pub autonat: bool,
-    /// The TCP congestion control algorithm, such as `bbr`. If it is unset or the system refuses it, the system's
-    /// default applies.
+    /// The TCP congestion control algorithm, such as `bbr`. If it is unset or refused, the system's default applies.
     pub congestion_control: Option<Arc<str>>,
     /// Gossip topics, at most [`TOPICS_MAX`]. Other topics are not forwarded.
     pub topics: Vec<GossipTopic>,

@@ -19,8 +19,7 @@ pub struct NetworkStatus {
     pub listen_addresses: Vec<Multiaddr>,
     /// Banned nodes, ordered by node.
     pub bans: Vec<PeerBan>,
-    /// Whether, at some point since the start, every known target had connected or finished a dial
-    /// attempt.
+    /// Whether, at some point since the start, every known target had connected or finished a dial attempt.
     pub tried_all: bool,
     /// Whether a route to some node is still being searched for: see [`super::Network::seek`].
     pub is_seeking: bool,

@@ -30,7 +30,7 @@ use crate::network::swarm::{SwarmExit, SwarmTask};
 use crate::transport::circuits::RelayTransport;
 use crate::transport::gate::AdmissionGate;
 use crate::transport::tcp::{HolePunchPort, TcpTransport};
-use crate::transport::upgrade;
+use crate::transport::upgrade::{STREAMS_MAX, build_transport};
 
 /// Initial and maximum restart delay. The delay doubles with each panic.
 const BACKOFF: Backoff = Backoff {
@@ -178,15 +178,8 @@ impl SwarmSupervisor {
         let links = self.state.links.clone();
         let circuits = circuits.map(RelayTransport::new);
         let tcp = self.new_tcp_transport();
-        let transport = upgrade::build_transport(
-            &self.identity,
-            gate,
-            links,
-            tcp,
-            circuits,
-            upgrade::STREAMS_MAX,
-        )
-        .map_err(|error| NetworkStartError::Identity(error.into()))?;
+        let transport = build_transport(&self.identity, gate, links, tcp, circuits, STREAMS_MAX)
+            .map_err(|error| NetworkStartError::Identity(error.into()))?;
         let behaviour = Behaviour::new(&self.identity, &self.state.options, client)?;
         let mut swarm = Swarm::new(transport, behaviour, local_peer, config);
         for address in &self.state.options.external {

@@ -102,7 +102,7 @@ struct DialAttempt {
     node: Option<NodeId>,
     /// The addresses to try next if the current one fails or leads to the wrong node.
     fallbacks: Vec<Multiaddr>,
-    /// Returns the result to the caller.
+    /// The channel on which a caller waits for the result.
     reply: Option<ReplySender<NodeId, DialError>>,
     /// Whether the node is connected already, but over a longer route.
     replaces_connection: bool,
@@ -426,7 +426,7 @@ impl<'a> SwarmTask<'a> {
         self.publish_status();
     }
 
-    /// A peer found that this address of ours can be reached.
+    /// Records an address of this node that a peer has found reachable.
     fn on_reachable(&mut self, address: Multiaddr) {
         let address = without_peer_id(address);
         self.state.counters.confirmed += 1;

@@ -149,14 +149,13 @@ impl ServedPeer {
         Some((response_part, len))
     }
 
-    /// A read from a bucket has ended, and its bytes count like all others from now on.
+    /// Records that a read from a bucket has ended. Its bytes count as unsent from now on.
     pub(super) fn on_remote_read_done(&mut self, len: u64) {
         self.reading_remote -= len;
         self.unsent += len;
     }
 
-    /// Records a finished read. Returns whether it was the request's last, or `None` if the request
-    /// is gone.
+    /// Records a finished read. Returns whether it was the request's last, or `None` if the request is gone.
     pub(super) fn on_read_done(&mut self, req: RequestNumber) -> Option<bool> {
         let reads = |response: &PendingResponse| response.req == req && response.reading > 0;
         let at = self.responses.iter().position(reads)?;

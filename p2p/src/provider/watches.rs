@@ -107,12 +107,8 @@ impl ProviderScheduler {
     /// Tells the authorised watchers which sections this node is fetching from a far source.
     pub(super) fn on_intent(&mut self, now: Duration, object: NarObject, sections: Vec<u32>) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
-            if self
-                .requester(peer)
-                .watches
-                .get(&req)
-                .is_some_and(|watch| watch.has_replied)
-            {
+            let watch = self.requester(peer).watches.get(&req);
+            if watch.is_some_and(|watch| watch.has_replied) {
                 let sections = sections.clone();
                 self.send(peer, Frame::Intent { req, sections });
             }

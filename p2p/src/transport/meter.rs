@@ -1,5 +1,5 @@
-//! Reports a connection's traffic to the peer's [`PeerLink`], which tracks whether the peer is alive: the bytes received,
-//! and blocked writes that have resumed.
+//! Reports a connection's traffic to the peer's [`PeerLink`], which tracks whether the peer is alive. The traffic is
+//! the bytes received, and blocked writes that have resumed.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

@@ -139,8 +139,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for YamuxMuxer<C> {
 
 type MuxerPoll<T> = Poll<Result<T, ConnectionError>>;
 
-/// Streams that wait to be accepted; further ones are reset. Yamux opens no more than this without
-/// an acknowledgement.
+/// The most streams that wait to be accepted; further ones are reset. Yamux opens no more without an acknowledgement.
 const INBOUND_MAX: usize = 256;
 /// The longest yamux frame. It nearly fills a noise message, as each frame costs a task switch and a system call.
 const SEND_LEN_MAX: usize = 60 << 10;

@@ -71,9 +71,8 @@ impl RelayServer {
         let mut relay = relay::Behaviour::new(local_peer, config);
         // A reservation must name an address, but members use the connection that they have.
         let addr = &Multiaddr::from(Ipv4Addr::UNSPECIFIED);
-        relay.on_swarm_event(FromSwarm::ExternalAddrConfirmed(ExternalAddrConfirmed {
-            addr,
-        }));
+        let confirmed = ExternalAddrConfirmed { addr };
+        relay.on_swarm_event(FromSwarm::ExternalAddrConfirmed(confirmed));
         Self {
             relay,
             circuits: Vec::new(),
@@ -146,15 +145,9 @@ impl RelayServer {
     }
 
     fn has_capacity_at(&self, peer: &PeerId) -> bool {
-        let limit = self
-            .limits
-            .get(peer)
-            .unwrap_or(&CIRCUITS_PER_OLDER_PEER_MAX);
-        self.circuits
-            .iter()
-            .filter(|ends| ends.contains(peer))
-            .count()
-            < *limit
+        let limit = self.limits.get(peer).copied();
+        let open = self.circuits.iter().filter(|ends| ends.contains(peer));
+        open.count() < limit.unwrap_or(CIRCUITS_PER_OLDER_PEER_MAX)
     }
 }
 

@@ -54,9 +54,8 @@ impl<T: AsyncWrite + Unpin> StreamHook<T> for NoiseBufferLimit {
         }
         let len = ready!(Pin::new(io).poll_write(cx, bytes))?;
         self.unflushed += len;
-        self.frames
-            .0
-            .store(self.sent.add(len) / 8, Ordering::Relaxed);
+        let frame_len = self.sent.add(len) / 8;
+        self.frames.0.store(frame_len, Ordering::Relaxed);
         Poll::Ready(Ok(len))
     }
 }

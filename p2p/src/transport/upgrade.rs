@@ -1,5 +1,5 @@
-//! Stacks the layers of a connection: TCP or a circuit through a relay, noise (encryption), the admission gate, and
-//! yamux (streams).
+//! Stacks the layers of a connection: TCP or a relay's circuit, noise (encryption), the admission gate, yamux
+//! (streams).
 //!
 //! A relay cannot read the bytes it carries. Relayed and hole-punched connections pass the same gate.
 //!
@@ -14,8 +14,7 @@
 //!   1       (one byte: accepted) →
 //! ```
 //!
-//! If the listener is a newcomer, the last byte is left out. All three messages follow in the other
-//! direction instead.
+//! If the listener is a newcomer, the last byte is left out, and all three messages follow in the other direction.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

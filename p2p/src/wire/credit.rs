@@ -1,5 +1,4 @@
-//! Flow control for bulk streams. *Credit* is the number of bytes that a receiver is ready to take, whatever it
-//! requested.
+//! Flow control for bulk streams. *Credit* is the bytes that a receiver is ready to take, whatever it requested.
 
 /// Bytes of [`Data`](super::Frame::Data) a node takes from one peer before it gives credit: the most
 /// that any set of downloads keeps in flight at one peer.
@@ -7,8 +6,7 @@ pub const CREDIT_WINDOW: u32 = 32 << 20;
 
 /// Decides when a receiver sends [`Credit`](super::Frame::Credit).
 ///
-/// Credit is given for bytes that have left the receiver's memory, so a sender can never have more than one window in
-/// flight.
+/// Credit is given for bytes that have left the receiver's memory, so a sender never has over one window in flight.
 #[derive(Clone, Debug, Default)]
 pub struct CreditMeter {
     owed: u32,

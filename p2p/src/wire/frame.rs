@@ -196,8 +196,7 @@ pub enum Frame {
         /// The frame.
         bytes: Bytes,
     },
-    /// One chunk, as a delta against its region of the request's base. Takes credit as
-    /// [`Frame::Data`] does.
+    /// One chunk, as a delta against its region of the request's base. Takes credit as [`Frame::Data`] does.
     Delta {
         /// Number of the request.
         req: RequestNumber,

@@ -57,8 +57,7 @@ impl MdnsInterface {
         }
     }
 
-    /// Opens the receiving socket. It is bound to the group, so it takes no unicast packets from the system's
-    /// responder.
+    /// Opens the receiving socket. It is bound to the group, so it takes no unicast packets from the system responder.
     pub(super) fn bind_receiver(&self) -> io::Result<UdpSocket> {
         let socket = self.new_socket()?;
         socket.bind(&self.group().into())?;

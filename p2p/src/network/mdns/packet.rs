@@ -90,11 +90,8 @@ pub(crate) fn encode(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Opti
         .ok()?;
     let mut message = Message::response(0, OpCode::Query);
     message.metadata.authoritative = true;
-    message.add_answer(Record::from_rdata(
-        service_name(),
-        ttl,
-        RData::PTR(PTR(name.clone())),
-    ));
+    let pointer = RData::PTR(PTR(name.clone()));
+    message.add_answer(Record::from_rdata(service_name(), ttl, pointer));
     for address in addresses.iter().take(ADDRESSES_MAX) {
         let text = TXT::new(vec![format!("{PREFIX}{}", join(Some(me), address))]);
         message.add_additional(Record::from_rdata(name.clone(), ttl, RData::TXT(text)));
@@ -108,9 +105,8 @@ fn read_address(text: &[u8]) -> Option<(NodeId, Multiaddr)> {
     Some((node.filter(|node| node.peer_id().is_some())?, address))
 }
 
-/// The addresses to try for one that a packet names. The packet's source replaces the named host, unless the source
-/// cannot be dialed. A reflector between two networks sends from its own address, so a private named host is then kept
-/// too.
+/// The addresses to try for one that a packet names. The packet's source, if it can be dialed, replaces the named host.
+/// A reflector between two networks sends from its own address, so a private named host is then kept too.
 fn candidate_addresses(
     named: &Multiaddr,
     source: IpAddr,

@@ -36,10 +36,8 @@ impl MdnsSchedule {
 
     /// Schedules a response. This node's own queries count too: its response to the first one announces it.
     pub(super) fn on_query(&mut self, now: Instant) {
-        self.respond_at = Some(
-            self.responded_at
-                .map_or(now, |at| now.max(at + self.response_interval)),
-        );
+        let allowed_at = self.responded_at.map(|at| at + self.response_interval);
+        self.respond_at = Some(allowed_at.map_or(now, |at| now.max(at)));
         if self.queries >= FIRST_QUERIES {
             self.query_at = now + QUERY_EVERY + self.jitter;
         }

@@ -48,9 +48,8 @@ impl SwarmTask<'_> {
             self.state
                 .dialer
                 .add(now, &join(Some(node), &address), AddressSource::Remembered);
-            self.state
-                .to_node
-                .offer(NetworkEvent::AddressLearned { node, address });
+            let learned = NetworkEvent::AddressLearned { node, address };
+            self.state.to_node.offer(learned);
         }
         match relay {
             None => {
@@ -89,9 +88,8 @@ impl SwarmTask<'_> {
             return peer.connections.push(connection);
         };
         peer.connections = vec![connection];
-        self.state
-            .to_node
-            .offer(NetworkEvent::GossipUnsent { node });
+        let unsent = NetworkEvent::GossipUnsent { node };
+        self.state.to_node.offer(unsent);
         for command in rerouting.waiting {
             self.on_command(command);
         }
@@ -147,11 +145,10 @@ impl SwarmTask<'_> {
             .filter(|address| self.state.options.uses_relays() || !is_circuit(address))
             .collect();
         let dialer = &mut self.state.dialer;
+        let direct = peer.direct();
         // A machine with many bridges lists more addresses than are kept, so the one in use comes last.
-        let in_use = peer.direct().map(|connection| &connection.address);
-        let is_dialed = peer
-            .direct()
-            .is_some_and(|connection| connection.is_dialable);
+        let in_use = direct.map(|connection| &connection.address);
+        let is_dialed = direct.is_some_and(|connection| connection.is_dialable);
         let host = in_use.and_then(|address| address.iter().next());
         let working = listening
             .iter()
@@ -164,7 +161,7 @@ impl SwarmTask<'_> {
             dialer.add(now, &join(Some(node), address), AddressSource::Remembered);
         }
         dialer.set_relayed(node, peer.relay().is_some());
-        if peer.direct().is_some() {
+        if direct.is_some() {
             dialer.on_connected(now, node, None);
         } else {
             dialer.dial_soon(now, node);
@@ -175,15 +172,13 @@ impl SwarmTask<'_> {
             peer.listen_address_on_remote_host(),
         ];
         for address in reached.into_iter().flatten() {
-            self.state
-                .to_node
-                .offer(NetworkEvent::AddressLearned { node, address });
+            let learned = NetworkEvent::AddressLearned { node, address };
+            self.state.to_node.offer(learned);
         }
         Some(())
     }
 
-    /// Closes all but the best connection. Waits for identify, as a dialer that expected another node hangs up before
-    /// it.
+    /// Closes all but the best connection. Waits for identify, as a dialer that expected another node hangs up first.
     fn close_replaced(&mut self, node: NodeId) {
         let peer = &self.peers[&node];
         if !peer.best().is_identified {
@@ -234,9 +229,8 @@ impl SwarmTask<'_> {
             self.swarm
                 .behaviour_mut()
                 .resubscribe(peer.id, id, endpoint);
-            self.state
-                .to_node
-                .offer(NetworkEvent::GossipUnsent { node });
+            let unsent = NetworkEvent::GossipUnsent { node };
+            self.state.to_node.offer(unsent);
             self.reserve_due();
         } else if let Some(relay) = peer.relay()
             && !peer.has_restarted
@@ -289,11 +283,10 @@ impl SwarmTask<'_> {
         }
         self.publish_status();
         self.state.to_node.send(NetworkEvent::PeerDown { node });
-        for command in rerouting
-            .into_iter()
-            .flat_map(|rerouting| rerouting.waiting)
-        {
-            self.on_command(command);
+        if let Some(rerouting) = rerouting {
+            for command in rerouting.waiting {
+                self.on_command(command);
+            }
         }
     }
 }

@@ -216,7 +216,9 @@ fn to_dial_error(failure: &Failure, expected: Option<NodeId>) -> DialError {
         }
         Failure::Transport(errors) => {
             let mut other_node = None;
+            let mut was_turned_away = false;
             for cause in errors.iter().flat_map(|(_, error)| causes(error)) {
+                was_turned_away |= is_turned_away(cause);
                 if let Some(UpgradeError::Refused { remote, refusal }) = cause.downcast_ref() {
                     if expected.is_none_or(|node| node == *remote) {
                         return DialError::Refused(refusal.clone());
@@ -224,11 +226,7 @@ fn to_dial_error(failure: &Failure, expected: Option<NodeId>) -> DialError {
                     other_node = Some(*remote);
                 }
             }
-            if errors
-                .iter()
-                .flat_map(|(_, error)| causes(error))
-                .any(is_turned_away)
-            {
+            if was_turned_away {
                 return DialError::TurnedAway(unreachable_text(errors));
             }
             match other_node {
@@ -263,8 +261,7 @@ fn unreachable_text(errors: &[(Multiaddr, TransportError)]) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
-/// An error's causes, outermost first. libp2p wraps errors into I/O errors, whose `source` skips
-/// what they wrap.
+/// An error's causes, outermost first. libp2p wraps errors into I/O errors, whose `source` skips what they wrap.
 fn causes(error: &TransportError) -> impl Iterator<Item = &(dyn Error + 'static)> {
     let outermost: Option<&(dyn Error + 'static)> = match error {
         TransportError::Other(error) => Some(error),

@@ -1,5 +1,4 @@
-//! Opens the listen addresses. An address that this machine does not have yet, such as a VPN's, is opened when it
-//! appears.
+//! Opens the listen addresses. One that this machine does not have yet, such as a VPN's, is opened when it appears.
 
 use std::io;
 use std::net::TcpListener;
@@ -52,18 +51,14 @@ pub(crate) fn listen(
         }
     }
     for (index, address) in free {
-        let listener =
-            swarm
-                .listen_on(address.clone())
-                .map_err(|error| NetworkStartError::Listen {
-                    address: address.clone(),
-                    source: match error {
-                        TransportError::Other(source) => source,
-                        TransportError::MultiaddrNotSupported(_) => {
-                            io::ErrorKind::Unsupported.into()
-                        }
-                    },
-                })?;
+        let listener = swarm.listen_on(address.clone()).map_err(|error| {
+            let source = match error {
+                TransportError::Other(source) => source,
+                TransportError::MultiaddrNotSupported(_) => io::ErrorKind::Unsupported.into(),
+            };
+            let address = address.clone();
+            NetworkStartError::Listen { address, source }
+        })?;
         state.listeners.insert(listener, index);
     }
     Ok(())

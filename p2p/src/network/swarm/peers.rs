@@ -25,7 +25,7 @@ const PINGS_MISSED_MAX: u32 = 2;
 /// Characters of an agent's name that are kept.
 const AGENT_LEN_MAX: usize = 128;
 
-/// Characters kept of a peer's start id.
+/// Characters that are kept of a peer's *start id*: its protocol version, with a number that changes at each restart.
 const START_LEN_MAX: usize = 64;
 
 pub(super) struct PeerConnection {

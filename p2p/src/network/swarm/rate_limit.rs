@@ -30,15 +30,13 @@ pub(crate) enum RateLimitDecision {
     Flood(PeerMisbehaviour),
 }
 
-/// The peers' token buckets, at most [`ACCOUNTS_MAX`]. Refilled accounts are dropped, so roughly
-/// only busy peers are tracked.
+/// The peers' token buckets, at most [`ACCOUNTS_MAX`]. Refilled accounts are dropped, so mostly busy peers are tracked.
 #[derive(Debug, Default)]
 pub(crate) struct RateLimiter {
     accounts: BTreeMap<(NodeId, PeerActivity), RateLimitAccount>,
 }
 
 impl RateLimiter {
-    /// Charges a peer for an activity.
     pub(crate) fn charge(
         &mut self,
         now: Instant,

@@ -33,9 +33,8 @@ impl SwarmTask<'_> {
 
     pub(super) fn leave_last_resort_relays(&mut self) {
         for (node, peer) in &self.peers {
-            if peer
-                .relay()
-                .is_some_and(|relay| self.state.last_resort_relays.contains(&relay))
+            if let Some(relay) = peer.relay()
+                && self.state.last_resort_relays.contains(&relay)
             {
                 self.searches.start(*node, Instant::now());
             }
@@ -73,11 +72,8 @@ impl SwarmTask<'_> {
             .iter()
             .filter(|(relay, reservation)| {
                 let open = circuits.get(*relay).copied().unwrap_or(0);
-                reservation.is_granted
-                    && self
-                        .peers
-                        .get(*relay)
-                        .is_some_and(|peer| open < peer.circuits_max())
+                let peer = self.peers.get(*relay);
+                reservation.is_granted && peer.is_some_and(|peer| open < peer.circuits_max())
             })
             .map(|(relay, _)| *relay)
             .collect();

@@ -27,11 +27,8 @@ impl SwarmTask<'_> {
             && peer.supports_bulk()
         {
             let link = self.state.links.link_to(node);
-            self.swarm.behaviour_mut().bulk.open(
-                peer.id,
-                peer.best().id,
-                OpenStreamRequest { link, reply },
-            );
+            let bulk = &mut self.swarm.behaviour_mut().bulk;
+            bulk.open(peer.id, peer.best().id, OpenStreamRequest { link, reply });
         } else {
             let _ = reply.send(Err(OpenStreamError::NotConnected));
         }
@@ -43,11 +40,8 @@ impl SwarmTask<'_> {
                 body: request.body.clone(),
                 link: Some(self.state.links.link_to(request.node)),
             };
-            let id = self
-                .swarm
-                .behaviour_mut()
-                .control
-                .send_request(&peer.id, message);
+            let control = &mut self.swarm.behaviour_mut().control;
+            let id = control.send_request(&peer.id, message);
             self.requests.insert(id, (request, Instant::now()));
         } else {
             let _ = request.reply.send(Err(RequestError::NotConnected));
@@ -75,10 +69,8 @@ impl SwarmTask<'_> {
                 } => {
                     let (request, sent_at) = self.requests.remove(&request_id)?;
                     let _ = request.reply.send(Ok(response));
-                    let connection = self
-                        .peers
-                        .get_mut(&request.node)?
-                        .connection(connection_id)?;
+                    let peer = self.peers.get_mut(&request.node)?;
+                    let connection = peer.connection(connection_id)?;
                     connection.record_rtt(sent_at.elapsed());
                 }
             },
@@ -89,7 +81,7 @@ impl SwarmTask<'_> {
                 self.on_request_failed(request, &error);
             }
             control::ControlEvent::InboundFailure { peer, error, .. } => match error {
-                // The node chose not to answer.
+                // The node chose not to reply.
                 InboundFailure::ResponseOmission => {}
                 error => tracing::debug!(%peer, %error, "request of a peer"),
             },

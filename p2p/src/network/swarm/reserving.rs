@@ -50,7 +50,7 @@ impl SwarmTask<'_> {
         self.state.to_node.send(NetworkEvent::Listening(address));
     }
 
-    /// The reservation was refused, or has ended. The next tick makes another.
+    /// Handles a reservation that was refused or has ended. A later tick requests another.
     pub(super) fn on_reservation_ended(&mut self, listener: ListenerId) -> Option<()> {
         let (&relay, reservation) = self
             .reservations
@@ -63,12 +63,10 @@ impl SwarmTask<'_> {
 
     pub(super) fn on_relay_lost(&mut self, relay: NodeId) {
         self.searches.on_relay_lost(relay);
-        for connection in self
-            .peers
-            .values_mut()
-            .flat_map(|peer| &mut peer.connections)
-        {
-            connection.has_lost_relay |= connection.relay == Some(relay);
+        for peer in self.peers.values_mut() {
+            for connection in &mut peer.connections {
+                connection.has_lost_relay |= connection.relay == Some(relay);
+            }
         }
         if let Some(address) = self.state.configured_circuit(relay)
             && self.listen_addresses.contains(&address)

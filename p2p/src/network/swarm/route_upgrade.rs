@@ -52,10 +52,8 @@ impl SwarmTask<'_> {
                 let probes = candidates
                     .into_iter()
                     .map(|address| connects_within(address, limit));
-                (
-                    attempt,
-                    join_all(probes).await.into_iter().flatten().collect(),
-                )
+                let nearer = join_all(probes).await.into_iter().flatten();
+                (attempt, nearer.collect())
             }));
         }
     }
@@ -77,12 +75,8 @@ impl LocalNetworks {
     fn of_this_machine() -> Self {
         let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         interfaces.retain(|interface| !interface.is_p2p() && !interface.is_loopback());
-        Self(
-            interfaces
-                .into_iter()
-                .map(|interface| interface.addr)
-                .collect(),
-        )
+        let addresses = interfaces.into_iter().map(|interface| interface.addr);
+        Self(addresses.collect())
     }
 
     /// The round trip that another address must beat to replace `current`. `None` if `current` is near enough.

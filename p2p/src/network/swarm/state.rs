@@ -131,7 +131,7 @@ impl NetworkState {
             NetCommand::Ban(node, time, why) => {
                 self.ban(node, time, why);
             }
-            // Dropping their replies refuses them.
+            // The other commands are dropped with their reply channels, which refuses them.
             _ => {}
         }
     }
@@ -161,7 +161,6 @@ impl NetworkState {
         Some(first)
     }
 
-    /// Removes and returns the expired bans.
     pub(crate) fn take_expired_bans(&mut self) -> Vec<NodeId> {
         let now = Instant::now();
         let ended: Vec<_> = self
