@@ -44,8 +44,7 @@ impl AtomicFile {
         Self::create_via(temporary.into(), path, mode)
     }
 
-    /// Like [`AtomicFile::create`], with a temporary name in the same directory that the caller
-    /// chose. A file of that name is removed first.
+    /// Like [`AtomicFile::create`], with the caller's temporary name in the same directory. Any file there is removed.
     pub fn create_via(temporary: PathBuf, path: &Path, mode: u32) -> io::Result<Self> {
         // A leftover is not reused: it has its own mode, and may be a link.
         match fs::remove_file(&temporary) {

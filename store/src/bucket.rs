@@ -75,8 +75,7 @@ pub trait Bucket: Send + Sync {
 
     /// Deletes an object, with retries. Succeeds if the object does not exist.
     ///
-    /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been deleted, or may
-    /// still be.
+    /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been deleted, or may still be.
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()>;
 
     /// A client with the same access key, connections of its own, and pages of `page_len` objects.
@@ -335,8 +334,7 @@ pub enum BucketError {
         /// The cause.
         reason: String,
     },
-    /// The response to a write or deletion was lost. The request may have been applied, or may
-    /// still be.
+    /// The response to a write or deletion was lost. The request may have been applied, or may still be.
     #[error("no answer to {operation} {key}: {reason}")]
     Unclear {
         /// The operation.

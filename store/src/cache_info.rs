@@ -21,7 +21,7 @@ impl NixCacheInfo {
     pub const LEN_MAX: usize = 64 << 10;
 
     /// Parses like Nix: unknown lines are skipped, values are trimmed and the last duplicate wins.
-    /// `StoreDir` defaults to `client`, `WantMassQuery` to false and `RequestPriority` to 0.
+    /// `StoreDir` defaults to `client`, `WantMassQuery` to false and `Priority` to 0.
     pub fn parse(text: &[u8], client: &StoreDir) -> Result<Self, ParseError> {
         let invalid = |fault: &str| ParseError(format!("nix-cache-info{fault}"));
         let len = text.len();

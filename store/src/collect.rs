@@ -198,7 +198,6 @@ impl StoreInner {
         Ok(report)
     }
 
-    /// The thresholds for the size cap, if one is set.
     pub(crate) fn eviction_thresholds(&self) -> Option<EvictLimits> {
         let cap = self.options.size_cap?;
         Some(EvictLimits::for_cap(cap, self.options.pack_len_target))
@@ -425,10 +424,8 @@ impl StoreInner {
             let hash = *row.info.path.hash();
             nars.insert((row.cache.clone(), hash), row.info.nar_hash);
             if is_leased(&row.info.nar_hash) {
-                leased_paths
-                    .entry(row.cache.clone())
-                    .or_default()
-                    .push(hash);
+                let leased = leased_paths.entry(row.cache.clone()).or_default();
+                leased.push(hash);
             }
             caches.entry(row.cache).or_default().insert(hash, candidate);
         }
@@ -526,8 +523,7 @@ impl StoreInner {
         })
     }
 
-    /// Every chunk that a lease, a NAR or a small object needs, and the manifests of the NARs. Leaves out the NARs in
-    /// `without`.
+    /// Every chunk that a lease, a NAR or a small object needs, and the NARs' manifests. Skips the NARs in `without`.
     pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveHashSet> {
         let mut live = LiveHashSet::default();
         // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
@@ -550,10 +546,9 @@ impl StoreInner {
             }
         }
         for blob in self.index()?.all_blobs() {
-            blob?
-                .chunks
-                .iter()
-                .for_each(|id| live.insert(id.as_bytes()));
+            for id in blob?.chunks {
+                live.insert(id.as_bytes());
+            }
         }
         Ok(live.seal())
     }

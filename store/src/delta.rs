@@ -11,7 +11,7 @@ use crate::frame::check_frame;
 use crate::hash::ChunkId;
 use crate::manifest::ManifestEntry;
 
-/// The longest region: the longest chunk or piece, with its margins.
+/// The longest region: the longest chunk, or piece (512 KiB of a NAR from a Nix store), with its margins.
 pub const REGION_LEN_MAX: u32 = 768 << 10;
 
 /// A byte range of the base's uncompressed NAR, against which one delta is made.

@@ -48,8 +48,7 @@ impl RecentEvictions {
         evicted
     }
 
-    /// Replaces the saved file. Best effort: errors are only logged. Must not be called
-    /// concurrently.
+    /// Replaces the saved file. Best effort: errors are only logged. Must not be called concurrently.
     pub(crate) fn save(&self, dir: &Path) {
         let state = self.state.lock();
         let is_current = |(at, key): &&(u64, CachePathKey)| state.at.get(key) == Some(at);
@@ -62,7 +61,6 @@ impl RecentEvictions {
         }
     }
 
-    /// Records paths as evicted at `now`.
     pub(crate) fn record(
         &self,
         cache: &CacheName,

@@ -104,8 +104,7 @@ where
         }
     }
 
-    /// Returns the response as soon as its head has arrived. Dropping the future abandons the
-    /// request.
+    /// Returns the response as soon as its head has arrived. Dropping the future abandons the request.
     pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, HttpError> {
         self.connector.authorize(&mut request);
         let response = timeout(self.response_timeout, self.pool.request(request))

@@ -666,7 +666,6 @@ impl StoreIndex {
             .collect()
     }
 
-    /// All small objects.
     pub(crate) fn all_blobs(&self) -> impl Iterator<Item = Result<BlobRow>> {
         self.blobs.iter().map(|row| decode_row(&row?.1, "blob"))
     }
@@ -835,7 +834,6 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// All NARs marked as damaged.
     pub(crate) fn damaged(&self) -> Result<Vec<NarHash>> {
         let keys = self.damaged.iter().keys();
         keys.map(|key| decode_key(&key?, "damaged").map(NarHash::from_bytes))
@@ -962,8 +960,7 @@ fn open_when_free(dir: &Path) -> sled::Result<Db> {
     }
 }
 
-/// Whether opening failed because the index is already open. sled reports this only in the message
-/// text.
+/// Whether opening failed because the index is already open. sled reports this only in the message text.
 pub(crate) fn is_in_use(error: &sled::Error) -> bool {
     matches!(error, sled::Error::Io(error) if error.to_string().starts_with("could not acquire lock"))
 }
@@ -984,8 +981,7 @@ const LOG_FACTOR: u64 = 4;
 
 /// Marker key: `paths_by_nar` covers every path. Cannot collide with a cache's keys.
 const COMPLETE_MARKER: [u8; 1] = [0];
-/// Key in `accessed` for the time since which access times are complete. Cannot collide with a
-/// path's key.
+/// Key in `accessed` for the time since which access times are complete. Cannot collide with a path's key.
 const REBUILT_AT_KEY: [u8; 1] = [0];
 
 const PATHS: u8 = b'p';

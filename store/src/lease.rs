@@ -58,8 +58,6 @@ struct LeaseTableState {
 
 impl Lease {
     pub(crate) fn new(table: &Arc<LeaseTable>) -> Self {
-        let pinned = Mutex::default();
-        let nars = Mutex::default();
         let mut state = table.state.lock();
         let number = state.next;
         state.next += 1;
@@ -67,8 +65,8 @@ impl Lease {
             inner: Arc::new(LeaseInner {
                 table: Arc::clone(table),
                 number,
-                pinned,
-                nars,
+                pinned: Mutex::default(),
+                nars: Mutex::default(),
             }),
         }
     }
@@ -135,10 +133,12 @@ impl Drop for LeaseInner {
         if let Some(chunks) = state.chunks.remove(&self.number) {
             state.chunks_len -= chunks.len();
         }
-        pinned
-            .iter()
-            .for_each(|pack| release(&mut state.pins, pack));
-        nars.iter().for_each(|nar| release(&mut state.nars, nar));
+        for pack in pinned.iter() {
+            release(&mut state.pins, pack);
+        }
+        for nar in nars.iter() {
+            release(&mut state.nars, nar);
+        }
     }
 }
 

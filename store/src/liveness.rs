@@ -99,8 +99,7 @@ pub enum GcScope {
     Path,
 }
 
-/// Last-use times and references of one cache's paths. Takes about 60 bytes per path and 8 per
-/// reference.
+/// Last-use times and references of one cache's paths. Takes about 60 bytes per path and 8 per reference.
 #[derive(Clone, Debug, Default)]
 pub struct PathUseGraph {
     numbers: HashMap<StorePathHash, u32>,

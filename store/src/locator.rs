@@ -99,8 +99,7 @@ impl ChunkLocator {
         self.write().retain_packs(live);
     }
 
-    /// Inserts a copy of a chunk. Lookups prefer newer packs, but that order does not survive a
-    /// crash.
+    /// Inserts a copy of a chunk. Lookups prefer newer packs, but that order does not survive a crash.
     ///
     /// Does nothing if the pack is complete or dropped: complete packs are immutable and ids are
     /// never reused. Never blocks on I/O; [`maintain`](Self::maintain) bounds memory use.

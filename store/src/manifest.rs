@@ -140,8 +140,7 @@ impl Manifest {
         &self.chunks
     }
 
-    /// The chunks of the listing, in order; empty if the NAR has none (see
-    /// [`NarLimits`](crate::nar::NarLimits)).
+    /// The chunks of the listing, in order; empty if the NAR has none (see [`NarLimits`](crate::nar::NarLimits)).
     pub fn listing(&self) -> &[ManifestEntry] {
         &self.listing
     }

@@ -312,7 +312,6 @@ pub enum NarInfoError {
 /// Why the value of a known field is wrong.
 type FieldError = Box<dyn Error>;
 
-/// A partially parsed narinfo.
 #[derive(Default)]
 struct PartialNarInfo {
     path: Option<StorePath>,

@@ -42,11 +42,8 @@ impl<R: Read> NixWireReader<R> {
         }
         let padded_len = len.next_multiple_of(8);
         let mut bytes = Vec::new();
-        if (&mut self.source)
-            .take(padded_len)
-            .read_to_end(&mut bytes)? as u64
-            != padded_len
-        {
+        let mut padded = (&mut self.source).take(padded_len);
+        if padded.read_to_end(&mut bytes)? as u64 != padded_len {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         Ok(String::from_utf8_lossy(&bytes[..len as usize]).into_owned())

@@ -29,7 +29,7 @@ pub struct PathPusher {
 pub struct FirstPushers(Vec<PathPusher>);
 
 impl FirstPushers {
-    /// The earliest comes first.
+    /// The pushers, earliest first.
     pub fn iter(&self) -> impl Iterator<Item = &PathPusher> {
         self.0.iter()
     }

@@ -50,8 +50,7 @@ enum OutputFormat {
 }
 
 impl Store {
-    /// Opens a NAR, checking that its packs exist and are long enough. `None` if the NAR or any
-    /// chunk is missing.
+    /// Opens a NAR, checking that its packs exist and are long enough. `None` if the NAR or any chunk is missing.
     pub fn open_nar(&self, hash: &NarHash) -> Result<Option<NarReader>> {
         for _ in 0..COPIES_MAX {
             let Some((row, nar)) = self.inner.find_nar(hash)? else {

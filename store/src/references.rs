@@ -96,8 +96,7 @@ impl<K> ReferrerIndex<K> {
             .map(|(referrer, _)| referrer)
     }
 
-    /// Removes from `paths` those that have a referrer. `look_up` returns a candidate, if it still
-    /// exists and counts.
+    /// Removes from `paths` those that have a referrer. `look_up` returns a candidate, if it still exists and counts.
     pub fn retain_unreferenced<E>(
         &self,
         paths: &mut BTreeSet<StorePathHash>,

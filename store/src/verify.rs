@@ -123,8 +123,7 @@ impl Store {
         Ok(report)
     }
 
-    /// Whether a NAR is stored and matches its hash. A damaged NAR is hidden until it is pushed
-    /// again.
+    /// Whether a NAR is stored and matches its hash. A damaged NAR is hidden until it is pushed again.
     pub fn recheck(&self, hash: &NarHash) -> Result<bool> {
         // Retry if a collection moved the NAR during the read.
         while let Some(row) = self.nar(hash)? {

@@ -126,8 +126,7 @@ impl ConsistencyReport {
     }
 }
 
-/// Tests every guarantee `rounds` times from all `clients` concurrently, then deletes the test
-/// objects.
+/// Tests every guarantee `rounds` times from all `clients` concurrently, then deletes the test objects.
 ///
 /// All clients must use the same bucket. Pass several, at least one per server address, to cover
 /// several connections. Paging is only tested with pages of at most four objects.
@@ -146,9 +145,9 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> ConsistencyRepor
     let mut cleanup_error = None;
     if let Some(first) = clients.first() {
         for round in 0..rounds as usize {
-            write_error = try_round(clients, round, &format!("{folder}/{round}"), &mut findings)
-                .await
-                .err();
+            let round_folder = format!("{folder}/{round}");
+            let outcome = try_round(clients, round, &round_folder, &mut findings).await;
+            write_error = outcome.err();
             if write_error.is_some() {
                 break;
             }
@@ -298,9 +297,8 @@ async fn check_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(),
         client.get_range(key, 0..len / 2),
         client.get_range(key, len / 2..len)
     );
-    let first = first?;
-    let last = last?;
-    if body == expected && [first, last].concat() == expected {
+    let joined = [first?, last?].concat();
+    if body == expected && joined == expected {
         Ok(())
     } else {
         Err(violation(key, "is not read as it was written"))

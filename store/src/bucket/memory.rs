@@ -203,9 +203,8 @@ impl MemoryBucket {
 
     /// Writes an object, bypassing faults, to simulate another writer or corruption.
     pub fn insert_object(&self, key: &str, body: Bytes) {
-        self.server
-            .lock()
-            .apply(ObjectMutation::Put(key.to_owned(), body));
+        let effect = ObjectMutation::Put(key.to_owned(), body);
+        self.server.lock().apply(effect);
     }
 
     /// Moves an object to cold storage: it is listed and has a length, and cannot be read.
@@ -215,9 +214,8 @@ impl MemoryBucket {
 
     /// Deletes an object, bypassing faults.
     pub fn remove_object(&self, key: &str) {
-        self.server
-            .lock()
-            .apply(ObjectMutation::Delete(key.to_owned()));
+        let effect = ObjectMutation::Delete(key.to_owned());
+        self.server.lock().apply(effect);
     }
 
     /// Counts a request, applies its `effect` and runs `read`, as far as its fault allows.
@@ -327,8 +325,7 @@ impl Bucket for MemoryBucket {
 }
 
 impl MemoryServerState {
-    /// Applies the delayed effects that are now due, then this request's. Fails if the client gets
-    /// no response.
+    /// Applies the delayed effects that are now due, then this request's. Fails if the client gets no response.
     fn receive(
         &mut self,
         operation: BucketOp,
@@ -420,7 +417,6 @@ impl MemoryServerState {
 }
 
 impl MemoryClientState {
-    /// The fault for the next request.
     fn next_fault(&mut self, operation: BucketOp) -> Option<InjectedFault> {
         let mut lines = self.script.iter();
         let line = lines.position(|(only, _)| only.is_none_or(|only| only == operation));
@@ -470,7 +466,7 @@ fn unreachable(reason: &str) -> BucketError {
 /// The bucket's name in error messages.
 const NAME: &str = "memory";
 
-/// Same as S3.
+/// The default number of objects on a page of a listing, as in S3.
 const PAGE_LEN: usize = 1000;
 
 /// Maximum listing lag, in changes.

@@ -124,7 +124,6 @@ impl S3Bucket {
         format!("{}{key}", self.options.prefix)
     }
 
-    /// Classifies an SDK error.
     fn classify_error<E>(
         &self,
         target: CacheRequest<'_>,
@@ -133,12 +132,8 @@ impl S3Bucket {
     where
         E: Error + ProvideErrorMetadata + 'static,
     {
-        failure::classify_sdk_error(
-            target,
-            self.clock.ahead_seconds(),
-            &self.options.credentials,
-            error,
-        )
+        let ahead = self.clock.ahead_seconds();
+        failure::classify_sdk_error(target, ahead, &self.options.credentials, error)
     }
 
     /// Sends a request, retrying as the policy allows. A put is repeated only after it was
@@ -272,10 +267,8 @@ impl S3Bucket {
     /// Records the final error of an operation.
     fn record_failure(&self, target: CacheRequest<'_>, error: BucketError) -> BucketError {
         let mut state = self.state.lock();
-        if state
-            .health
-            .record(target.operation, Some(&error), SystemTime::now())
-        {
+        let now = SystemTime::now();
+        if state.health.record(target.operation, Some(&error), now) {
             state.counters.of_mut(target.operation).failures += 1;
         }
         error
@@ -412,7 +405,6 @@ impl S3Bucket {
     }
 }
 
-/// One list response.
 enum ListResponse {
     /// Some objects, or the end.
     Page(ListPage),

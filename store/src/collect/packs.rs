@@ -129,8 +129,7 @@ impl StoreInner {
         self.is_live(pack, entry, live, LivenessRule::Copy, 0)
     }
 
-    /// Dry run of [`rewrite_packs`](Self::rewrite_packs), as if the unreferenced NARs were dropped and all packs
-    /// sealed.
+    /// Dry run of [`rewrite_packs`](Self::rewrite_packs), as if unreferenced NARs were dropped and all packs sealed.
     pub(super) fn dry_run_packs(
         &self,
         options: &CollectionOptions,

@@ -33,9 +33,8 @@ impl StoreInner {
             return Ok(());
         }
         self.sync()?;
-        let is_near_cap = self
-            .eviction_thresholds()
-            .is_some_and(|pressure| self.size.total() > pressure.start);
+        let thresholds = self.eviction_thresholds();
+        let is_near_cap = thresholds.is_some_and(|limits| self.size.total() > limits.start);
         if !is_near_cap {
             sleep((throttle.started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
         }

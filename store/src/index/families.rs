@@ -1,5 +1,5 @@
-//! Remembers the newest paths of each [family](crate::StorePath::family) (the versions of one package), in at most 20
-//! MiB of memory. They are the candidate bases for deltas.
+//! Remembers the newest paths of each [family](crate::StorePath::family) (the versions of one package), in at most
+//! 20 MiB of memory. They are the candidate bases for deltas.
 //!
 //! The table is filled on first use, a page at a time, and then follows every change. Its entries are hints: one may
 //! name a path that is gone, and old ones are dropped for newer.

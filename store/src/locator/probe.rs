@@ -19,8 +19,7 @@ impl BenchmarkLocator {
         ChunkLocator::open(dir).map(Self)
     }
 
-    /// Inserts a pack's entries (id, offset, raw length, frame length) and runs one maintenance
-    /// step.
+    /// Inserts a pack's entries (id, offset, raw length, frame length) and runs one maintenance step.
     pub fn insert_pack(
         &self,
         pack: [u8; 16],

@@ -86,11 +86,8 @@ impl RunWriter {
         self.out.write_all(&trailer.encode())?;
         let file = self.out.into_inner().map_err(|error| error.into_error())?;
         file.file().sync_data()?;
-        Ok(SortedRun::new(
-            self.path,
-            file.commit_unsynced()?,
-            self.tail,
-        ))
+        let file = file.commit_unsynced()?;
+        Ok(SortedRun::new(self.path, file, self.tail))
     }
 
     fn end_page(&mut self) -> io::Result<()> {

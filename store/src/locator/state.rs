@@ -156,7 +156,6 @@ impl LocatorState {
         !matches!(self.packs.get(&pack), None | Some(PackStatus::Dead))
     }
 
-    /// The fully indexed packs.
     pub(super) fn fully_indexed_packs(&self) -> BTreeSet<PackId> {
         let is_indexed = |status: &PackStatus| {
             matches!(status, PackStatus::Complete { .. } | PackStatus::Covered)

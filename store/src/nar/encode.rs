@@ -104,8 +104,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Begins the next entry of the open directory, whose node must follow. Names must ascend as
-    /// bytes.
+    /// Begins the next entry of the open directory, whose node must follow. Names must ascend as bytes.
     pub fn entry(&mut self, name: &[u8]) -> Result<(), NarWriteError> {
         self.check_state(WriterState::Entry)?;
         if !is_name(name) {

@@ -1,7 +1,6 @@
 //! The limits and validity rules of the NAR format (Nix's archives) that the parser and the writer share.
 
-/// Maximum entry name length in bytes: four times Linux's limit, because other systems count
-/// characters.
+/// Maximum entry name length in bytes: four times Linux's limit, because other systems count characters.
 pub const NAME_LEN_MAX: usize = 1024;
 
 /// Longest target of a symbolic link, in bytes: Linux's `PATH_MAX` without the NUL.

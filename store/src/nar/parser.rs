@@ -333,7 +333,6 @@ pub enum NarError {
     },
 }
 
-/// The next expected token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExpectedToken {
     Magic,

@@ -13,7 +13,7 @@ use crate::record::{HEADER_LEN, ImportedManifest, MetadataRow, RecordHeader, Rec
 use crate::store::inner::StoreInner;
 use crate::store::timeline::now;
 
-/// A checked-out pack writer, returned to the set on drop.
+/// Appends records with a checked-out pack writer, which it checks in again on drop.
 pub(crate) struct RecordAppender<'a> {
     store: &'a StoreInner,
     writer: Option<PackWriter>,
@@ -50,8 +50,7 @@ impl<'a> RecordAppender<'a> {
             .map(|at| (at, ChunkWrite::NewlyStored))
     }
 
-    /// Stores a frame regardless of other copies and the size cap, because collection copies before
-    /// it deletes.
+    /// Stores a frame regardless of other copies and the size cap, because collection copies before it deletes.
     pub(crate) fn append_chunk_copy(
         &mut self,
         lease: Option<&Lease>,

@@ -32,8 +32,7 @@ pub struct StorageStats {
 }
 
 impl Store {
-    /// Paths evicted by collections or writes since the store was opened. Incremented after the
-    /// paths are removed.
+    /// Paths evicted by collections or writes since the store was opened. Incremented after the paths are removed.
     pub fn evicted_paths(&self) -> u64 {
         self.inner.size.evicted_paths.load(Ordering::Acquire)
     }
@@ -117,9 +116,8 @@ impl Store {
 impl StoreInner {
     /// Remeasures the whole store.
     pub(crate) fn measure_size(&self) {
-        self.size
-            .packs
-            .store(self.packs.size_bytes(), Ordering::Relaxed);
+        let pack_bytes = self.packs.size_bytes();
+        self.size.packs.store(pack_bytes, Ordering::Relaxed);
         self.measure_derived();
     }
 

@@ -16,10 +16,8 @@ impl StoreInner {
             return Ok(());
         }
         let (done, outcome) = sync_channel(1);
-        self.commits
-            .waiting
-            .lock()
-            .push(PendingCommit { changes, done });
+        let batch = PendingCommit { changes, done };
+        self.commits.waiting.lock().push(batch);
         let committing = self.commits.committing.lock();
         if let Ok(outcome) = outcome.try_recv() {
             return outcome;
@@ -71,7 +69,6 @@ impl StoreInner {
         }
     }
 
-    /// Reserves index space for the rows.
     fn reserve_space_for(&self, batches: &[PendingCommit]) -> Result<()> {
         let changes = || batches.iter().flat_map(|batch| &batch.changes);
         let len = changes().map(MetaChange::len_estimate).sum();

@@ -15,7 +15,6 @@ use crate::index::{StoreIndex, is_in_use};
 use crate::lock::RwLock;
 use crate::store::emergency_space::EmergencySpaceFile;
 
-/// An index that can be reopened.
 pub(crate) struct ReopenableIndex {
     dir: PathBuf,
     /// Size of the disk reserve in bytes.

@@ -35,13 +35,9 @@ pub(super) fn run(store: &StoreInner) -> Result<u64> {
     let covered = store.locator.covered_packs();
     let mut nars = BTreeSet::new();
     for pack in &on_disk {
-        if !(applied.contains(pack) && covered.contains(pack)) {
-            highest = highest.max(replay_pack(
-                store,
-                *pack,
-                applied.contains(pack),
-                &mut nars,
-            )?);
+        let is_applied = applied.contains(pack);
+        if !(is_applied && covered.contains(pack)) {
+            highest = highest.max(replay_pack(store, *pack, is_applied, &mut nars)?);
         }
     }
 

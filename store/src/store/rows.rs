@@ -342,11 +342,8 @@ impl Store {
 
     /// Removes a pin with all its generations; returns how many there were.
     pub fn unpin(&self, cache: &CacheName, name: &str) -> Result<usize> {
-        let changes: Vec<MetaChange> = self
-            .pins_named(cache, name)?
-            .into_iter()
-            .map(unpin)
-            .collect();
+        let generations = self.pins_named(cache, name)?;
+        let changes: Vec<MetaChange> = generations.into_iter().map(unpin).collect();
         let count = changes.len();
         self.inner.commit(changes)?;
         Ok(count)
@@ -438,11 +435,8 @@ impl Store {
         nar: &NarHash,
         limit: usize,
     ) -> Result<Vec<StorePathHash>> {
-        self.inner
-            .index()?
-            .paths_with_nar(cache, nar)
-            .take(limit)
-            .collect()
+        let index = self.inner.index()?;
+        index.paths_with_nar(cache, nar).take(limit).collect()
     }
 
     /// Records that a path was served. Cheap; written out by [`Store::maintain`].

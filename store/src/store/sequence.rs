@@ -54,7 +54,6 @@ impl SequenceAllocator {
         }
     }
 
-    /// The next number.
     pub(super) fn next(&self) -> Result<u64> {
         let mut state = self.state.lock();
         if state.next >= state.limit {

@@ -59,7 +59,7 @@ struct ClockSample {
 }
 
 impl ClockHistory {
-    /// Loads the timeline saved in the store directory `dir`.
+    /// Loads the history saved in the store directory `dir`.
     ///
     /// If the file is missing, the clock is assumed to have been correct so far. If it is damaged,
     /// all data counts as new.

@@ -13,7 +13,7 @@ use super::super::{BucketError, BucketOp};
 use super::credentials::S3Credentials;
 use crate::clock_offset::ClockOffset;
 
-/// Request context for errors.
+/// The operation, key and bucket of a request, which its errors name.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CacheRequest<'a> {
     pub(super) operation: BucketOp,
@@ -103,8 +103,7 @@ impl AttemptFailure {
         }
     }
 
-    /// Converts the last attempt's failure to the caller's error. `may_be_applied` covers all
-    /// attempts.
+    /// Converts the last attempt's failure to the caller's error. `may_be_applied` covers all attempts.
     pub(super) fn error(self, target: CacheRequest<'_>, may_be_applied: bool) -> BucketError {
         let is_unclear = target.operation.is_write() && may_be_applied;
         let bucket = target.bucket.to_owned();
@@ -159,11 +158,10 @@ where
             AttemptFailure::Broken(root_cause(&error))
         }
         _ => match error.raw_response() {
-            Some(response) => classify(
-                target,
-                ahead,
-                &ErrorResponse::from_response(response, &error, credentials),
-            ),
+            Some(response) => {
+                let response = ErrorResponse::from_response(response, &error, credentials);
+                classify(target, ahead, &response)
+            }
             None => AttemptFailure::Broken(root_cause(&error)),
         },
     }
@@ -206,8 +204,7 @@ impl ErrorResponse {
         }
     }
 
-    /// Whether the bucket is full. S3 has no quotas, so each server reports this its own way; Garage only in the
-    /// message.
+    /// Whether the bucket is full. S3 has no quotas, so each server reports this its own way; Garage only as text.
     fn is_full(&self) -> bool {
         self.status == 507
             || self.code.ends_with("QuotaExceeded")
@@ -223,7 +220,6 @@ impl ErrorResponse {
     }
 }
 
-/// Classifies an error response.
 fn classify(
     target: CacheRequest<'_>,
     ahead: Option<i64>,
@@ -264,7 +260,7 @@ fn classify(
     })
 }
 
-/// The range starts past the end of the object. The caller fills in `wanted`.
+/// The error for a range that starts past the end of the object. The caller fills in `wanted`.
 fn truncated(target: CacheRequest<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());
     BucketError::Truncated {
@@ -310,7 +306,6 @@ fn was_refused(error: &(dyn Error + 'static)) -> bool {
         .any(|kind| [ConnectionRefused, HostUnreachable, NetworkUnreachable].contains(&kind))
 }
 
-/// The root cause's message.
 pub(super) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let text = causes(error).last().map(ToString::to_string);
     sanitized(&text.unwrap_or_default())

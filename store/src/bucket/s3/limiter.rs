@@ -25,7 +25,7 @@ struct ConcurrencyWindow {
     len: usize,
     /// Responses counted towards the next permit.
     responses: usize,
-    /// Slots to remove as soon as they are released.
+    /// Permits to remove as soon as they are released.
     debt: usize,
     halvings: u64,
 }

@@ -7,7 +7,7 @@ use crate::backoff::Backoff;
 /// Retry and timeout settings.
 #[derive(Clone, Debug)]
 pub struct S3RetryPolicy {
-    /// Maximum attempts per operation, at least one. A write is repeated only if throttled.
+    /// Maximum attempts per operation, at least one. A put is repeated only after throttling, or with a new access key.
     pub tries_max: u32,
     /// Upper bound of the first backoff. Doubles with each retry.
     pub pause_first: Duration,

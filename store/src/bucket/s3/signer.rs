@@ -51,10 +51,8 @@ impl S3RequestSigner {
         let uri = request.uri().to_string();
         let signable =
             SignableRequest::new(&method, uri, std::iter::empty(), SignableBody::Bytes(&[]))?;
-        sign(signable, &parameters.into())?
-            .into_parts()
-            .0
-            .apply_to_request_http1x(request);
+        let (instructions, _) = sign(signable, &parameters.into())?.into_parts();
+        instructions.apply_to_request_http1x(request);
         Ok(())
     }
 }
