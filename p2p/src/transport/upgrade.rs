@@ -1,5 +1,5 @@
-//! Stacks the layers of a connection: TCP or a relay's circuit, noise (encryption), the admission gate, yamux
-//! (streams).
+//! Stacks the layers of a connection: TCP or a circuit through a relay, noise (encryption), the admission gate, and
+//! yamux (streams).
 //!
 //! A relay cannot read the bytes it carries. Relayed and hole-punched connections pass the same gate.
 //!
