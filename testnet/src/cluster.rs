@@ -56,8 +56,8 @@ impl ProcessCluster {
         ProcessCluster::on(hosts, count, config)
     }
 
-    /// No nodes yet: [`add_at`](ProcessCluster::add_at) starts them with this configuration, in
-    /// [`Sites`]. Needs root and `nft`.
+    /// No nodes yet: [`add_at`](ProcessCluster::add_at) starts them with this configuration, at
+    /// the sites of a [`NatNetwork`]. Needs root and `nft`.
     #[track_caller]
     pub fn in_sites(config: &str) -> ProcessCluster {
         ProcessCluster::on(HostTopology::Sites(NatNetwork::new()), 0, config)

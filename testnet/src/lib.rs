@@ -5,21 +5,21 @@
 //! Words to know:
 //!
 //! - a [`TestNode`](node::TestNode) is a running `attic-node up` with a data directory of its own,
-//!   which can be killed, restarted and asked;
-//! - a [`Cluster`](cluster::Cluster) is several of them, each on a host of its own, on a network that
-//!   can be cut;
+//!   which can be killed, restarted and queried;
+//! - a [`ProcessCluster`](cluster::ProcessCluster) is several of them, each on a host of its own, on a
+//!   network that can be cut;
 //! - a [`NixClient`](nix::NixClient) is Debian's Nix with a configuration, a cache of narinfos and,
 //!   unless it is the machine's own, a store of its own;
 //! - a [`FaultProxy`](proxy::FaultProxy) sits in front of a node, counts traffic and injects
 //!   faults;
-//! - a [`Garage`](garage::GarageServer) is a real S3 server, and [`Moto`](moto::MotoServer) another. A machine
-//!   may lack them, and other [`tools`];
-//! - an [`Upload`](upload::Upload) is a store path made of bytes, for requests that no Nix would
-//!   send;
-//! - an [`Attic`](attic::Attic) is a user of attic's client, whose tokens a
+//! - a [`GarageServer`](garage::GarageServer) is a real S3 server, and a [`MotoServer`](moto::MotoServer)
+//!   another. These and other [`tools`] may be missing on a machine;
+//! - a [`SyntheticUpload`](upload::SyntheticUpload) is a store path made of bytes, for requests that no
+//!   Nix would send;
+//! - an [`AtticClient`](attic::AtticClient) is a user of attic's client, whose tokens a
 //!   [`TokenSigningKey`](jwt::TokenSigningKey) signs;
-//! - [`Secrets`](secrets::SecretScanner) are values that must not appear in a node's files or memory;
-//! - a [`Closure`](corpus::CorpusClosure) is a set of real store paths, made from Debian packages.
+//! - a [`SecretScanner`](secrets::SecretScanner) finds values that must not be in a node's files or memory;
+//! - a [`CorpusClosure`](corpus::CorpusClosure) is a set of real store paths, made from Debian packages.
 //!
 //! ```no_run
 //! use testnet::{nix::NixClient, node::TestNode};

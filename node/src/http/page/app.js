@@ -87,7 +87,7 @@ async function checkHealth() {
   const token = currentToken();
   try {
     const answer = await call("GET about");
-    // After a sign-in, a late answer would bring the earlier rights back.
+    // After a sign-in, a late response would bring the earlier rights back.
     if (token !== currentToken()) return;
     const isFirst = !about;
     about = answer;

@@ -59,7 +59,7 @@ function ownBuilds(whose, builds) {
   return parts.length > 0 ? [h("p", {}, `Builds of ${whose}: ${parts.join("; ")}.`)] : [];
 }
 
-/** Only an administrator gets the verdicts of the members, with their savings. */
+/** Only an administrator gets the health reports of the members, with their savings. */
 export async function headline() {
   const peers = await call("GET peers?all=true&verdicts=true");
   const verdicts = peers.flatMap(({ name, node, is_self, verdict }) =>

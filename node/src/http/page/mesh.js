@@ -59,14 +59,14 @@ export function mesh() {
   }));
 }
 
-/** The node only counts bytes. Rates are the differences between its answers. */
+/** The node only counts bytes. Rates are the differences between its responses. */
 function rateMeter() {
   /** @type {{ at: number, peers: Map<string, Peer> }[]} */
   let samples = [];
   /** @param {Peer[]} peers @returns {Member[]} */
   return (peers) => {
     const now = Date.now();
-    // The tab may have been hidden since the last answer.
+    // The tab may have been hidden since the last response.
     samples = samples.filter(({ at }) => at < now && now - at < 90_000);
     while (samples.length > 1 && now - samples[0].at > RATE_WINDOW_MS) samples.shift();
     samples.push({ at: now, peers: new Map(peers.map((peer) => [peer.node, peer])) });
