@@ -4,9 +4,6 @@
 //! listing the bucket at startup and periodically, and in between from the journals of the keepers (the members that
 //! may write the bucket). The index may be stale, so data may be gone, and is verified before use.
 
-use crate::bucket::losses::LossTracker;
-use crate::sys::expiring_map::expiring_map;
-
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,8 +25,9 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::damage::PackDamage;
+use crate::bucket::losses::LossTracker;
 use crate::bucket::outage::OutageLog;
-use crate::sys::expiring_map::ExpiringMap;
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
 
@@ -219,8 +217,7 @@ impl SharedBucket {
 
     /// Like `has`, but refreshes the index on a miss.
     ///
-    /// Has no timeout. Dropping the future does not cancel the refresh, so a later call sees its
-    /// result.
+    /// Has no timeout. Dropping the future does not cancel the refresh, so a later call sees its result.
     pub(crate) async fn has_after_refresh(self: &Arc<Self>, manifest: ManifestId) -> bool {
         let since = self.first_miss_at(manifest);
         let mut refreshed = self.refreshed.subscribe();
@@ -269,8 +266,7 @@ impl SharedBucket {
         Ok(bytes)
     }
 
-    /// Reads a range of a pack. `None` if the pack is too short, in cold storage, or gone (it is
-    /// then dropped from the index).
+    /// Reads a range of a pack. `None` if the pack is too short, in cold storage, or gone (it then leaves the index).
     pub(crate) async fn read(
         &self,
         pack: &PackId,

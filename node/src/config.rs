@@ -291,11 +291,8 @@ impl ConfigLayers {
         for setting in replaced.chain(layers.top.set.clone()) {
             // Defaults are valid, so any error comes from this key.
             single_key.top.set = BTreeMap::from([setting]);
-            errors.extend(
-                single_key
-                    .parse_values()
-                    .map_or_else(Some, |config| config.exclude_error),
-            );
+            let parsed = single_key.parse_values();
+            errors.extend(parsed.map_or_else(Some, |config| config.exclude_error));
         }
         errors.extend(layers.upstreams().filter_map(Result::err));
         errors.extend(layers.listed("oidc").map(oidc).filter_map(Result::err));
@@ -364,10 +361,9 @@ impl ConfigLayers {
             }
         }
         for (_, pattern) in config.oidc.iter().flat_map(|oidc| &oidc.claims) {
-            let found = RegexLikePattern::detect(pattern);
-            config
-                .regex_like
-                .extend(found.map(|found| ("oidc.claims", found)));
+            if let Some(found) = RegexLikePattern::detect(pattern) {
+                config.regex_like.push(("oidc.claims", found));
+            }
         }
         if config.exclude_error.is_some() {
             nix.exclude = vec!["*".to_owned()];
@@ -417,11 +413,8 @@ impl ConfigLayers {
         self.listed("cache").map(move |table| {
             let cache = CacheConfig::read(table)?;
             if seen.contains(&cache.name) {
-                return Err(table.bad_value(
-                    "cache.name",
-                    cache.name.as_str(),
-                    "a name that no other [[cache]] table has",
-                ));
+                let expected = "a name that no other [[cache]] table has";
+                return Err(table.bad_value("cache.name", cache.name.as_str(), expected));
             }
             seen.push(cache.name.clone());
             Ok(cache)
@@ -486,10 +479,8 @@ fn parse_upstream(table: &SettingsTable) -> Result<UpstreamConfig, ConfigError> 
         return Err(table.bad_value(key, "set", expected));
     }
     if config.is_private() && config.caches.is_empty() {
-        return Err(table.missing_value(
-            "upstream.caches",
-            "the caches that get the paths of this private upstream",
-        ));
+        let expected = "the caches that get the paths of this private upstream";
+        return Err(table.missing_value("upstream.caches", expected));
     }
     Ok(config)
 }

@@ -1,8 +1,7 @@
 //! The node's HTTP server.
 //!
-//! A request passes the connection limits ([`serve`], [`connection`]), then the host check
-//! ([`host`]). Its path then selects either a route (`/`, `/_node/`, `/healthz` …) or a cache
-//! object for Nix.
+//! A request passes the connection limits ([`serve`], [`connection`]), then the host check ([`host`]). Its path then
+//! selects either a route (`/`, `/_node/`, `/healthz` …) or a cache object for Nix.
 //!
 //! Invariants that Nix depends on:
 //!
@@ -170,8 +169,7 @@ async fn handle_request(endpoint: HttpEndpoint, request: Request<Incoming>) -> R
         Err(failure) => (Route::Other, failure.into_text()),
     };
     if chunked {
-        // hyper drops a `Content-Length` on a chunked request, but a proxy may have framed the body
-        // by it.
+        // hyper drops a `Content-Length` on a chunked request, but a proxy may have framed the body by it.
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }

@@ -1,7 +1,6 @@
 //! Finds Nix's configuration files and reads the settings in them, without running Nix.
 //!
-//! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in
-//! `users.cc`.
+//! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in `users.cc`.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};

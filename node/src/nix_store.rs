@@ -269,7 +269,7 @@ impl LocalNixStore {
     }
 
     /// Compares a path's files with `info`. It also protects the path from Nix's garbage collector for some seconds, so
-    /// call it for each piece.
+    /// call it before reading each 512 KiB piece of the NAR.
     pub(crate) fn check(&self, info: &PathInfo, check: CheckLevel) -> CheckOutcome {
         self.catalog.protect(&info.path);
         self.checks.check(&self.catalog, info, check)
@@ -339,16 +339,12 @@ impl LocalNixStore {
             let audience_of = |hash: &StorePathHash, signers: &[&str]| {
                 privacy.audience_by_key_names(hash, signers, || self.catalog.info(hash))
             };
-            visit_offered(
-                &self.catalog,
-                &self.rules(caches),
-                audience_of,
-                |path, _, scopes| {
-                    if scopes.contains(&readers) && is_selected(&path) {
-                        hashes.insert(*path.hash());
-                    }
-                },
-            )?;
+            let rules = self.rules(caches);
+            visit_offered(&self.catalog, &rules, audience_of, |path, _, scopes| {
+                if scopes.contains(&readers) && is_selected(&path) {
+                    hashes.insert(*path.hash());
+                }
+            })?;
         }
         Ok(hashes.into_iter().collect())
     }
@@ -399,10 +395,8 @@ impl LocalNixStore {
 
     /// The paths and all that they refer to. `None` unless all of them are valid.
     pub(crate) fn closure(&self, paths: &[StorePath]) -> Option<Vec<PathInfo>> {
-        let closure = self
-            .catalog
-            .closure(&paths.iter().cloned().collect())
-            .ok()?;
+        let roots: BTreeSet<StorePath> = paths.iter().cloned().collect();
+        let closure = self.catalog.closure(&roots).ok()?;
         let closure: Vec<PathInfo> = closure.into_iter().map(|valid| valid.info).collect();
         let valid: BTreeSet<&StorePath> = closure.iter().map(|info| &info.path).collect();
         let references = closure.iter().flat_map(|info| &info.references);

@@ -95,8 +95,7 @@ impl QueueEntry {
     }
 }
 
-/// Visits a file's records, if it exists. Skips malformed lines: the writer has already reported a
-/// truncation by a full disk.
+/// Visits a file's records, if it exists. Skips malformed lines: a full disk causes them, and the writer reports it.
 pub fn visit_records(path: &Path, mut visit: impl FnMut(QueueRecord)) -> io::Result<()> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -20,9 +20,9 @@ use tokio::task::JoinSet;
 
 use crate::bucket::runs::{ReadRun, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
-use crate::exchange::link::ReplyRecipient;
 use crate::exchange::link::{
-    DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyBody, ReplySender, matches_entry,
+    DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyBody, ReplyRecipient, ReplySender,
+    matches_entry,
 };
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::log::chain;
@@ -219,7 +219,7 @@ impl BucketChunks {
 
     /// Locates a NAR's chunks. `None` if its manifest is missing from the bucket.
     async fn locate(&self, object: NarObject) -> Result<Option<Arc<LocatedNar>>, ReadError> {
-        // Incomplete entries expire, as missing chunks may appear.
+        // A cached lookup of an incomplete NAR expires, since the missing chunks may appear.
         if let Some(known) = self.located.lock().find(&object, Instant::now())
             && (known.have == Have::Complete || known.at.elapsed() < INCOMPLETE_TTL)
         {

@@ -1,7 +1,8 @@
 //! Confirms that the bucket has complete NARs, by checking that every pack with their manifests and chunks can be read.
 //!
-//! The index and a keeper's "durable" record may both be out of date. A confirmation takes two requests for each pack.
-//! Manifests that this node does not have are read from the bucket, with one request for neighbouring ones.
+//! The index may be out of date, and so may the record by which a keeper (a member that writes the bucket) has called a
+//! path durable. A confirmation takes two requests for each pack. Manifests that this node does not have are read from
+//! the bucket, with one request for neighbouring ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -162,11 +163,10 @@ impl SharedBucket {
             locations.sort_by_key(|(_, location)| (location.pack, location.offset));
             Ok::<_, LocatorError>(locations)
         });
-        let mut reads = at_once(
-            self,
-            group_into_runs(located.await?),
-            |shared, run| async move { shared.read(&run.pack, run.range).await },
-        );
+        let runs = group_into_runs(located.await?);
+        let mut reads = at_once(self, runs, |shared, run| async move {
+            shared.read(&run.pack, run.range).await
+        });
         while let Some((run, bytes)) = reads.next().await {
             let Some(bytes) = bytes? else {
                 continue;

@@ -1,17 +1,15 @@
 //! Tracks in memory which packs in the bucket are damaged or suspected to be. `verify.rs` checks the suspects.
 //!
-//! A keeper publishes confirmed damage as a *mark*: an empty object in the bucket that is named after the pack.
-
-use crate::sys::expiring_map::expiring_map;
+//! A keeper (a member that writes the bucket) publishes confirmed damage as a *mark*: an empty object in the bucket
+//! that is named after the pack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use attic_store::PackId;
 
-use crate::sys::expiring_map::ExpiringMap;
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
-/// Known and suspected damage in a bucket.
 pub(crate) struct PackDamage {
     /// Damaged packs, found locally or marked by a keeper.
     pub(crate) packs: BTreeSet<PackId>,
@@ -116,5 +114,5 @@ const AVOIDED_FOR: Duration = Duration::from_secs(5 * 60);
 const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum packs tracked as recently verified.
 const VERIFIED_MAX: usize = 1 << 16;
-/// Maximum packs per request.
+/// Maximum packs in one report of damage.
 pub(crate) const PACKS_MAX: usize = 256;

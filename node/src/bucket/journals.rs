@@ -1,5 +1,5 @@
-//! Finds entries in a keeper's journal, the numbered objects in the bucket that record what that member has written.
-//! A journal only grows, so these searches avoid listing all of it.
+//! Finds entries in a journal: the numbered objects in which a keeper (a member that writes the bucket) records what it
+//! has written. A journal only grows, so these searches avoid listing all of it.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{before_entry, journal_prefix, parse_entry_key};
@@ -41,10 +41,8 @@ pub(crate) async fn find_journal_end(
                 last = Some(entry.key);
             }
             None if from == 0 => {
-                return Ok(JournalEnd {
-                    last: None,
-                    needs_hint,
-                });
+                let last = None;
+                return Ok(JournalEnd { last, needs_hint });
             }
             None => high = from,
         }

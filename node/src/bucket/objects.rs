@@ -84,8 +84,7 @@ impl ReadOnlyBucket {
         Ok(Self(Arc::new(bucket)))
     }
 
-    /// Opens an object of any length. Its first part is requested at once, so several objects load
-    /// concurrently.
+    /// Opens an object of any length. Its first part is requested at once, so several objects load concurrently.
     ///
     /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn read(&self, key: &str) -> ObjectReader {

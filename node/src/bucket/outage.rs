@@ -26,7 +26,6 @@ struct OngoingOutage {
 }
 
 impl OutageLog {
-    /// Records a failed request.
     pub(crate) fn record_failure(
         &self,
         bucket: &str,
@@ -43,17 +42,12 @@ impl OutageLog {
         }
     }
 
-    /// Records a successful request.
     pub(crate) fn record_success(&self, bucket: &str, access: BucketAccess) {
         let is_ended =
             |outage: &mut OngoingOutage| access == BucketAccess::Write || !outage.writes_fail;
-        if let Some(OngoingOutage {
-            started_at,
-            failures,
-            ..
-        }) = self.0.lock().take_if(is_ended)
-        {
-            let seconds = started_at.elapsed().as_secs();
+        if let Some(outage) = self.0.lock().take_if(is_ended) {
+            let seconds = outage.started_at.elapsed().as_secs();
+            let failures = outage.failures;
             tracing::warn!(bucket, seconds, failures, "the bucket answers again");
         }
     }

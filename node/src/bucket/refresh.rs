@@ -134,12 +134,10 @@ impl SharedBucket {
     }
 
     fn save_journal_ends(&self, text: &str) {
-        if let Err(error) = replace_file(&self.dir.join(JOURNAL_ENDS_FILE), text, FileMode::Public)
-        {
-            tracing::warn!(
-                cause = chain(&error),
-                "cannot save the ends of the journals"
-            );
+        let file = self.dir.join(JOURNAL_ENDS_FILE);
+        if let Err(error) = replace_file(&file, text, FileMode::Public) {
+            let cause = chain(&error);
+            tracing::warn!(cause, "cannot save the ends of the journals");
         }
     }
 
@@ -278,8 +276,7 @@ impl SharedBucket {
         }
     }
 
-    /// Indexes packs from their trailers. If the bucket responds, unreadable packs are skipped
-    /// until the next listing.
+    /// Indexes packs from their trailers. If the bucket responds, unreadable packs are skipped until the next listing.
     async fn index_packs(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
         let mut unreadable = self.read_ends(packs).await;
         // Retry once, in case of a brief outage.

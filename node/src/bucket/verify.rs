@@ -1,5 +1,5 @@
-//! Verifies packs in the bucket that are suspected of damage, and publishes confirmed damage to the other members as
-//! *marks*: empty objects in the bucket that are named after the pack.
+//! Verifies packs in the bucket that are suspected of damage. A keeper (a member that writes the bucket) does this, and
+//! publishes confirmed damage as *marks*: empty objects in the bucket that are named after the pack.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use crate::sys::random::random;
 use crate::sys::task::blocking;
 use crate::sys::worker::CpuShare;
 
-/// The outcome of a verification round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VerificationOutcome {
     /// All suspects were read.
@@ -79,8 +78,7 @@ impl SharedBucket {
             let began = Instant::now();
             let found = match self.verify_pack(pack).await {
                 Ok(found) => found,
-                // A server that cannot read its own disk aborts the response or returns an
-                // arbitrary error.
+                // A server that cannot read its own disk aborts the response or returns an arbitrary error.
                 Err(error)
                     if !matches!(error, BucketError::Busy { .. })
                         && self.is_round_trip_intact().await =>

@@ -8,8 +8,7 @@ use crate::config::{ConfigError, ConfigLayers};
 use crate::sys::redact::redact;
 
 impl ConfigLayers {
-    /// All keys as a configuration file, each with its doc, value and origin. Passwords in URLs
-    /// are hidden.
+    /// All keys as a configuration file, each with its doc, value and origin. Passwords in URLs are hidden.
     ///
     /// **Errors**: the first invalid value.
     pub fn show(mut self) -> Result<String, ConfigError> {

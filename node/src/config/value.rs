@@ -211,11 +211,8 @@ pub(crate) fn congestion_control(text: &str) -> ParseResult<Option<String>> {
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
     let fits = (1..=ALGORITHM_LEN_MAX).contains(&name.len()) && name.chars().all(is_allowed);
     let expected = r#"an algorithm in lower case, such as "bbr" or "cubic", or "system""#;
-    require(
-        (name != "system").then(|| name.to_owned()),
-        fits && !SWITCHES.contains(&name),
-        expected,
-    )
+    let algorithm = (name != "system").then(|| name.to_owned());
+    require(algorithm, fits && !SWITCHES.contains(&name), expected)
 }
 
 pub(crate) fn cache_name(text: &str) -> ParseResult<CacheName> {
@@ -297,11 +294,8 @@ pub(crate) fn server_url(text: &str) -> ParseResult<String> {
 pub(crate) fn s3_endpoint(text: &str) -> ParseResult<String> {
     let url = server_url(text)?;
     let fits = url.parse::<Uri>().is_ok();
-    require(
-        url,
-        fits,
-        "a URL with only the characters that URLs may have",
-    )
+    let expected = "a URL with only the characters that URLs may have";
+    require(url, fits, expected)
 }
 
 pub(crate) fn is_http(url: &Url) -> bool {
@@ -452,16 +446,10 @@ pub(crate) fn bucket_location(url: &Url) -> ParseResult<(Url, String)> {
     } else {
         format!("{scheme}://{endpoint}")
     };
-    let location = format!(
-        "{}/{}{}",
-        server_url(&server)?,
-        url.host_str().unwrap_or_default(),
-        url.path()
-    );
-    Ok((
-        Url::parse(&location).map_err(|error| error.to_string())?,
-        region,
-    ))
+    let bucket = url.host_str().unwrap_or_default();
+    let location = format!("{}/{}{}", server_url(&server)?, bucket, url.path());
+    let root = Url::parse(&location).map_err(|error| error.to_string())?;
+    Ok((root, region))
 }
 
 /// Reads the URL of a proxy, which may have a password, or `off`.
@@ -469,11 +457,8 @@ pub(crate) fn proxy(text: &str) -> ParseResult<String> {
     let text = text.trim();
     let fits =
         text == "off" || Url::parse(text).is_ok_and(|url| url.scheme() == "http" && url.has_host());
-    require(
-        text.to_owned(),
-        fits,
-        "the URL of an HTTP proxy, \"http://proxy.example.org:3128\", or \"off\"",
-    )
+    let expected = "the URL of an HTTP proxy, \"http://proxy.example.org:3128\", or \"off\"";
+    require(text.to_owned(), fits, expected)
 }
 
 pub(crate) fn public_key(text: &str) -> ParseResult<PublicKey> {

@@ -26,12 +26,13 @@ use crate::api::{
 };
 use crate::auth::Caller;
 use crate::caches::CacheError;
+use crate::http::attic_nar::record_attic_nars;
 use crate::http::ingest::has_body;
 use crate::http::request::{
     ApiResult, AppState, CreatedResult, GuestMarker, authenticate, parse_name,
 };
 use crate::http::state::HttpServer;
-use crate::http::{attic_nar, bucket, builds, cluster, insight, members, push, sharing, tokens};
+use crate::http::{bucket, builds, cluster, insight, members, push, sharing, tokens};
 use crate::service::caches::listing::PathLister;
 use crate::service::caches::manage::{
     create_cache, destroy_cache, older_writers, patch_cache, replace_key, shared_to_write,
@@ -59,10 +60,7 @@ pub(crate) fn routes(server: &Arc<HttpServer>) -> Router<Arc<HttpServer>> {
         .route("/caches/{name}/pushed-by", post(pushed_by))
         .route("/caches/{name}/pushed-by/{node}", get(pushed_by_member))
         .route("/caches/{name}/pushers", get(known_nodes))
-        .route(
-            "/caches/{name}/attic-nars",
-            post(attic_nar::record_attic_nars),
-        )
+        .route("/caches/{name}/attic-nars", post(record_attic_nars))
         .route("/caches/{name}/pins", get(pins))
         .route("/caches/{name}/pins/{pin}", put(pin).delete(unpin))
         .route("/caches/{name}/pins/{pin}/rollback", post(roll_back))
@@ -204,9 +202,8 @@ async fn status(
     query: Query<StatusQuery>,
 ) -> Json<NodeStatus> {
     if *caller != Caller::Admin {
-        return Json(overview::redact_for_guest(
-            overview::node_status(&server.services, ProbeFreshness::Recent).await,
-        ));
+        let status = overview::node_status(&server.services, ProbeFreshness::Recent).await;
+        return Json(overview::redact_for_guest(status));
     }
     let freshness = if query.recent {
         ProbeFreshness::Recent
@@ -218,18 +215,14 @@ async fn status(
 
 async fn list(server: AppState, caller: Extension<Caller>) -> Json<Vec<CacheView>> {
     let caches = server.local.caches.snapshot();
-    Json(
-        caches
-            .values()
-            .filter(|cache| {
-                server
-                    .services
-                    .rights(&caller, cache.name.as_str())
-                    .has_any()
-            })
-            .map(|cache| server.local.caches.view_with_ended_keys(cache))
-            .collect(),
-    )
+    let mut views = Vec::new();
+    for cache in caches.values() {
+        let rights = server.services.rights(&caller, cache.name.as_str());
+        if rights.has_any() {
+            views.push(server.local.caches.view_with_ended_keys(cache));
+        }
+    }
+    Json(views)
 }
 
 async fn create(
@@ -327,11 +320,8 @@ async fn retire_key(
 ) -> ApiResult<CacheView> {
     let key = server.read_json(request).await?;
     let name = parse_name(&name)?;
-    Ok(Json(
-        manage::retire_key(&server.services, &name, key)
-            .await?
-            .view(),
-    ))
+    let cache = manage::retire_key(&server.services, &name, key).await?;
+    Ok(Json(cache.view()))
 }
 
 #[derive(Deserialize)]

@@ -21,10 +21,9 @@ use hyper::header::{HOST, HeaderMap};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::rights::Rights;
-use crate::api::{CachePatch, CacheView, RetentionPeriod};
+use crate::api::{CachePatch, CacheView, ErrorKind, RetentionPeriod};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
@@ -74,8 +73,7 @@ impl IntoResponse for AtticFailure {
 
 /// Checks that the caller has `right` on the cache `name`.
 ///
-/// **Errors**: 401 without any right on the cache. With only other rights, 404 if the cache is
-/// missing, else 403.
+/// **Errors**: 401 without any right on the cache. With only other rights, 404 if the cache is missing, else 403.
 fn check(
     server: &HttpServer,
     caller: &Caller,
@@ -201,12 +199,8 @@ async fn upload_path(
     let (imported, publication) = ingestion.await??;
     // Signing on a peer can take a long time.
     drop(permit);
-    let published: Result<(), _> = server
-        .services
-        .finish_push(publication)
-        .await
-        .into_iter()
-        .collect();
+    let results = server.services.finish_push(publication).await;
+    let published: Result<(), _> = results.into_iter().collect();
     published.inspect_err(|_| server.services.count_refused_path())?;
     let metrics = &server.local.metrics.push;
     let nar_size = imported.nar_size;
@@ -392,15 +386,11 @@ fn config(
     headers: &HeaderMap,
 ) -> Result<AtticCacheConfig, AtticFailure> {
     if !server.is_public(name) {
-        check(server, &authenticate(server, headers), name, |rights| {
-            rights.pull
-        })?;
+        let caller = authenticate(server, headers);
+        check(server, &caller, name, |rights| rights.pull)?;
     }
-    let cache = server.cache(name)?;
-    Ok(AtticCacheConfig::new(
-        cache.view(),
-        &base_url(server, headers),
-    ))
+    let view = server.cache(name)?.view();
+    Ok(AtticCacheConfig::new(view, &base_url(server, headers)))
 }
 
 /// The node's URL: as configured, or derived from the request.

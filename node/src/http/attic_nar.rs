@@ -61,9 +61,8 @@ async fn find_attic_nar(
     let name = cache.name.clone();
     let stored = server.read("nar", move |store| {
         for compression in ATTIC_COMPRESSIONS {
-            if let Some(upload) =
-                store.visible_upload(&name, &attic_upload_name(&path, compression))?
-            {
+            let file = attic_upload_name(&path, compression);
+            if let Some(upload) = store.visible_upload(&name, &file)? {
                 return Ok(Some((upload.nar_hash, compression)));
             }
         }
@@ -113,10 +112,8 @@ pub(super) async fn record_attic_nars(
             });
         }
         let record = || server.local.store.set_upload_names(names);
-        Ok(cache
-            .lifecycle
-            .while_alive(record)
-            .ok_or_else(no_such_cache)??)
+        let recorded = cache.lifecycle.while_alive(record);
+        Ok(recorded.ok_or_else(no_such_cache)??)
     };
     try_blocking(record).await?;
     Ok(StatusCode::NO_CONTENT)

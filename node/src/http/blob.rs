@@ -26,8 +26,8 @@ fn require(condition: bool, message: &str) -> Result<(), BlobError> {
 }
 
 impl BlobKey {
-    /// The key in the store. Debug info links are pointed at the plain NAR when served; those that
-    /// format version 1 stored under the bare key are served unchanged.
+    /// The key in the store. A debug link under the `.debug` key is rewritten to name the plain NAR when it is served.
+    /// One that format version 1 stored under the bare key is served unchanged.
     pub(crate) fn store_key(&self) -> String {
         match self.kind {
             BlobKind::DebugInfo => format!("{}.debug", self.text),

@@ -132,7 +132,7 @@ pub(crate) enum NarBody {
 }
 
 impl NarBody {
-    /// Returns the next block and its origin. `remaining` is the number of bytes that are still to be sent.
+    /// Returns the next block and its origin. `left` is the number of bytes that are still to be sent.
     async fn next(&mut self, left: u64) -> Result<Option<(Origin, Bytes)>, NarBodyError> {
         match self {
             Self::Store(reader) => Ok(reader

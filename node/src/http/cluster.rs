@@ -46,16 +46,14 @@ async fn invite(server: AppState, request: Request) -> CreatedResult<InviteReply
 
 async fn list_tickets(server: AppState) -> ApiResult<Vec<TicketView>> {
     let cluster = server.services.require_cluster()?;
-    Ok(Json(
-        blocking(move || ticket_withdrawals::list(&cluster)).await?,
-    ))
+    let views = blocking(move || ticket_withdrawals::list(&cluster));
+    Ok(Json(views.await?))
 }
 
 async fn revoke_ticket(server: AppState, request: Request) -> ApiResult<TicketRevokeReply> {
     let which = server.read_json(request).await?;
-    Ok(Json(
-        ticket_withdrawals::withdraw(server.services.require_cluster()?, &which).await?,
-    ))
+    let cluster = server.services.require_cluster()?;
+    Ok(Json(ticket_withdrawals::withdraw(cluster, &which).await?))
 }
 
 async fn join(server: AppState, request: Request) -> ApiResult<JoinReply> {

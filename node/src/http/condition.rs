@@ -1,4 +1,4 @@
-//! Evaluates the HTTP headers `Range`, `If-Range` and `If-None-FilterMatch`.
+//! Evaluates the HTTP headers `Range`, `If-Range` and `If-None-Match`.
 //!
 //! **Source**: RFC 9110, sections 13 and 14. Malformed and multiple ranges are ignored, as the RFC
 //! allows: the full response is always valid, and many ranges gain nothing.
@@ -31,7 +31,7 @@ pub(crate) fn select_range(
     }
 }
 
-/// Whether an `If-None-FilterMatch` header names `etag`. Compares weakly, as it should for `GET`.
+/// Whether an `If-None-Match` header names `etag`. Compares weakly, as it should for `GET`.
 pub(crate) fn is_etag_listed(header: &[u8], etag: &[u8]) -> bool {
     let is_same = |tag: &[u8]| {
         let tag = tag.trim_ascii();

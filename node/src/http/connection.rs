@@ -79,7 +79,6 @@ impl ConnectionActivity {
         self.is_refused.store(true, Ordering::Relaxed);
     }
 
-    /// The connection's state at `now`.
     pub(crate) fn state_at(&self, now: Instant, timeouts: &ConnectionTimeouts) -> ConnectionState {
         let now = timestamp(self.start, now);
         let is_expired = |since: u64, limit: Duration| {
@@ -133,7 +132,7 @@ fn timestamp(start: Instant, now: Instant) -> u64 {
     u64::try_from(millis).unwrap_or(u64::MAX - 1) + 1
 }
 
-/// Guard for a request in flight.
+/// Marks its connection as busy with a request until it is dropped.
 #[derive(Debug)]
 pub(crate) struct RequestGuard(Arc<ConnectionActivity>);
 

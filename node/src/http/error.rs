@@ -6,9 +6,8 @@ use hyper::header::{
 };
 use hyper::{Response, StatusCode};
 
-use crate::api::ErrorBody;
-use crate::api::ErrorKind;
 use crate::api::failure::Failure;
+use crate::api::{ErrorBody, ErrorKind};
 use crate::http::body::Body;
 
 fn status_of(kind: ErrorKind) -> StatusCode {
@@ -66,8 +65,7 @@ impl IntoResponse for Failure {
     }
 }
 
-/// The single response for missing and forbidden objects. Not cacheable: the object may be pushed
-/// at any moment.
+/// The single response for missing and forbidden objects. It is not cacheable: the object may be pushed at any moment.
 pub(crate) fn not_found() -> Response<Body> {
     let mut response = Failure::new(ErrorKind::NotFound, "not found").into_text();
     let no_store = HeaderValue::from_static("no-store");

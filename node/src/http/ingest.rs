@@ -29,8 +29,7 @@ pub(crate) struct LimitedBody {
 }
 
 impl HttpServer {
-    /// Refuses a declared length over `len_max`, and a body without framing, whose truncation
-    /// would be undetectable.
+    /// Refuses a declared length over `len_max`, and a body without framing, whose truncation would be undetectable.
     pub(crate) fn limit_body(
         &self,
         head: &Parts,
@@ -38,10 +37,8 @@ impl HttpServer {
         len_max: u64,
     ) -> Result<LimitedBody, Failure> {
         if !has_body(&head.headers) {
-            return Err(Failure::new(
-                ErrorKind::LengthRequired,
-                "the request body has no length",
-            ));
+            let message = "the request body has no length";
+            return Err(Failure::new(ErrorKind::LengthRequired, message));
         }
         if content_length(&head.headers).is_some_and(|len| len > len_max) {
             return Err(too_large(len_max));

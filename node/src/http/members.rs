@@ -26,15 +26,13 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
 }
 
 async fn add_admin(server: AppState, Path(node): Path<String>) -> ApiResult<RightsReply> {
-    Ok(Json(
-        admins::add_admin(&server.services.require_cluster()?, &node).await?,
-    ))
+    let cluster = server.services.require_cluster()?;
+    Ok(Json(admins::add_admin(&cluster, &node).await?))
 }
 
 async fn remove(server: AppState, Path(node): Path<String>) -> ApiResult<RightsReply> {
-    Ok(Json(
-        admins::remove(&server.services.require_cluster()?, &node).await?,
-    ))
+    let cluster = server.services.require_cluster()?;
+    Ok(Json(admins::remove(&cluster, &node).await?))
 }
 
 async fn set_rights(

@@ -256,13 +256,9 @@ impl NarRequest<'_> {
             let fetch = self.fetch_of(&sent, served.len, Some(info.clone()));
             ((response, sent.end - sent.start, fetch), range)
         };
-        match self
-            .server
-            .services
-            .resolver
-            .resolve_nar(&query, own_paths(self.head), started, select)
-            .await?
-        {
+        let resolver = &self.server.services.resolver;
+        let own = own_paths(self.head);
+        match resolver.resolve_nar(&query, own, started, select).await? {
             ResolvedNar::Remote((response, ..), None) => Some(response),
             ResolvedNar::Remote((response, len, fetch), Some(reader)) => Some(
                 response.map(|_| Body::nar(self.server, NarBody::Download(reader), len, fetch)),
@@ -353,8 +349,7 @@ enum FileEncoding {
 
 /// Looks up a NAR by its canonical name or the name it was uploaded under.
 ///
-/// Until a path in the cache references it, an upload is visible to existence checks but cannot be
-/// read.
+/// Until a path in the cache references it, an upload is visible to existence checks but cannot be read.
 fn find_served_file(
     store: &Store,
     cache: &Cache,

@@ -1,8 +1,7 @@
 //! Serves `<hash>.narinfo`, the most frequent request.
 //!
-//! Rendered responses are cached in memory. A hit is served without awaiting, allocating a task or
-//! parsing more than the target ([`from_memory`]). Other requests take the slow path ([`get`]),
-//! which gives the same response.
+//! Rendered responses are cached in memory. A hit is served without awaiting, allocating a task or parsing more than
+//! the target ([`from_memory`]). Other requests take the slow path ([`get`]), which gives the same response.
 
 use std::sync::Arc;
 
@@ -91,10 +90,8 @@ async fn from_store(
     head: &Parts,
 ) -> Option<Response<Body>> {
     let is_zstd = supports_zstd(&head.headers);
-    let mut rendered = server
-        .local
-        .cached_narinfo(&(cache.serial, hash))
-        .filter(|_| is_zstd);
+    let key = (cache.serial, hash);
+    let mut rendered = server.local.cached_narinfo(&key).filter(|_| is_zstd);
     if rendered.is_none() {
         let reading = Arc::clone(server);
         let cache = Arc::clone(cache);

@@ -42,13 +42,8 @@ pub(crate) async fn listing(
         None => Ok(None),
     };
     let found = server.read("object", read).await;
-    respond_or_404(
-        server,
-        &cache,
-        (found, Origin::Local),
-        "application/json",
-        head,
-    )
+    let content_type = "application/json";
+    respond_or_404(server, &cache, (found, Origin::Local), content_type, head)
 }
 
 /// `pins/<name>`: the store path of a published pin, as one line.

@@ -28,18 +28,17 @@ pub(crate) fn routes() -> Router<Arc<HttpServer>> {
 
 /// A node with a full disk is still ready: it can serve local and remote paths.
 async fn ready(server: AppState) -> (StatusCode, &'static str) {
-    if server.services.is_ready() {
-        if server.local.is_full() {
-            (StatusCode::OK, READY_BUT_FULL)
-        } else {
-            (StatusCode::OK, "ready\n")
-        }
-    } else {
+    if !server.services.is_ready() {
         (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
+    } else if server.local.is_full() {
+        (StatusCode::OK, READY_BUT_FULL)
+    } else {
+        (StatusCode::OK, "ready\n")
     }
 }
 
 async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
+    let services = &server.services;
     let metrics = &server.local.metrics;
     let usage = server.local.usage();
     let gauges = &metrics.store;
@@ -50,23 +49,21 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     gauges.full.set(u64::from(usage.full));
     gauges.free_bytes.set(usage.free_bytes.unwrap_or(0));
     let gauges = &metrics.nix_store;
-    let sharing = server.services.sharing_status();
+    let sharing = services.sharing_status();
     gauges.paths.set(sharing.offer.paths);
     gauges.damaged_paths.set(sharing.offer.damaged.len() as u64);
     gauges.filter_bytes.set(sharing.filter_bytes);
     let gauges = &metrics.builds;
-    let builds = server.services.builds_status().under_way;
-    gauges
-        .running
-        .set(builds.iter().filter(|build| build.member.is_none()).count() as u64);
-    gauges
-        .awaited
-        .set(builds.iter().filter(|build| build.is_awaited).count() as u64);
-    // Writes near the size cap evict too, in the store.
+    let builds = services.builds_status().under_way;
+    let running = builds.iter().filter(|build| build.member.is_none()).count();
+    let awaited = builds.iter().filter(|build| build.is_awaited).count();
+    gauges.running.set(running as u64);
+    gauges.awaited.set(awaited as u64);
+    // The store keeps these totals, because it also evicts while it writes near the size cap.
     let gc = &metrics.gc;
     raise_to(&gc.evicted_paths, server.local.store.evicted_paths());
     raise_to(&gc.freed_bytes, server.local.store.freed_bytes());
-    if let Some(bucket) = current(&server.services).await {
+    if let Some(bucket) = current(services).await {
         let metrics = &server.local.metrics.bucket;
         let requests = bucket.requests;
         let all = requests.put + requests.get + requests.head + requests.list + requests.delete;
@@ -78,34 +75,28 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
         metrics.unreachable.set(u64::from(!bucket.reachable));
         metrics.damaged_packs.set(bucket.damaged);
     }
-    let sessions = i64::try_from(server.services.sessions.len()).unwrap_or(i64::MAX);
-    server.local.metrics.push.sessions.set(sessions);
-    StalledWork::find(&server.services)
-        .await
-        .update_metrics(metrics);
-    let unmet = server
-        .services
+    let sessions = i64::try_from(services.sessions.len()).unwrap_or(i64::MAX);
+    metrics.push.sessions.set(sessions);
+    StalledWork::find(services).await.update_metrics(metrics);
+    let unmet = services
         .blocking(|services| unmet_prerequisites(&services.local.config))
         .await;
     for (key, gauge) in &metrics.unmet_prerequisites {
         gauge.set(unmet.iter().filter(|unmet| unmet.key == *key).count() as u64);
     }
-    let cluster = server.services.cluster.get();
+    let cluster = services.cluster.get();
     let away = cluster
         .as_ref()
         .and_then(|cluster| cluster.context.persistent_peers_offline())
         .or_else(|| {
-            cluster_summary(&server.services)
+            cluster_summary(services)
                 .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1))
         });
-    server.local.metrics.members_away.set(away.unwrap_or(0));
+    metrics.members_away.set(away.unwrap_or(0));
     let values = cluster.map_or(ClusterValues::default(), |cluster| cluster.metrics());
-    server.local.metrics.cluster.set(values.in_order());
-    server
-        .services
-        .resolver
-        .upstreams
-        .update_metrics(&server.local.caches);
+    metrics.cluster.set(values.in_order());
+    let upstreams = &services.resolver.upstreams;
+    upstreams.update_metrics(&server.local.caches);
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(prefers_open_metrics) {
         ([(CONTENT_TYPE, OPEN_METRICS)], metrics.open_metrics())

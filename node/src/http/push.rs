@@ -1,8 +1,7 @@
 //! The HTTP API of `attic-node push`, which uploads only the chunks that the node is missing.
 //!
-//! A push consists of a plan (the only request if nothing is missing), chunk queries, chunk
-//! uploads, and commits. Every body is bounded and every request is idempotent, so a client can
-//! retry after a lost response.
+//! A push consists of a plan (the only request if nothing is missing), chunk queries, chunk uploads, and commits. Every
+//! body is bounded and every request is idempotent, so a client can retry after a lost response.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -158,9 +157,8 @@ async fn query_private_paths(
     if report_unknown {
         return Ok(Json(PrivateReply::Report(report)));
     }
-    Ok(Json(PrivateReply::Paths(
-        [report.private, report.unknown].concat(),
-    )))
+    let paths = [report.private, report.unknown].concat();
+    Ok(Json(PrivateReply::Paths(paths)))
 }
 
 async fn check_own_copies(

@@ -11,18 +11,14 @@ use parking_lot::Mutex;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::sys::expiring_map::{ExpiringMap, MapLimits};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Recent refusals and their messages, by target.
 pub(crate) struct RecentRefusals(Mutex<ExpiringMap<String, (ErrorKind, String)>>);
 
 impl RecentRefusals {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(ExpiringMap::new(MapLimits {
-            ttl: REMEMBERED_FOR,
-            len_max: REFUSALS_MAX,
-            weight_max: REFUSALS_MAX,
-        })))
+        Self(Mutex::new(expiring_map(REMEMBERED_FOR, REFUSALS_MAX)))
     }
 
     pub(crate) fn record(&self, target: &str, failure: &Failure) {

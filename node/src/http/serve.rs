@@ -157,8 +157,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Closes the longest-waiting connection, preferring an idle one to one sending a head. False
-    /// if all are busy.
+    /// Closes the longest-waiting connection, preferring an idle one to one sending a head. False if all are busy.
     fn close_longest_waiting(&mut self) -> bool {
         let now = Instant::now();
         let waiting = self.by_task.iter().filter_map(|(id, (activity, _))| {

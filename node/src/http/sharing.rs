@@ -33,17 +33,11 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
 }
 
 async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failure> {
-    let reservations: BuildReservations = server.read_json(request).await?;
+    let request: BuildReservations = server.read_json(request).await?;
     let files = ExecReservations::of_queue(&server.local.data.queue());
-    blocking(move || {
-        files.renew(
-            reservations.exec,
-            &reservations.derivations,
-            reservations.is_over,
-        )
-    })
-    .await
-    .map_err(|error| match error.kind() {
+    let renewed =
+        blocking(move || files.renew(request.exec, &request.derivations, request.is_over));
+    renewed.await.map_err(|error| match error.kind() {
         io::ErrorKind::QuotaExceeded => conflict(error),
         _ => Failure::internal(error),
     })?;
@@ -103,25 +97,18 @@ async fn offered_paths(
     RawQuery(query): RawQuery,
 ) -> ApiResult<BTreeSet<StorePath>> {
     let with_builds = query.and_then(|query| query.strip_prefix("builds=")?.parse().ok());
-    let paths = blocking(move || {
-        server
-            .local
-            .nix_store
-            .list_offered(&server.local.caches, with_builds)
-    })
-    .await;
-    paths.map(Json).map_err(conflict)
+    let local = Arc::clone(&server.local);
+    let paths = blocking(move || local.nix_store.list_offered(&local.caches, with_builds));
+    paths.await.map(Json).map_err(conflict)
 }
 
 async fn missing_references(server: AppState) -> ApiResult<Vec<MissingReference>> {
     let local = Arc::clone(&server.local);
     let missing = blocking(move || {
-        local
-            .nix_store
-            .missing_references(&local.caches, &local.store)
-    })
-    .await;
-    missing.map(Json).map_err(conflict)
+        let nix_store = &local.nix_store;
+        nix_store.missing_references(&local.caches, &local.store)
+    });
+    missing.await.map(Json).map_err(conflict)
 }
 
 fn conflict(error: impl Display) -> Failure {

@@ -40,7 +40,7 @@ impl StoredNarReader {
         }
     }
 
-    /// Returns the next block of the `remaining` bytes. It must not be called again after an error.
+    /// Returns the next block of the `left` bytes that remain. It must not be called again after an error.
     pub(super) async fn next_block(&mut self, left: u64) -> Result<Option<Bytes>, StoreError> {
         let (mut reader, block) = loop {
             let (reader, error) = match self.next.as_mut().await {
@@ -93,7 +93,7 @@ pub(crate) struct NarRepair {
 }
 
 impl NarRepair {
-    /// Refetches the NAR and reads the first block of the `remaining` bytes. On failure, returns `reader` and `error`.
+    /// Refetches the NAR and reads the first block of the last `left` bytes. On failure, returns `reader` and `error`.
     pub(crate) async fn resume(
         self,
         services: Arc<Services>,

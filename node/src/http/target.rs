@@ -17,7 +17,6 @@ pub(crate) struct RequestTarget<'a> {
     pub(crate) object: Option<CacheObject>,
 }
 
-/// An object of a cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CacheObject {
     /// `nix-cache-info`
@@ -60,8 +59,7 @@ pub(crate) enum BlobKind {
 }
 
 impl<'a> RequestTarget<'a> {
-    /// Reads path and query of a request as they were sent; `None` for a target that is not below
-    /// any cache.
+    /// Reads path and query of a request as they were sent; `None` for a target that is not below any cache.
     pub(crate) fn parse(target: &'a str) -> Option<RequestTarget<'a>> {
         let (cache, rest) = target.strip_prefix('/')?.split_once('/')?;
         let object = CacheObject::parse(rest);

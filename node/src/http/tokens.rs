@@ -84,10 +84,8 @@ async fn exchange(server: AppState, request: Request) -> ApiResult<TokenCreateRe
     let TokenExchangeRequest { token } = server.read_json_within(request, EXCHANGE_LEN_MAX).await?;
     let refused = |cause: &str| {
         tracing::info!(cause, "a token of an identity provider was refused");
-        Failure::new(
-            ErrorKind::Unauthorized,
-            "the token grants no rights on this node",
-        )
+        let message = "the token grants no rights on this node";
+        Failure::new(ErrorKind::Unauthorized, message)
     };
     let verified = server.services.oidc_providers.verify(token.trim()).await;
     let verified = verified.map_err(|error| refused(&chain(&error)))?;
@@ -105,9 +103,8 @@ async fn exchange(server: AppState, request: Request) -> ApiResult<TokenCreateRe
 
 async fn pull_only(server: AppState, caller: Extension<Caller>) -> ApiResult<DerivedTokenReply> {
     let Caller::Token(parent) = &*caller else {
-        return Err(Failure::bad_request(
-            "no token is derived from the admin token: create one",
-        ));
+        let message = "no token is derived from the admin token: create one";
+        return Err(Failure::bad_request(message));
     };
     let services = &server.services;
     let identity = server.local.identity();

@@ -29,8 +29,7 @@ use crate::http::ingest::{LimitedBody, content_encoding, content_length};
 use crate::http::refused::WAIT_MAX;
 use crate::http::request::authenticate;
 use crate::http::state::{HttpServer, acquire};
-use crate::http::target::BlobKind;
-use crate::http::target::{BlobKey, CacheObject, RequestTarget};
+use crate::http::target::{BlobKey, BlobKind, CacheObject, RequestTarget};
 use crate::local::Local;
 use crate::resolve::NarQuery;
 use crate::service::Services;
@@ -52,11 +51,8 @@ pub(crate) async fn put(
         server.services.require_admin_token(&caller)?;
     }
     let target = RequestTarget::parse(name).ok_or_else(no_such_object)?;
-    let cache = server
-        .local
-        .caches
-        .find(target.cache)
-        .ok_or_else(no_such_cache)?;
+    let caches = &server.local.caches;
+    let cache = caches.find(target.cache).ok_or_else(no_such_cache)?;
     let object = target.object.ok_or_else(|| invalid_name_error(name))?;
     let len_max = match &object {
         CacheObject::NarInfo(_) => NarInfo::LEN_MAX as u64,
@@ -173,14 +169,10 @@ async fn put_narinfo(
         let message = "StorePath is not that of the file name";
         return Err(Failure::bad_request(message));
     }
-    let nar = narinfo.info.nar_hash;
-    let nar_size = narinfo.info.nar_size;
-    let references: Vec<_> = narinfo
-        .info
-        .references
-        .iter()
-        .map(|path| *path.hash())
-        .collect();
+    let info = &narinfo.info;
+    let nar = info.nar_hash;
+    let nar_size = info.nar_size;
+    let references: Vec<_> = info.references.iter().map(|path| *path.hash()).collect();
     let publish = |fetched: Option<NarHash>| {
         let caller = caller.clone();
         let cache = Arc::clone(&cache);
@@ -207,11 +199,8 @@ async fn put_narinfo(
     let publication = received.inspect_err(|_| services.count_refused_path())?;
     // Signing on a peer can take a long time.
     drop(permit);
-    let published: Result<(), _> = services
-        .finish_push(publication)
-        .await
-        .into_iter()
-        .collect();
+    let results = services.finish_push(publication).await;
+    let published: Result<(), _> = results.into_iter().collect();
     published.inspect_err(|_| services.count_refused_path())?;
     let announced = services.blocking(move |services| {
         services.reannounce_references(&caller, &cache, hash, references)
@@ -255,15 +244,12 @@ fn check_listing(text: &[u8]) -> Result<(), Failure> {
 fn put_blob(local: &Local, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
     key.check(bytes).map_err(Failure::bad_request)?;
     let put = || local.store.put_blob(&cache.name, &key.store_key(), bytes);
-    cache
-        .lifecycle
-        .while_alive(put)
-        .ok_or_else(no_such_cache)??;
+    let stored = cache.lifecycle.while_alive(put);
+    stored.ok_or_else(no_such_cache)??;
+    let uploads = &local.unattached_uploads;
     if key.kind == BlobKind::DebugInfo {
-        local
-            .unattached_uploads
-            .on_link_added(cache.serial, key.store_key());
+        uploads.on_link_added(cache.serial, key.store_key());
     }
-    local.unattached_uploads.request_search();
+    uploads.request_search();
     Ok(())
 }

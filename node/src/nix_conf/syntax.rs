@@ -36,8 +36,7 @@ impl NixConfLine<'_> {
         }
     }
 
-    /// The line without the differences that editors make: indentation, spacing, line break and
-    /// byte order mark.
+    /// The line without the differences that editors make: indentation, spacing, line break and byte order mark.
     pub fn normalised(&self) -> String {
         let text = String::from_utf8_lossy(self.raw);
         text.trim_start_matches('\u{feff}')

@@ -50,9 +50,8 @@ impl NarFileMap {
             nar_size,
             &mut |framing| file_map.borrow_mut().push_framing(framing),
             &mut |file, len| {
-                file_map
-                    .borrow_mut()
-                    .push(NarSegment::Contents(file.to_owned()), len)
+                let contents = NarSegment::Contents(file.to_owned());
+                file_map.borrow_mut().push(contents, len)
             },
         )?;
         Ok(file_map.into_inner())

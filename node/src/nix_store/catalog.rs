@@ -60,7 +60,7 @@ pub(super) struct CatalogVersion {
     log: Option<(u64, SystemTime)>,
 }
 
-/// A visitor's result: whether it needs to see signatures that the path gets later, or the entry may be cached.
+/// Tells [`PathCatalog::each`] whether an entry may be cached, or must be read again in case it gets new signatures.
 #[derive(PartialEq)]
 pub(super) enum VisitResult {
     Final,
@@ -117,12 +117,8 @@ impl PathCatalog {
     }
 
     pub(super) fn version(&self) -> CatalogVersion {
-        let log = self
-            .root
-            .join(DATABASE_LOG)
-            .metadata()
-            .ok()
-            .filter(|log| log.len() > 0);
+        let log_file = self.root.join(DATABASE_LOG);
+        let log = log_file.metadata().ok().filter(|log| log.len() > 0);
         CatalogVersion {
             store: FileStamp::of(&self.root.join("nix/store")),
             database: FileStamp::of(&self.root.join(DATABASE)),

@@ -294,10 +294,8 @@ impl PathChecker {
     }
 
     pub(super) fn forget_repaired(&self, catalog: &PathCatalog) {
-        self.state
-            .lock()
-            .damaged
-            .retain(|path, stamp| FileStamp::of(&catalog.location(path)) == *stamp);
+        let damaged = &mut self.state.lock().damaged;
+        damaged.retain(|path, stamp| FileStamp::of(&catalog.location(path)) == *stamp);
     }
 }
 

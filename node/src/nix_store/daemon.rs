@@ -128,8 +128,7 @@ impl<S: Read + Write> NixDaemon<S> {
     }
 }
 
-/// For the fuzz target: makes several kinds of request to a fake daemon that sends `replies`. Returns the details that
-/// it got.
+/// For the fuzz target: sends several requests to a fake daemon that returns `replies`. Returns the path that it finds.
 #[cfg(feature = "testing")]
 pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<attic_store::PathInfo>> {
     struct ReplayStream<'a>(&'a [u8]);

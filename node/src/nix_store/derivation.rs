@@ -1,5 +1,4 @@
-//! Extracts outputs, inputs and attributes from the text of a Nix derivation (a `.drv` file), without parsing all of
-//! it.
+//! Extracts outputs, inputs and attributes from the text of a Nix derivation (a `.drv` file), without a full parser.
 //!
 //! **Shape**: `Derive([outputs],[input derivations],[sources],system,builder,[arguments],[variables])`.
 
@@ -7,10 +6,9 @@ use serde_json::Value;
 
 /// The output paths of a derivation that were known before the build.
 pub fn outputs(derivation: &str) -> Vec<String> {
-    let paths = output_fields(derivation)
+    output_fields(derivation)
         .into_iter()
-        .map(|[_, path, ..]| path);
-    paths
+        .map(|[_, path, ..]| path)
         .filter(|path| !path.is_empty())
         .map(str::to_owned)
         .collect()

@@ -1,6 +1,5 @@
-//! A compact set of store paths, by which a member tells the others what its Nix store offers. It consists of a binary
-//! fuse filter of about 9 bits a path, and the changes since that was built. One absent path in 256 is a false
-//! positive.
+//! A compact set of store paths, by which a member tells the others what its Nix store offers. It is a binary fuse
+//! filter of about 9 bits a path, plus the changes since that was built. One absent path in 256 is a false positive.
 //!
 //! The key of a path is its [`short_hash`](crate::caches::private_history::short_hash).
 

@@ -49,10 +49,9 @@ impl OfferInventory {
             if rules.is_local_build(entry) && scopes.iter().eq(&rules.local_builds) {
                 local_builds.insert(*path.hash());
             }
+            let key = short_hash(path.hash());
             for scope in scopes {
-                keys.entry(*scope)
-                    .or_default()
-                    .push(short_hash(path.hash()));
+                keys.entry(*scope).or_default().push(key);
             }
             paths.push((path.family(), *path.hash()));
         })?;

@@ -133,10 +133,8 @@ impl SharedBuildFilter {
             queue: &self.queue,
             route: DeliveryRoute::SharedStore,
         };
-        if !evaluator
-            .evaluate(catalog, valid)
-            .is_ok_and(|decision| decision.bad_inputs.is_empty())
-        {
+        let decision = evaluator.evaluate(catalog, valid);
+        if !decision.is_ok_and(|decision| decision.bad_inputs.is_empty()) {
             return true;
         }
         let mut clean_builds = self.clean_builds.lock();

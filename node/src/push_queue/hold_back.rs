@@ -1,6 +1,5 @@
 //! Why an automatic push has *held back* a path, that is, left it in the queue because of a private or quarantined
-//! path.
-//! The cause is saved with the queue's entry, and also as a sentence from which it can be parsed again.
+//! path. The cause is saved with the queue's entry, and also as a sentence from which it can be parsed again.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};

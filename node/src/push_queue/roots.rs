@@ -12,11 +12,8 @@ use std::path::Path;
 pub fn prune(queue: &Path, now: u64) -> usize {
     let mut left = 0;
     let mut is_full = None;
-    for link in fs::read_dir(queue.join(DIR))
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    let links = fs::read_dir(queue.join(DIR));
+    for link in links.into_iter().flatten().flatten() {
         let is_old = link
             .metadata()
             .is_ok_and(|link| now.abs_diff(link.mtime().cast_unsigned()) >= AGE_MAX);

@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use crate::sys::task::blocking;
 
-/// A compression format, as a file's name or a `Content-CompressionFormat` declares it.
+/// A compression format, as a file's name or a `Content-Encoding` header declares it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CompressionFormat {
     /// Uncompressed.
@@ -48,7 +48,7 @@ impl From<Compression> for CompressionFormat {
 }
 
 impl CompressionFormat {
-    /// Parses a `Content-CompressionFormat`. Nix sends `none` for uncompressed data.
+    /// Parses a `Content-Encoding`. Nix sends `none` for uncompressed data.
     pub(crate) fn from_content_encoding(name: &str) -> Option<Self> {
         Some(match name.trim().to_ascii_lowercase().as_str() {
             "identity" | "none" | "" => Self::Identity,

@@ -26,7 +26,6 @@ pub(crate) fn expiring_map<K: Clone + Eq + Hash, V>(
     })
 }
 
-/// The limits of an [`ExpiringMap`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MapLimits {
     pub(crate) ttl: Duration,
@@ -96,10 +95,8 @@ impl<K: Clone + Eq + Hash, V> ExpiringMap<K, V> {
     /// Drops the values that have expired, rather than waiting until their space is needed.
     pub(crate) fn drop_expired(&mut self, now: Instant) {
         while let Some((key, number)) = self.queue.front() {
-            let is_current = self
-                .entries
-                .get(key)
-                .is_some_and(|entry| entry.number == *number);
+            let entry = self.entries.get(key);
+            let is_current = entry.is_some_and(|entry| entry.number == *number);
             if is_current && self.find(key, now).is_some() {
                 return;
             }

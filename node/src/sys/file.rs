@@ -108,8 +108,7 @@ pub(crate) fn overwrite_file(path: &Path, text: &str) -> io::Result<()> {
     file.set_len(text.len() as u64)
 }
 
-/// Overwrites a small file with spaces, keeping its allocation in case the disk is full. A missing
-/// file is not an error.
+/// Overwrites a small file with spaces, keeping its allocation in case the disk is full. A missing file is no error.
 pub(crate) fn blank_file(path: &Path) -> Result<(), FileError> {
     let blank = || {
         let file = OpenOptions::new().write(true).open(path)?;

@@ -58,7 +58,6 @@ pub(crate) struct DownloadBody {
 }
 
 impl DownloadClient {
-    /// A client with the given connect and read timeouts.
     pub(crate) fn new(
         tls: ClientConfig,
         proxies: Proxies,
@@ -96,14 +95,13 @@ impl DownloadClient {
         }
     }
 
-    /// Like [`DownloadClient::small`], but a missing file is an error with the server's status.
+    /// Like `fetch`, but a missing file is an error with the server's status.
     pub(crate) async fn fetch_required(&self, url: &Url, len_max: usize) -> FetchResult<Bytes> {
         let response = self.get(url, &ResumeState::default()).await?;
         if response.status() != StatusCode::OK {
             return Err(FetchError::from_response(&response));
         }
-        // Nix may store these files encoded, and servers send that encoding regardless of the
-        // request.
+        // Nix may store these files encoded, and servers send that encoding regardless of the request.
         let encoding = encoding(&response).ok_or(FetchError::Encoded)?;
         let mut body = response.into_body();
         let mut buffer = BytesMut::new();
@@ -196,11 +194,8 @@ impl DownloadClient {
             {
                 return Ok(response);
             }
-            let location = response
-                .headers()
-                .get(LOCATION)
-                .and_then(|location| location.to_str().ok());
-            let next = location.and_then(|location| url.join(location).ok());
+            let location = response.headers().get(LOCATION);
+            let next = location.and_then(|location| url.join(location.to_str().ok()?).ok());
             url = next.ok_or(FetchError::Redirect)?;
         }
         Err(FetchError::Redirect)

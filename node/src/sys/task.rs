@@ -17,8 +17,7 @@ pub(crate) fn spawn<T: Send + 'static>(
     tokio::spawn(work.boxed())
 }
 
-/// Starts `work` on the blocking pool at once. Dropping the future does not stop it, and a panic
-/// continues in the caller.
+/// Starts `work` on the blocking pool at once. Dropping the future does not stop it. A panic continues in the caller.
 pub(crate) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = T> + Send {
@@ -30,11 +29,8 @@ pub(crate) fn blocking<T: Send + 'static>(
 /// Unwraps a task's result. Propagates its panic, and unwinds silently if the runtime cancelled it.
 pub(crate) fn joined<T>(outcome: Result<T, JoinError>) -> T {
     outcome.unwrap_or_else(|error| {
-        resume_unwind(
-            error
-                .try_into_panic()
-                .unwrap_or_else(|error| Box::new(error)),
-        )
+        let panic = error.try_into_panic();
+        resume_unwind(panic.unwrap_or_else(|error| Box::new(error)))
     })
 }
 

@@ -48,8 +48,7 @@ impl WebClient {
         Self(DownloadClient::new(tls, proxies, TIMEOUT, TIMEOUT))
     }
 
-    /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and
-    /// network errors.
+    /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and network errors.
     pub async fn small(&self, url: &Url, len_max: usize) -> Result<Option<Bytes>, WebError> {
         let mut retries = RetryState::within(RETRY_TIME_MAX);
         loop {

@@ -67,11 +67,8 @@ impl<K: Copy + Ord> WorkQueue<K> {
     pub(crate) fn put_back(&self, key: K, failures: u32, pause: Duration) {
         let is_added_again = self.state.lock().by_key.contains_key(&key);
         if !is_added_again {
-            self.insert(
-                key,
-                Instant::now() + pause,
-                Some(failures.saturating_add(1)),
-            );
+            let due = Instant::now() + pause;
+            self.insert(key, due, Some(failures.saturating_add(1)));
         }
     }
 

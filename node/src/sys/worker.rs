@@ -1,8 +1,8 @@
 //! Runs the node's background jobs, all in the same way.
 //!
-//! Implement [`Worker`], and pass it to [`WorkerSet::spawn`], or to `ClusterTasks::start_worker` if it needs a cluster. A
-//! worker runs one step at a time, and returns the time until the next. A step that fails or panics is logged, shown by
-//! `status`, and repeated after a pause. Keep pending work in a [`WorkQueue`](super::work_queue::WorkQueue), and
+//! Implement [`Worker`], and pass it to [`WorkerSet::spawn`], or to `ClusterTasks::start_worker` if it needs a cluster.
+//! A worker runs one step at a time, and returns the time until the next. A step that fails or panics is logged, shown
+//! by `status`, and repeated after a pause. Keep pending work in a [`WorkQueue`](super::work_queue::WorkQueue), and
 //! compute the pause after long work with a [`CpuShare`].
 
 use std::any::Any;
@@ -75,7 +75,7 @@ impl WorkerFailures {
     }
 }
 
-/// The workers of a node. Those of its membership are [`ClusterTasks`](crate::cluster::tasks::ClusterTasks).
+/// The workers of a node. Those that need a cluster are in [`ClusterTasks`](crate::cluster::tasks::ClusterTasks).
 pub(crate) struct WorkerSet {
     tasks: TaskSet,
     stop: watch::Receiver<bool>,

@@ -135,8 +135,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         }
     }
 
-    /// Whether it is a file into which its build has written its own variables, as `mkShell` and its
-    /// many imitations do.
+    /// Whether the path is a file into which its build has written its variables, as `mkShell` and its imitations do.
     fn has_build_variables(&self, info: &PathInfo) -> bool {
         let file = self.store.location(&info.path);
         if info.nar_size > SHELL_LEN_MAX

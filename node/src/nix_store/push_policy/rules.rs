@@ -282,11 +282,8 @@ impl DecisionGraph<'_> {
     /// For each path, the reason to leave it out unless a sent path refers to it. `None` if it is sent by itself.
     fn omissions_unless_needed(&self) -> Vec<Option<Omission>> {
         let paths = self.paths;
-        let PushOptions {
-            command,
-            packages_only,
-            ..
-        } = self.push;
+        let command = self.push.command;
+        let packages_only = self.push.packages_only;
         let shells = (0..paths.len()).filter(|index| {
             paths[*index].kind == PathKind::Shell || paths[*index].is_used_by_shell
         });

@@ -12,7 +12,6 @@ use thiserror::Error;
 
 use crate::sys::http_status;
 
-/// Why a request failed.
 #[derive(Debug, Error)]
 pub(crate) enum FetchError {
     #[error("no answer for {0:.1?}")]
@@ -87,8 +86,7 @@ impl FetchError {
         }
     }
 
-    /// Whether the file does not exist. Object stores return 403 for missing objects, and Nix
-    /// treats it as a miss.
+    /// Whether the file does not exist. Object stores return 403 for missing objects, and Nix treats it as a miss.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self.status(), Some(403 | 404 | 410))
     }
@@ -112,12 +110,10 @@ impl FetchError {
     }
 }
 
-/// How a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FetchFailureKind {
-    /// The request timed out.
     Timeout,
-    /// The request failed immediately.
+    /// The request failed without a timeout.
     Immediate,
 }
 

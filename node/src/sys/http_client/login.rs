@@ -87,13 +87,10 @@ impl ServerLogin {
     pub(crate) fn files(&self) -> Vec<&Path> {
         match &self.source {
             LoginSource::Netrc(file) | LoginSource::Token(file) => vec![file],
-            LoginSource::S3 {
-                key_files: Some((id, secret)),
-                ..
-            } => vec![id, secret],
-            LoginSource::S3 {
-                key_files: None, ..
-            } => Vec::new(),
+            LoginSource::S3 { key_files, .. } => match key_files {
+                Some((id, secret)) => vec![id, secret],
+                None => Vec::new(),
+            },
         }
     }
 
@@ -151,10 +148,8 @@ impl ServerLogin {
                     }
                     None => access_key::from_aws_settings(region),
                 };
-                Ok(LoadedCredentials::S3(Arc::new(S3RequestSigner::new(
-                    key,
-                    region.clone(),
-                ))))
+                let signer = S3RequestSigner::new(key, region.clone());
+                Ok(LoadedCredentials::S3(Arc::new(signer)))
             }
         }
     }

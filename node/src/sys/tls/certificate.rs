@@ -103,12 +103,11 @@ fn alternative_names(extensions: AnyRef<'_>) -> Option<Vec<String>> {
 }
 
 fn common_name(subject: AnyRef<'_>) -> Option<String> {
-    let mut attributes = items(subject)?
+    items(subject)?
         .into_iter()
         .filter_map(items)
         .flatten()
-        .rev();
-    attributes
+        .rev()
         .find_map(|attribute| value_of(attribute, COMMON_NAME))
         .map(text)
 }
