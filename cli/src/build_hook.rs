@@ -82,12 +82,13 @@ fn serve(id: u32, hook: &[OsString]) -> io::Result<ExitCode> {
 
 struct HookSession {
     adviser: Option<AdviserThread>,
-    /// The time at which the adviser last had each derivation postponed.
+    /// For each postponed derivation, the time at which the adviser last said to wait.
     postponed: HashMap<String, Instant>,
 }
 
 impl HookSession {
-    /// Decides the reply. A remote build is never claimed: its builder may be a member, which would await the claim.
+    /// Decides the reply. A remote build is never claimed (announced to the cluster as running here): its builder may
+    /// be a member, which would then wait for this machine.
     fn reply(
         &mut self,
         request: &HookRequest,
@@ -116,7 +117,8 @@ impl HookSession {
             was_postponed: postponed_at.is_some(),
             is_local,
         };
-        let since = match self.adviser.as_mut().and_then(|line| line.request(query)) {
+        let adviser = self.adviser.as_mut();
+        let since = match adviser.and_then(|adviser| adviser.request(query)) {
             Some(HookAdvice {
                 must_wait, message, ..
             }) => {

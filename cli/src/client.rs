@@ -140,12 +140,8 @@ impl Client {
 
     /// The token that this client sends.
     pub(crate) fn token_text(&self) -> Option<&str> {
-        self.token
-            .as_ref()?
-            .0
-            .to_str()
-            .ok()?
-            .strip_prefix("Bearer ")
+        let BearerToken(header) = self.token.as_ref()?;
+        header.to_str().ok()?.strip_prefix("Bearer ")
     }
 
     /// Sends `call`, retrying as needed, and returns the successful response or the last error.
@@ -159,11 +155,8 @@ impl Client {
                 && matches!(&outcome, Err(error) if error.status() == Some(403))
             {
                 // If a guest is refused too, the first error says more.
-                outcome = guest
-                    .with_retries(self.retries)
-                    .retry(&call)
-                    .await
-                    .or(outcome);
+                let guest = guest.with_retries(self.retries);
+                outcome = guest.retry(&call).await.or(outcome);
             }
             let (body, response_lost) = outcome?;
             Ok(ApiResponse {
@@ -254,10 +247,8 @@ impl Client {
             request = request.header(CONTENT_ENCODING, encoding);
         }
         let exchange = async {
-            let response = request
-                .send()
-                .await
-                .map_err(|e| self.transport_error(call, e))?;
+            let sent = request.send().await;
+            let response = sent.map_err(|e| self.transport_error(call, e))?;
             let response = self.follow(call, response).await?;
             self.read_body(call, response, &activity).await
         };

@@ -1,5 +1,4 @@
-//! The subcommands, one per file. Each is a thin layer that calls the node, the store or a pure
-//! module and prints the result.
+//! The subcommands, one per file. Each only calls the node, the store or a pure module, and prints the result.
 
 use crate::args::CliCommand;
 use crate::args::unattended::{CiCommand, QueueCommand};

@@ -1,4 +1,5 @@
-//! State shared by all commands: configuration, data directory and node client.
+//! State shared by all commands: configuration, data directory and node client. "The service" is the node that
+//! `install` sets up, and a guest is a user of the machine who reaches its node without a token.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -41,8 +42,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Captures flags and environment. Parses no configuration, so a bad file only fails the commands
-    /// that need it.
+    /// Captures flags and environment. Parses no configuration, so a bad file fails only the commands that need it.
     pub(crate) fn new(args: &GlobalArgs, ui: Ui) -> Self {
         let mut flags = Vec::new();
         if let Some(dir) = &args.data_dir {
@@ -274,9 +274,8 @@ impl Context {
     }
 
     fn has_service_settings(&self) -> Result<bool> {
-        Ok(ConfigLayers::read(&self.sources)?
-            .file()
-            .is_some_and(service::is_config))
+        let layers = ConfigLayers::read(&self.sources)?;
+        Ok(layers.file().is_some_and(service::is_config))
     }
 
     pub(crate) fn extra_certificates(&self) -> Result<ExtraCertificates> {

@@ -75,7 +75,7 @@ pub(crate) fn examine(
     problems
 }
 
-/// Whether the user is an outside client, who can change nothing about the node.
+/// Whether the user is a tenant: somebody outside the team, who can change nothing about the node.
 pub(crate) fn is_tenant(client: &Client, about: &NodeSummary) -> bool {
     !about.admin && !client.is_on_this_machine()
 }
@@ -351,11 +351,8 @@ pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientEr
             "Check your network and proxy, or ask the node's operator whether it runs.",
         )
     } else if hangs {
-        Error.of(
-            "The node does not answer, and Nix waits for it",
-            detail,
-            restart_advice(shell),
-        )
+        let title = "The node does not answer, and Nix waits for it";
+        Error.of(title, detail, restart_advice(shell))
     } else if is_down && client.is_on_this_machine() {
         Error.of("The node is not running", detail, start_advice(shell))
     } else if client.is_from_login() && matches!(error.status(), Some(401 | 403)) {

@@ -223,7 +223,7 @@ impl CliError {
             Self::NeedsRoot => {
                 "use sudo; for a cache, a token in ATTIC_NODE_TOKEN or --token-file works too"
             }
-            Self::NoTokenForNix { hint: remedy, .. } => remedy,
+            Self::NoTokenForNix { hint, .. } => hint,
             Self::Start(error) => &start_hint(error, shell)?,
             Self::DataFile(error) => &data_file_hint(error, shell)?,
             Self::Nix(NixError::Database(..)) => {

@@ -245,8 +245,7 @@ impl LocalStore {
         Err(NixError::NotInStore(message, None))
     }
 
-    /// Queries Nix about `paths`. Invalid paths are returned separately and do not fail the query.
-    /// Blocks.
+    /// Queries Nix about `paths`. Invalid paths are returned separately and do not fail the query. Blocks.
     pub fn query(
         &self,
         paths: &BTreeSet<StorePath>,
@@ -329,10 +328,8 @@ impl LocalStore {
             let mut command = nix("nix-command");
             command.args(["path-info", "--json", "--option", "substitute", "false"]);
             command.args(format).args(&self.options).args(flags);
-            Ok(path_info::parse(&stdout_or_error(
-                command.args(paths),
-                NixError::Failed,
-            )?)?)
+            let printed = stdout_or_error(command.args(paths), NixError::Failed)?;
+            Ok(path_info::parse(&printed)?)
         };
         match run(&[]) {
             // Nix has announced that `--json-format` will become mandatory.

@@ -233,8 +233,7 @@ impl NixConf {
         (self.exists || !text.is_empty()).then_some(text)
     }
 
-    /// Checks the block's adjustment against the text before it, and strips an added line break
-    /// from that text.
+    /// Checks the block's adjustment against the text before it, and strips an added line break from that text.
     fn push_parsed(&mut self, mut block: MarkedBlock) {
         match (block.adjustment, self.parts.last_mut()) {
             (AppendAdjustment::LineBreak, Some(ConfPart::Other(text)))
@@ -270,7 +269,7 @@ impl NixConf {
         self.remove_block(at, foreign);
     }
 
-    /// Replaces the block at `index` by the lines that a person put into it.
+    /// Replaces the block at index `at` by the lines that a person put into it.
     fn remove_block(&mut self, at: usize, foreign: Vec<u8>) {
         let removed = self.block(at).adjustment;
         self.keep_foreign_lines(at, foreign);
@@ -286,7 +285,7 @@ impl NixConf {
         }
     }
 
-    /// Puts a person's lines below the block at `index`.
+    /// Puts a person's lines below the block at index `at`.
     fn keep_foreign_lines(&mut self, at: usize, foreign: Vec<u8>) {
         let kept = |line: NixConfLine| {
             format!("kept, since it is not attic-node's: {}", line.normalised())

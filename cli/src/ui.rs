@@ -2,7 +2,7 @@
 //!
 //! Colours and moving bars appear only on a terminal; `NO_COLOR` and `TERM=dumb` turn colours off.
 //! Control characters are escaped, except by [`Ui::text`]. That includes line breaks, so untrusted text cannot forge a
-//! line. Messages hide the passwords of URLs, and pass through [`Ui::adapt_commands`].
+//! line. Messages hide the passwords of URLs, and pass through [`Ui::advice`].
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};

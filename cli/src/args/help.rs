@@ -68,12 +68,10 @@ impl HelpEntry {
     /// Formats the examples that contain `words`, followed by a pointer to the manual.
     fn examples_help(&self, words: &str) -> String {
         let mut text = "Examples:\n".to_owned();
-        for example in self
-            .examples
-            .iter()
-            .filter(|example| example.contains(words))
-        {
-            let _ = writeln!(text, "  {example}");
+        for example in self.examples {
+            if example.contains(words) {
+                let _ = writeln!(text, "  {example}");
+            }
         }
         format!("{text}\nIn the repository, see docs/{}", self.page)
     }

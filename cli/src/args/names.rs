@@ -40,7 +40,6 @@ impl FromStr for StorePathArg {
     }
 }
 
-/// Resolves a file to its store path.
 fn resolve(file: &Path) -> Option<StorePath> {
     let parse = |name: OsString| name.to_str()?.parse::<StorePath>().ok();
     let in_usual_store = |path: &Path| below(path, Path::new("/nix/store")).and_then(parse);

@@ -1,5 +1,5 @@
-//! The part of the build hook that requests advice from the node, reports builds to it, and starts fetches. It may
-//! block and fail. Of Nix's settings, the node learns only which of its caches Nix uses.
+//! The part of the build hook that requests advice from the node, claims builds (tells the cluster that they run here),
+//! and starts fetches. It may block and fail. Of Nix's settings, the node learns only which of its caches Nix uses.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -224,10 +224,8 @@ impl BuildAdviser {
                 elapsed(seconds)
             )
         });
-        self.waiting.insert(
-            outputs.clone(),
-            reported.unwrap_or((member, Instant::now())),
-        );
+        let last_message = reported.unwrap_or((member, Instant::now()));
+        self.waiting.insert(outputs.clone(), last_message);
         HookAdvice {
             must_wait: true,
             message,

@@ -47,9 +47,8 @@ impl AdviserThread {
         let sent_at = Instant::now();
         self.queries.send((query, sender)).ok()?;
         let advice = receiver.recv_timeout(REPLY_TIMEOUT + self.spare_time);
-        self.spare_time = self
-            .spare_time
-            .saturating_sub(sent_at.elapsed().saturating_sub(REPLY_TIMEOUT));
+        let overrun = sent_at.elapsed().saturating_sub(REPLY_TIMEOUT);
+        self.spare_time = self.spare_time.saturating_sub(overrun);
         self.is_stalled.store(advice.is_err(), Ordering::Relaxed);
         advice
             .ok()?

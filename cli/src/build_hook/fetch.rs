@@ -55,12 +55,9 @@ impl OutputFetches {
         for (name, value) in own.into_iter().chain(inherited.into_iter().flatten()) {
             command.args(["--option", name, value]);
         }
-        command.args(
-            offer
-                .outputs
-                .iter()
-                .map(|path| format!("/nix/store/{path}")),
-        );
+        for path in &offer.outputs {
+            command.arg(format!("/nix/store/{path}"));
+        }
         let fetch = FetchProcess {
             child: command
                 .stdout(Stdio::null())

@@ -84,10 +84,8 @@ impl NixHookRelay {
         if io::copy(&mut output, &mut io::stderr()).is_err() {
             child.kill()?;
         }
-        let code = child
-            .wait()?
-            .code()
-            .and_then(|code| u8::try_from(code).ok());
+        let status = child.wait()?;
+        let code = status.code().and_then(|code| u8::try_from(code).ok());
         Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
     }
 }

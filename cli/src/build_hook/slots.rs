@@ -20,15 +20,11 @@ impl BuildSlots {
             .and_then(|jobs| jobs.parse().ok())
             .unwrap_or(1);
         let needs_users = jobs > 1 && settings.get("auto-allocate-uids") != Some("true");
-        let group = if needs_users {
-            settings.get("build-users-group")
-        } else {
-            None
+        let users = match settings.get("build-users-group") {
+            Some(group) if needs_users => count_members(group).unwrap_or(jobs),
+            _ => jobs,
         };
-        Self {
-            jobs,
-            users: group.and_then(count_members).unwrap_or(jobs),
-        }
+        Self { jobs, users }
     }
 }
 

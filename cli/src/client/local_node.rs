@@ -29,16 +29,13 @@ impl LocalNode {
         let data = DataDir::new(&config.data_dir);
         let address = serving_address(&data).unwrap_or(config.http.listen);
         let socket = match &config.http.unix_socket {
+            _ if !is_absent_address(address.ip()) => None,
             UnixSocket::Off => None,
             UnixSocket::At(path) => Some(path.clone()),
             UnixSocket::InDataDir => Some(data.socket()),
         };
         Self {
-            socket: if is_absent_address(address.ip()) {
-                socket
-            } else {
-                None
-            },
+            socket,
             data,
             address,
         }

@@ -55,9 +55,8 @@ impl Client {
 
     /// The node's health and caches, as far as this client may see them.
     pub(crate) async fn about(&self) -> Result<NodeSummary> {
-        self.call(ApiRequest::new(Method::GET, "about").fail_fast())
-            .await?
-            .json()
+        let call = ApiRequest::new(Method::GET, "about").fail_fast();
+        self.call(call).await?.json()
     }
 
     /// Like [`Client::about`], after the node has compared its clock with those of its peers.
@@ -82,9 +81,8 @@ impl Client {
     }
 
     pub(crate) async fn gc(&self, request: &GcRequest) -> Result<GcReply> {
-        self.call(ApiRequest::post("gc", request).without_timeout())
-            .await?
-            .json()
+        let call = ApiRequest::post("gc", request).without_timeout();
+        self.call(call).await?.json()
     }
 
     pub(crate) async fn gc_status(&self) -> Result<GcStatus> {
@@ -135,9 +133,8 @@ impl Client {
         &self,
         create: &TokenCreateRequest,
     ) -> Result<TokenCreateReply> {
-        self.call(ApiRequest::post("tokens", create).once())
-            .await?
-            .json()
+        let call = ApiRequest::post("tokens", create).once();
+        self.call(call).await?.json()
     }
 
     pub(crate) async fn exchange_token(&self, token: String) -> Result<TokenCreateReply> {
@@ -171,9 +168,8 @@ impl Client {
     }
 
     pub(crate) async fn create_cache(&self, create: &CacheCreateRequest) -> Result<CacheView> {
-        self.call(ApiRequest::post("caches", create).once())
-            .await?
-            .json()
+        let call = ApiRequest::post("caches", create).once();
+        self.call(call).await?.json()
     }
 
     pub(crate) async fn patch_cache(
@@ -214,9 +210,8 @@ impl Client {
         name: &CacheName,
         hash: &StorePathHash,
     ) -> Result<PathDiagnosis> {
-        self.get(&format!("caches/{name}/diagnosis/{hash}?brief=true"))
-            .await?
-            .json()
+        let route = format!("caches/{name}/diagnosis/{hash}?brief=true");
+        self.get(&route).await?.json()
     }
 
     /// Returns the part of a diagnosis that [`Client::diagnosis`] omits, because the node reads the closure for it.
@@ -249,10 +244,8 @@ impl Client {
     pub(crate) async fn probe_nar(&self, name: &CacheName, hash: &StorePathHash) -> Result<()> {
         let narinfo = self.narinfo(name, hash).await?;
         let Some(url) = narinfo.lines().find_map(|line| line.strip_prefix("URL: ")) else {
-            return Err(ClientError::BadResponse(
-                format!("GET {hash}.narinfo"),
-                None,
-            ));
+            let request = format!("GET {hash}.narinfo");
+            return Err(ClientError::BadResponse(request, None));
         };
         self.probe_object(name, url).await
     }
@@ -372,10 +365,8 @@ impl Client {
         node: NodeId,
         since: u64,
     ) -> Result<MemberPushes> {
-        let call = ApiRequest::new(
-            Method::GET,
-            &format!("caches/{name}/pushed-by/{node}?since={since}"),
-        );
+        let route = format!("caches/{name}/pushed-by/{node}?since={since}");
+        let call = ApiRequest::new(Method::GET, &route);
         self.call(call.without_timeout()).await?.json()
     }
 
@@ -385,9 +376,8 @@ impl Client {
         path: &StorePath,
     ) -> Result<Vec<SameNamePath>> {
         let path = path.to_string().replace('?', "%3F");
-        self.get(&format!("caches/{name}/namesakes/{path}"))
-            .await?
-            .json()
+        let route = format!("caches/{name}/namesakes/{path}");
+        self.get(&route).await?.json()
     }
 
     pub(crate) async fn record_attic_nars(
@@ -402,9 +392,8 @@ impl Client {
     /// Has the node make a tiny new path that Nix can substitute.
     pub(crate) async fn create_sample_path(&self, name: &CacheName) -> Result<StorePath> {
         let path = format!("caches/{name}/sample");
-        self.call(ApiRequest::post(&path, &EmptyBody {}).fail_fast())
-            .await?
-            .json()
+        let call = ApiRequest::post(&path, &EmptyBody {}).fail_fast();
+        self.call(call).await?.json()
     }
 
     pub(crate) async fn pins(&self, name: &CacheName) -> Result<Vec<PinView>> {
@@ -442,10 +431,8 @@ impl Client {
     }
 
     pub(crate) async fn rebuild_cluster(&self, request: &RebuildRequest) -> Result<RebuildReply> {
-        let call = ApiRequest::post("cluster/rebuild", request)
-            .once()
-            .without_timeout();
-        self.call(call).await?.json()
+        let call = ApiRequest::post("cluster/rebuild", request).once();
+        self.call(call.without_timeout()).await?.json()
     }
 
     pub(crate) async fn invite(&self, request: &InviteRequest) -> Result<InviteReply> {
@@ -462,10 +449,8 @@ impl Client {
     }
 
     pub(crate) async fn join(&self, request: &JoinRequest) -> Result<JoinReply> {
-        let call = ApiRequest::post("cluster/join", request)
-            .once()
-            .without_timeout();
-        self.call(call).await?.json()
+        let call = ApiRequest::post("cluster/join", request).once();
+        self.call(call.without_timeout()).await?.json()
     }
 
     /// Returns once the data that only this node stores has been handed over, or the handover times out.
@@ -489,15 +474,13 @@ impl Client {
     }
 
     pub(crate) async fn add_admin(&self, node: &NodeId) -> Result<RightsReply> {
-        self.call(ApiRequest::new(Method::PUT, &format!("peers/{node}/admin")).without_timeout())
-            .await?
-            .json()
+        let call = ApiRequest::new(Method::PUT, &format!("peers/{node}/admin"));
+        self.call(call.without_timeout()).await?.json()
     }
 
     pub(crate) async fn remove_admin(&self, node: &NodeId) -> Result<RightsReply> {
-        self.call(ApiRequest::new(Method::DELETE, &format!("peers/{node}/admin")).once())
-            .await?
-            .json()
+        let call = ApiRequest::new(Method::DELETE, &format!("peers/{node}/admin")).once();
+        self.call(call).await?.json()
     }
 
     pub(crate) async fn set_rights(
@@ -505,19 +488,13 @@ impl Client {
         node: &NodeId,
         change: &RightsChange,
     ) -> Result<RightsReply> {
-        self.call(
-            ApiRequest::new(Method::PATCH, &format!("peers/{node}/rights"))
-                .json(change)
-                .without_timeout(),
-        )
-        .await?
-        .json()
+        let call = ApiRequest::new(Method::PATCH, &format!("peers/{node}/rights")).json(change);
+        self.call(call.without_timeout()).await?.json()
     }
 
     pub(crate) async fn redeem(&self, request: &JoinRequest) -> Result<RedeemReply> {
-        self.call(ApiRequest::post("cluster/redeem", request).without_timeout())
-            .await?
-            .json()
+        let call = ApiRequest::post("cluster/redeem", request).without_timeout();
+        self.call(call).await?.json()
     }
 
     pub(crate) async fn backup(&self) -> Result<BackupText> {
@@ -529,23 +506,13 @@ impl Client {
     }
 
     pub(crate) async fn restore(&self, backup: &BackupText) -> Result<RestoreReply> {
-        self.call(
-            ApiRequest::post("cluster/restore", backup)
-                .once()
-                .without_timeout(),
-        )
-        .await?
-        .json()
+        let call = ApiRequest::post("cluster/restore", backup).once();
+        self.call(call.without_timeout()).await?.json()
     }
 
     pub(crate) async fn refound(&self, request: RefoundRequest) -> Result<RefoundReply> {
-        self.call(
-            ApiRequest::post("cluster/refound", &request)
-                .once()
-                .without_timeout(),
-        )
-        .await?
-        .json()
+        let call = ApiRequest::post("cluster/refound", &request).once();
+        self.call(call.without_timeout()).await?.json()
     }
 
     pub(crate) async fn revoke(&self, node: &NodeId) -> Result<RevokeReply> {
@@ -564,10 +531,8 @@ impl Client {
     }
 
     pub(crate) async fn collect_bucket(&self, request: &BucketGcRequest) -> Result<BucketGcReply> {
-        let call = ApiRequest::post("bucket/collect", request)
-            .once()
-            .without_timeout();
-        self.call(call).await?.json()
+        let call = ApiRequest::post("bucket/collect", request).once();
+        self.call(call.without_timeout()).await?.json()
     }
 
     pub(crate) async fn await_durable(&self, request: &DurableRequest) -> Result<DurableReply> {
@@ -579,13 +544,11 @@ impl Client {
 /// Routes of a push session.
 impl Client {
     /// Opens a session, and learns which paths are missing. With `recheck`, the node first reads all NARs.
-    pub async fn plan_push(&self, plan_push: &PushPlan) -> Result<PushPlanReply> {
-        let call = ApiRequest::post("push", plan_push);
-        let call = if plan_push.recheck {
-            call.without_timeout()
-        } else {
-            call
-        };
+    pub async fn plan_push(&self, plan: &PushPlan) -> Result<PushPlanReply> {
+        let mut call = ApiRequest::post("push", plan);
+        if plan.recheck {
+            call = call.without_timeout();
+        }
         self.call(call).await?.json()
     }
 
@@ -627,8 +590,7 @@ impl Client {
     ) -> Result<ChunksReply> {
         let mut call = ApiRequest::new(Method::PUT, &format!("push/{session}/chunks")).binary(body);
         call.written = written;
-        // Probe whether the session still exists. The zeros parse as two ids or one proof, for
-        // nonexistent chunks.
+        // Probe whether the session still exists. The zeros parse as two ids or one proof, for nonexistent chunks.
         call.probe = Some(Box::new(missing(session, None, vec![0; CHUNK_PROOF_LEN])));
         self.call(call).await?.json()
     }

@@ -30,11 +30,8 @@ pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<(
             ui.confirm(args.confirm, question)?;
             let pending =
                 "becomes an administrator when it next meets one, and has no key until then";
-            (
-                client.add_admin(&node).await?,
-                "is an administrator",
-                pending,
-            )
+            let reply = client.add_admin(&node).await?;
+            (reply, "is an administrator", pending)
         }
         AdminCommand::Remove(_) => {
             let is_connected =
@@ -49,11 +46,8 @@ pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<(
                 }
             }
             let done = "is no administrator any more; it still reads and writes all caches";
-            (
-                client.remove_admin(&node).await?,
-                done,
-                "is away, and stays an administrator until it is back",
-            )
+            let pending = "is away, and stays an administrator until it is back";
+            (client.remove_admin(&node).await?, done, pending)
         }
     };
     match (args.json.json, reply.pending) {

@@ -50,14 +50,13 @@ pub(super) async fn run(context: &Context, subcommand: BuildOnceCommand) -> Resu
 }
 
 async fn print_status(context: &Context, json: bool) -> Result<()> {
+    let ui = &context.ui;
     let builds = context.viewer()?.recent_status().await?.builds;
     if json {
         let mut report = json!(builds);
         report["on"] = json!(build_hook::is_on());
-        return context.ui.json(&report);
+        return ui.json(&report);
     }
-    context
-        .ui
-        .lines(check_settings().iter().flat_map(describe))?;
-    print(&context.ui, Some(build_hook::is_on()), &builds)
+    ui.lines(check_settings().iter().flat_map(describe))?;
+    print(ui, Some(build_hook::is_on()), &builds)
 }

@@ -30,11 +30,10 @@ pub(super) async fn run(context: &Context, subcommand: CacheCommand) -> Result<(
 
 async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     let ui = &context.ui;
-    let key = args
-        .key_file
-        .as_deref()
-        .map(|file| read_secret_key(&context.ui, file))
-        .transpose()?;
+    let key = match &args.key_file {
+        Some(file) => Some(read_secret_key(ui, file)?),
+        None => None,
+    };
     let client = context.client()?;
     let mut settings = patch_from_args(&args.settings);
     settings.shared = args.local.then_some(false);
@@ -297,7 +296,7 @@ fn retention_text(view: &CacheView) -> String {
     }
 }
 
-fn key_list(key_list: &[OptionalKey]) -> Option<Vec<String>> {
-    let given = key_list.iter().flatten().map(ToString::to_string).collect();
-    (!key_list.is_empty()).then_some(given)
+fn key_list(keys: &[OptionalKey]) -> Option<Vec<String>> {
+    let given = keys.iter().flatten().map(ToString::to_string).collect();
+    (!keys.is_empty()).then_some(given)
 }

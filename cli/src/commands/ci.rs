@@ -71,7 +71,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     }
 }
 
-/// Queues the builds that the hook misses, so that they too get a root and an early push.
+/// Queues the builds that the post-build-hook misses, so that they too get a GC root and an early push.
 async fn queue_unhooked(ui: &Ui, unhooked: MissedBuildFinder) {
     if let Ok(Err(error)) = spawn_blocking(move || unhooked.queue_new()).await {
         ui.warn(chain(&error));

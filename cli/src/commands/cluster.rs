@@ -41,16 +41,11 @@ pub(super) async fn run(context: &Context, subcommand: ClusterCommand) -> Result
             json,
         } => backup::refound(context, force, confirm, json).await,
         ClusterCommand::Rebuild(args) => {
-            let cluster_key = pasted::cluster_key(&pasted::read_private(&args.cluster_key)?);
-            rebuild(
-                context,
-                RebuildRequest {
-                    cluster_key,
-                    cluster: args.cluster,
-                },
-                args.json,
-            )
-            .await
+            let request = RebuildRequest {
+                cluster_key: pasted::cluster_key(&pasted::read_private(&args.cluster_key)?),
+                cluster: args.cluster,
+            };
+            rebuild(context, request, args.json).await
         }
     }
 }

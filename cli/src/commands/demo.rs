@@ -114,11 +114,8 @@ async fn wait_for_gossip(ui: &Ui, alice: &DemoMember, ci: &DemoMember) -> Result
     poll_until("the gossip", async || Ok(ci.known_paths().await? == pushed)).await?;
     let known = count(pushed, "path");
     let stored = ci.stored_paths().await?;
-    print_step(
-        ui,
-        "Heard",
-        format!("of {known} on ci, by gossip; it stores {stored} of them"),
-    );
+    let heard = format!("of {known} on ci, by gossip; it stores {stored} of them");
+    print_step(ui, "Heard", heard);
     Ok(())
 }
 
@@ -135,10 +132,8 @@ async fn wait_for_copies(
         if alice.missing_copies_reason().await? == Some(CopyShortageCause::NoRoom) {
             how = "by fetching them there, since the disk is too full for automatic copies";
             for closure in [&packages.old, &packages.new] {
-                ClosureFetcher::new(bob, closure)
-                    .await?
-                    .fetch_without_nix()
-                    .await?;
+                let fetcher = ClosureFetcher::new(bob, closure).await?;
+                fetcher.fetch_without_nix().await?;
             }
         }
         Ok(bob.stored_paths().await? == pushed)
@@ -180,11 +175,8 @@ async fn remove_both_versions(
     let library = &packages.library;
     let mut lifetime = ci.lifetime(library).await?;
     let counted = lifetime.as_ref().map(reference_count).unwrap_or_default();
-    print_step(
-        ui,
-        "Counted",
-        format!("the paths that need the library, on ci: {counted}"),
-    );
+    let line = format!("the paths that need the library, on ci: {counted}");
+    print_step(ui, "Counted", line);
     for app in packages.apps() {
         let before = lifetime.map(|lifetime| lifetime.reference_count);
         let removed = bob.remove_closure(app).await?;
@@ -205,11 +197,8 @@ async fn remove_both_versions(
             ),
             None => "nothing else needs the library, so it goes too".to_owned(),
         };
-        print_step(
-            ui,
-            "Removed",
-            format!("{} with --closure on bob: {outcome}", app.name()),
-        );
+        let line = format!("{} with --closure on bob: {outcome}", app.name());
+        print_step(ui, "Removed", line);
     }
     Ok(())
 }
@@ -218,11 +207,8 @@ async fn collect_garbage(ui: &Ui, bob: &DemoMember, ci: &DemoMember) -> Result<(
     let (on_bob, on_ci) = tokio::try_join!(bob.collect_all(), ci.collect_all())?;
     let freed = format!("{} on bob and {} on ci", bytes(on_bob), bytes(on_ci));
     let left = count(bob.stored_paths().await? + ci.stored_paths().await?, "path");
-    print_step(
-        ui,
-        "Freed",
-        format!("{freed}, by garbage collection; they store {left}"),
-    );
+    let line = format!("{freed}, by garbage collection; they store {left}");
+    print_step(ui, "Freed", line);
     Ok(())
 }
 

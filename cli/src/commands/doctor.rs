@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 
-use attic_node_core::api::diagnosis::PathDiagnosis;
 use attic_node_core::nix_store::derivation::split_outputs;
 use attic_store::cache_name::CacheName;
 use attic_store::{StorePath, StorePathHash};
@@ -36,14 +35,8 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     };
     let mut report = match subject {
         Some(CheckTarget::Paths(paths)) => {
-            DoctorReport::check_paths(
-                ui.shell(),
-                &client,
-                &context.viewer()?,
-                &paths,
-                args.dry_run,
-            )
-            .await?
+            let viewer = context.viewer()?;
+            DoctorReport::check_paths(ui.shell(), &client, &viewer, &paths, args.dry_run).await?
         }
         Some(CheckTarget::Cache(name)) => {
             DoctorReport::check_caches(ui.shell(), &client, name.as_ref(), args.dry_run).await
@@ -99,10 +92,8 @@ async fn path_of_hash(context: &Context, text: &str) -> Result<Option<StorePath>
         if let Ok(Some(view)) = viewer.path(name, hash).await {
             return Ok(Some(view.info.path));
         }
-        if let Ok(PathDiagnosis {
-            served: Some(served),
-            ..
-        }) = viewer.diagnosis(name, &hash).await
+        if let Ok(diagnosis) = viewer.diagnosis(name, &hash).await
+            && let Some(served) = diagnosis.served
         {
             return Ok(Some(served.info.path));
         }

@@ -27,13 +27,8 @@ mod watcher;
 
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let ui = &context.ui;
-    let mut pusher = BatchPusher::new(
-        context,
-        &args.cache,
-        &args.send,
-        PushTool::Job,
-        new_observer(ui, false, true),
-    )?;
+    let observer = new_observer(ui, false, true);
+    let mut pusher = BatchPusher::new(context, &args.cache, &args.send, PushTool::Job, observer)?;
     let store = pusher.evaluator.store.clone();
     let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
     let is_private = checked.map_err(|error| error.for_push_to(&args.cache))?;
@@ -129,12 +124,8 @@ fn warn_of_unseen(ui: &Ui, run: &PushRun, store: &LocalStore, mark: StoreMark) -
         "not pushed: {} that Nix has built meanwhile, for somebody else or with another environment",
         count(unseen.len() as u64, "path")
     ));
-    ui.notes(
-        unseen
-            .keys()
-            .take(NAMED_MAX)
-            .map(|path| format!("  {path}")),
-    );
+    let named = unseen.keys().take(NAMED_MAX);
+    ui.notes(named.map(|path| format!("  {path}")));
     ui.hint("a command of yours must pass NIX_CONFIG and NIX_DAEMON_SOCKET_PATH on; `attic-node push` sends a path later");
     true
 }

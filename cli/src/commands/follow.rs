@@ -65,17 +65,10 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
 fn is_activation_running() -> bool {
     let process = || {
         // The file outlives the process, whose id may be given to another.
-        let age = fs::metadata(ACTIVATION_PID)
-            .ok()?
-            .modified()
-            .ok()?
-            .elapsed()
-            .ok()?;
-        let id = fs::read_to_string(ACTIVATION_PID)
-            .ok()?
-            .trim()
-            .parse()
-            .ok()?;
+        let modified = fs::metadata(ACTIVATION_PID).ok()?.modified().ok()?;
+        let age = modified.elapsed().ok()?;
+        let text = fs::read_to_string(ACTIVATION_PID).ok()?;
+        let id = text.trim().parse().ok()?;
         if age < ACTIVATION_MAX {
             Pid::from_raw(id)
         } else {

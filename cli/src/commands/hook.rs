@@ -131,13 +131,8 @@ fn queue_built_paths(context: &Context, args: &HookArgs) -> Result<(), HookError
     };
     for path in rooted {
         let link = std::path::absolute(queue.root_of(path)).unwrap_or_default();
-        let is_in_store = || {
-            store
-                .physical_dir
-                .join(path.to_string())
-                .symlink_metadata()
-                .is_ok()
-        };
+        let location = store.physical_dir.join(path.to_string());
+        let is_in_store = || location.symlink_metadata().is_ok();
         // Errors are ignored: a path that Nix collects is reported at the end of a run, or in `status`.
         let _ = match &args.gcroots {
             Some(gcroots) => add_indirect_root(gcroots, &link),

@@ -63,8 +63,7 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     let ui = &context.ui;
     // Do not start a node for a mistyped ticket.
     ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
-    // The key of the cache created on first start is only valid until the cluster's cache replaces
-    // it.
+    // The key of the cache created on first start is valid only until the cluster's cache replaces it.
     let mut node = RunningNode::start(context).await?;
     node.print_addresses(ui);
     let client = context.client()?;

@@ -30,10 +30,8 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     if let Some(screen) = ui.data_screen() {
         members.sort_by_key(|peer| peer.name.as_deref().map(str::to_lowercase));
         ui.lines(table_for_screen(screen, &members))?;
-        ui.lines(screen.wrap(
-            "",
-            &format!("All columns: {} | less -S", ui.command("peers")),
-        ))?;
+        let hint = format!("All columns: {} | less -S", ui.command("peers"));
+        ui.lines(screen.wrap("", &hint))?;
     } else {
         ui.table(PIPED_HEADINGS, 4..10, members.into_iter().map(piped_row))?;
     }
@@ -187,10 +185,8 @@ fn columns(screen: TerminalSize, peers: &[&PeerView]) -> Vec<Column> {
         columns.push(Column::left("PEER", cells(|peer| short_id(peer.node))));
     }
     let routes = cells(route_cell).map(|route| shorten(&route, screen.columns / 5));
-    columns.push(Column::left(
-        "STATE",
-        cells(|peer| peer.state.as_str().to_owned()),
-    ));
+    let states = cells(|peer| peer.state.as_str().to_owned());
+    columns.push(Column::left("STATE", states));
     if peers.iter().any(|peer| peer.verdict.is_some()) {
         columns.push(Column::left("HEALTH", cells(health_text)));
     }

@@ -77,10 +77,8 @@ async fn warn_of_private_builds(context: &Context, client: &Client, cache: &Cach
     warn_of_shared_builds(context, cache).await;
     if let Some(other) = OtherCachePusher::find(&NixSettings::of_user().unwrap_or_default(), cache)
     {
-        other.warn(
-            &context.ui,
-            "`push` cannot keep what it builds from the service",
-        );
+        let reason = "`push` cannot keep what it builds from the service";
+        other.warn(&context.ui, reason);
         context.ui.hint(format_args!(
             "to prevent that, stop now, and build with `attic-node exec {cache} -- nix build` first"
         ));
@@ -234,13 +232,9 @@ impl PushInvocation<'_> {
         let mut failed = plan.push(&options, Arc::clone(observer)).await?;
         // Inputs are reported only if something was sent: a repeated push is no new build, and should cost one request.
         if sends_any && failed.is_empty() {
+            let inputs = InputGraph::default();
             builds
-                .report_inputs(
-                    &self.client,
-                    &args.cache,
-                    &self.store,
-                    InputGraph::default(),
-                )
+                .report_inputs(&self.client, &args.cache, &self.store, inputs)
                 .await;
         }
         failed.extend(too_large);

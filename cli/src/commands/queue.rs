@@ -164,12 +164,8 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     };
     let Some(wait) = args.wait else {
         pusher.check_cache().await?;
-        return conclude(
-            ui,
-            args,
-            &send,
-            &push_queued(ui, &queue, &mut pusher, retry).await?,
-        );
+        let pushed = push_queued(ui, &queue, &mut pusher, retry).await?;
+        return conclude(ui, args, &send, &pushed);
     };
     let awaits_copies = wait == Some(FlushWaitCondition::Copied);
     let limit = Duration::from_secs(args.wait_timeout.seconds());

@@ -121,21 +121,14 @@ fn list_doubtful(ui: &Ui, cache: &CacheName, pushes: &MemberPushes) {
 }
 
 async fn hint_at_member(context: &Context, cache: &CacheName, name: &str) -> Result<()> {
+    let ui = &context.ui;
+    let client = context.client()?;
     // An older node does not know the route, and a local cache has no members.
-    let known = context
-        .client()?
-        .known_nodes(cache)
-        .await
-        .unwrap_or_default();
-    if known
-        .iter()
-        .any(|known| known.name.as_deref() == Some(name))
-    {
+    let known = client.known_nodes(cache).await.unwrap_or_default();
+    if known.iter().any(|node| node.name.as_deref() == Some(name)) {
         let name = quote(name);
-        let command = context
-            .ui
-            .command(format_args!("quarantine {cache} --by-member {name}"));
-        context.ui.hint(format_args!(
+        let command = ui.command(format_args!("quarantine {cache} --by-member {name}"));
+        ui.hint(format_args!(
             "a member has that name; to remove its pushes: {command}"
         ));
     }
@@ -160,9 +153,8 @@ async fn pushed_by(context: &Context, cache: &CacheName, subject: &str) -> Resul
     let client = context.client()?;
     let mut pushed = client.pushed_by(cache, subject).await?;
     if subject.trim() != subject {
-        pushed
-            .paths
-            .extend(client.pushed_by(cache, subject.trim()).await?.paths);
+        let of_trimmed = client.pushed_by(cache, subject.trim()).await?;
+        pushed.paths.extend(of_trimmed.paths);
     }
     Ok(pushed)
 }

@@ -73,10 +73,8 @@ async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> 
             (id, TicketRevoke::Ticket(ticket))
         }
     };
-    ui.confirm(
-        args.confirm,
-        format_args!("Withdraw ticket {id}? It can never admit a node again."),
-    )?;
+    let question = format_args!("Withdraw ticket {id}? It can never admit a node again.");
+    ui.confirm(args.confirm, question)?;
     let reply = client.revoke_ticket(&request).await?;
     if args.json.json {
         return ui.json(&reply);

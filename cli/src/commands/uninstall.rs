@@ -112,12 +112,9 @@ async fn clear_nix(service: &Context, changes: ChangeReporter<'_>, scope: ConfSc
     desired.clear_nix();
     let mut urls = current.urls_missing_in(&desired);
     // An earlier run may have been interrupted after it removed the lines, and before it removed the token.
-    urls.extend(
-        service
-            .own_endpoint()
-            .ok()
-            .map(|node| format!("{node}/main")),
-    );
+    if let Ok(node) = service.own_endpoint() {
+        urls.push(format!("{node}/main"));
+    }
     let client = service.client().ok();
     token::withdraw(changes, client.as_ref(), &current, &mut desired, &urls).await?;
     machine

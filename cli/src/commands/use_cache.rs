@@ -225,27 +225,16 @@ async fn add_cache(
     }
     let mut own_conf = None;
     if let ConfScope::User(path) = &scope {
-        mention_other_nodes(
-            changes.ui,
-            &cache.name,
-            &desired.urls(&cache.name),
-            substituter,
-        );
+        let urls = desired.urls(&cache.name);
+        mention_other_nodes(changes.ui, &cache.name, &urls, substituter);
         if cache.public {
             return machine.apply(&desired, DaemonRestart::Never);
         }
         own_conf = Some(path.as_path());
     }
     if !cache.public {
-        token::store(
-            changes,
-            client,
-            &mut desired,
-            &cache.name,
-            own_conf,
-            as_root,
-        )
-        .await?;
+        let name = &cache.name;
+        token::store(changes, client, &mut desired, name, own_conf, as_root).await?;
     }
     machine
         .apply_with_tokens(&desired, DaemonRestart::AfterBuilds, Some(client))

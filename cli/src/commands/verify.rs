@@ -32,8 +32,7 @@ pub(super) async fn run(context: &Context, args: &VerifyArgs) -> Result<()> {
     }
 }
 
-/// `None` if no node is running or `--rebuild-index` needs it stopped; the caller then verifies
-/// offline.
+/// Returns `None` if no node is running, or if `--rebuild-index` needs it stopped. The caller then verifies offline.
 async fn verify_on_node(context: &Context, args: &VerifyArgs) -> Result<Option<VerifyReply>> {
     if args.rebuild_index {
         return Ok(None);

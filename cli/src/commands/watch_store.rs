@@ -219,7 +219,6 @@ impl NewPathTracker {
         }
     }
 
-    /// Records events from the store directory.
     fn record_events(&mut self, events: io::Result<WatchEvents>) -> Result<()> {
         let events = events.map_err(CliError::file("watch", &self.dir))?;
         self.mark_missed(events.missed_since);

@@ -18,11 +18,8 @@ use crate::nix::settings::NixSettings;
 pub(crate) fn check_settings() -> Option<Problem> {
     let script = build_hook::script_in_use()?;
     if !Path::new(&script).exists() {
-        return Some(Error.of(
-            "Nix fails every build, as its build hook is missing",
-            script,
-            hint(),
-        ));
+        let title = "Nix fails every build, as its build hook is missing";
+        return Some(Error.of(title, script, hint()));
     }
     let is_ignored = !build_hook::has_variable()
         && matches!(service::scope(), ConfScope::System(_))
@@ -46,12 +43,8 @@ pub(crate) fn check_hook() -> Result<(), Problem> {
                 return Ok(());
             }
             // Every run ends with an error about the derivation's system.
-            printed
-                .lines()
-                .find(|line| line.contains("hook"))
-                .unwrap_or_default()
-                .trim()
-                .to_owned()
+            let line = printed.lines().find(|line| line.contains("hook"));
+            line.unwrap_or_default().trim().to_owned()
         }
         Err(error) => error.to_string(),
     };

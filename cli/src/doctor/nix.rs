@@ -27,11 +27,8 @@ pub(super) fn examine<'a>(
     let settings = match settings {
         Ok(settings) => settings,
         Err(NixRunError::Start(_)) => {
-            return vec![Error.of(
-                "Nix is not installed",
-                "",
-                "Install Nix, or put it on PATH.",
-            )];
+            let hint = "Install Nix, or put it on PATH.";
+            return vec![Error.of("Nix is not installed", "", hint)];
         }
         // A Nix that is too old does not have the command that prints its settings.
         Err(_) if !problems.is_empty() => return problems,
@@ -101,11 +98,8 @@ fn why_unusable(program: &Path) -> Option<&'static str> {
         return Some("is not executable");
     }
     let mut start = Vec::new();
-    File::open(program)
-        .ok()?
-        .take(256)
-        .read_to_end(&mut start)
-        .ok()?;
+    let file = File::open(program).ok()?;
+    file.take(256).read_to_end(&mut start).ok()?;
     let start = String::from_utf8_lossy(&start);
     let interpreter = start.strip_prefix("#!")?.split_whitespace().next()?;
     is_missing(interpreter.as_ref()).then_some("names an interpreter that is missing")

@@ -99,11 +99,8 @@ impl NixPlanCheck<'_> {
         let Some(narinfo_cache) = NarinfoCache::open() else {
             let title =
                 "The answers that the Nix daemon remembers were not compared with the node's";
-            return problem_found.or(Some(Notice.of(
-                title,
-                "",
-                "If Nix does not fetch it, run this command with sudo.",
-            )));
+            let hint = "If Nix does not fetch it, run this command with sudo.";
+            return problem_found.or(Some(Notice.of(title, "", hint)));
         };
         narinfo_cache.forget_misses_since(started);
         problem_found
@@ -172,21 +169,15 @@ impl NixPlanCheck<'_> {
                     cache.name,
                     path.name()
                 );
-                return Ok(Some(Error.of(
-                    title,
-                    "",
-                    format!("Run `attic-node use {}`.", cache.name),
-                )));
+                let hint = format!("Run `attic-node use {}`.", cache.name);
+                return Ok(Some(Error.of(title, "", hint)));
             }
         }
         if !unknown.is_empty() {
             let names: Vec<String> = unknown.iter().take(NAMED_MAX).map(full_path).collect();
             let hint = "Push them with `sudo attic-node push` on a machine that has them.";
-            return Ok(Some(Error.of(
-                "No substituter has some of its references",
-                names.join(", "),
-                hint,
-            )));
+            let title = "No substituter has some of its references";
+            return Ok(Some(Error.of(title, names.join(", "), hint)));
         }
         self.flake
             .map_or(Ok(None), |flake| self.check_flake_plan(flake))
@@ -238,11 +229,8 @@ impl NixPlanCheck<'_> {
         }
         if printed.contains("Internet access") && !plan(&["--substitute"])?.contains(WILL_BUILD) {
             let title = "`nix build` asks no cache while this machine has no network";
-            return Ok(Some(Warning.of(
-                title,
-                "",
-                "Give it `--option substitute true`.",
-            )));
+            let hint = "Give it `--option substitute true`.";
+            return Ok(Some(Warning.of(title, "", hint)));
         }
         if let Some(name) = ["substituters", "binary-caches"]
             .into_iter()
@@ -252,11 +240,8 @@ impl NixPlanCheck<'_> {
         }
         let hint =
             format!("Check the flake's `nixConfig`, and see `nix build --dry-run -vv {flake}`.");
-        Ok(Some(Error.of(
-            "Nix would build it, although the cache has it",
-            "",
-            hint,
-        )))
+        let title = "Nix would build it, although the cache has it";
+        Ok(Some(Error.of(title, "", hint)))
     }
 
     fn remembered_miss(&self, path: &StorePath) -> Problem {
@@ -265,11 +250,8 @@ impl NixPlanCheck<'_> {
             span(self.setting_seconds(MISS_TTL)),
             self.fresh_fetch()
         );
-        Error.of(
-            format!("Nix remembers a miss for {}", path.name()),
-            "",
-            hint,
-        )
+        let title = format!("Nix remembers a miss for {}", path.name());
+        Error.of(title, "", hint)
     }
 
     /// The command that fetches the paths regardless of what Nix has cached.

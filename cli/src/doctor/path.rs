@@ -247,11 +247,8 @@ impl<'a> PathDiagnoser<'a> {
             && let Some(substituter) = substituter(self.client.endpoint(), cache)
             && !settings.has_substituter(&substituter.url)
         {
-            problems.push(Error.of(
-                format!("Nix does not ask \"{}\"", cache.name),
-                "",
-                enable_cache_hint(cache, &substituter),
-            ));
+            let title = format!("Nix does not ask \"{}\"", cache.name);
+            problems.push(Error.of(title, "", enable_cache_hint(cache, &substituter)));
         }
         if served.was_pushed_here_first && is_here(path) && self.client.is_on_this_machine() {
             problems.push(history::pushed_here_first(path));
@@ -296,10 +293,8 @@ impl<'a> PathDiagnoser<'a> {
             "Each machine makes {} itself, since a shell may hold secrets",
             path.name()
         );
-        Ok((
-            vec![finding],
-            self.missing_references(path, tools, needed_paths).await?,
-        ))
+        let problems = self.missing_references(path, tools, needed_paths).await?;
+        Ok((vec![finding], problems))
     }
 
     /// Returns the first cache that serves the path, or else each cache's diagnosis of it.
@@ -423,7 +418,7 @@ impl<'a> PathDiagnoser<'a> {
         )))
     }
 
-    /// Whether the filter of `install --push` keeps a path of this machine out of the cache.
+    /// The problem if the filter of `install --push` keeps a path of this machine out of the cache.
     async fn excluded_from_push(&self, path: &StorePath) -> Result<Option<Problem>> {
         let title = format!("This machine has {}, but does not push it", path.name());
         let hint = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";

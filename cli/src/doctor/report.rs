@@ -196,11 +196,8 @@ impl DoctorReport {
             let hint = ui.advice(&format!(
                 "Join one with `attic-node {join} TICKET`, or start one with `attic-node invite`."
             ));
-            ui.lines(describe(&Severity::Notice.of(
-                "The node is in no cluster",
-                "",
-                hint,
-            )))?;
+            let notice = Severity::Notice.of("The node is in no cluster", "", hint);
+            ui.lines(describe(&notice))?;
         }
         let mut problems = self.problems.clone();
         ui.shell().adapt_problems(&mut problems);

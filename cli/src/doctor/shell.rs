@@ -1,4 +1,4 @@
-//! Recognises shells and other builds that are no packages, which unattended pushes leave out. Blocking.
+//! Recognises development shells and other builds that are not packages, which automatic pushes leave out. Blocks.
 
 use std::collections::BTreeSet;
 
@@ -31,12 +31,8 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
             };
             if is_tool {
                 let names: Vec<String> = names.into_iter().map(str::to_owned).collect();
-                tools.extend(
-                    store
-                        .outputs_named(&input, &names)
-                        .ok()?
-                        .unwrap_or_default(),
-                );
+                let outputs = store.outputs_named(&input, &names).ok()?;
+                tools.extend(outputs.unwrap_or_default());
             } else if !allows_substitutes(&text) && seen.insert(input) {
                 // Nix builds it in any case, and so needs its inputs.
                 todo.push(text);

@@ -53,16 +53,15 @@ pub(crate) fn find_known(known: &[KnownNode], text: &str) -> Result<NodeId> {
         .map(|known| known.node)
         .collect();
     let ids: Vec<_> = matching.iter().map(ToString::to_string).collect();
-    Err(CliError::PeerNotIdentified(
-        match Vec::from_iter(matching)[..] {
-            [node] => return Ok(node),
-            [] if known.iter().any(begins) => format!(
-                "no member is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
-            ),
-            [] => format!("no member is called {text}"),
-            _ => format!("{text} could be {}", ids.join(" or ")),
-        },
-    ))
+    let reason = match Vec::from_iter(matching)[..] {
+        [node] => return Ok(node),
+        [] if known.iter().any(begins) => format!(
+            "no member is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
+        ),
+        [] => format!("no member is called {text}"),
+        _ => format!("{text} could be {}", ids.join(" or ")),
+    };
+    Err(CliError::PeerNotIdentified(reason))
 }
 
 fn is_match(text: &str, node: NodeId, name: Option<&str>) -> bool {

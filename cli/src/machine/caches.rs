@@ -34,6 +34,7 @@ pub(crate) struct NodeCache {
     pub(crate) substituter: Substituter,
     pub(crate) is_public: bool,
     pub(crate) is_shared: bool,
+    /// Whether the cache belongs to a tenant: somebody outside the team who has caches on the node.
     pub(super) is_tenant_cache: bool,
     pub(super) store_dir: String,
     /// Former keys, by which the cache's lines in nix.conf are still recognised.

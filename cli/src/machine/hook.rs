@@ -95,7 +95,7 @@ pub(crate) struct RunHookScript<'a> {
     pub(crate) program: &'a Path,
     pub(crate) queue: PathBuf,
     pub(crate) gcroots: PathBuf,
-    /// The directories in which it reserves the paths.
+    /// The directories in which the script reserves the built paths, so that other pushers leave them out.
     pub(crate) reservations: Vec<PathBuf>,
     /// Whether the hook of the machine's own queue is to leave the paths out.
     pub(crate) is_exclusive: bool,

@@ -18,8 +18,7 @@ use crate::machine::service::home_of;
 use crate::nix::store_location::user_dir;
 use crate::nix_conf::{cache_name, is_same_cache};
 
-/// Forgets the caches of the nodes at these URLs, in Nix's files of all formats. Returns whether
-/// that has worked.
+/// Forgets the caches of the nodes at these URLs, in Nix's files of all formats. Returns whether that has worked.
 pub(crate) fn forget(nodes: &[String]) -> bool {
     let mut has_worked = true;
     for file in directories().iter().flat_map(|dir| databases(dir)) {
@@ -126,8 +125,7 @@ fn forget_in(file: &Path, nodes: &[String]) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Nix's cache directories: this user's, and for root also the daemon's and that of the owner of a
-/// single-user installation.
+/// Nix's cache directories: this user's, and for root also those of the daemon and of a single-user Nix's owner.
 fn directories() -> Vec<PathBuf> {
     let mut all = Vec::from_iter(user_dir("CACHE", ".cache"));
     if geteuid().is_root() {

@@ -60,12 +60,9 @@ impl MachineState {
 
     fn paths(&self) -> Vec<PathBuf> {
         let mut paths: Vec<PathBuf> = self.system.netrcs.iter().map(NetrcFile::path).collect();
-        paths.extend(self.scope.conf_file().map(Path::to_owned));
-        paths.extend(
-            self.scope
-                .conf_file()
-                .map(|conf| hook::JOB.script_path(conf)),
-        );
+        if let Some(conf) = self.scope.conf_file() {
+            paths.extend([conf.to_owned(), hook::JOB.script_path(conf)]);
+        }
         if self.system.netrcs.contains(&NetrcFile::Determinate) {
             paths.push(DETERMINATE_CONFIG.into());
         }

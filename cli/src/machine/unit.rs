@@ -68,10 +68,8 @@ pub(super) fn pusher_text(
         }
         ServiceManager::Launchd => {
             let queue = data.queue.display().to_string();
-            text.replace(
-                USUAL_QUEUE,
-                &queue.replace('&', "&amp;").replace('<', "&lt;"),
-            )
+            let escaped = queue.replace('&', "&amp;").replace('<', "&lt;");
+            text.replace(USUAL_QUEUE, &escaped)
         }
     }
 }

@@ -106,13 +106,8 @@ impl LocalStore {
         &self,
         output: FlakeOutput<'_>,
     ) -> Result<Vec<StorePath>, NixError> {
-        parse_paths(
-            run(
-                "nix path-info",
-                &mut self.flake_command(&["path-info", "--derivation"], output.text),
-            )?
-            .lines(),
-        )
+        let mut command = self.flake_command(&["path-info", "--derivation"], output.text);
+        parse_paths(run("nix path-info", &mut command)?.lines())
     }
 
     /// The derivations that `nix build` or `nix develop` would realise, each with the names of the requested outputs.

@@ -51,8 +51,7 @@ pub enum PathInfoError {
     NarHash(String, #[source] HashError),
 }
 
-/// A malformed signature is left out, as Nix itself ignores it; everything else that is malformed
-/// is an error.
+/// Parses the output. A malformed signature is left out, as Nix itself ignores it. Any other fault is an error.
 pub(crate) fn parse(output: &[u8]) -> Result<PathInfoOutput> {
     let document: Value = serde_json::from_slice(output)?;
     let mut reader = PathInfoParser::default();

@@ -139,12 +139,8 @@ impl MarkedBlock {
 
     fn values(&self, setting: &str) -> Vec<String> {
         let values_of = |line: NixConfLine| {
-            Some(
-                line.setting()
-                    .filter(|(name, _)| *name == setting)?
-                    .1
-                    .to_vec(),
-            )
+            let (name, values) = line.setting()?;
+            (name == setting).then(|| values.to_vec())
         };
         lines(&self.body).filter_map(values_of).flatten().collect()
     }

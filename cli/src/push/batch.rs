@@ -95,8 +95,7 @@ const BUNDLED_NAR_LEN_MAX: u64 = 2 << 20;
 /// NAR bytes per bundle; bounds how much a retry rereads.
 const BUNDLE_NAR_LEN_MAX: u64 = 8 << 20;
 const BUNDLE_PATHS_MAX: usize = 64;
-/// References are names of up to 244 bytes in the head of a commit, whose body may be as short as a
-/// MiB.
+/// References are names of up to 244 bytes in the head of a commit, whose body may be as short as a MiB.
 const BUNDLE_REFERENCES_MAX: usize = 2048;
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! Puts chunks into request bodies, compressed if they leave the machine, on a bounded number of
-//! threads.
+//! Puts chunks into request bodies, compressed if they leave the machine, on a bounded number of threads.
 
 use std::sync::{Arc, Mutex};
 

@@ -50,8 +50,7 @@ pub struct PushProgress {
     pub queued: u64,
 }
 
-/// Watches a push. Called from several tasks, in the order of events for each path; must not block
-/// for long.
+/// Watches a push. It is called from several tasks, in the order of events for each path, and must not block for long.
 pub trait PushObserver: Send + Sync {
     /// Handles an event.
     fn event(&self, event: &PushEvent<'_>);

@@ -31,7 +31,7 @@ struct ByteCounts {
     next_id: u64,
 }
 
-/// The request bodies that were made of one window.
+/// The request bodies that were made of one window, which is a run of chunks a few MiB long.
 pub(super) struct WindowTransfer {
     /// The path and the plain length of each chunk.
     pub(super) chunks: Vec<(usize, u64)>,

@@ -48,13 +48,13 @@ impl PlannedPushPath {
         in_cluster: &BTreeSet<StorePathHash>,
     ) -> (&PathInfo, PathAvailability) {
         let info = &self.path.info;
-        let index = match self.decision {
+        let location = match self.decision {
             SendDecision::Cached => PathAvailability::Node,
             SendDecision::Upstream { .. } => PathAvailability::Upstream,
             _ if in_cluster.contains(info.path.hash()) => PathAvailability::Cluster,
             _ => PathAvailability::Nowhere,
         };
-        (info, index)
+        (info, location)
     }
 }
 

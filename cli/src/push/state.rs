@@ -1,5 +1,4 @@
-//! State shared by the workers of a push: taken and finished batches, failed paths, and whether
-//! to stop.
+//! State shared by the workers of a push: taken and finished batches, failed paths, and whether to stop.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -78,7 +77,6 @@ impl PushState {
         state.is_node_full = true;
     }
 
-    /// Whether the node has no space left.
     pub(super) fn is_node_full(&self) -> bool {
         self.lock().is_node_full
     }

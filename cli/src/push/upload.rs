@@ -61,8 +61,7 @@ pub(super) struct BatchUploader {
 }
 
 impl BatchUploader {
-    /// Sends logs and debug information, and then all batches, `jobs` at a time. Returns the failed
-    /// paths with reasons.
+    /// Sends logs and debug information, and then all batches, `jobs` at a time. Returns the failed paths with reasons.
     ///
     /// Dropping the future cancels all workers; the node keeps uploaded chunks for a while.
     pub(super) async fn run(
@@ -517,8 +516,7 @@ impl BatchUploader {
     }
 }
 
-/// Limits unacknowledged bytes to the maximum body size, which bounds the data resent if either
-/// side crashes.
+/// Limits unacknowledged bytes to the maximum body size, which bounds the data resent if either side crashes.
 pub(super) struct InFlightLimit {
     len_max: u32,
     capacity: Semaphore,

@@ -30,8 +30,8 @@ impl Backlog {
         &self.entries
     }
 
-    /// Adds a path. An existing entry is left unchanged, unless it has failed and the path is now
-    /// built, or built again.
+    /// Adds a path. An existing entry is left unchanged, unless it has failed and the path is now built, or built
+    /// again.
     pub(crate) fn add(&mut self, path: StorePath, entry: QueueEntry) {
         let is_new = self.entries.get(&path).is_none_or(|old| {
             old.failures > 0
@@ -103,7 +103,8 @@ impl Backlog {
         dropped
     }
 
-    /// Marks failed paths as held back. Their bad inputs are recorded, since Nix may collect their derivations.
+    /// Marks failed paths as held back: they stay queued because of a private or quarantined path. Such inputs are
+    /// recorded, since Nix may collect their derivations.
     pub(crate) fn hold_back(
         &mut self,
         held_back: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,

@@ -32,8 +32,7 @@ pub(crate) fn same_command() -> io::Result<Command> {
     Ok(command)
 }
 
-/// Replaces this process by the same command of `user`, without the variables in `unset`. Returns only
-/// if that fails.
+/// Replaces this process by the same command of `user`, without the variables in `unset`. Returns only if that fails.
 pub(crate) fn run_again_as(user: u32, group: u32, home: &Path, unset: &[&str]) -> io::Error {
     let mut command = match same_command() {
         Ok(command) => command,

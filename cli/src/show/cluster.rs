@@ -61,11 +61,8 @@ pub(crate) async fn show_port(ui: &Ui, client: &Client) {
         .collect();
     if !ports.is_empty() {
         let ports = Vec::from_iter(ports).join(", ");
-        let why = suffix(
-            cluster
-                .taken_port
-                .map(|taken| format!(", since {taken} was taken")),
-        );
+        let taken = cluster.taken_port;
+        let why = suffix(taken.map(|port| format!(", since {port} was taken")));
         ui.note(format_args!(
             "Other members connect to TCP port {ports} of this machine{why}"
         ));
@@ -105,10 +102,10 @@ pub(crate) fn connected_text(other_connected: u64, members: u64) -> String {
     format!("{connected} of {} connected", count(members, "member"))
 }
 
-pub(crate) fn patterns_text(patterns_text: &[String]) -> String {
-    match patterns_text {
+pub(crate) fn patterns_text(patterns: &[String]) -> String {
+    match patterns {
         [] => "nothing".to_owned(),
-        patterns => patterns.join(" "),
+        _ => patterns.join(" "),
     }
 }
 

@@ -1,4 +1,5 @@
-//! Formats the status line that says whether a machine's pushed builds are safe without it ("with the team").
+//! Formats the status line that says whether a machine's pushed builds are safe without it ("with the team"). A server
+//! is a member that stays on and keeps every path.
 
 use attic_node_core::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
 

@@ -9,12 +9,8 @@ use crate::input::members::short_id;
 pub(crate) fn name(pusher: &PusherView) -> String {
     let job = suffix(pusher.ci_job.then_some("CI job on "));
     let name = pusher.name.clone().unwrap_or_else(|| short_id(pusher.node));
-    let token = suffix(
-        pusher
-            .subject
-            .as_ref()
-            .map(|subject| format!(" (token {subject})")),
-    );
+    let subject = pusher.subject.as_ref();
+    let token = suffix(subject.map(|subject| format!(" (token {subject})")));
     format!("{job}{name}{token}")
 }
 

@@ -19,8 +19,8 @@ pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
 
 /// Waits for copies of `paths`, or without them, of all that was pushed to this cache of the node.
 ///
-/// Returns whether they are with the team. While no server is on and has free space, another member's copy ends the
-/// wait, with a warning.
+/// Returns whether they are with the team. While no server (a member that keeps every path) is on and has free space,
+/// another member's copy ends the wait, with a warning.
 pub(crate) async fn wait(
     ui: &Ui,
     client: &Client,

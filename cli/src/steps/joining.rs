@@ -229,8 +229,7 @@ fn is_connected(peer: &PeerView) -> bool {
 /// Maximum wait for unreachable peers.
 const WATCH_MAX: Duration = Duration::from_secs(5);
 
-/// Members are discovered through each other, so the list only counts as complete after this long
-/// without a new peer.
+/// Members are discovered through each other, so the list counts as complete only after this long without a new peer.
 const DISCOVERY_PAUSE: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

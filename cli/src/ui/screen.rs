@@ -24,8 +24,7 @@ impl TerminalSize {
         })
     }
 
-    /// Breaks `text` into lines between its words. `label` begins the first, and the others are
-    /// indented as far.
+    /// Breaks `text` into lines between its words. `label` begins the first, and the others are indented as far.
     pub(crate) fn wrap(self, label: &str, text: &str) -> Vec<String> {
         let indent = " ".repeat(width(label));
         let free_columns = self.columns.saturating_sub(indent.len());

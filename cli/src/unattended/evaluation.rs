@@ -1,4 +1,7 @@
 //! The push policy's decisions on one batch of an unattended push, and their explanations for the user.
+//!
+//! A path is *held back* if it stays queued because of a private or quarantined path. *Tooling* is a small generated
+//! text, such as a wrapper script, which holds back no build even if it is private.
 
 use std::collections::{BTreeMap, BTreeSet};
 

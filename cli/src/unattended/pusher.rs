@@ -196,8 +196,7 @@ impl<'a> BatchPusher<'a> {
         self.warn_once(error);
     }
 
-    /// Records the outcome of `batch` in the `backlog` it was taken from. Returns the paths that
-    /// are given up.
+    /// Records the outcome of `batch` in the `backlog` it was taken from. Returns the paths that are given up.
     pub(crate) fn record_outcome(
         &mut self,
         backlog: &mut Backlog,

@@ -74,8 +74,7 @@ fn parse_cacheable_path(name: &str) -> Option<StorePath> {
     if left_out { None } else { name.parse().ok() }
 }
 
-/// Scans a store directory for recently changed paths, in pages to bound memory. The paths may not
-/// be valid.
+/// Scans a store directory for recently changed paths, in pages to bound memory. The paths may not be valid.
 #[derive(Debug)]
 pub(crate) struct StoreRescan {
     entries: ReadDir,

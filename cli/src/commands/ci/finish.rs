@@ -120,13 +120,12 @@ async fn push_remaining(ui: &Ui, job: &CiJob, limits: PushLimits) -> Result<u64>
     let mut pusher = job.batch_pusher(&context, &args, new_observer(ui, false, true))?;
     let run = job.run();
     if let Some(start) = job.mark {
-        let store = pusher.evaluator.store.clone();
-        MissedBuildFinder {
+        let finder = MissedBuildFinder {
             run: run.clone(),
-            store,
+            store: pusher.evaluator.store.clone(),
             start,
-        }
-        .queue_all()?;
+        };
+        finder.queue_all()?;
     }
     if job.has_node() {
         job.start_node(ui).await?;

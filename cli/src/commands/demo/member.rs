@@ -57,7 +57,7 @@ impl DemoMember {
         })
     }
 
-    /// Returns a ticket.
+    /// Returns a ticket with which one node can join.
     pub(super) async fn invite(&self) -> Result<String> {
         let request = InviteRequest {
             role: Role::Member,

@@ -1,7 +1,7 @@
 //! Keeps the builds of `exec` for a private cache away from this machine's service, which may push to a public one.
 //!
-//! If Nix builds in the command's own process, the service's hook sees from its environment that the build is not for
-//! it, and reserves it. A daemon's hook cannot, so the node is told of each build as it begins.
+//! A reserved build is one that the service must not push. If Nix builds in the command's own process, the service's
+//! hook sees that from its environment. A daemon's hook cannot, so the node is told of each build as it begins.
 
 use std::mem;
 
@@ -44,12 +44,8 @@ impl BuildReserver {
         }
         let (begun, derivations) = unbounded_channel();
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(send_all(
-            context.clone(),
-            reservations,
-            derivations,
-            stopped,
-        ));
+        let sending = send_all(context.clone(), reservations, derivations, stopped);
+        let task = tokio::spawn(sending);
         Some(Self { begun, stop, task })
     }
 
@@ -101,9 +97,8 @@ async fn send(context: &Context, reservations: &mut BuildReservations) -> Result
     // The node may have restarted with another address or token.
     let node = context.own_node_client().map_err(|error| chain(&error))?;
     loop {
-        let later = reservations
-            .derivations
-            .split_off(reservations.derivations.len().min(RESERVATIONS_MAX));
+        let batch_len = reservations.derivations.len().min(RESERVATIONS_MAX);
+        let later = reservations.derivations.split_off(batch_len);
         let sent = node.reserve(reservations).await;
         let tried = mem::replace(&mut reservations.derivations, later);
         if let Err(error) = sent {

@@ -117,11 +117,10 @@ impl ExecBuildWatcher {
     pub(super) async fn stop(self) -> Result<()> {
         let mut is_complete = true;
         let replaced = match self.method {
-            WatchMethod::Hook { later_script } => files::write(
-                &self.exec_dir.dir.join(HOOK),
-                later_script.as_bytes(),
-                0o700,
-            ),
+            WatchMethod::Hook { later_script } => {
+                let file = self.exec_dir.dir.join(HOOK);
+                files::write(&file, later_script.as_bytes(), 0o700)
+            }
             WatchMethod::Socket {
                 daemon,
                 mut running,
@@ -239,12 +238,9 @@ impl BuildQueuer {
             .map(|build| outputs_of(&self.store, &build.derivation))
             .collect();
         let all: BTreeSet<StorePath> = outputs.iter().flatten().cloned().collect();
-        let valid = self
-            .store
-            .query(&all, QueryExtent::Paths)?
-            .paths
-            .into_iter();
+        let valid = self.store.query(&all, QueryExtent::Paths)?.paths;
         let batch: QueueBatch = valid
+            .into_iter()
             .map(|path| (path.info.path, QueueEntry::new(unix_now())))
             .collect();
         for reservations in &self.reservations {

@@ -38,11 +38,7 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> 
         return Err(CliError::Usage(message));
     }
     let is_requested = |name: &str| {
-        args.caches.is_empty()
-            || args
-                .caches
-                .iter()
-                .any(|requested| requested.as_str() == name)
+        args.caches.is_empty() || args.caches.iter().any(|cache| cache.as_str() == name)
     };
     for (name, reason) in unusable.iter().filter(|(name, _)| is_requested(name)) {
         import.record_unusable(&format!("cache {name}"), reason);
@@ -56,8 +52,7 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> 
     import.report.finish()
 }
 
-/// Keys that attic's upstream key names may refer to: the key of cache.nixos.org and the keys of
-/// attic's own caches.
+/// The keys that attic's upstream key names may refer to: those of cache.nixos.org and of attic's own caches.
 fn known_keys(caches: &[AtticCache]) -> Vec<PublicKey> {
     let nixos = NIXOS_KEY.parse().ok();
     let own = caches.iter().map(|cache| cache.key.public());

@@ -22,10 +22,8 @@ pub(super) async fn check(
                 "nothing was changed, since {KEYLESS_BUILDS}"
             )));
         }
-        written.push((
-            "--share-builds",
-            service.config()?.nix_store.local_builds_cache,
-        ));
+        let cache = service.config()?.nix_store.local_builds_cache;
+        written.push(("--share-builds", cache));
     }
     for (option, cache) in written {
         if !may_write(service, ticket, &cache).await {

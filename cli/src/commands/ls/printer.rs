@@ -117,12 +117,9 @@ impl<'a> ListingPrinter<'a> {
     fn format_columns(&self, view: &PathView) -> String {
         let nar_size = bytes(view.info.nar_size);
         let file_size = view.file_size.map_or_else(|| "damaged".to_owned(), bytes);
+        let pushed_by = view.pushed_by.as_ref();
         // `published_at` is when this node got its copy.
-        let pushed = date(
-            view.pushed_by
-                .as_ref()
-                .map_or(view.published_at, |pusher| pusher.at),
-        );
+        let pushed = date(pushed_by.map_or(view.published_at, |pusher| pusher.at));
         let holders = view.copies.clone().map(|mut copies| {
             for name in &mut copies.holders {
                 if self.format == ListingFormat::Table && copies.holders_off.contains(name) {
@@ -135,10 +132,7 @@ impl<'a> ListingPrinter<'a> {
         if self.format == ListingFormat::PipedColumns {
             return format!("{nar_size:>11} {file_size:>11}  {pushed}  {path}");
         }
-        let pusher = view
-            .pushed_by
-            .as_ref()
-            .map_or_else(|| "unknown".to_owned(), pushers::name);
+        let pusher = pushed_by.map_or_else(|| "unknown".to_owned(), pushers::name);
         let [count, used, expires] = match self.lifetimes.get(view.info.path.hash()) {
             Some(lifetime) => lifetime_cells(lifetime, unix_now()),
             None => [UNKNOWN; 3].map(str::to_owned),

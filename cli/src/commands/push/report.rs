@@ -56,7 +56,6 @@ pub(super) fn print_plan(
     Ok(())
 }
 
-/// Prints the `--dry-run` report.
 pub(super) fn print_dry_run(
     ui: &Ui,
     args: &PushArgs,

@@ -51,10 +51,8 @@ impl SelectionOptions {
             None => store.find(argument)?,
         };
         if paths.is_empty() {
-            return Err(NixError::NotInStore(
-                "Nix names no path for it".to_owned(),
-                None,
-            ));
+            let reason = "Nix names no path for it".to_owned();
+            return Err(NixError::NotInStore(reason, None));
         }
         if self.build_closure {
             let derivations = match flake {
@@ -163,8 +161,7 @@ impl PathSelection {
     }
 }
 
-/// Reads paths from standard input, one per line. A line of several absolute paths is split at
-/// whitespace.
+/// Reads paths from standard input, one per line. A line of several absolute paths is split at whitespace.
 fn read_lines() -> Result<Vec<PathBuf>> {
     let mut bytes = Vec::new();
     let read = io::stdin().lock().read_to_end(&mut bytes);

@@ -72,16 +72,14 @@ fn print_node(ui: &Ui, status: &NodeStatus) -> Result<()> {
     let ratio = 100.0 * hits as f64 / (hits + misses).max(1) as f64;
     let narinfos = format!("{hits} found, {misses} not ({ratio:.1}% hits)");
     let now = status.now.unwrap_or_else(unix_now);
+    let uptime = elapsed(now.saturating_sub(status.started_at));
     ui.fields(&[
         ("Version", status.version.clone()),
         ("Peer", status.peer_id.clone()),
         ("Data", status.data_dir.clone()),
         ("Serving on", status.addresses.join(", ")),
         ("Ready", if status.ready { "yes" } else { "no" }.to_owned()),
-        (
-            "Running for",
-            elapsed(now.saturating_sub(status.started_at)),
-        ),
+        ("Running for", uptime),
         ("Memory", status.rss_bytes.map_or("unknown".into(), bytes)),
         ("Connections", status.connections.to_string()),
         ("Push sessions", status.push_sessions.to_string()),

@@ -26,11 +26,9 @@ pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusSumm
         let line = show::own_builds::stayed_line(status.stayed_builds);
         fields.push(("Stayed here", line));
     }
-    fields.extend(
-        status
-            .savings
-            .map(|savings| ("Saved", show::savings::line(&savings))),
-    );
+    if let Some(savings) = &status.savings {
+        fields.push(("Saved", show::savings::line(savings)));
+    }
     if let Some(cluster) = &status.cluster {
         fields.extend(cluster_fields(ui, cluster, now));
     }
@@ -91,26 +89,20 @@ fn cluster_fields(ui: &Ui, cluster: &ClusterStatus, now: u64) -> Vec<StatusField
     let mut fields = vec![("Cluster", format!("{name}, {members}{banned}"))];
     // A lasting membership does not end with its certificate.
     if !cluster.lasting {
-        fields.push((
-            "Membership",
-            format!("until {}, unless an administrator renews it", date(expires)),
-        ));
+        let text = format!("until {}, unless an administrator renews it", date(expires));
+        fields.push(("Membership", text));
     }
     for cache in &cluster.renamed {
-        fields.push((
-            "Renamed",
-            format!("{} is the cluster's \"{}\"", cache.to, cache.from),
-        ));
+        let text = format!("{} is the cluster's \"{}\"", cache.to, cache.from);
+        fields.push(("Renamed", text));
     }
     if cluster.paths_lacking_copies > 0 {
         fields.push(("Too few copies", copies_line(cluster)));
     }
     if cluster.untold_paths > 0 {
         let paths = count(cluster.untold_paths, "path");
-        fields.push((
-            "Only here",
-            format!("{paths} with too many references to announce"),
-        ));
+        let text = format!("{paths} with too many references to announce");
+        fields.push(("Only here", text));
     }
     fields
 }
@@ -153,14 +145,8 @@ fn node_field(status: &NodeStatus, now: u64) -> StatusField {
     let version = &status.version;
     let uptime = elapsed(now.saturating_sub(status.started_at));
     let unready = suffix((!status.ready).then_some("not ready, "));
-    let address = suffix(
-        status
-            .addresses
-            .first()
-            .map(|address| format!(" on {address}")),
-    );
-    (
-        "Node",
-        format!("{unready}version {version}{address}, up for {uptime}"),
-    )
+    let first = status.addresses.first();
+    let address = suffix(first.map(|address| format!(" on {address}")));
+    let text = format!("{unready}version {version}{address}, up for {uptime}");
+    ("Node", text)
 }

@@ -61,7 +61,7 @@ pub(super) fn edit(
     let mut steps = Vec::new();
     if conf.render().as_deref() != observed.bytes(path) {
         // Nix caches narinfos for a month, with the signatures that they had then. They are cleared first: the node has
-        // the new keys already, and after a kill behind the edit the next run would see no change.
+        // the new keys already, and if this run were killed after the edit, the next would see no change.
         steps.extend(forget_narinfos(current, desired));
         steps.push(write_step(observed, path, &mut conf));
     }

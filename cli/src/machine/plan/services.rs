@@ -47,13 +47,8 @@ pub(super) fn set_up(observed: &MachineState, current: &Setup, desired: &Setup) 
     let is_pusher_due = is_updated || desired.pusher != current.pusher || has_new_filter;
     let mut is_changed = has_new_input;
     if is_pusher_due && let Some(cache) = &desired.pusher {
-        let text = unit::pusher_text(
-            manager,
-            program(services),
-            cache,
-            &desired.push_filter,
-            data,
-        );
+        let filter = &desired.push_filter;
+        let text = unit::pusher_text(manager, program(services), cache, filter, data);
         let written = units.write(&PUSHER, text);
         if has_new_filter && written.is_empty() {
             steps.push(SetupStep::LeaveToOperator(format!(
