@@ -83,10 +83,9 @@ impl<L: LogStore> BufferedLog<L> {
             if needs.is_empty() {
                 break;
             }
-            len_so_far += self
-                .unwritten
-                .read(*node, *seq)?
-                .map_or(0, |bytes| bytes.len());
+            if let Some(bytes) = self.unwritten.read(*node, *seq)? {
+                len_so_far += bytes.len();
+            }
             if needs
                 .get(node)
                 .is_some_and(|dependency| *seq >= dependency.received.max(dependency.folded))

@@ -158,8 +158,7 @@ impl Collector {
             sets.condemned.extend(&one.condemned);
             sets.doomed.extend(&one.doomed);
         }
-        // Versions that share a number were never acted on, so a pack that any of them only
-        // condemns is not doomed.
+        // Versions that share a number were never acted on, so a pack that any of them only condemns is not doomed.
         sets.doomed.retain(|pack| !sets.condemned.contains(pack));
         if sets == Condemnations::default() {
             return Self::Idle(IdleStep { version });
@@ -266,7 +265,6 @@ fn write_next_version(version: u64, sets: Condemnations, is_decided: bool) -> Co
 }
 
 impl CondemnationReview {
-    /// Goes on to check the alternatives, if there are any.
     fn check_alternatives(self) -> Collector {
         if self.dependencies.alternative_packs().is_empty() {
             self.doom()

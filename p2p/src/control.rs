@@ -62,14 +62,11 @@ impl request_response::Codec for ControlCodec {
     type Request = ControlRequest;
     type Response = Bytes;
 
-    async fn read_request<T>(
+    async fn read_request<T: AsyncRead + Unpin + Send>(
         &mut self,
         _: &StreamProtocol,
         io: &mut T,
-    ) -> io::Result<ControlRequest>
-    where
-        T: AsyncRead + Unpin + Send,
-    {
+    ) -> io::Result<ControlRequest> {
         let body = read(io, REQUEST_LEN_MAX, None).await?;
         Ok(ControlRequest { body, link: None })
     }

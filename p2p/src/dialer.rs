@@ -8,7 +8,7 @@
 //! A former member is forgotten at once. A CI job's node and a *stranger* (a node that is no member) are forgotten
 //! after a few failures: if they still run, they dial in.
 //!
-//! In a [large](MemberList::is_large) cluster, only a few persistent peers and the members in demand are dialed.
+//! In a [large](MemberList::is_large) cluster, a node dials only a few *persistent* peers, and others on demand.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,8 +57,8 @@ const BACKOFF_PER_LOST_PEER: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
 /// Maximum backoff for a peer that is connected through a relay.
 const BACKOFF_RELAYED_MAX: Duration = Duration::from_secs(60);
-/// Maximum backoff for a configured public address that has never answered. A machine there may be
-/// waiting for this dial in order to join.
+/// Maximum backoff for a configured public address that was never reached. A machine there may be waiting for this dial
+/// in order to join.
 const BACKOFF_AWAITED_MAX: Duration = Duration::from_secs(30);
 /// The backoff after a refusal, which only an operator can resolve.
 const BACKOFF_REFUSED: Duration = Duration::from_secs(60);
@@ -101,7 +101,7 @@ pub enum DialTarget {
 }
 
 impl DialTarget {
-    /// The node that must answer.
+    /// The node that the dial must reach. `None` if any node will do.
     pub fn node(&self) -> Option<NodeId> {
         match self {
             Self::Node(node) => Some(*node),
@@ -153,10 +153,10 @@ struct DialEntry {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DialState {
-    /// Not connected. Holds the time of the next dial.
+    /// Not connected, with the time of the next dial.
     Waiting(Instant),
     Dialing,
-    /// Connected. For an address target, holds the node that answered.
+    /// Connected to this node. An address target does not name the node otherwise.
     Connected(NodeId),
 }
 
@@ -270,12 +270,8 @@ impl Dialer {
 
     /// The most recently added address of `node` that has a host name.
     pub(crate) fn named_address(&self, node: NodeId) -> Option<Multiaddr> {
-        let entry = self.targets.get(&DialTarget::Node(node))?;
-        entry
-            .addresses
-            .iter()
-            .rfind(|address| is_named(address))
-            .cloned()
+        let addresses = &self.targets.get(&DialTarget::Node(node))?.addresses;
+        addresses.iter().rfind(|address| is_named(address)).cloned()
     }
 
     /// Records a direct connection to `node`. `target` is set if this node dialed.
@@ -284,10 +280,8 @@ impl Dialer {
     /// targets are retried immediately.
     pub fn on_connected(&mut self, now: Instant, node: NodeId, target: Option<&DialTarget>) {
         let mut was_lost = false;
-        for target in [Some(&DialTarget::Node(node)), target]
-            .into_iter()
-            .flatten()
-        {
+        let by_node = DialTarget::Node(node);
+        for target in [Some(&by_node), target].into_iter().flatten() {
             if let Some(entry) = self.targets.get_mut(target) {
                 was_lost |= entry.failures >= FAILURES_LOST && !entry.refused;
                 entry.state = DialState::Connected(node);
@@ -364,11 +358,10 @@ impl Dialer {
         let mut dials = Vec::new();
         // A client is waiting for these members, so their dials do not queue behind those to offline members.
         for (target, entry) in &mut self.targets {
-            if dials.len() < capacity
+            if let DialTarget::Node(node) = target
+                && dials.len() < capacity
                 && entry.is_due(now)
-                && target
-                    .node()
-                    .is_some_and(|node| self.selection.is_awaited(now, &node))
+                && self.selection.is_awaited(now, node)
             {
                 dials.push(entry.dial(target));
             }

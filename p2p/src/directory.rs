@@ -1,8 +1,8 @@
 //! The cluster's state, *folded* (derived by applying records in order) from the logs of all members.
 //!
 //! Every node writes a log of signed segments and forwards all other logs. The directory derives from them the caches,
-//! their paths and the holders of each NAR. It depends only on the logs, not
-//! on arrival order, time or the folding node ([`Directory::digest`] compares two directories).
+//! their paths and the holders of each NAR. It depends only on the logs, not on arrival order, time or the folding node
+//! ([`Directory::digest`] compares two directories).
 //!
 //! - A record is permanently identified by its [`RecordId`], or *dot*. A removal names the dots of a path's records, so
 //!   a concurrent push survives and a replay cannot restore a removed path.
@@ -17,8 +17,8 @@
 //! - Records of private caches are encrypted (*sealed*), and folded by nodes with the keys ([`crate::private`]). Their
 //!   state is kept separate, so digests and public holders are the same with and without keys.
 //!
-//! **Memory**: paths are only indexed, at a measured 70 to 125 bytes for a path with ten holders.
-//! References add 16 bytes, and 4 for each. The records are read back from the [`LogStore`].
+//! **Memory**: paths are only indexed, at a measured 70 to 125 bytes for a path with ten holders. A path's references
+//! add 16 bytes, plus 4 for each of them. The records are read back from the [`LogStore`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -288,8 +288,7 @@ impl Directory {
 
     /// The number of the next segment of `node` to fetch.
     ///
-    /// This is ahead of the folded log while a checkpoint is arriving without its predecessors or waiting for other
-    /// logs.
+    /// This is ahead of the folded log while a checkpoint arrives without its predecessors or waits for other logs.
     pub fn next_missing_seq(&self, node: NodeId) -> u64 {
         self.author(node)
             .map_or(1, |author| author.received().seq + 1)
@@ -338,7 +337,7 @@ impl Directory {
         self.authors.get(&self.nodes.number(&node)?)
     }
 
-    /// The last segment of `node` that counts, if a revocation sets one. 0 for a CI job whose log was dropped.
+    /// The log's *cut*: its last segment that counts, if a revocation sets one. 0 for a CI job whose log was dropped.
     fn cut(&self, node: NodeId) -> Option<u64> {
         if self.is_forgotten(node) {
             return Some(0);

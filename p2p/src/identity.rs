@@ -116,7 +116,7 @@ pub enum IdentityError {
     /// Other users can access the file, so the key must be considered exposed.
     #[error("identity {0} has mode {1:04o}, wanted 0600")]
     Mode(PathBuf, u32),
-    /// The file does not hold an ed25519 key. The reason never contains key material.
+    /// The file does not contain an ed25519 key. The reason never contains key material.
     #[error(
         "identity {0} holds no usable key ({1}): put back a copy of it, or delete it to make this another node, \
          which has to join its cluster again"
@@ -186,7 +186,7 @@ pub fn has_unix_permissions(file: &Path) -> bool {
     mode.map_or(true, |probe| probe.permissions().mode() & 0o077 == 0)
 }
 
-/// An ed25519 key takes 93 bytes; a file that is longer holds something else.
+/// An ed25519 key takes 93 bytes; a file that is longer contains something else.
 const FILE_LEN_MAX: u64 = 4096;
 
 #[cfg(test)]

@@ -97,8 +97,7 @@ pub fn journal_prefix(keeper: &NodeId) -> String {
     format!("{JOURNALS}{keeper}/")
 }
 
-/// The key of an entry. `random` must differ each time, since an upload whose response was lost may have used the
-/// number.
+/// The key of an entry. `random` must differ each time: an upload whose response was lost may have used the number.
 pub fn entry_key(keeper: &NodeId, number: u64, random: u32) -> String {
     format!("{}-{random:08x}", before_entry(keeper, number))
 }

@@ -105,11 +105,8 @@ impl LinkTable {
         reply: impl Future<Output = T>,
     ) -> Result<T, StallError> {
         let links: Vec<PeerLink> = nodes.iter().map(|node| self.link_to(*node)).collect();
-        unless(
-            join_all(links.iter().map(|link| link.wait_until_stalled(timeout))),
-            reply,
-        )
-        .await
+        let all_stalled = join_all(links.iter().map(|link| link.wait_until_stalled(timeout)));
+        unless(all_stalled, reply).await
     }
 }
 
@@ -145,8 +142,7 @@ impl PeerLink {
         since.is_some_and(|since| self.is_stalled(self.links.epoch + since, timeout))
     }
 
-    /// Whether the peer has been silent for longer than any request waits. A frozen peer stays connected for up to a
-    /// minute.
+    /// Whether the peer has been silent for longer than any request waits. A frozen peer may stay connected a minute.
     pub fn is_asleep(&self) -> bool {
         self.is_silent(REQUEST_DEADLINE)
     }
@@ -184,7 +180,7 @@ impl PeerLink {
         self.stalls_at(since, timeout) <= Instant::now()
     }
 
-    /// Whether the link has met its byte quota after `since`. Short replies alone do not meet it.
+    /// Whether the link has met its [quota](crate::progress::QUOTA_BYTES) after `since`. Short replies alone do not.
     pub fn has_delivered_since(&self, since: Instant) -> bool {
         self.peer()
             .progress
@@ -261,10 +257,8 @@ impl PeerLink {
         }
         // Another link may have starved this one on a slow line. A wait with a short timeout ignores that, since giving
         // up only leads to trying another peer.
-        epoch
-            + self
-                .with_other_links(progress)
-                .stalls_at(now, since - epoch, timeout)
+        let with_others = self.with_other_links(progress);
+        epoch + with_others.stalls_at(now, since - epoch, timeout)
     }
 }
 

@@ -75,8 +75,7 @@ pub(crate) fn is_dialable(address: &Multiaddr) -> bool {
     host && port && rest && address.len() <= ADDRESS_LEN_MAX
 }
 
-/// Whether an address is a host and TCP port or a relay circuit through one, optionally followed by
-/// a node id.
+/// Whether an address is a host and TCP port or a relay circuit through one, optionally followed by a node id.
 pub fn is_node_address(address: &Multiaddr) -> bool {
     let mut host_address = address.clone();
     if let Some(Protocol::P2p(_)) = host_address.iter().last() {

@@ -252,16 +252,14 @@ impl SyncResponse {
             Self::Shards(digests) => ResponseHead::Shards(digests.clone()),
         };
         let mut out = postcard::to_extend(&head, vec![VERSION]).expect("plain data");
-        if let Self::Hello {
-            is_joining: true, ..
-        } = self
-        {
-            out.push(JOINING);
-        }
-        if let Self::Segments(segments) = self {
-            for segment in segments {
-                out.extend_from_slice(segment);
+        match self {
+            Self::Hello { is_joining, .. } if *is_joining => out.push(JOINING),
+            Self::Segments(segments) => {
+                for segment in segments {
+                    out.extend_from_slice(segment);
+                }
             }
+            Self::Hello { .. } | Self::Tips { .. } | Self::Shards(_) => {}
         }
         out.into()
     }

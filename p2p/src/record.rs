@@ -75,8 +75,8 @@ pub enum Record {
     DependsOn(Vec<LogFrontier>),
     /// The author left the cluster and is not a member until it publishes a certificate again.
     Left(DepartureRecord),
-    /// A keeper verified that the data of these path or escrow records is in the bucket, and so
-    /// survives the loss of all nodes.
+    /// A keeper (a member that writes the bucket) verified that the data of these path or escrow records is in the
+    /// bucket, and so survives the loss of all nodes.
     Durable(Vec<RecordId>),
     /// Revoked client tokens.
     RevokedTokens(Vec<RevokedToken>),
@@ -236,7 +236,7 @@ pub struct PathReads {
 
 /// Names a path among those of its cache: the first 8 bytes of its hash part.
 ///
-/// A touch applies to all paths with the tag. A collision only delays expiry.
+/// A [`PathReads`] record applies to all paths with the tag. A collision only delays expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PathTag([u8; 8]);
 
@@ -363,7 +363,6 @@ impl Record {
         self.kind_and_body().0
     }
 
-    /// The kind and the encoded body.
     fn kind_and_body(&self) -> (u8, Vec<u8>) {
         match self {
             Self::Member(signed) => (kind::MEMBER, signed.encode()),

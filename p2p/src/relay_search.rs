@@ -1,5 +1,4 @@
-//! Searches for a libp2p relay that can open a circuit to a node which cannot be dialed directly. Uses no clock or
-//! sockets.
+//! Searches for a libp2p relay that can open a circuit to a node that cannot be dialed. Uses no clock or sockets.
 //!
 //! A node has a relay reservation with all its peers, so any common peer will do, and the others refuse at once. A
 //! search tries each relay once and does not repeat by itself, so an offline node costs nothing.

@@ -124,7 +124,7 @@ pub struct ReplicaSetup<L> {
 pub enum ReplicaEvent {
     /// Records to publish, without a receipt.
     Local(Vec<Record>),
-    /// Records to publish, answered by an [`ReplicaAction::Receipt`] with this id.
+    /// Records to publish. The replica reports the outcome in a [`ReplicaAction::Receipt`] with this id.
     Commit {
         /// Chosen by the caller.
         id: u64,
@@ -138,7 +138,7 @@ pub enum ReplicaEvent {
         /// The message.
         bytes: Bytes,
     },
-    /// A peer's request, answered by an [`ReplicaAction::Respond`] with this id.
+    /// A peer's request. The replica replies with a [`ReplicaAction::Respond`] with this id.
     Request {
         /// The requesting peer.
         from: NodeId,
@@ -147,7 +147,7 @@ pub enum ReplicaEvent {
         /// The message.
         bytes: Bytes,
     },
-    /// A peer answered an [`ReplicaAction::Request`].
+    /// A peer has replied to a [`ReplicaAction::Request`].
     Response {
         /// The responding peer.
         from: NodeId,
@@ -176,7 +176,7 @@ pub enum ReplicaAction {
     Publish(Bytes),
     /// Report this decision about the last [`ReplicaEvent::Gossip`] to gossipsub.
     Report(GossipDecision),
-    /// Send this request. The replica has no deadline for it: an [`ReplicaEvent::Response`] or an
+    /// Send this request. The replica has no deadline for it: a [`ReplicaEvent::Response`] or a
     /// [`ReplicaEvent::PeerDown`] must follow.
     Request {
         /// The peer.
@@ -186,11 +186,11 @@ pub enum ReplicaAction {
         /// At most [`crate::reconcile::REQUEST_LEN_MAX`].
         bytes: Bytes,
     },
-    /// Answer a request.
+    /// Reply to a peer's request.
     Respond {
         /// The request's id.
         id: u64,
-        /// At most [`crate::reconcile::RESPONSE_LEN_MAX`]; empty if there is no answer.
+        /// At most [`crate::reconcile::RESPONSE_LEN_MAX`]; empty if the request was malformed.
         bytes: Bytes,
     },
     /// The directory may have changed.
@@ -204,7 +204,7 @@ pub enum ReplicaAction {
     },
     /// Records of [`ReplicaEvent::Local`] that were refused because they cannot be written or the queue is full.
     Rejected(Vec<Record>),
-    /// The outcome of an [`ReplicaEvent::Commit`].
+    /// The outcome of a [`ReplicaEvent::Commit`].
     Receipt {
         /// The event's id.
         id: u64,
@@ -310,7 +310,7 @@ impl<L: LogStore> Replica<L> {
     }
 
     /// Declares that this node has never caught up with its cluster. Only comparisons with peers that have caught up
-    /// then count. It does not write before one has answered, since it may have been a member before.
+    /// then count. The node does not write before such a peer has replied, since it may have been a member before.
     pub fn start_as_newcomer(&mut self) {
         self.is_newcomer = true;
     }
@@ -420,7 +420,6 @@ impl<L: LogStore> Replica<L> {
         self.directory.set_unsealer(unseal, &mut self.log)
     }
 
-    /// Runs all due work.
     fn run_due_work(&mut self, now: UnixMillis) {
         self.update_phase(now);
         if self.phase == WritePhase::Running {

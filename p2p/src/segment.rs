@@ -144,12 +144,8 @@ impl Segment {
         (part, parts): (u32, u32),
         body: &[u8],
     ) -> Result<Self, SegmentError> {
-        Self::write(
-            signer,
-            position,
-            SegmentKind::Checkpoint { part, parts },
-            body,
-        )
+        let kind = SegmentKind::Checkpoint { part, parts };
+        Self::write(signer, position, kind, body)
     }
 
     /// Encodes a record for a checkpoint, with its original `seq` and `index`.
@@ -288,8 +284,7 @@ fn check_head(head: &SegmentHead) -> Result<(), SegmentError> {
 
 /// Two signed heads that no honest log can both have.
 ///
-/// Either two different segments of one number, or a segment and another that names a different
-/// one as its predecessor.
+/// Either two different segments of one number, or a segment and another that names a different one as its predecessor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkProof {
     first: Signed<SegmentHead>,

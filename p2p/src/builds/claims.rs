@@ -249,11 +249,8 @@ impl ClaimTable {
         let Some(cache) = report.cache else { return };
         for BuildClaim { build, millis, .. } in built {
             let time = Duration::from_millis(millis);
-            if self
-                .results
-                .insert(build, RemoteBuilder { node, cache, time })
-                .is_none()
-            {
+            let builder = RemoteBuilder { node, cache, time };
+            if self.results.insert(build, builder).is_none() {
                 self.result_order.push_back(build);
             }
         }

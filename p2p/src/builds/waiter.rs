@@ -15,7 +15,7 @@ use crate::time::UnixMillis;
 pub enum BuildDecision {
     /// Build it locally, since no other member will deliver it.
     Build,
-    /// Wait for this builder, and request advice again later.
+    /// Wait for this builder, and call [`BuildWaiter::advise`] again later.
     Wait(RemoteBuilder),
     /// Fetch the outputs, for at most this long.
     Fetch(RemoteBuilder, Duration),

@@ -26,13 +26,12 @@ impl CondemnationReader {
         if let Some(key) = keys.iter().find(|key| !is_known(key)) {
             return Err(BadCondemnation((*key).to_owned()));
         }
-        let unread = newest_condemnations(keys)
-            .into_iter()
-            .flat_map(|(keeper, newest)| {
-                let keys = newest.keys.into_iter();
-                keys.map(move |key| (keeper, key.to_owned()))
-            });
-        let unread = unread.collect();
+        let mut unread = VecDeque::new();
+        for (keeper, newest) in newest_condemnations(keys) {
+            for key in newest.keys {
+                unread.push_back((keeper, key.to_owned()));
+            }
+        }
         let condemned = BTreeSet::new();
         Ok(Self { unread, condemned })
     }

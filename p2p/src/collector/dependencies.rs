@@ -13,7 +13,7 @@ pub(super) struct PackDependencies {
     /// Condemned packs needed by records without an alternative.
     pub(super) saved: BTreeSet<PackId>,
     open: Vec<RecordDependency>,
-    /// The packs that `unresolved` names, by their numbers.
+    /// The packs that the unresolved dependencies in `open` name, by their numbers.
     packs: BTreeMap<u32, PackId>,
 }
 

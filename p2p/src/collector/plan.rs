@@ -229,8 +229,7 @@ impl CollectionPlan {
             // An empty reference would imply that the record needs no packs.
             let intact = all
                 .iter()
-                .filter(|needs| !needs.is_empty())
-                .filter(|needs| listing.is_intact(needs, &unreliable));
+                .filter(|needs| !needs.is_empty() && listing.is_intact(needs, &unreliable));
             let best = intact.min_by_key(|needs| listing.rank(needs, &usage));
             let needs = best.map_or_else(|| all.concat(), |needs| needs.to_vec());
             listing.add_needs(&mut kept, needs, liveness);
@@ -239,12 +238,10 @@ impl CollectionPlan {
             }
         });
 
-        let states = listing
-            .listed
-            .iter()
-            .zip(&kept)
-            .map(|(listed, tally)| (*listed, pack_state(listed, tally, &input)));
-        let packs: Vec<(ListedPack, PackState)> = states.collect();
+        let mut packs = Vec::new();
+        for (listed, tally) in listing.listed.iter().zip(&kept) {
+            packs.push((*listed, pack_state(listed, tally, &input)));
+        }
         Self {
             abort_reasons: abort_reasons(&input, &packs, lost),
             totals: totals(&packs),
@@ -264,8 +261,7 @@ impl CollectionPlan {
         garbage.map(|(listed, _)| listed.pack)
     }
 
-    /// The packs worth rewriting, ascending. All records that need them are known to be live and
-    /// have no better reference.
+    /// The packs worth rewriting, ascending. All records that need them are known to be live, with no better reference.
     pub fn repack(&self) -> impl Iterator<Item = (PackId, RepackReason)> {
         self.packs
             .iter()
@@ -405,15 +401,14 @@ fn abort_reasons(
     lost: usize,
 ) -> Vec<AbortReason> {
     let damaged = input.damaged.iter().cloned();
-    let mut abort_reasons: Vec<AbortReason> =
-        damaged.map(|key| AbortReason::Damaged { key }).collect();
+    let mut reasons: Vec<AbortReason> = damaged.map(|key| AbortReason::Damaged { key }).collect();
     let ClockReadings { server, own } = input.now;
     let apart = server.since(own).max(own.since(server));
     if apart > input.limits.clocks_apart_max {
-        abort_reasons.push(AbortReason::ClockSkew { apart });
+        reasons.push(AbortReason::ClockSkew { apart });
     }
     if lost > 0 {
-        abort_reasons.push(AbortReason::Lost { records: lost });
+        reasons.push(AbortReason::Lost { records: lost });
     }
     let allowed: HashSet<PackId> = input.allowed.iter().copied().collect();
     let is_at_risk = |(listed, state): &&(ListedPack, PackState)| {
@@ -424,13 +419,13 @@ fn abort_reasons(
     let packs = packs.len();
     let max_percent = input.limits.share_max_percent;
     if garbage * 100 > packs * usize::from(max_percent) {
-        abort_reasons.push(AbortReason::TooMany {
+        reasons.push(AbortReason::TooMany {
             garbage,
             packs,
             max_percent,
         });
     }
-    abort_reasons
+    reasons
 }
 
 /// Bytes below which a pack is small.

@@ -26,10 +26,8 @@ impl Dialer {
         if self.list.is_large() {
             OUTBOUND_MAX.saturating_sub(outbound)
         } else {
-            self.list
-                .limits
-                .full_mesh
-                .saturating_sub(self.selection.peer_count())
+            let full_mesh = self.list.limits.full_mesh;
+            full_mesh.saturating_sub(self.selection.peer_count())
         }
     }
 
@@ -83,12 +81,10 @@ impl Dialer {
         is_busy: impl Fn(&NodeId) -> bool,
     ) -> Vec<NodeId> {
         self.update_selection(now);
-        for entry in self
-            .targets
-            .values()
-            .filter(|entry| entry.origin == AddressSource::Configured)
-        {
-            dialed.retain(|node| entry.state != DialState::Connected(*node));
+        for entry in self.targets.values() {
+            if entry.origin == AddressSource::Configured {
+                dialed.retain(|node| entry.state != DialState::Connected(*node));
+            }
         }
         self.selection.surplus_peers(now, dialed, is_busy)
     }

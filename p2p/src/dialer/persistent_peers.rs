@@ -27,9 +27,8 @@ impl CandidateGroup {
         groups.extend(Self::hubs(list, me, HUBS_PER_KIND));
         // Keepers share the work of writing the bucket only with connected keepers.
         if list.members.get(&me).is_some_and(|member| member.is_keeper) {
-            groups.push(Self::ranked(list, me, persistent, |member| {
-                member.is_keeper
-            }));
+            let keepers = Self::ranked(list, me, persistent, |member| member.is_keeper);
+            groups.push(keepers);
         }
         groups
     }

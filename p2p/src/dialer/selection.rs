@@ -170,13 +170,11 @@ impl PeerSelection {
         }
         due.retain(|node| !self.peers.contains_key(node) && !self.requests.contains_key(node));
         for node in &due {
-            self.requests.insert(
-                *node,
-                ConnectionRequest {
-                    since: now,
-                    has_tried_hubs: false,
-                },
-            );
+            let request = ConnectionRequest {
+                since: now,
+                has_tried_hubs: false,
+            };
+            self.requests.insert(*node, request);
         }
         due
     }

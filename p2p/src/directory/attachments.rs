@@ -57,11 +57,10 @@ impl Directory {
     /// The paths of a cache that [have attachments](Self::has_attachments). Scans all attachments.
     pub fn paths_with_attachments(&self, cache: CacheId) -> Vec<StorePathHash> {
         let number = self.cache_numbers.number(&cache);
-        let rows = self
+        let mut paths: Vec<_> = self
             .attachments
             .iter()
-            .filter(|row| Some(row.cache) == number);
-        let mut paths: Vec<_> = rows
+            .filter(|row| Some(row.cache) == number)
             .map(|row| StorePathHash::from_bytes(row.hash))
             .collect();
         paths.dedup();

@@ -302,8 +302,7 @@ impl AuthorLog {
         }
         let mut run = self.run.take();
         let jumped = run.as_ref().is_some_and(|run| run.jumped);
-        let add = |run: &mut CheckpointParts| run.add(segment, part, parts);
-        self.run = run.take_if(add);
+        self.run = run.take_if(|run| run.add(segment, part, parts));
         let complete = self.pending_checkpoint().is_some();
         if !jumped && !complete {
             self.head = LogTip::from_segment(segment);

@@ -31,7 +31,7 @@ pub struct LiveRecords {
     shortened: BTreeMap<RecordLocation, Vec<u8>>,
     /// Bytes of the whole log, including obsolete records.
     pub(crate) log_bytes: usize,
-    /// How far other logs must be folded first. Their checkpoints dropped the records whose removals are omitted here.
+    /// How far other logs must be applied first. Their checkpoints dropped the records whose removals are omitted here.
     pub(super) dependencies: BTreeMap<NodeId, u64>,
     /// The author's certificates, which authorise the records, the newest first.
     pub(super) certificates: Vec<Signed<Certificate>>,
@@ -107,9 +107,8 @@ impl LiveRecords {
             let segment = log.segment(self.author, seq)?.ok_or_else(damaged)?;
             let entries: Vec<_> = segment.entries().collect();
             for location in locations {
-                let entry = entries
-                    .get(usize::from(location.entry))
-                    .ok_or_else(damaged)?;
+                let index = usize::from(location.entry);
+                let entry = entries.get(index).ok_or_else(damaged)?;
                 let shortened = self.shortened.get(location).cloned();
                 records.push(LiveRecord {
                     seq: entry.seq,
@@ -131,10 +130,8 @@ impl LiveRecords {
     pub fn preamble(&self, current: &Signed<Certificate>) -> Vec<Record> {
         let mut needed = vec![current];
         for earlier in &self.certificates {
-            if !needed
-                .iter()
-                .any(|later| later.value().covers(earlier.value()))
-            {
+            let older = earlier.value();
+            if !needed.iter().any(|later| later.value().covers(older)) {
                 needed.push(earlier);
             }
         }

@@ -11,7 +11,7 @@ use crate::directory::{Directory, PathRow};
 use crate::ids::CacheId;
 
 impl Directory {
-    /// A digest that is equal on nodes that folded the same logs. Scans all rows.
+    /// A digest that is equal on nodes that have applied the same logs. Scans all rows.
     pub fn digest(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new();
         for tip in self.tips() {
@@ -75,19 +75,15 @@ impl Directory {
         for row in self.tombstones.iter() {
             let cache = self.cache_numbers.name(row.cache);
             if !self.is_sealed(row.by, &cache) {
-                add(of(
-                    "tombstone",
-                    (cache, row.hash, name(&row.by), row.at, row.reason),
-                ));
+                let by = name(&row.by);
+                add(of("tombstone", (cache, row.hash, by, row.at, row.reason)));
             }
         }
         for row in self.notes.iter() {
             let cache = self.cache_numbers.name(row.cache);
             if !self.is_sealed(row.author, &cache) {
-                add(of(
-                    "note",
-                    (cache, row.hash, self.dot(row.author, row.position)),
-                ));
+                let dot = self.dot(row.author, row.position);
+                add(of("note", (cache, row.hash, dot)));
             }
         }
         for row in self.attachments.iter() {

@@ -1,4 +1,4 @@
-//! Decides when the log of a CI job may be dropped.
+//! Decides when the log of a CI job may be dropped. A *dot* is a record's id, and a *keeper* writes the bucket.
 //!
 //! An administrator, the *heir*, repeats the job's live records in its own log. The job's log is dropped only when the
 //! directory shows all of them there. A live record that cannot be repeated with the same effect keeps the log.
@@ -159,8 +159,8 @@ impl Directory {
     }
 }
 
-/// Reviews the log of one CI job. Each `may_drop…` method returns whether a record may be dropped, and otherwise adds
-/// it to `repeats` if it can be repeated.
+/// Reviews the log of one CI job. Each method that takes a record, or its contents, returns whether the record may be
+/// dropped. If not, it adds the record to `repeats`, provided that it can be repeated.
 struct JobLogReview<'a, L> {
     directory: &'a Directory,
     log: &'a L,
@@ -222,10 +222,8 @@ impl<L: LogStore> JobLogReview<'_, L> {
     fn counts_in(&self, cache: CacheId) -> Option<bool> {
         let directory = self.directory;
         let name = &directory.cache(cache)?.genesis.name;
-        Some(
-            directory.live_cache(cache).is_some()
-                && directory.records_count(directory.nodes.name(self.job), name),
-        )
+        let job = directory.nodes.name(self.job);
+        Some(directory.live_cache(cache).is_some() && directory.records_count(job, name))
     }
 
     fn path(&mut self, position: RecordPos, path: &PathRecord) -> Result<bool, LogError> {
@@ -293,33 +291,32 @@ impl<L: LogStore> JobLogReview<'_, L> {
         Ok(false)
     }
 
-    fn may_drop_touch(&mut self, mut may_drop_touch: PathReads) -> bool {
-        self.directory
-            .retain_last_touches(self.heir, &mut may_drop_touch);
-        if may_drop_touch.paths.is_empty() {
+    fn may_drop_touch(&mut self, mut touch: PathReads) -> bool {
+        self.directory.retain_last_touches(self.heir, &mut touch);
+        if touch.paths.is_empty() {
             return true;
         }
         self.repeats
             .cache_records
-            .push((may_drop_touch.cache, Record::Touch(may_drop_touch)));
+            .push((touch.cache, Record::Touch(touch)));
         false
     }
 
-    fn may_drop_tombstones(&mut self, mut may_drop_tombstones: TombstoneRecord) -> bool {
+    fn may_drop_tombstones(&mut self, mut tombstones: TombstoneRecord) -> bool {
         let TombstoneRecord {
             cache, reason, at, ..
-        } = may_drop_tombstones;
-        may_drop_tombstones.retain(|hash| {
+        } = tombstones;
+        tombstones.retain(|hash| {
             !self.directory.valid_tombstones(cache, *hash).any(|row| {
                 row.by == self.heir && row.reason == reason && row.at >= unix_seconds(at)
             })
         });
-        if may_drop_tombstones.paths.is_empty() {
+        if tombstones.paths.is_empty() {
             return true;
         }
         self.repeats
             .cache_records
-            .push((cache, Record::Tombstones(may_drop_tombstones)));
+            .push((cache, Record::Tombstones(tombstones)));
         false
     }
 

@@ -47,10 +47,8 @@ impl Directory {
         log: &mut L,
     ) -> Result<FoldResult, Rejection> {
         self.put(segment, log)?;
-        let number = self
-            .nodes
-            .intern(segment.head().node)
-            .ok_or(Rejection::TooManyAuthors)?;
+        let node = segment.head().node;
+        let number = self.nodes.intern(node).ok_or(Rejection::TooManyAuthors)?;
         self.advance(number, segment, log)?;
         Ok(self.finish_fold(log)?)
     }
@@ -727,7 +725,6 @@ impl Directory {
     }
 }
 
-/// A decoded record.
 #[derive(Default)]
 pub(super) struct DecodedRecord {
     /// `None` if it is of a newer version, damaged, undecrypted, or not valid inside its seal.

@@ -68,10 +68,8 @@ impl HolderIndex {
     pub(crate) fn remove_nodes(&mut self, nodes: &BTreeSet<u32>) -> Vec<NarTag> {
         let stored = self.stored_by_any(|holder| nodes.contains(&holder));
         for tag in &stored {
-            let rest: Vec<u32> = self
-                .get(*tag)
-                .filter(|holder| !nodes.contains(holder))
-                .collect();
+            let mut rest: Vec<u32> = self.get(*tag).collect();
+            rest.retain(|holder| !nodes.contains(holder));
             self.replace(*tag, &rest);
         }
         stored
@@ -83,10 +81,9 @@ impl HolderIndex {
     }
 
     fn stored_by_any(&self, is_selected: impl Fn(u32) -> bool) -> Vec<NarTag> {
-        let is_holder = |row: &&HolderRow| decode(self.sets.members(row.set)).any(&is_selected);
         self.rows
             .iter()
-            .filter(is_holder)
+            .filter(|row| decode(self.sets.members(row.set)).any(&is_selected))
             .map(|row| row.tag)
             .collect()
     }

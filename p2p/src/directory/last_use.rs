@@ -186,6 +186,5 @@ impl Directory {
 /// Maximum touched paths per author. Every node ignores the same excess.
 const TOUCHED_MAX: u32 = 1 << 20;
 const HOUR: u64 = 60 * 60;
-/// Touches are restated for twice the retention period plus this margin, which covers clock skew
-/// and propagation delay.
+/// A checkpoint keeps touches for twice the retention period plus this margin for clock skew and propagation delay.
 const TOUCH_MARGIN: u64 = 7 * 24 * HOUR;

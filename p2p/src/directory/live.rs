@@ -12,7 +12,6 @@ use crate::log::{LogError, LogStore};
 use crate::raw_record::RawRecord;
 use crate::record::{NarTag, PromiseRecord, Record, RemovalRecord};
 
-/// State of a scan through a log.
 struct LiveRecordScan<'a> {
     directory: &'a Directory,
     log: &'a dyn LogStore,
@@ -74,8 +73,7 @@ impl LiveTagSet {
 }
 
 impl Directory {
-    /// The live records of `node`, which should be this node. Omits its certificate, which must come first in a
-    /// checkpoint.
+    /// The live records of `node`, which should be this node. Omits its certificate, with which a checkpoint begins.
     ///
     /// Reads the whole log, a segment at a time.
     ///
@@ -175,6 +173,7 @@ impl LiveRecordScan<'_> {
         position: RecordPos,
         raw: RawRecord<'_>,
     ) -> Result<Option<Vec<u8>>, LogError> {
+        let directory = self.directory;
         let mut record = raw.decode();
         let items_left = match &mut record {
             Record::DependsOn(frontiers) => {
@@ -207,30 +206,25 @@ impl LiveRecordScan<'_> {
                     .retain(|version| set.missing.remove(&version.0));
                 promises.versions.len()
             }
-            Record::Tombstones(tombstones) => usize::from(
-                self.directory
-                    .retain_live_tombstones(self.author, tombstones),
-            ),
-            Record::Notes(notes) => usize::from(self.directory.retain_live_notes(
-                self.author,
-                position,
-                notes,
-            )),
+            Record::Tombstones(tombstones) => {
+                usize::from(directory.retain_live_tombstones(self.author, tombstones))
+            }
+            Record::Notes(notes) => {
+                usize::from(directory.retain_live_notes(self.author, position, notes))
+            }
             Record::Touch(touch) => {
-                touch.paths = self.directory.live_touches(self.author, touch);
+                touch.paths = directory.live_touches(self.author, touch);
                 touch.paths.len()
             }
             Record::Sealed(sealed) => {
                 // A record that cannot be read may come from a newer version.
-                let inside = self.directory.decode_record(self.author, &raw).record;
+                let inside = directory.decode_record(self.author, &raw).record;
                 let is_live =
                     inside.is_none_or(|inside| self.is_live(sealed.cache, position, inside));
                 return Ok(is_live.then(|| raw.encode()));
             }
             indivisible => {
-                let is_live = self
-                    .directory
-                    .is_live_record(self.author, position, indivisible);
+                let is_live = directory.is_live_record(self.author, position, indivisible);
                 return Ok(is_live.then(|| raw.encode()));
             }
         };

@@ -220,8 +220,7 @@ impl Directory {
             .any(|durable| self.is_keeper(self.nodes.name(durable.by)))
     }
 
-    /// The segment in which `node` last published a path, even if it was removed since. `None` if
-    /// the path is not in its log.
+    /// The segment in which `node` last published a path, removed or not. `None` if the path is not in its log.
     pub fn announced_at(&self, node: NodeId, cache: CacheId, hash: StorePathHash) -> Option<u64> {
         let author = self.nodes.number(&node)?;
         let cache = self.cache_numbers.number(&cache)?;

@@ -58,8 +58,7 @@ impl Directory {
             .max()
     }
 
-    /// The paths of a cache that a record has quarantined, each with the time. Includes quarantines
-    /// that are lifted or void.
+    /// The paths of a cache that a record has quarantined, each with the time. Includes lifted and void quarantines.
     pub fn quarantines(&self, cache: CacheId) -> impl Iterator<Item = (StorePathHash, UnixTime)> {
         let number = self.cache_numbers.number(&cache);
         number
@@ -89,12 +88,10 @@ impl Directory {
     ) -> Vec<(UnixTime, NarTag)> {
         let mut versions = Vec::new();
         for tombstone in self.valid_tombstones(cache, hash) {
-            let nars = self
-                .quarantined_versions
-                .get(tombstone)
-                .into_iter()
-                .flatten();
-            versions.extend(nars.map(|nar| (UnixTime(tombstone.at.into()), *nar)));
+            if let Some(nars) = self.quarantined_versions.get(tombstone) {
+                let at = UnixTime(tombstone.at.into());
+                versions.extend(nars.iter().map(|nar| (at, *nar)));
+            }
         }
         versions
     }
@@ -279,9 +276,8 @@ impl Directory {
         // The path has outlived the removals that are known here.
         let pushed_at = self.push_time(cache, hash, self.last_push(log, cache, hash)?);
         record.origin = PathOrigin::Repeat(pushed_at);
-        record.seen_quarantine = record
-            .seen_quarantine
-            .max(Some(self.seen_quarantine(cache, hash)));
+        let seen = self.seen_quarantine(cache, hash);
+        record.seen_quarantine = record.seen_quarantine.max(Some(seen));
         record.renews = self.renewed_pushes(log, cache, hash)?;
         self.fill_in_pushers(log, &mut record)?;
         Ok(Some(record))
@@ -489,10 +485,8 @@ impl Directory {
         hash: StorePathHash,
     ) -> Result<UnixTime, LogError> {
         let records = self.logged_records(log, cache, hash)?;
-        Ok(records
-            .iter()
-            .map(PathRecord::pushed_at)
-            .fold(UnixTime(0), Ord::max))
+        let latest = records.iter().map(PathRecord::pushed_at).max();
+        Ok(latest.unwrap_or(UnixTime(0)))
     }
 
     /// The writers' records of a path, removed ones included.
@@ -588,9 +582,8 @@ impl Directory {
     /// Drops the tombstones that a checkpoint need not restate. Returns whether any is left.
     pub(super) fn retain_live_tombstones(&self, by: u32, tombstones: &mut TombstoneRecord) -> bool {
         // Unlike the log's clock, the time of a heartbeat recovers from a jump into the future.
-        let presence = self.presence(self.nodes.name(by));
-        if presence
-            .is_some_and(|presence| presence.at.since(tombstones.at) > Self::TOMBSTONE_LIFETIME)
+        if let Some(presence) = self.presence(self.nodes.name(by))
+            && presence.at.since(tombstones.at) > Self::TOMBSTONE_LIFETIME
         {
             return false;
         }

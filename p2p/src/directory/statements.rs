@@ -131,10 +131,9 @@ impl<K: Copy + Ord, T> PermanentStatements<K, T> {
 
     /// Statements that no log carries and that must be republished.
     pub(crate) fn uncarried(&self) -> impl Iterator<Item = &T> {
-        let lost = self
-            .0
+        self.0
             .values()
-            .filter(|carried| carried.carriers.is_empty());
-        lost.map(|carried| &carried.value)
+            .filter(|carried| carried.carriers.is_empty())
+            .map(|carried| &carried.value)
     }
 }

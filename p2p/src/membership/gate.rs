@@ -117,9 +117,9 @@ impl GateSnapshot {
 /// A node's membership state.
 #[derive(Clone, Debug)]
 pub enum LocalMembership {
-    /// The node holds a counted ticket with this key.
+    /// The node has a counted ticket (one with limited uses) with this key.
     Joining(InviteKey),
-    /// The node holds this certificate, which may have expired.
+    /// The node has this certificate, which may have expired.
     Member(Signed<Certificate>),
 }
 
@@ -177,8 +177,7 @@ fn check_member(
     fallback.map(|()| GateDecision::Admit)
 }
 
-/// Checks a renewal request from the connected member `remote`. `None` if renewal is not due or
-/// this node is not an issuer.
+/// Checks a renewal request from the connected member `remote`. `None` if it is not due or this node is no issuer.
 pub fn check_renewal(
     view: &GateSnapshot,
     now: UnixTime,
@@ -226,19 +225,14 @@ fn check_join(
         return Err(Refusal::TicketRevoked);
     }
     if !view.is_issuer {
-        let issuers = view
-            .issuers
-            .iter()
-            .take(Refusal::ISSUERS_MAX)
-            .cloned()
-            .collect();
+        let mut issuers = view.issuers.clone();
+        issuers.truncate(Refusal::ISSUERS_MAX);
         return Err(Refusal::NotAnIssuer { issuers });
     }
     Ok(GateDecision::Redeem(join.invite, proof.sealing_key))
 }
 
-/// Verifies the reply of `remote`, which the handshake has authenticated. Fails if either side
-/// refuses the other.
+/// Verifies the reply of `remote`, which the handshake has authenticated. Fails if either side refuses the other.
 pub fn check_reply(
     view: &GateSnapshot,
     now: UnixTime,
@@ -313,8 +307,7 @@ pub trait GateState: Send + Sync + 'static {
     /// **Order**: the use is durable before the future completes. **Cancellation**: dropped when
     /// the joiner disconnects. The use may then be counted, and a retry succeeds.
     ///
-    /// **Errors**: as [`super::invite::InviteTable::redeem`], and [`Refusal::Unavailable`] if the use
-    /// cannot be saved.
+    /// **Errors**: as [`super::invite::InviteTable::redeem`], and [`Refusal::Unavailable`] if the use cannot be saved.
     fn redeem(
         &self,
         invite: NodeId,
@@ -328,8 +321,7 @@ pub trait GateState: Send + Sync + 'static {
     /// Stores verified revocations. Never waits: if they are lost, gossip delivers them again.
     fn add_revocations(&self, revocations: Vec<Signed<Revocation>>);
 
-    /// Adopts a verified certificate for this node. Never waits: if it is lost, the issuer sends
-    /// another.
+    /// Adopts a verified certificate for this node. Never waits: if it is lost, the issuer sends another.
     fn adopt(&self, certificate: Signed<Certificate>);
 
     /// Reports the latest verified certificate of a peer that is about to connect. Never waits.

@@ -137,13 +137,8 @@ impl RevocationSet {
 
     /// Whether the ticket with this key admits no more nodes.
     pub fn is_withdrawn(&self, ticket: NodeId) -> bool {
-        let subjects = [
-            RevokeTarget::Invite(ticket),
-            RevokeTarget::withdrawal(ticket),
-        ];
-        subjects
-            .iter()
-            .any(|subject| self.by_subject.contains_key(subject))
+        self.signed(RevokeTarget::Invite(ticket)).is_some()
+            || self.signed(RevokeTarget::withdrawal(ticket)).is_some()
     }
 
     /// The revocation of `subject` with its signature.

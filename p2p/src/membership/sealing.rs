@@ -35,8 +35,7 @@ impl SealingKey {
         Self(bytes)
     }
 
-    /// Converts the cluster's public key to X25519, so secrets can be sealed to it while its holder
-    /// is offline.
+    /// Converts the cluster's public key to X25519, so secrets can be sealed to it while its holder is offline.
     ///
     /// **Errors**: [`SealError::Key`] for an invalid public key. **Source**: RFC 7748, section 4.1.
     /// IACR ePrint 2021/509 shows that one key may both sign and decrypt with this construction.
@@ -134,8 +133,7 @@ impl SecretContext {
     }
 }
 
-/// The key that the readers of a private cache share for one epoch. `Debug` shows nothing; wiped
-/// when dropped.
+/// The key that the readers of a private cache share until it is rotated. `Debug` shows nothing. Wiped on drop.
 #[derive(Clone)]
 pub struct ScopeKey(Zeroizing<[u8; 32]>);
 

@@ -20,8 +20,7 @@ impl EpochKey {
     /// The last epoch there can be. The first is 1.
     pub const EPOCH_MAX: u32 = 4096;
 
-    /// Derives an epoch's key from the owner's seed, at one hash per later epoch. `None` if the
-    /// epoch is out of range.
+    /// Derives an epoch's key from the owner's seed, at one hash per later epoch. `None` if the epoch is out of range.
     pub fn derive(owner_seed: &[u8; 32], epoch: u32) -> Option<Self> {
         let last = Self {
             epoch: Self::EPOCH_MAX,

@@ -11,8 +11,7 @@ use crate::private::EpochKey;
 use crate::raw_record::RecordError;
 use crate::record::{Record, SealedRecord};
 
-/// The newest key of every private cache that a node may read. A node that receives a key builds a
-/// new keyring.
+/// The newest key of every private cache that a node may read. A node that receives a key builds a new keyring.
 #[derive(Clone, Debug)]
 pub struct Keyring {
     cluster: ClusterId,

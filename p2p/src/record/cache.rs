@@ -50,8 +50,7 @@ pub struct CacheConfig {
     pub retention: Option<u64>,
     /// Whether the cache is gone for good.
     pub destroyed: bool,
-    /// Whether reading a path also retains its closure. Older versions ignore the field and always
-    /// retain the closure.
+    /// Whether reading a path also retains its closure. Older versions ignore the field and always retain the closure.
     #[serde(deserialize_with = "true_if_absent")]
     pub keep_references: bool,
     /// The periods of present and earlier keys, oldest first. Older versions write none.

@@ -54,11 +54,8 @@ impl MemberContact {
         let addresses = addresses
             .into_iter()
             .filter_map(|bytes| Multiaddr::try_from(bytes).ok());
-        Some(Self::new(
-            agent,
-            addresses,
-            postcard::from_bytes(rest).unwrap_or_default(),
-        ))
+        let hub = postcard::from_bytes(rest).unwrap_or_default();
+        Some(Self::new(agent, addresses, hub))
     }
 }
 

@@ -73,11 +73,7 @@ impl CacheConfig {
     pub fn end_key(&mut self, key: &PublicKey, until: UnixTime) {
         let tag = key_tag(key);
         let is_old = self.public_keys.first() != Some(key);
-        if let Some(period) = self
-            .history
-            .iter_mut()
-            .find(|period| period.tag == tag && is_old)
-        {
+        if is_old && let Some(period) = self.history.iter_mut().find(|period| period.tag == tag) {
             period.until = earliest(period.until, Some(until));
         }
     }

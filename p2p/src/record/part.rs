@@ -15,8 +15,7 @@ impl PathPart {
 }
 
 impl PathRecord {
-    /// Longest encoded path, in bytes. The encoding is more compact than a narinfo, so any narinfo
-    /// fits.
+    /// Longest encoded path, in bytes. The encoding is more compact than a narinfo, so any narinfo fits.
     pub const LEN_MAX: usize = NarInfo::LEN_MAX;
 
     /// The records that publish this path: one, or its parts and its head. They must be written in
@@ -63,10 +62,9 @@ impl PathRecord {
             self.info.nar_hash,
             self.info.nar_size,
         );
-        let renews = self.renews.clone();
         Self {
             info,
-            renews,
+            renews: self.renews.clone(),
             pushers: self.pushers.clone(),
             ..*self
         }

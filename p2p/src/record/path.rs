@@ -44,8 +44,7 @@ pub struct PathRecord {
 
 /// The push that a path record goes back to.
 ///
-/// A push is identified by its time, which is later than every removal of the path that its node
-/// knew of.
+/// A push is identified by its time, which is later than every removal of the path that its node knew of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathOrigin {
     /// Older versions do not say.

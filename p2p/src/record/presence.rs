@@ -26,11 +26,8 @@ pub struct MemberPresence {
 impl MemberPresence {
     /// Whether both say the same, apart from the time.
     pub fn matches_except_time(&self, other: &Self) -> bool {
-        *other
-            == Self {
-                at: other.at,
-                ..*self
-            }
+        let at = other.at;
+        *other == Self { at, ..*self }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -36,10 +36,8 @@ impl SignatureNotes {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut paths = Vec::new();
         for note in &self.paths {
-            paths.push((
-                note.hash,
-                note.signatures.iter().map(WireSignature::new).collect(),
-            ));
+            let signatures = note.signatures.iter().map(WireSignature::new).collect();
+            paths.push((note.hash, signatures));
         }
         let wire: WireSignatureNotes<'_> = (self.cache, self.ended_keys.clone(), paths);
         postcard::to_stdvec(&wire).expect("plain data")

@@ -81,11 +81,8 @@ impl<L: LogStore> Replica<L> {
         }
         // This node cannot write without its own log, and one long log must not delay all others.
         targets.sort_by_cached_key(|target| {
-            (
-                self.is_blocked(target.node),
-                target.node != self.me,
-                self.missing(target),
-            )
+            let is_blocked = self.is_blocked(target.node);
+            (is_blocked, target.node != self.me, self.missing(target))
         });
     }
 
@@ -136,10 +133,8 @@ impl<L: LogStore> Replica<L> {
             FetchKind::ForkProof => vec![SegmentRange::single(node, to)],
             FetchKind::Compacted(LogStartBounds { after, until }) if until - after > window => {
                 let seq = after + (until - after) / 2;
-                return (
-                    SyncStep::Probe { seq },
-                    vec![SegmentRange::single(node, seq)],
-                );
+                let range = SegmentRange::single(node, seq);
+                return (SyncStep::Probe { seq }, vec![range]);
             }
             // The peer skips the segments that it has dropped, so at most a window comes.
             FetchKind::Compacted(LogStartBounds { after, .. }) => vec![SegmentRange {
@@ -167,10 +162,8 @@ impl<L: LogStore> Replica<L> {
                 .waiting
                 .first_seq_from(node, from + 1)
                 .map_or(u64::MAX, |seq| seq - 1);
-            let to = target
-                .to
-                .min(end_of_gap)
-                .min(from.saturating_add(capacity - 1));
+            let end_of_window = from.saturating_add(capacity - 1);
+            let to = target.to.min(end_of_gap).min(end_of_window);
             capacity -= to - from + 1;
             ranges.push(SegmentRange { node, from, to });
         }
@@ -215,7 +208,7 @@ impl<L: LogStore> Replica<L> {
                     until: target.to,
                 });
             }
-            // Asking again would bring the same response.
+            // Another request would bring the same response.
             FetchKind::Next | FetchKind::Compacted(_) | FetchKind::ForkProof => {
                 session.targets.remove(0);
             }
@@ -255,9 +248,8 @@ impl<L: LogStore> Replica<L> {
 
     /// The number of a target's segments that this node is still missing.
     pub(super) fn missing(&self, target: &FetchTarget) -> u64 {
-        target
-            .to
-            .saturating_sub(self.directory.next_missing_seq(target.node) - 1)
+        let next = self.directory.next_missing_seq(target.node);
+        target.to.saturating_sub(next - 1)
     }
 
     /// Whether the log's next segment is here, and waits for another log.

@@ -76,8 +76,7 @@ impl RecordQueue {
         self.bytes + BODY_LEN_MAX <= WAITING_BYTES_MAX
     }
 
-    /// When to write: as soon as a segment is full, or nothing came for a while, or the first
-    /// record has waited long enough.
+    /// When to write: once a segment is full, no record has come for a while, or the first has waited long enough.
     pub(super) fn due_at(&self) -> Option<UnixMillis> {
         let quiet = self.last_at.plus(IDLE_DELAY);
         let due = if self.bytes >= FLUSH_BYTES {

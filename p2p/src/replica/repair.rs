@@ -43,7 +43,6 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Runs due repair work.
     pub(super) fn run_repair(&mut self, now: UnixMillis) {
         let repair = &mut self.repair;
         repair.compare_at.get_or_insert(now.plus(COMPARE_FIRST));
@@ -171,10 +170,8 @@ impl<L: LogStore> Replica<L> {
             if !is_damaged || self.expected_id(position) != Some(segment.id()) {
                 continue;
             }
-            match self
-                .log
-                .repair(position.0, position.1, segment.bytes().clone())
-            {
+            let (node, seq) = position;
+            match self.log.repair(node, seq, segment.bytes().clone()) {
                 Ok(()) => {
                     self.repair.damaged.remove(&position);
                     self.repair.stats.repaired += 1;

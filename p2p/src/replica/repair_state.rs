@@ -53,7 +53,6 @@ pub(super) struct RepairState {
     pub(super) stats: RepairStats,
 }
 
-/// A digest mismatch with a peer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DigestMismatch {
     pub(super) peer: NodeId,
@@ -84,8 +83,7 @@ pub(super) struct VerificationCursor {
 }
 
 impl RepairState {
-    /// Marks a segment as damaged. On overflow, later segments are kept, since repairing a segment
-    /// needs its successor.
+    /// Marks a segment as damaged. On overflow, later segments are kept, since repairing a segment needs its successor.
     pub(super) fn mark_damaged(&mut self, node: NodeId, seq: u64) {
         self.damaged.insert((node, seq));
         if self.damaged.len() > DAMAGED_MAX {
@@ -95,14 +93,12 @@ impl RepairState {
     }
 
     pub(super) fn next_wake(&self, has_peers: bool) -> Option<UnixMillis> {
-        let step = self.verification.as_ref().map(|walk| walk.next_step);
-        let verify = if self.verification.is_none() {
-            self.verify_at
-        } else {
-            None
+        let verify = match &self.verification {
+            Some(walk) => Some(walk.next_step),
+            None => self.verify_at,
         };
         let repair = (has_peers && !self.damaged.is_empty()).then_some(self.request_at);
-        [step, verify, repair].into_iter().flatten().min()
+        [verify, repair].into_iter().flatten().min()
     }
 
     /// Counts a request for digests, and returns whether the rate limit allows a reply.
@@ -116,11 +112,8 @@ impl RepairState {
         count < RESPONSES_MAX
     }
 
-    pub(super) fn contradict(
-        &mut self,
-        now: UnixMillis,
-        DigestMismatch { peer, shard }: DigestMismatch,
-    ) {
+    pub(super) fn contradict(&mut self, now: UnixMillis, mismatch: DigestMismatch) {
+        let DigestMismatch { peer, shard } = mismatch;
         self.stats.contradicted += 1;
         if self.divergent.len() >= DIVERGENT_MAX {
             // Evicting a peer costs one more refold, at least an hour from now.
@@ -136,8 +129,7 @@ pub(super) const DAMAGED_MAX: usize = crate::reconcile::RANGES_MAX;
 
 /// Most peers that are remembered to be wrong.
 const DIVERGENT_MAX: usize = 256;
-/// Rate limit for digest requests, enough for four full comparisons. Each request scans 1/32 of the
-/// state.
+/// Rate limit for digest requests, enough for four full comparisons. Each request scans 1/32 of the state.
 pub(super) const RESPONSES_MAX: u32 = 128;
 
 pub(super) const RATE_WINDOW: Duration = Duration::from_secs(60);

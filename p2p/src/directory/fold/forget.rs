@@ -2,7 +2,7 @@
 //!
 //! A segment with a removal waits for the log whose record it removes, and may come before the `Forget` record that
 //! drops this log. `Forget` therefore works in two steps. Once a node has seen the record anywhere, nothing waits for
-//! the named logs. The logs are dropped only when the record is folded in order, after the copies of their records.
+//! the named logs. They are dropped only when the record is *folded* (applied) in order, after their records' copies.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -28,13 +28,10 @@ impl Directory {
 
     /// Decides whether older programs, which cannot drop logs, can still fold the remaining logs.
     pub fn legacy_node_policy(&self) -> LegacyNodePolicy {
+        let mut authors = self.authors.values();
         if self.forgotten_jobs().next().is_none() {
             LegacyNodePolicy::Admitted
-        } else if self
-            .authors
-            .values()
-            .any(|author| author.derived.names_dropped_log)
-        {
+        } else if authors.any(|author| author.derived.names_dropped_log) {
             LegacyNodePolicy::Refused
         } else {
             LegacyNodePolicy::NotAsKeepers

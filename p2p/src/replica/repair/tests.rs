@@ -91,7 +91,7 @@ impl TestCluster {
         world
     }
 
-    /// Every node holds NARs of every shard, in segments of its own.
+    /// Every node stores NARs of every shard, and announces them in segments of its own.
     fn filled(count: u8) -> Self {
         let mut world = Self::new(count);
         for index in 0..world.nodes.len() {
