@@ -44,7 +44,7 @@ pub(crate) struct FakeUpstream {
 #[derive(Default)]
 struct UpstreamState {
     files: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// `Content-CompressionFormat` by file.
+    /// `Content-Encoding` by file.
     codings: Mutex<BTreeMap<String, String>>,
     /// Scripted behaviour by target substring, one entry per request. The last entry repeats.
     behaviour: Mutex<HashMap<&'static str, Vec<ResponseBehaviour>>>,
@@ -125,7 +125,7 @@ impl FakeUpstream {
         files.insert(format!("/c/{name}"), contents);
     }
 
-    /// Adds a file with a `Content-CompressionFormat`.
+    /// Adds a file with a `Content-Encoding`.
     pub(crate) fn put_encoded(&self, name: &str, contents: Vec<u8>, coding: &str) {
         self.put(name, contents);
         let mut codings = self.shared.codings.lock().unwrap();
