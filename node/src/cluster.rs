@@ -15,8 +15,8 @@
 //!
 //! [`start`] creates the components, and [`Cluster`](crate::service::cluster::Cluster) owns them.
 //!
-//! Locks that several components use must be taken in this order: `editing`, `adopting`, `paging`, the locks of paths,
-//! the outbox, `syncing`, the replica.
+//! Locks that several components use must be taken in this order: `editing`, `adopting`, `paging_lock`, the locks of
+//! paths, the outbox, `sync_lock`, the replica.
 
 pub(crate) mod caches;
 mod clock;

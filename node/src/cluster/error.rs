@@ -23,7 +23,7 @@ pub enum ClusterError {
 }
 
 impl ClusterError {
-    /// Whether another program already listens on the port of `mesh.listen`.
+    /// Returns whether another program already listens on the port of `mesh.listen`.
     pub fn is_port_taken(&self) -> bool {
         matches!(self, Self::Network(NetworkStartError::Listen { source, .. })
             if source.kind() == std::io::ErrorKind::AddrInUse)

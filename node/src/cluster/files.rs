@@ -15,7 +15,8 @@
 //! cluster/names          the names of other nodes
 //! cluster/port           the port for members, if the default one was taken
 //! cluster/outbox         paths that are not announced yet
-//! cluster/promised       paths that this node promised to keep, in the form of the outbox
+//! cluster/temporary      exists if this node is that of a CI job
+//! cluster/absent-until   the end of an absence in which this node may have missed removals
 //! cluster/log/           the logs of all nodes
 //! cluster/bucket/        the index of the cluster's bucket; rebuilt when it is lost
 //! cluster/certificate    this node's certificate; the node is in a cluster when it is there
@@ -161,11 +162,8 @@ impl ClusterFiles {
 
     pub(crate) fn write_cluster_key(&self, key: &ClusterKey) -> Result<()> {
         let text = Zeroizing::new(key.to_text() + "\n");
-        Ok(replace_file(
-            &self.path(CLUSTER_KEY),
-            &text,
-            FileMode::Secret,
-        )?)
+        let path = self.path(CLUSTER_KEY);
+        Ok(replace_file(&path, &text, FileMode::Secret)?)
     }
 
     pub(crate) fn remove_cluster_key(&self) -> Result<()> {

@@ -33,7 +33,7 @@ impl<T: Clone> ClusterSlot<T> {
         }
     }
 
-    /// Like `get`, but in the first seconds after startup waits until `set` is called.
+    /// Works like `get`, but in the first seconds after startup it waits until `set` is called.
     pub(crate) async fn get_once_started(&self) -> Option<T> {
         if let Some(deadline) = self.starting_until() {
             let mut state = self.0.subscribe();

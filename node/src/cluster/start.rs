@@ -299,7 +299,7 @@ fn load(
     let replica = replica.map_err(|error| ClusterError::Log(error.source))?;
     let members = Arc::new(Members::of_member(identity, files.clone(), credentials)?);
     members.apply_directory(replica.directory());
-    // Peers would refuse an issuer whose certificate expired while it was offline.
+    // Peers would refuse an administrator whose certificate expired while it was offline.
     members.renew_own_if_due()?;
     let view = DirectoryView::new(replica, identity.node_id());
     if view.may_have_missed_removals() {

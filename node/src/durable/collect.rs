@@ -1,4 +1,5 @@
-//! Deletes the packs in the bucket that no live path needs, on request and every `gc.interval`.
+//! Deletes the *packs* (bundles of chunks) in the S3 bucket that no live path needs, on request and every
+//! `gc.interval`. Only a *keeper*, a member that may write to the bucket, does so.
 
 use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
@@ -34,8 +35,8 @@ mod run;
 
 /// Runs garbage collections of the bucket, for the `gc` command, the [`PeriodicCollector`] and the scrubber.
 ///
-/// Only a keeper collects, and only one run at a time. A run deletes nothing unless the server has passed the
-/// [`BucketChecker`], and it continues if its caller is cancelled.
+/// Only one run happens at a time. It deletes nothing unless the server has passed the [`BucketChecker`], and it
+/// continues if its caller is cancelled.
 pub(crate) struct BucketCollector {
     pub(crate) writer: Arc<BucketUploader>,
     checker: Arc<BucketChecker>,

@@ -1,8 +1,8 @@
 //! Keeps the local index of the bucket up to date. The index tells which pack in the bucket has each chunk.
 //!
-//! A refresh reads the keepers' new journal entries, or from time to time lists all packs. It is due after a keeper's
-//! announcement, after a miss in the index, and every few minutes. The entries also carry the cluster's
-//! [logs](super::journal_logs), and a fresh index reveals [`lost_paths`](super::lost_paths).
+//! A refresh reads the new journal entries of the *keepers*, the members that write the bucket, or from time to time
+//! lists all packs. It is due after a keeper's announcement, after a miss in the index, and every few minutes. The
+//! entries also carry the cluster's [logs](super::journal_logs), and a fresh index reveals [`super::lost_paths`].
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Writes this keeper's *journal*, a numbered series of signed, immutable objects in the bucket.
+//! Writes this node's *journal*, a numbered series of signed, immutable objects in the S3 bucket. Each *keeper*, a
+//! member that may write to the bucket, has its own.
 //!
 //! An entry has the new segments of all members' logs, and *references*, which name the packs that a path record needs.
 //! `cluster rebuild` restores the logs from the journals, and garbage collection keeps the referenced packs.
@@ -268,10 +269,8 @@ async fn has_genesis(local: &Local, members: &Members) -> Result<bool, BucketErr
     let Some((root, _)) = local.open_bucket("") else {
         return Ok(false);
     };
-    Ok(root
-        .head(&genesis_key(&genesis.cluster_id()))
-        .await?
-        .is_some())
+    let found = root.head(&genesis_key(&genesis.cluster_id())).await?;
+    Ok(found.is_some())
 }
 
 /// Marks the bucket as the cluster's, for `s3 adopt`.

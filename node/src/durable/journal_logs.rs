@@ -1,4 +1,5 @@
-//! Reads the cluster's logs from the keepers' journals in the bucket, for a member that cannot reach all keepers.
+//! Reads the cluster's logs from the bucket, for a member that cannot reach all *keepers*. A keeper is a member that
+//! writes the bucket, and its *journal* is a series of objects there that contain segments of the logs.
 //!
 //! For each journal, this node has a position up to which it has all log segments. The position advances as the indexer
 //! reads entries. Entries that the indexer skips are read here, unless their keeper sends its logs directly.

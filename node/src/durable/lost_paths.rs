@@ -1,4 +1,4 @@
-//! Detects paths that the logs call durable, but that are missing from the bucket.
+//! Detects paths that the logs call *durable* (written to the bucket by a *keeper*), but that are missing from it.
 //!
 //! Comparing all paths with the index takes long. So each refresh of the index checks a sample, and
 //! all paths are counted only after a sign of a [loss](crate::bucket::losses).
@@ -66,7 +66,7 @@ impl LostPathDetector {
         }
     }
 
-    /// After a loss, counts the paths that are still missing. On a keeper it also queues them for another upload.
+    /// Counts the paths that are still missing after a loss. On a keeper it also queues them for another upload.
     pub(super) async fn count_missing(&mut self) {
         let losses = &self.writer.bucket.losses;
         let begun = Instant::now();

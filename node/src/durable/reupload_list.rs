@@ -52,8 +52,7 @@ impl ReuploadList {
         keys
     }
 
-    /// Removes paths that were uploaded or deleted. After a restart, some may be uploaded once more. Blocks on the
-    /// disk.
+    /// Removes paths that were uploaded or deleted. After a restart, some may be uploaded again. This call blocks.
     pub(super) fn remove(&self, keys: &[PathKey]) {
         let mut paths = self.paths.lock();
         let before = paths.len();

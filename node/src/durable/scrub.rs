@@ -1,4 +1,4 @@
-//! Detects and repairs corruption in the bucket.
+//! Detects and repairs corrupt *packs* (bundles of chunks) in the S3 bucket. A *keeper* is a member that writes it.
 //!
 //! A node that reads damaged bytes avoids that copy for a while and reports it to a keeper. The
 //! keeper reads the whole pack, and confirms the damage only after two bad reads in a row, because
@@ -197,11 +197,8 @@ async fn report_damage(bucket: &SharedBucket, context: &ClusterContext) -> bool 
         return true;
     }
     for keeper in context.connected_first(context.view.keepers()) {
-        if context
-            .call(keeper, ReportDamage(packs.clone()))
-            .await
-            .is_ok()
-        {
+        let report = ReportDamage(packs.clone());
+        if context.call(keeper, report).await.is_ok() {
             let mut damage = bucket.damage();
             damage.unreported.retain(|pack| !packs.contains(pack));
             damage.suspects.retain(|pack, _| !packs.contains(pack));

@@ -459,21 +459,14 @@ impl BucketUploader {
         if dots.is_empty() {
             return Ok(PreparedPath::Skipped);
         }
-        let lease = self.context.local.store.lease();
-        self.context
-            .local
-            .store
-            .retain_nars(&lease, [record.info.nar_hash]);
+        let store = &self.context.local.store;
+        let lease = store.lease();
+        store.retain_nars(&lease, [record.info.nar_hash]);
         // Peers trust keepers, and a NAR fetched for another cache may not belong to this one.
-        let is_stored = self
-            .context
-            .local
-            .store
-            .nar(&record.info.nar_hash)?
-            .is_some()
+        let is_stored = store.nar(&record.info.nar_hash)?.is_some()
             && self.paths.provenance.may_take(&AnnouncedNar::of(&record));
         let manifest = if is_stored {
-            self.context.local.store.manifest(&record.info.nar_hash)?
+            store.manifest(&record.info.nar_hash)?
         } else {
             None
         };
@@ -528,7 +521,7 @@ pub(crate) async fn read_condemnations(
     key: &str,
 ) -> Result<Condemnations, WriteError> {
     let read = match bucket.remote.get(key, CONDEMNATIONS_LEN_MAX).await {
-        // Superseded and deleted since the listing.
+        // The object was superseded and deleted since the listing.
         Err(BucketError::NotFound { .. }) => None,
         bytes => Signed::<Condemnations>::decode(&bytes?).ok(),
     };

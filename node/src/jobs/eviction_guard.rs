@@ -39,7 +39,7 @@ pub(crate) fn install_eviction_guard(jobs: &Arc<JobContext>) {
     );
 }
 
-/// Looks for paths in the bucket, which resolves a [`EvictPermit::Unconfirmed`] for those that it finds. Blocks.
+/// Looks for paths in the bucket, which resolves [`EvictPermit::Unconfirmed`] for those found. This call blocks.
 fn confirm_in_bucket(jobs: &JobContext, paths: Vec<(CacheName, StorePathHash)>) {
     let Some(cluster) = jobs.cluster.get() else {
         return;

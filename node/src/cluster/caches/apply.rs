@@ -37,8 +37,7 @@ pub(crate) struct DirectoryApplier {
     writer: Arc<LogWriter>,
     planner: Arc<PathPlanner>,
     configs: Arc<CacheConfigWriter>,
-    /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
-    /// newer one.
+    /// Serializes updates of local caches from the directory, so that a stale update cannot undo a newer one.
     adopting: Mutex<()>,
     /// Whether local caches may be created for the cluster's caches. Their local names are permanent, so a new member
     /// must first know all of the cluster's caches, and rename its own where the names clash.

@@ -112,7 +112,7 @@ impl LogFiles {
         })
     }
 
-    /// Whether [`LogFiles::sync_due`] has work.
+    /// Returns whether [`LogFiles::sync_due`] has work.
     pub(crate) fn is_sync_due(&self) -> bool {
         self.is_sync_requested
             || self
@@ -121,7 +121,7 @@ impl LogFiles {
                 .is_some_and(|staged| staged.result.is_none())
     }
 
-    /// Whether [`LogFiles::sync_all`] has no work.
+    /// Returns whether [`LogFiles::sync_all`] has no work.
     pub(crate) fn is_synced(&self) -> bool {
         self.unsynced.is_empty() && self.files_to_delete.is_empty()
     }
@@ -168,7 +168,7 @@ impl LogFiles {
         Ok(())
     }
 
-    /// Whether this segment is already written after the last entry of this node's log.
+    /// Returns whether this segment is already written after the last entry of this node's log.
     fn is_written_ahead(&self, bytes: &Bytes) -> bool {
         self.logs
             .get(&self.own)

@@ -29,7 +29,7 @@ use attic_store::{PathInfo, TrustedKeys};
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
-use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::directory::view::{DirectoryView, key_of};
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
@@ -40,7 +40,7 @@ pub(crate) trait PeerAccessControl: Send + Sync + 'static {
     fn access(&self, peer: NodeId, object: &NarObject) -> ObjectAccess;
 }
 
-/// How much of a requested NAR (an [`NarObject`]) a peer may read.
+/// How much of a requested NAR (a [`NarObject`]) a peer may read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObjectAccess {
     /// The peer may not even learn whether the object exists.
@@ -75,12 +75,12 @@ impl NarProvenance {
         self.supplied.lock().keep(object, (), 1, Instant::now());
     }
 
-    /// Whether `mark_supplied` was recently called for the object.
+    /// Returns whether `mark_supplied` was recently called for the object.
     pub(crate) fn was_supplied(&self, object: &NarObject) -> bool {
         self.supplied.lock().find(object, Instant::now()).is_some()
     }
 
-    /// Whether local and bucket chunks may be used to assemble the announced NAR. This call blocks.
+    /// Returns whether local and bucket chunks may be used to assemble the announced NAR. This call blocks.
     pub(crate) fn may_reuse(&self, announced: &AnnouncedNar) -> bool {
         let cache = announced.cache;
         let object = announced.object();
@@ -90,7 +90,7 @@ impl NarProvenance {
             || (self.belongs_to(cache, &object) && has_manifest(&self.local, &object))
     }
 
-    /// Whether a locally stored NAR may be used for the announced cache. This call blocks.
+    /// Returns whether a locally stored NAR may be used for the announced cache. This call blocks.
     pub(crate) fn may_take(&self, announced: &AnnouncedNar) -> bool {
         let cache = announced.cache;
         let object = announced.object();
@@ -98,7 +98,7 @@ impl NarProvenance {
         self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
     }
 
-    /// Whether a member that may sign for every cache has announced these compressed frames from its own store.
+    /// Returns whether a member that may sign for every cache has announced these compressed frames from its own store.
     ///
     /// All caches share one frame for each chunk. So any other writer could change the bytes that another cache serves,
     /// by compressing a chunk in its own way. This call blocks.
@@ -113,19 +113,17 @@ impl NarProvenance {
         self.is_pushed_to(record, |node| self.view.may_sign_any(node))
     }
 
-    /// Whether a member that may still sign for the cache has named this manifest in its signed log.
-    /// A record from a query is not enough, since Nix's signature does not cover the manifest. This call blocks.
+    /// Returns whether a member that may still sign for the cache has named this manifest in its signed log. A record
+    /// from a query is not enough, since Nix's signature does not cover the manifest. This call blocks.
     pub(crate) fn is_vouched_for(&self, record: &PathRecord) -> bool {
         self.is_pushed_to(record, |node| self.view.may_sign(node, record.cache))
     }
 
-    /// Whether a trusted member has announced the record's manifest first-hand.
+    /// Returns whether a trusted member has announced the record's manifest first-hand.
     fn is_pushed_to(&self, record: &PathRecord, is_trusted: impl Fn(NodeId) -> bool) -> bool {
         let nar = NarTag::of(&record.info.nar_hash);
-        let dots =
-            self.view
-                .directory()
-                .dots_of_version(record.cache, *record.info.path.hash(), nar);
+        let (cache, hash) = key_of(record);
+        let dots = self.view.directory().dots_of_version(cache, hash, nar);
         dots.into_iter().any(|dot| {
             is_trusted(dot.node)
                 && self.view.path_at(dot).is_some_and(|signed| {
@@ -134,19 +132,19 @@ impl NarProvenance {
         })
     }
 
-    /// Whether no data that this node can reach is private.
+    /// Returns whether no data that this node can reach is private.
     pub(crate) fn is_all_public(&self) -> bool {
         let caches = self.local.caches.snapshot();
         caches.values().all(|cache| cache.settings.public) && self.knows_all_caches()
     }
 
-    /// Whether this node knows every cache whose data it can reach. The bucket may have caches that it has no key for.
+    /// Returns whether this node knows every cache whose data it can reach. It may have no key for some in the bucket.
     fn knows_all_caches(&self) -> bool {
         self.local.bucket.get().is_none() || self.view.count_unopened_caches() == 0
     }
 
-    /// Whether an announcer of the object may read all data available to this node, or no data is
-    /// private, or a keeper has checked the object.
+    /// Returns whether an announcer of the object may read all data available to this node, or no data is private, or a
+    /// keeper has checked the object.
     fn is_announcer_trusted(&self, cache: CacheId, object: &NarObject) -> bool {
         if self.is_all_public() {
             return true;
@@ -159,14 +157,14 @@ impl NarProvenance {
         let knows_all = self.knows_all_caches();
         let may_read_all = |node: NodeId| {
             let may_read_known = private.iter().all(|local| self.may_read(node, local));
-            node == self.view.me || may_read_known && (knows_all || self.view.may_read_any(node))
+            node == self.view.me || (may_read_known && (knows_all || self.view.may_read_any(node)))
         };
         let mut dots = self.view.dots_of_object(cache, object).into_iter();
         dots.any(|dot| may_read_all(dot.node) || self.view.directory().is_durable(dot))
     }
 
-    /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
-    /// can read it here through another cache. This call blocks.
+    /// Returns whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer can read it
+    /// here through another cache. This call blocks.
     fn belongs_to(&self, cache: CacheId, object: &NarObject) -> bool {
         let object = &NarObject {
             cache: Some(cache),
@@ -197,11 +195,11 @@ impl NarProvenance {
 impl PeerAccessControl for NarProvenance {
     fn access(&self, peer: NodeId, object: &NarObject) -> ObjectAccess {
         let snapshot = self.local.caches.snapshot();
-        let local = snapshot.values();
-        let shared = local.filter_map(|local| local.settings.shared_as);
-        // Older releases name no cache in their requests.
-        let requested = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
-        let readable: Vec<CacheId> = requested
+        let readable: Vec<CacheId> = snapshot
+            .values()
+            .filter_map(|local| local.settings.shared_as)
+            // Older releases name no cache in their requests.
+            .filter(|id| object.cache.is_none_or(|cache| cache == *id))
             .filter(|id| self.view.may_read(peer, *id))
             .collect();
         if readable.iter().any(|id| self.belongs_to(*id, object)) {
@@ -214,7 +212,7 @@ impl PeerAccessControl for NarProvenance {
     }
 }
 
-/// Whether an upstream that is configured for the cache has signed the path, so that it could be fetched again.
+/// Returns whether an upstream that is configured for the cache has signed the path, so that it could be fetched again.
 pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool {
     let all = local.config.upstreams.iter();
     let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
@@ -223,7 +221,7 @@ pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
-/// Whether `author` received the push itself. A member also repeats other members' records without having the bytes.
+/// Returns whether `author` received the push itself. A member also repeats others' records without having the bytes.
 fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
     let mut pushers = record.pushers.iter();
     matches!(record.origin, PathOrigin::Push(_))
@@ -232,8 +230,8 @@ fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
                 .any(|pusher| pusher.node == *author.as_bytes() && pusher.witnesses.is_empty()))
 }
 
-/// Whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary
-/// chunks, which would be served before the NAR hash is checked.
+/// Returns whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary chunks, which
+/// would be served before the NAR hash is checked.
 fn has_manifest(local: &Local, object: &NarObject) -> bool {
     let manifest = local.store.manifest(&object.nar).ok().flatten();
     manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)

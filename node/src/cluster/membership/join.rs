@@ -217,12 +217,8 @@ async fn dial(network: &Network, address: NodeAddress) -> (NodeAddress, Result<N
         }
         // Nodes that were turned away together must not come back together.
         let [jitter] = random();
-        sleep(
-            BACKOFF
-                .pause(failures)
-                .mul_f64(0.5 + f64::from(jitter) / 256.0),
-        )
-        .await;
+        let factor = 0.5 + f64::from(jitter) / 256.0;
+        sleep(BACKOFF.pause(failures).mul_f64(factor)).await;
         failures += 1;
     }
 }

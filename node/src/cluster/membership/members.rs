@@ -364,10 +364,8 @@ impl Members {
         &self,
         subject: RevokeTarget,
     ) -> Result<Signed<Revocation>, IssueError> {
-        Ok(Signed::new(
-            Revocation::new(self.cluster(), subject, now()),
-            &self.admin_key()?,
-        ))
+        let revocation = Revocation::new(self.cluster(), subject, now());
+        Ok(Signed::new(revocation, &self.admin_key()?))
     }
 
     /// Changes the invitations on disk and in memory, or not at all if `change` or the disk fails.
@@ -431,12 +429,8 @@ impl Members {
         let key = InviteKey::from_seed(random());
         let invite = Invite::new(key.id(), terms.clone(), uses)?;
         self.change_invites(|invites| invites.add(invite, now()))??;
-        Ok(Ticket::new(
-            self.genesis(),
-            addresses,
-            key,
-            TicketKind::Counted(terms),
-        )?)
+        let kind = TicketKind::Counted(terms);
+        Ok(Ticket::new(self.genesis(), addresses, key, kind)?)
     }
 
     /// Counts the use of a ticket by `node`. Returns its terms, and whether the use is the node's
@@ -495,12 +489,8 @@ impl Members {
     }
 
     fn certify(&self, subject: CertificateSubject) -> Option<Signed<Certificate>> {
-        Some(certify(
-            subject,
-            self.cluster(),
-            &self.admin_key().ok()?,
-            now(),
-        ))
+        let key = self.admin_key().ok()?;
+        Some(certify(subject, self.cluster(), &key, now()))
     }
 
     /// Renews this node's own certificate when it is due and the cluster's key is here.

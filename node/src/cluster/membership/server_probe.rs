@@ -1,5 +1,4 @@
-//! Identifies the kind of server that listens at a ticket's address when no member does, for the error of a failed
-//! join.
+//! Identifies the server that listens at a ticket's address instead of a member, for the error of a failed join.
 
 use std::time::Duration;
 

@@ -302,8 +302,7 @@ pub(crate) fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
     address.to_string().split('/').nth(2)?.parse().ok()
 }
 
-/// Sorts addresses in dial order and deduplicates them. Drops loopback and link-local addresses if
-/// wider ones exist.
+/// Sorts addresses in dial order and deduplicates them. Drops loopback and link-local ones if wider ones exist.
 fn keep_widest_scope(mut addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
     addresses.sort_by_key(AddressScope::of);
     addresses.dedup();

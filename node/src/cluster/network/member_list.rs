@@ -103,8 +103,7 @@ pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
     list
 }
 
-/// Returns the connection limits. In tests, an environment variable lowers them so that five members are a large
-/// cluster.
+/// Returns the connection limits. In tests, an environment variable lowers them, so five members are a large cluster.
 pub(crate) fn peer_limits() -> PeerLimits {
     if cfg!(feature = "testing") && env::var_os("ATTIC_NODE_TEST_FEW_PEERS").is_some() {
         return PeerLimits {

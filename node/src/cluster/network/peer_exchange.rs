@@ -239,13 +239,11 @@ impl ReceivedAddresses {
         if self.0.len() >= RECEIVED_MAX || by_sender >= PER_PEER_MAX {
             return false;
         }
-        self.0.insert(
-            address.clone(),
-            AddressReport {
-                member,
-                first_sender: sender,
-            },
-        );
+        let report = AddressReport {
+            member,
+            first_sender: sender,
+        };
+        self.0.insert(address.clone(), report);
         true
     }
 }

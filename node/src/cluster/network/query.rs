@@ -146,8 +146,7 @@ pub(crate) enum PeerReply {
     LegacyFetchPaths {
         accepted: u32,
     },
-    /// The renewed signed certificate, in wire form. `None` if it is not due or the peer cannot
-    /// issue.
+    /// The renewed signed certificate, in wire form, or `None` if it is not due or the peer cannot issue one.
     Renew(Option<Bytes>),
     /// At most [`PEERS_MAX`] peers.
     Peers(Vec<PeerAddresses>),
@@ -160,11 +159,11 @@ pub(crate) enum PeerReply {
     Sign(SignReply),
     /// A sorted page of paths.
     PushedBy(Vec<StorePathHash>),
-    /// Like `PushedBy`, but the oldest pushes are no longer on record.
+    /// A page as in `PushedBy`, from a peer that no longer has the oldest pushes on record.
     PushedRecently(Vec<StorePathHash>),
     /// The packs will be verified, unless they were recently.
     Damaged,
-    /// `None` if the blob is absent, or too long for a reply.
+    /// The blob, or `None` if it is absent or too long for a reply.
     Blob(Option<Bytes>),
     Store(StoreReply),
     ClusterKey(Option<SecretText>),
@@ -277,12 +276,12 @@ impl PeerReply {
     /// Builds a `Paths` reply. Records that would exceed the size limit become `None`.
     pub(crate) fn paths(records: impl Iterator<Item = Option<PathRecord>>) -> Self {
         let mut remaining_len = PATHS_LEN_MAX;
-        let message = |record: Option<PathRecord>| {
+        let messages = records.map(|record| {
             let message = record?.to_message().ok()?;
             remaining_len = remaining_len.checked_sub(message.len())?;
             Some(message.into())
-        };
-        Self::Paths(records.map(message).collect())
+        });
+        Self::Paths(messages.collect())
     }
 
     /// Returns `None` for malformed input or an overlong list.
@@ -314,10 +313,10 @@ pub(crate) struct PullRequest {
 pub(crate) enum PullReply {
     /// The peer cannot supply the NAR.
     Unavailable,
-    /// Consecutive chunks. Empty if no chunk is ready yet.
+    /// These are the next chunks, in order. The list is empty if no chunk is ready yet.
     Chunks(Vec<PulledChunk>),
-    /// Like `Chunks`, but the peer has no more yet and is worth waiting for. Either it is still fetching for its own
-    /// clients, or its upload limit delays a NAR that only it has.
+    /// These are the next chunks, after which the peer has no more yet but is worth waiting for. Either it is still
+    /// fetching for its own clients, or its upload limit delays a NAR that only it has.
     AllSoFar(Vec<PulledChunk>),
 }
 
@@ -354,7 +353,7 @@ pub(crate) struct PushedByQuery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SignRequest {
     pub(crate) cache: CacheId,
-    /// The pushing client's token. Empty if the requester itself may write the cache.
+    /// The pushing client's token. It is empty if the requester itself may write the cache.
     pub(crate) token: TokenText,
     /// The path record as a message or, if that is too long for a request, its 32-byte BLAKE3 hash.
     /// The NAR can be pulled from the requester.

@@ -60,7 +60,7 @@ pub(crate) struct PathAnnouncer {
     pending: Arc<RwLock<OutboxEntries>>,
     /// This lock is held while a page of a newly shared cache is announced, or its cursor is reset.
     paging_lock: Mutex<()>,
-    /// These two wake the jobs in [`jobs::announce`](crate::jobs::member::announce).
+    /// These two wake the jobs in [`crate::jobs::member::announce`].
     pub(crate) pages_due: Notify,
     pub(crate) retry_due: Notify,
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
@@ -112,7 +112,7 @@ impl PathAnnouncer {
             .add(cache, hashes, end, cause, &quarantines)
     }
 
-    /// The times of the quarantines that a push of these paths lifts.
+    /// Returns the times of the quarantines that a push of these paths lifts.
     fn lifted_quarantines(
         &self,
         cache: CacheId,
@@ -194,10 +194,8 @@ impl PathAnnouncer {
         }
         let pushed_at = self.view.last_push(cache.id, hash).max(record.pushed_at());
         record.origin = PathOrigin::Repeat(pushed_at);
-        match self
-            .view
-            .status((cache.id, *hash), &record.info.nar_hash, pushed_at)
-        {
+        let key = (cache.id, *hash);
+        match self.view.status(key, &record.info.nar_hash, pushed_at) {
             PathStatus::Expired | PathStatus::Unrecorded => return Ok(Some(record)),
             PathStatus::Alive(_) | PathStatus::Unverified => {
                 self.announce_nar(cache, &record.info.nar_hash)
@@ -212,7 +210,7 @@ impl PathAnnouncer {
         if outbox.read().cause(cache.id, hash) == Some(Cause::Repeated) {
             self.clear_locked(outbox, cache.id, &[*hash]);
             // The planner was waiting for this entry's record, so it must look at the path again.
-            self.promises.queue.paths.add((cache.id, *hash));
+            self.promises.queue.paths.add(key);
         }
         Ok(None)
     }
@@ -232,13 +230,8 @@ impl PathAnnouncer {
                 continue;
             };
             self.oversized.lock().remove(&(cache.id, hash));
-            if self
-                .view
-                .directory()
-                .versions(cache.id, hash)
-                .iter()
-                .any(|other| *other != nar)
-            {
+            let known = self.view.directory().versions(cache.id, hash);
+            if known.iter().any(|other| *other != nar) {
                 // The push may have replaced another version of the path that this node has promised.
                 self.promises.queue.request_sweep(SweepDepth::Store);
             }
@@ -293,7 +286,7 @@ impl PathAnnouncer {
         }))
     }
 
-    /// The time of the quarantine that a later push of this stored path has lifted, or 0.
+    /// Returns the time of the quarantine that a later push of this stored path has lifted, or 0.
     fn seen_quarantine(&self, cache: CacheId, row: &PathRow) -> UnixTime {
         let hash = row.info.path.hash();
         if let Some(seen) = self.pending.read().seen_quarantine(cache, hash) {
@@ -313,43 +306,42 @@ impl PathAnnouncer {
             .status(key, &row.info.nar_hash, UnixTime(row.pushed_at))
     }
 
-    /// Whether this node may have missed the removal of a path that was pushed at this Unix time.
+    /// Returns whether this node may have missed the removal of a path that was pushed at this Unix time.
     pub(crate) fn was_absent_since(&self, time: u64) -> bool {
         self.members.files.absent_until() >= Some(time)
     }
 
-    /// The number of paths that wait to be announced, without the oversized ones.
+    /// Returns the number of paths that wait to be announced, without the oversized ones.
     pub(crate) fn count_pending(&self) -> usize {
         let pending = self.pending.read().len();
         pending.saturating_sub(self.oversized.lock().len())
     }
 
-    /// The paths that have an entry in the outbox.
     pub(crate) fn pending_paths(&self) -> Vec<PathKey> {
         self.pending.read().paths()
     }
 
-    /// The number of paths whose record has turned out too long to announce.
+    /// Returns the number of paths whose record has turned out too long to announce.
     pub(crate) fn count_unannounceable(&self) -> u64 {
         self.oversized.lock().len() as u64
     }
 
-    /// Whether the path's record is too long to announce.
+    /// Returns whether the path's record is too long to announce.
     pub(crate) fn is_unannounceable(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.oversized.lock().contains(&(cache, *hash))
     }
 
-    /// Whether the path is in the outbox, and so possibly unannounced.
+    /// Returns whether the path is in the outbox, and so possibly unannounced.
     pub(crate) fn is_pending(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.pending.read().contains(cache, hash)
     }
 
-    /// Why a path is in the outbox, or `None` if it has no entry of its own.
+    /// Returns why a path is in the outbox, or `None` if it has no entry of its own.
     pub(crate) fn pending_cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
         self.pending.read().cause(cache, hash)
     }
 
-    /// The paths in the outbox. It returns only after running pushes have committed and announced their paths.
+    /// Returns the paths in the outbox. It returns only after running pushes have committed and announced their paths.
     pub(crate) fn backlog(&self) -> Vec<PathKey> {
         let pending = self.pending_paths();
         for cache in self.local.caches.shared() {
@@ -382,12 +374,12 @@ impl PathAnnouncer {
         Ok(())
     }
 
-    /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.
+    /// Returns whether the path has its own outbox entry: it was pushed here and may not be logged yet.
     pub(crate) fn has_own_outbox_entry(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.pending.read().added_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
     }
 
-    /// Whether this node has a live record for the path.
+    /// Returns whether this node has a live record for the path.
     pub(crate) fn is_announced_here(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let dots = self.view.dots(cache, hash);
         dots.iter().any(|dot| dot.node == self.view.me)
@@ -401,11 +393,8 @@ impl PathAnnouncer {
         let logged_at = self.view.announced_at(cache, hash);
         // The check and the change share one lock, because a push may add the path again at any time.
         let outbox = self.outbox.lock();
-        if outbox
-            .read()
-            .added_at(cache, hash)
-            .is_some_and(|end| logged_at > Some(end))
-        {
+        let added_at = outbox.read().added_at(cache, hash);
+        if added_at.is_some_and(|end| logged_at > Some(end)) {
             self.clear_locked(outbox, cache, &[*hash]);
         }
     }

@@ -48,7 +48,7 @@ impl AttachmentTracker {
         self.promises.queue.paths.add(path);
     }
 
-    /// The paths with uploads that other members may not have fetched yet.
+    /// Returns the paths with uploads that other members may not have fetched yet.
     pub(crate) fn recent_uploads(&self) -> Vec<PathKey> {
         let recent_uploads = self.recent_uploads.lock();
         recent_uploads
@@ -58,7 +58,7 @@ impl AttachmentTracker {
             .collect()
     }
 
-    /// All paths that have attachments on this node.
+    /// Returns all paths that have attachments on this node.
     pub(crate) fn paths_with_attachments(&self) -> Result<Vec<PathKey>, ShareError> {
         let local = &self.context.local;
         let mut paths = Vec::new();
@@ -147,7 +147,7 @@ impl AttachmentTracker {
         Ok(records)
     }
 
-    /// Whether this node stores the path, and has promised it.
+    /// Returns whether this node stores the path, and has promised it.
     pub(crate) fn is_promised_here(
         &self,
         cache: &SharedCache,

@@ -42,10 +42,8 @@ pub(crate) fn announce_link(
     let Some(path) = local.store.paths_with_nar(&cache.name, &nar, 1)?.pop() else {
         return Ok(None);
     };
-    if link_records(view, cache.id, key)
-        .iter()
-        .any(|record| record.path == path)
-    {
+    let announced = link_records(view, cache.id, key);
+    if announced.iter().any(|record| record.path == path) {
         return Ok(Some(PendingCommit::default()));
     }
     if !writer.may_write(cache.id) || !writer.may_append_for(cache) {
@@ -58,12 +56,11 @@ pub(crate) fn announce_link(
         len: text.len() as u64,
         digest: *blake3::hash(&text).as_bytes(),
     };
-    Ok(Some(
-        writer.append_for(cache, vec![Record::Attachment(record)]),
-    ))
+    let commit = writer.append_for(cache, vec![Record::Attachment(record)]);
+    Ok(Some(commit))
 }
 
 fn link_records(view: &DirectoryView, cache: CacheId, key: &str) -> Vec<Attachment> {
-    let link_records = view.read(|directory, log| directory.attachments_by_key(log, cache, key));
-    log_failure(link_records).unwrap_or_default()
+    let records = view.read(|directory, log| directory.attachments_by_key(log, cache, key));
+    log_failure(records).unwrap_or_default()
 }

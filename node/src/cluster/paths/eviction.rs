@@ -37,7 +37,7 @@ fn may_evict(copy: CopyRole, is_upstream: impl FnOnce() -> bool) -> EvictPermit 
     }
 }
 
-/// Whether the store may evict a path now. `announcer` is `None` while the cluster is not running.
+/// Returns whether the store may evict a path now. `announcer` is `None` while the cluster is not running.
 pub(crate) fn eviction_clearance(
     local: &Local,
     announcer: Option<&PathAnnouncer>,
@@ -76,19 +76,19 @@ fn copy_role(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyRole 
     }
 }
 
-/// Whether this node could evict a stored path only after another member has promised it.
+/// Returns whether this node could evict a stored path only after another member has promised it.
 pub(crate) fn needs_handover(promises: &Promises, cache: &SharedCache, row: &PathRow) -> bool {
     promises.must_keep(cache.id, row) && !is_safe_elsewhere(promises, cache, &row.info)
 }
 
-/// Whether this node could evict a path even if it had promised it.
+/// Returns whether this node could evict a path even if it had promised it.
 pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: &PathInfo) -> bool {
     let path = (cache.id, *info.path.hash());
     let copy = CopyRole::Needed(promises.bucket_copies.clearance(path));
     may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != EvictPermit::Refused
 }
 
-/// Whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
+/// Returns whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
 pub(crate) fn is_standalone(context: &ClusterContext) -> bool {
     context.local.bucket.get().is_none() && context.view.is_only_member()
 }

@@ -61,7 +61,7 @@ pub(crate) async fn announce_departure(records: &Arc<MemberRecords>, context: &C
     }
 }
 
-/// Whether there are other members, and none confirms that it has all of this node's log.
+/// Returns whether there are other members, and none confirms that it has all of this node's log.
 pub(crate) async fn is_log_unconfirmed(context: &ClusterContext) -> bool {
     let Some(peers) = connected_persistent_members(context) else {
         return false;
@@ -90,7 +90,7 @@ pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bo
     peers.iter().any(has_compared)
 }
 
-/// The connected members, without CI jobs, which cannot pass records on. `None` if no other such member exists.
+/// Lists the connected members except CI jobs, which cannot pass records on. Returns `None` if no such member exists.
 fn connected_persistent_members(context: &ClusterContext) -> Option<Vec<NodeId>> {
     let view = &context.view;
     let mut others: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();

@@ -144,7 +144,7 @@ impl PathInspector<'_> {
     }
 }
 
-/// The time at which this node left a cache's cluster, if that is so long ago that removals may have been forgotten.
+/// Returns when this node left a cache's cluster, if that is so long ago that removals may have been forgotten.
 pub(crate) fn left_long_ago(cache: &SharedCache) -> Option<u64> {
     left_at(cache).filter(|at| Directory::is_past_tombstone_lifetime(UnixTime(*at), now()))
 }
@@ -153,8 +153,8 @@ fn left_at(cache: &SharedCache) -> Option<u64> {
     cache.settings.left?.at
 }
 
-/// Whether a record of a stored path is on its way: from the outbox, or from the member that sent or
-/// signed the path.
+/// Returns whether a record of a stored path is on its way: from the outbox, or from the member that sent or signed the
+/// path.
 pub(super) fn is_awaiting_record(
     announcer: &PathAnnouncer,
     expected_records: &ExpectedRecords,

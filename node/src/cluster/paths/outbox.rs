@@ -176,8 +176,7 @@ impl Outbox {
         self.entries.read()
     }
 
-    /// Appends lines. Rolls back a partial write, as on a full disk, so that later lines stay
-    /// intact.
+    /// Appends lines. It rolls back a partial write, as on a full disk, so that later lines stay intact.
     fn write(&mut self, text: &str, lines: usize) -> io::Result<()> {
         let len = self.file.metadata()?.len();
         if let Err(error) = self.file.write_all(text.as_bytes()) {
@@ -195,12 +194,9 @@ impl Outbox {
             let _ = writeln!(text, "*{cache}");
             text.extend(last.map(|last| format!("*{cache} {last}\n")));
         }
-        text.extend(
-            self.read()
-                .paths
-                .iter()
-                .map(|(key, entry)| entry.to_line(*key)),
-        );
+        for (key, entry) in &self.read().paths {
+            text.push_str(&entry.to_line(*key));
+        }
         let mut file = AtomicFile::create(&self.path, PRIVATE_MODE)?;
         file.write_all(text.as_bytes())?;
         fcntl_setfl(file.file(), OFlags::APPEND)?;
@@ -211,7 +207,7 @@ impl Outbox {
 }
 
 impl OutboxEntries {
-    /// Whether a path is pending, individually or with its cache.
+    /// Returns whether a path is pending, individually or with its cache.
     pub(crate) fn contains(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.caches
             .get(&cache)
@@ -219,23 +215,23 @@ impl OutboxEntries {
             || self.added_at(cache, hash).is_some()
     }
 
-    /// The log position of the path's own entry, if it has one.
+    /// Returns the log position of the path's own entry, if it has one.
     pub(crate) fn added_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         self.paths.get(&(cache, *hash)).map(|entry| entry.end)
     }
 
-    /// The cause of the path's own entry, if it has one.
+    /// Returns the cause of the path's own entry, if it has one.
     pub(crate) fn cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
         self.paths.get(&(cache, *hash)).map(|entry| entry.cause)
     }
 
-    /// For a pending push, the time of the quarantine that it lifts, or 0.
+    /// Returns the time of the quarantine that a pending push lifts, or 0.
     pub(crate) fn seen_quarantine(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         let entry = self.paths.get(&(cache, *hash))?;
         (entry.cause == Cause::Pushed).then_some(entry.since)
     }
 
-    /// The number of individual path entries.
+    /// Returns the number of individual path entries.
     pub(crate) fn len(&self) -> usize {
         self.paths.len()
     }
@@ -244,13 +240,13 @@ impl OutboxEntries {
         self.paths.keys().copied().collect()
     }
 
-    /// The number of individual path entries of one cache.
+    /// Returns the number of individual path entries of one cache.
     pub(crate) fn len_of(&self, cache: CacheId) -> usize {
         let key = |byte| (cache, StorePathHash::from_bytes([byte; 20]));
         self.paths.range(key(0)..=key(u8::MAX)).count()
     }
 
-    /// The caches that have a cache-wide entry, each with the path after which the pending paths begin.
+    /// Returns the caches that have a cache-wide entry, each with the path after which the pending paths begin.
     pub(crate) fn caches(&self) -> &BTreeMap<CacheId, Option<StorePathHash>> {
         &self.caches
     }

@@ -43,7 +43,7 @@ pub(crate) struct PathPlanner {
     pub(crate) expected_records: ExpectedRecords,
     attachments: Arc<AttachmentTracker>,
     retention: Arc<Retention>,
-    /// The paths whose last plan was [`PathAction::Report`]: they have no record, and this node may not write one.
+    /// The paths whose last plan was [`PathAction::ReportUnrecorded`]: they have no record, and this node may add none.
     unrecorded: Mutex<BTreeSet<PathKey>>,
 }
 
@@ -84,21 +84,15 @@ impl PathPlanner {
             self.expected_records.remove((id, *hash));
             self.promises.older.forget((id, *hash));
         }
-        self.enqueue(
-            id,
-            self.act(id, &pushed, PlanTrigger::Change),
-            Cause::Pushed,
-        );
+        let remaining = self.act(id, &pushed, PlanTrigger::Change);
+        self.enqueue(id, remaining, Cause::Pushed);
         self.plan_changed_paths(id, &others);
     }
 
     /// Plans paths that may differ from their records, and queues those that need a job.
     pub(crate) fn plan_changed_paths(&self, id: CacheId, hashes: &[StorePathHash]) {
-        self.enqueue(
-            id,
-            self.act(id, hashes, PlanTrigger::Change),
-            Cause::Repeated,
-        );
+        let remaining = self.act(id, hashes, PlanTrigger::Change);
+        self.enqueue(id, remaining, Cause::Repeated);
     }
 
     /// Plans all stored paths that differ from the directory, and queues those whose attachments differ.
@@ -151,7 +145,7 @@ impl PathPlanner {
         Ok(())
     }
 
-    /// Like [`try_plan_paths`](Self::try_plan_paths), but only logs a failure. The caller must retry the paths.
+    /// Runs [`try_plan_paths`](Self::try_plan_paths), but only logs a failure. The caller must retry the paths.
     pub(crate) fn act(
         &self,
         id: CacheId,
@@ -221,12 +215,12 @@ impl PathPlanner {
         Ok(store.evict_paths(&cache.name, unpinned)?)
     }
 
-    /// Whether a record for a stored path is about to arrive, from the outbox or from another member.
+    /// Returns whether a record for a stored path is about to arrive, from the outbox or from another member.
     pub(crate) fn is_awaiting_record(&self, path: PathKey) -> bool {
         is_awaiting_record(&self.announcer, &self.expected_records, path)
     }
 
-    /// The number of paths that this node keeps without a record, since it may not announce them.
+    /// Returns the number of paths that this node keeps without a record, since it may not announce them.
     pub(crate) fn count_unrecorded_paths(&self) -> u64 {
         self.unrecorded.lock().len() as u64
     }
@@ -296,19 +290,16 @@ impl PathPlanner {
         match (action, row) {
             (PathAction::TakeSignatures(info), _) => local.publisher.follow(cache, &info)?,
             (PathAction::Promise, Some(row)) => {
-                drop(
-                    self.promises
-                        .promise(cache, &[PathVersion::of(&row.info)])?,
-                );
+                let version = PathVersion::of(&row.info);
+                drop(self.promises.promise(cache, &[version])?);
             }
             (PathAction::ReportUnrecorded, _) => {
-                _ = self.unrecorded.lock().insert((cache.id, hash))
+                self.unrecorded.lock().insert((cache.id, hash));
             }
             (PathAction::RemoveRival(dot), _) => {
-                let removal = self
-                    .announcer
-                    .remove_records(&[dot], RemovalReason::Expired);
-                removal.detach();
+                self.announcer
+                    .remove_records(&[dot], RemovalReason::Expired)
+                    .detach();
             }
             (PathAction::Delete(status), Some(row)) => {
                 if !self.announcer.delete_row(cache, row, &status)? {

@@ -155,12 +155,12 @@ impl Promises {
         }
     }
 
-    /// Whether this node gives no promises, because it is leaving or will soon.
+    /// Returns whether this node gives no promises, because it is leaving or will soon.
     pub(crate) fn is_leaving(&self) -> bool {
         self.is_temporary || self.leaving.try_read().is_err()
     }
 
-    /// The number of promises in this node's log. This scans all of them.
+    /// Returns the number of promises in this node's log. This scans all of them.
     pub(crate) fn count_promises(&self) -> usize {
         let directory = self.context.view.directory();
         let caches = directory.caches().into_iter();
@@ -169,13 +169,13 @@ impl Promises {
             .sum()
     }
 
-    /// Whether the log has this node's promise for a stored path.
+    /// Returns whether the log has this node's promise for a stored path.
     pub(crate) fn is_promised(&self, cache: CacheId, row: &PathRow) -> bool {
         let directory = self.context.view.directory();
         directory.has_promised(self.context.me, cache, PathVersion::of(&row.info).tag())
     }
 
-    /// Like `is_promised`, but also true while the promise is on its way into the log.
+    /// Works like `is_promised`, but is also true while the promise is on its way into the log.
     pub(crate) fn has_promised(&self, cache: CacheId, row: &PathRow) -> bool {
         // This set must be read before the directory, because a promise leaves it once the directory has it.
         let key = (cache, PathVersion::of(&row.info).tag());
@@ -183,14 +183,14 @@ impl Promises {
         is_unlogged || self.is_promised(cache, row)
     }
 
-    /// How available the version in `record` is, which wins over the version stored here.
+    /// Returns the availability of the *rival* in `record`: a version of the path that wins over the one stored here.
     pub(crate) fn rival(&self, record: &PathRecord) -> RivalAvailability {
         let version = PathVersion::of(&record.info);
         let members = self.copy_counter(record.cache).members;
         members.rival(&self.context.view.directory(), version.hash, version.nar)
     }
 
-    /// Whether this node has promised a stored path, or may have its last copy.
+    /// Returns whether this node has promised a stored path, or may have its last copy.
     pub(crate) fn must_keep(&self, cache: CacheId, row: &PathRow) -> bool {
         if self.has_promised(cache, row) {
             return true;
@@ -202,7 +202,7 @@ impl Promises {
         counter.members.must_keep(&directory, &copies)
     }
 
-    /// The promise record to log with the announcement of paths. Until then, the outbox protects them from eviction.
+    /// Builds the promise to log with the announcement of paths. Until then, the outbox protects them from eviction.
     pub(crate) fn for_own_paths(
         &self,
         cache: CacheId,

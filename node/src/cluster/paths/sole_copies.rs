@@ -37,12 +37,12 @@ impl SoleCopyFinder<'_> {
         }
     }
 
-    /// Whether the paths should have a copy on another member.
+    /// Returns whether the paths should have a copy on another member.
     pub(crate) fn is_replicated(&self) -> bool {
         self.members.target_copies() > 1
     }
 
-    /// Where the other copies of a path are. A path in the bucket counts as safe without this node.
+    /// Returns where the other copies of a path are. A path in the bucket counts as safe without this node.
     pub(crate) fn copy_status(&self, hash: StorePathHash) -> CopyStatus {
         let view = &self.promises.context.view;
         let promised = view.with_directory(|directory| self.members.copy_status(directory, hash));
@@ -52,7 +52,7 @@ impl SoleCopyFinder<'_> {
         promised
     }
 
-    /// Whether neither another member nor the bucket keeps a path.
+    /// Returns whether neither another member nor the bucket keeps a path.
     pub(crate) fn is_only_here(&self, hash: StorePathHash) -> bool {
         self.copy_status(hash) == CopyStatus::OnlyHere
     }
@@ -75,7 +75,7 @@ impl SoleCopyFinder<'_> {
             .or_else(|| Some(view.unverified_path(self.cache.id, hash)?.info))
     }
 
-    /// The sorted closure of `roots`, as far as the cache knows their references.
+    /// Returns the sorted closure of `roots`, as far as the cache knows their references.
     pub(crate) fn closure(&self, roots: &[StorePathHash]) -> Vec<StorePathHash> {
         let mut closure = BTreeSet::new();
         let mut to_visit = roots.to_vec();
@@ -89,12 +89,12 @@ impl SoleCopyFinder<'_> {
         closure.into_iter().collect()
     }
 
-    /// The stored paths among these that are only here.
+    /// Returns the stored paths among these that are only here.
     pub(crate) fn sample_only_here(&self, hashes: &[StorePathHash]) -> PathSample {
         self.sample(hashes, CopyStatus::OnlyHere, Self::stored_info)
     }
 
-    /// The paths among these that other members keep, but no server.
+    /// Returns the paths among these that other members keep, but no server.
     pub(crate) fn sample_not_on_server(&self, hashes: &[StorePathHash]) -> PathSample {
         if self.members.servers().is_empty() {
             return PathSample::default();

@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::directory::ViewChange;
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::{
-    GossipDecision as GossipVerdict, GossipPublishError, GossipToken, GossipTopic, NetworkEvent,
-};
+use attic_p2p::network::{GossipPublishError, GossipToken, GossipTopic, NetworkEvent};
 use attic_p2p::record::Record;
 use attic_p2p::replica::{
     GossipDecision, RepairStats, ReplicaAction, ReplicaBacklog, ReplicaEvent,
@@ -332,7 +330,7 @@ impl ReplicaDriver {
         if let Some(token) = token {
             self.context
                 .network
-                .report_validation(token, GossipVerdict::Ignore)
+                .report_validation(token, GossipDecision::Ignore)
                 .await;
         }
         if self.was_starting && !is_starting {

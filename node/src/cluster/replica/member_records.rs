@@ -115,10 +115,8 @@ impl MemberRecords {
             });
         let mut commit = PendingCommit::default();
         for tokens in unannounced.collect::<Vec<_>>().chunks(TOKENS_MAX) {
-            commit.add(
-                self.writer
-                    .append(vec![Record::RevokedTokens(tokens.to_vec())]),
-            );
+            let record = Record::RevokedTokens(tokens.to_vec());
+            commit.add(self.writer.append(vec![record]));
         }
         commit
     }

@@ -88,13 +88,9 @@ impl LogWriter {
     pub(crate) async fn written(&self) {
         let (receipt, outcome) = oneshot::channel();
         let records = Vec::new();
+        let batch = RecordBatch { records, receipt };
         // The channels close only when the replica's task ends.
-        if self
-            .records
-            .send(RecordBatch { records, receipt })
-            .await
-            .is_ok()
-        {
+        if self.records.send(batch).await.is_ok() {
             let _ = outcome.await;
         }
     }

@@ -63,13 +63,12 @@ impl ClusterContext {
             .ok()?
     }
 
-    /// The other members that have promised to keep the path to which a blob is attached. This call blocks.
+    /// Returns the other members that have promised to keep the path to which a blob is attached. This call blocks.
     fn promisers_of_blob(&self, cache: CacheId, key: &str) -> Vec<NodeId> {
         self.view.read(|directory, log| {
             let mut nodes = Vec::new();
-            for record in
-                log_failure(directory.attachments_by_key(log, cache, key)).unwrap_or_default()
-            {
+            let records = directory.attachments_by_key(log, cache, key);
+            for record in log_failure(records).unwrap_or_default() {
                 for nar in directory.versions(cache, record.path) {
                     nodes.extend(directory.promisers(cache, VersionTag::new(&record.path, nar)));
                 }

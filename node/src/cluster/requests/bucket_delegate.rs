@@ -17,7 +17,7 @@ use crate::cluster::network::query::BucketServeRequest;
 use crate::exchange::announced::AnnouncedNar;
 
 impl ClusterContext {
-    /// Returns the first member that agrees. Nearer members are queried first, each with a head start. Cancel safe.
+    /// Returns the first member that agrees. Nearer members get a head start. This is cancel safe.
     pub(crate) async fn find_bucket_delegate(&self, nar: &AnnouncedNar) -> Option<NodeId> {
         let request = BucketServeRequest {
             cache: nar.cache,
@@ -38,7 +38,7 @@ impl ClusterContext {
         }
     }
 
-    /// The other members that would read a cache's paths from the bucket. Its *keepers*, which write it, come first.
+    /// Lists the other members that would read a cache from the bucket. Its *keepers*, which write it, come first.
     pub(crate) fn bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
         let directory = self.view.directory();
         let mut nodes: Vec<NodeId> = directory

@@ -97,7 +97,7 @@ impl BuildClaimExchange {
         }
     }
 
-    /// The connected members that may read the cache, and so could fetch a build's outputs.
+    /// Returns the connected members that may read the cache, and so could fetch a build's outputs.
     async fn audience(&self, cache: CacheId) -> Vec<NodeId> {
         let mut nodes = self.context.connected();
         let view = self.context.view.clone();

@@ -1,5 +1,4 @@
-//! Signs paths on demand with a cache's newest key, when the nodes that would re-sign them have
-//! been offline since the key changed.
+//! Signs paths on demand with a cache's newest key, if the nodes that re-sign them have been offline since it changed.
 //!
 //! A node with the key signs the paths it serves. A read-only node requests the signature from a node with the key.
 //! Only paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
@@ -21,7 +20,7 @@ use crate::cluster::network::query::PeerReply;
 use crate::cluster::network::request::Countersign;
 use crate::sys::task::blocking;
 
-/// The path info to serve, signed with the newest key if this node or a peer can do so quickly.
+/// Returns the path info to serve, signed with the newest key if this node or a peer can do so quickly.
 pub(crate) async fn with_newest_signature(
     context: &ClusterContext,
     cache: &Cache,
@@ -69,20 +68,18 @@ pub(crate) async fn with_newest_signature(
     signed_info.unwrap_or(info)
 }
 
-/// In a large cluster, connects to a member that may have the key of a cache.
+/// Connects to a member that may have the key of a cache. This is needed only in a large cluster.
 pub(crate) async fn reach_signer(context: &ClusterContext, id: CacheId) {
     let view = context.view.clone();
     let writers = blocking(move || {
         let members = view.members().into_iter().map(|member| member.node);
-        rank(
-            view.me.as_bytes(),
-            members.filter(|node| *node != view.me && view.may_sign(*node, id)),
-        )
+        let signers = members.filter(|node| *node != view.me && view.may_sign(*node, id));
+        rank(view.me.as_bytes(), signers)
     });
     context.network.reach(&writers.await).await;
 }
 
-/// The connected members that may have the key of a cache, and may be told about this path.
+/// Returns the connected members that may have the key of a cache, and may be told about this path.
 async fn connected_signers(
     context: &ClusterContext,
     id: CacheId,

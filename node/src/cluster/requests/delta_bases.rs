@@ -85,8 +85,8 @@ impl BaseCandidate {
     }
 }
 
-/// The older versions of `path` that at least one of `members` may be told about. Those in the cache come first,
-/// then those in the Nix store, each from new to old. This call blocks.
+/// Returns the older versions of `path` that at least one of `members` may be told about. Those in the cache come
+/// first, then those in the Nix store, each from new to old. This call blocks.
 pub(crate) fn find_candidates(
     context: &ClusterContext,
     id: CacheId,

@@ -113,8 +113,8 @@ impl PathFinder {
         found.ok()?.ok()?.clone()
     }
 
-    /// Whether this node stores the NAR for another path of the same cache. It then counts as a
-    /// holder, and may be the only one.
+    /// Returns whether this node stores the NAR for another path of the same cache. It then counts as a holder, and may
+    /// be the only one.
     async fn has_local_nar(&self, record: &PathRecord) -> bool {
         let local = Arc::clone(&self.context.local);
         let id = record.cache;
@@ -163,14 +163,12 @@ impl PathFinder {
         blocking(move || view.path(cache, &hash).map(Arc::new)).await
     }
 
-    /// Whether the node has contacted the members that it can reach since it started.
+    /// Returns whether the node has contacted the members that it can reach since it started.
     pub(crate) fn has_synced(&self) -> bool {
         self.sync.is_over()
     }
 
-    /// Finds a path of the cache with this NAR in the directory or in recent peer replies. If several paths have the
-    /// NAR,
-    /// it prefers `path`.
+    /// Finds a path of the cache with this NAR in the directory or in recent peer replies, preferring `path`.
     pub(crate) async fn find_nar(
         &self,
         cache: CacheId,
@@ -191,7 +189,7 @@ impl PathFinder {
         self.sync.look_up(look_up).await
     }
 
-    /// The connected holders of a NAR.
+    /// Returns the connected holders of a NAR.
     pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
         let mut holders = self.context.view.holders(nar);
         for reply in &self.state.lock().results {
@@ -205,7 +203,7 @@ impl PathFinder {
         holders
     }
 
-    /// Whether a holder replies to requests but cannot send the NAR, like a member of an older release behind a relay.
+    /// Returns whether a holder replies but cannot send the NAR, like a member of an older release behind a relay.
     pub(crate) fn is_out_of_reach(&self, nar: &NarHash) -> bool {
         let context = &self.context;
         context
@@ -215,24 +213,20 @@ impl PathFinder {
             .any(|node| context.is_open(node) && !context.is_connected(node))
     }
 
-    /// Whether the NAR has a connected holder that has not recently failed a client.
+    /// Returns whether the NAR has a connected holder that has not recently failed a client.
     pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
         !self.filter_responsive(nar, self.holders(nar)).is_empty()
     }
 
-    /// The holders that are worth a connection in a large cluster. Each node has its own order, so a
-    /// closure needs few connections, and the nodes spread over the holders.
+    /// Returns the holders that are worth a connection in a large cluster. Each node has its own order, so a closure
+    /// needs few connections, and the nodes spread over the holders.
     pub(crate) fn holders_to_dial(&self, nar: &NarHash) -> Vec<NodeId> {
         let context = &self.context;
         let mut holders = self.filter_responsive(nar, context.view.holders(nar));
         holders.retain(|node| context.is_connected(node) || !context.is_open(node));
         // A popular NAR has many holders. If two are connected, ranking all the others would be wasted work.
-        if holders
-            .iter()
-            .filter(|node| context.is_connected(node))
-            .count()
-            > 1
-        {
+        let connected = holders.iter().filter(|node| context.is_connected(node));
+        if connected.count() > 1 {
             holders.retain(|node| context.is_connected(node));
         }
         let mut holders = rank(context.me.as_bytes(), holders);
@@ -257,8 +251,7 @@ impl PathFinder {
     }
 
     /// Records that a client received nothing from a NAR's holders. Until they reply again, the NAR counts as a miss,
-    /// and
-    /// so does every NAR that only a silent holder has. This keeps further clients from waiting too.
+    /// and so does every NAR that only a silent holder has. This keeps further clients from waiting too.
     pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
         let holders = self.holders(nar);
         if holders.is_empty() {
@@ -278,7 +271,7 @@ impl PathFinder {
         }
     }
 
-    /// Whether a client has recently waited in vain for each holder of a NAR to connect.
+    /// Returns whether a client has recently waited in vain for each holder of a NAR to connect.
     pub(crate) fn has_missed_holders(&self, nar: &NarHash) -> bool {
         let holders = self.context.view.holders(nar);
         let missed_holders = &self.state.lock().missed_holders;
@@ -293,7 +286,7 @@ impl PathFinder {
         self.state.lock().missed_holders.remove(node);
     }
 
-    /// Whether a peer recently returned this record. The directory may not have it yet.
+    /// Returns whether a peer recently returned this record. The directory may not have it yet.
     pub(crate) fn was_found_by_query(&self, record: &PathRecord) -> bool {
         self.recent_result(|other| other == record).is_some()
     }
@@ -319,7 +312,7 @@ impl PathFinder {
             .retain(|reply| !all.contains(&key_of(&reply.record)));
     }
 
-    /// Whether a path was just removed here, and the directory may still have it.
+    /// Returns whether a path was just removed here, and the directory may still have it.
     pub(crate) fn is_hidden(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let at = self.state.lock().removed.get(&(cache, *hash)).copied();
         at.is_some_and(|at| at.elapsed() < CACHED_TTL)
@@ -334,7 +327,7 @@ impl PathFinder {
         self.recent_result(|record| key_of(record) == (cache, *hash))
     }
 
-    /// A path with this NAR that a peer returned recently, perhaps ahead of its announcement.
+    /// Returns a path with this NAR that a peer returned recently, perhaps ahead of its announcement.
     pub(crate) fn nar_found_by_query(
         &self,
         cache: CacheId,

@@ -7,7 +7,7 @@ use attic_store::{PathInfo, StorePathHash};
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::network::context::ClusterContext;
 
-/// The narinfos of those paths that this machine's Nix store offers to a member. This call blocks.
+/// Returns the narinfos of those paths that this machine's Nix store offers to a member. This call blocks.
 pub(crate) fn paths_offered_to(
     context: &ClusterContext,
     member: NodeId,
@@ -22,7 +22,7 @@ pub(crate) fn paths_offered_to(
     local.nix_store.all_offered(&local.caches, &cache, &hashes)
 }
 
-/// The `members` with which this node may talk about a path in a Nix store. They are the path's
+/// Returns the `members` with which this node may talk about a path in a Nix store. They are the path's
 /// [audience](ClusterContext::audience), or none if it is [barred](is_barred_from_stores). This call blocks.
 pub(crate) fn store_audience(
     context: &ClusterContext,
@@ -36,8 +36,8 @@ pub(crate) fn store_audience(
     context.audience(path, members)
 }
 
-/// Whether a path must be neither offered from a Nix store nor fetched from one. After a quarantine this stays true
-/// even if a clean version is pushed, since a store may still have the bad one. This call blocks.
+/// Returns whether a path must be neither offered from a Nix store nor fetched from one. After a quarantine this stays
+/// true even if a clean version is pushed, since a store may still have the bad one. This call blocks.
 pub(crate) fn is_barred_from_stores(
     view: &DirectoryView,
     cache: CacheId,
@@ -47,7 +47,7 @@ pub(crate) fn is_barred_from_stores(
     was_quarantined || is_removed(view, cache, hash)
 }
 
-/// Whether a user has removed the path from the cache on purpose. This call blocks.
+/// Returns whether a user has removed the path from the cache on purpose. This call blocks.
 pub(crate) fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathHash) -> bool {
     match view.removal_reason(cache, hash) {
         Some(RemovalReason::Removed | RemovalReason::Quarantine) => true,

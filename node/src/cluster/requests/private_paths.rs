@@ -35,7 +35,7 @@ impl ClusterContext {
         None
     }
 
-    /// The trusted members that support this query, with administrators first and CI jobs last. This call blocks.
+    /// Lists the trusted members that support this query, administrators first and CI jobs last. This call blocks.
     fn members_to_query(&self) -> Vec<NodeId> {
         let view = &self.view;
         let mut nodes: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();

@@ -43,7 +43,7 @@ pub(crate) struct TimeLimit {
     pub(crate) peer_download: Duration,
 }
 
-/// Streams NARs from peers by sending a series of [`PullRequest`] requests.
+/// Streams NARs from peers by sending a series of [`PullRequest`]s.
 pub(crate) struct PullClient {
     pub(crate) context: ClusterContext,
     pub(crate) exchange: ChunkExchange,
@@ -139,7 +139,7 @@ impl PullProgress {
         now - self.last_progress_at > STALLED_MAX
     }
 
-    /// Whether the bytes outstanding at the last catch-up would take longer than the limit.
+    /// Returns whether the bytes outstanding at the last catch-up would take longer than the limit.
     fn is_too_slow(&self, now: Instant) -> bool {
         let (since, from) = self.caught_up;
         let Some(limit) = self.limit else {

@@ -53,7 +53,7 @@ impl PushNotices {
         }
     }
 
-    /// Whether a peer is distant, and the directory has everything that was pushed to it. This also starts the watch.
+    /// Returns whether a peer is distant, and the directory has everything pushed to it. This also starts the watch.
     pub(super) fn is_quiet(self: &Arc<Self>, node: NodeId) -> bool {
         let connected_at = match self.context.network.status().peer(&node) {
             Some(peer) if peer.tier.is_far() => peer.since,
@@ -72,19 +72,17 @@ impl PushNotices {
         {
             return has_log && watch.is_granted && !watch.has_notice();
         }
-        watches.insert(
-            node,
-            PeerPushWatch {
-                requested_at: Instant::now(),
-                is_granted: false,
-                noticed_at: None,
-            },
-        );
+        let watch = PeerPushWatch {
+            requested_at: Instant::now(),
+            is_granted: false,
+            noticed_at: None,
+        };
+        watches.insert(node, watch);
         spawn(Arc::clone(self).watch(node));
         false
     }
 
-    /// Whether a peer has recently sent a notice, and is near enough to reply to a lookup in time.
+    /// Returns whether a peer has recently sent a notice, and is near enough to reply to a lookup in time.
     pub(super) fn should_await(&self, node: NodeId) -> bool {
         if self.context.round_trip(&node) >= self.context.local.config.cluster.deadline {
             return false;
@@ -115,13 +113,11 @@ impl PushNotices {
     pub(crate) fn add_watcher(&self, node: NodeId) -> bool {
         let mut own = self.own.lock();
         own.drop_expired();
-        own.watchers.insert(
-            node,
-            PushWatcher {
-                since: Instant::now(),
-                notified_at: None,
-            },
-        );
+        let watcher = PushWatcher {
+            since: Instant::now(),
+            notified_at: None,
+        };
+        own.watchers.insert(node, watcher);
         is_within(own.latest, NOTICE_TTL / 2)
     }
 
@@ -133,11 +129,8 @@ impl PushNotices {
             let context = self.context.clone();
             spawn(async move { context.call(node, NotifyPushing).await })
         });
-        let _ = timeout(
-            self.context.local.config.cluster.deadline,
-            join_all(notices),
-        )
-        .await;
+        let deadline = self.context.local.config.cluster.deadline;
+        let _ = timeout(deadline, join_all(notices)).await;
         let mut own = self.own.lock();
         for node in due {
             own.watchers

@@ -43,7 +43,7 @@ impl RemoteSigningState {
         NarReadGrant(self, (node, nar))
     }
 
-    /// Whether `node` may read the NAR in order to sign it.
+    /// Returns whether `node` may read the NAR in order to sign it.
     pub(crate) fn is_granted(&self, node: NodeId, nar: &NarHash) -> bool {
         self.granted().contains_key(&(node, *nar))
     }

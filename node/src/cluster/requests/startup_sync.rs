@@ -65,7 +65,7 @@ pub(crate) async fn run_startup_sync(context: ClusterContext, done: watch::Sende
     done.send_replace(true);
 }
 
-/// Whether the bucket may have unread log segments from an offline *keeper*, a member that writes the bucket.
+/// Returns whether the bucket may have unread log segments from an offline *keeper*, a member that writes the bucket.
 fn is_awaiting_bucket(context: &ClusterContext) -> bool {
     let bucket = context.view.bucket.get();
     let keepers = context.view.other_keepers_with_bucket();

@@ -1,11 +1,11 @@
 //! Performs one garbage collection of the bucket.
 //!
-//! The [`Collector`] state machine decides the order of the requests, and this module performs them. A keeper first
-//! *condemns* a pack by naming it in an object that all writers read, and deletes it only if it is then still unused.
+//! The [`Collector`] state machine decides the order of the requests, and this module performs them. A *keeper*, a
+//! member that writes the bucket, first *condemns* a pack by naming it in an object that all keepers read. It *dooms*
+//! and deletes the pack only if that is then still unused. A *dot* is a [`RecordId`], the position of a log record.
 //!
-//! A pack whose last record died or was rewritten is condemned only after it has been seen
-//! unreferenced for `s3.grace` by the local clock, as reads may be in flight. Safety does not
-//! depend on this delay.
+//! A pack whose last record died or was rewritten is condemned only after it has been seen unreferenced for `s3.grace`
+//! by the local clock, as reads may be in flight. Safety does not depend on this delay.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::take;
@@ -317,8 +317,7 @@ impl CollectionRun<'_> {
         let garbage = plan.packs.iter().filter(|(_, state)| state.is_garbage());
         for (listed, state) in garbage {
             let known = before.get(&listed.pack);
-            // Deleting a replaced pack loses nothing, even after the records naming both copies are
-            // gone.
+            // Deleting a replaced pack loses nothing, even after the records that name both copies are gone.
             let is_exempt = self.request.force || *state == PackState::Replaced;
             let dead = DeadPack {
                 since: known.map_or(now, |dead| now.min(dead.since)),
@@ -444,8 +443,7 @@ impl CollectionRun<'_> {
         let keys = paths.await.into_keys().collect();
         let written = self.writer.rewrite(&keys, &without).await?;
         if written == keys {
-            // The next plan may not see that the packs are replaced, because re-signing a path
-            // kills the records that named them.
+            // The next plan may not see that the packs are replaced: re-signing a path ends the records that name them.
             let mut dead_packs = read_dead_packs(&self.writer.files);
             let since = unix_now();
             let is_exempt = true;
@@ -456,8 +454,8 @@ impl CollectionRun<'_> {
         Ok(written.len() as u64)
     }
 
-    /// Uploads durable paths that lost data again, if any node has them. Returns the number written
-    /// and the paths still lost.
+    /// Uploads durable paths that lost data again, if any node has them. Returns the number written and those still
+    /// lost.
     async fn repair(&self, plan: &CollectionPlan) -> Result<(u64, Vec<StorePath>), CollectError> {
         let broken = Vec::from_iter(plan.broken.clone());
         let mut left = self.paths(broken, &[Liveness::Durable], REPAIRED_MAX).await;

@@ -40,8 +40,7 @@ pub(crate) struct AttachmentCopier {
     planned_fetches: Semaphore,
     /// The attachments that are being fetched on a member's request.
     working: Mutex<BTreeSet<(PathKey, String)>>,
-    /// The attachments whose fetch has failed. They are declined for a while, so that the requester tries another
-    /// member.
+    /// The attachments whose fetch has failed. They are declined for a while, so the requester tries another member.
     failed: Mutex<ExpiringMap<(PathKey, String), ()>>,
 }
 
@@ -129,7 +128,7 @@ impl AttachmentCopier {
         Ok(in_transfer.map(|unmoved| unmoved.path.1).collect())
     }
 
-    /// The connected readers of a path's cache, beginning with its pushers.
+    /// Returns the connected readers of a path's cache, beginning with its pushers.
     fn sources(&self, path: PathKey) -> Vec<NodeId> {
         let (id, hash) = path;
         let dots = self.context.view.dots(id, &hash);

@@ -234,11 +234,8 @@ fn list_transfers(
                 (is_announced, counter.copies(directory, version).promised_by)
             });
             if !is_pending && !is_announced {
-                let is_removed = context
-                    .view
-                    .removal_reason(cache.id, &version.hash)
-                    .is_some();
-                unrecorded += u64::from(!is_removed && promises.is_promised(cache.id, row));
+                let removal = context.view.removal_reason(cache.id, &version.hash);
+                unrecorded += u64::from(removal.is_none() && promises.is_promised(cache.id, row));
                 return Ok(());
             }
             let is_sole = !promised_by.iter().any(|node| connected.contains(node));
@@ -252,8 +249,8 @@ fn list_transfers(
     Ok((transfers, unrecorded))
 }
 
-/// Ends a handover after 30 s (`RATE_SPAN`) in which no path was taken over, less than 60 kB (`QUOTA_BYTES`) was sent, and
-/// no link was congested.
+/// Ends a handover after 30 s (`RATE_SPAN`) in which no path was taken over, less than 60 kB (`QUOTA_BYTES`) was sent,
+/// and no link was congested.
 struct ProgressTimeout<'a> {
     exchange: &'a ChunkExchange,
     started_at: Instant,
@@ -278,8 +275,8 @@ impl ProgressTimeout<'_> {
         self.advanced_at = Instant::now();
     }
 
-    /// Whether a refusal may be temporary: the member may be starting, handing the same path over, or waiting for
-    /// records that are still in transit.
+    /// Returns whether a refusal may be temporary: the member may be starting, handing the same path over, or waiting
+    /// for records that are still in transit.
     fn should_retry_refusal(&self) -> bool {
         self.started_at.elapsed() < RETRY_REFUSALS_FOR
             || self.has_timed_out

@@ -33,7 +33,7 @@ pub(crate) fn count_lost(promises: &Promises) {
     promises.shortage.set_lost(lost);
 }
 
-/// The lost paths of the last count, without those that were pushed or removed since.
+/// Returns the lost paths of the last count, without those that were pushed or removed since.
 pub(crate) fn lost_paths(promises: &Promises) -> LostPaths {
     let context = &promises.context;
     let LostPathList { listed, unlisted } = promises.shortage.lost();
@@ -82,7 +82,7 @@ fn path_if_lost(
     Some(view.path(cache.id, &hash)?.info.path)
 }
 
-/// Whether a member has promised to keep a version of the path, or has announced its NAR.
+/// Returns whether a member has promised to keep a version of the path, or has announced its NAR.
 fn is_on_a_member(context: &ClusterContext, cache: &SharedCache, hash: StorePathHash) -> bool {
     let directory = context.view.directory();
     let is_member =

@@ -116,7 +116,7 @@ impl ReplicationMonitor {
     }
 }
 
-/// The members that have announced that they are not CI jobs.
+/// Returns the members that have announced that they are not CI jobs.
 fn lasting_members(directory: &Directory) -> BTreeSet<NodeId> {
     directory
         .current_members()

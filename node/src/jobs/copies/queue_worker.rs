@@ -239,8 +239,7 @@ const SOON: Backoff = Backoff {
     first: Duration::from_millis(250),
     max: Duration::from_secs(30),
 };
-/// This is for a path that another member is fetching or checking. Its check is valid for only 15 s, so it is polled
-/// often.
+/// This is for a path that another member is fetching or checking. Polls are frequent, as a check expires in 15 s.
 const TRANSFER_RETRY: Backoff = Backoff {
     max: Duration::from_secs(2),
     ..SOON

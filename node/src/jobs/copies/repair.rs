@@ -81,8 +81,7 @@ impl CopyRepair {
         PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair)
     }
 
-    /// Plans the paths and requests their copies, leaving other actions to the queue. Returns whether any is in
-    /// transfer.
+    /// Plans paths and requests their copies, leaving other actions to the queue. Returns whether any is in transfer.
     async fn request(
         &self,
         id: CacheId,
@@ -180,14 +179,9 @@ impl CopyRepair {
         while !context.network.peers().is_empty() {
             let mut is_in_transfer = false;
             for (id, hashes) in promises.blocking(sole_paths).await {
-                is_in_transfer |= self
-                    .request(
-                        id,
-                        &self.requester(id),
-                        &hashes,
-                        &mut StuckRepairs::default(),
-                    )
-                    .await;
+                let requester = self.requester(id);
+                let mut stuck = StuckRepairs::default();
+                is_in_transfer |= self.request(id, &requester, &hashes, &mut stuck).await;
             }
             if !is_in_transfer {
                 return;
@@ -225,11 +219,8 @@ struct ClientActivity {
 
 impl ClientActivity {
     fn is_active(&mut self, requests: u64) -> bool {
-        if self
-            .requests
-            .replace(requests)
-            .is_some_and(|before| before != requests)
-        {
+        let before = self.requests.replace(requests);
+        if before.is_some_and(|before| before != requests) {
             self.active_until = Some(Instant::now() + Duration::from_secs(1));
         }
         self.active_until

@@ -82,11 +82,8 @@ impl Drop for CopyInProgress {
     fn drop(&mut self) {
         let responder = &self.responder;
         responder.promises.capacity.end_reservation(self.len);
-        responder
-            .state
-            .lock()
-            .working
-            .remove(&(self.id, self.version));
+        let key = (self.id, self.version);
+        responder.state.lock().working.remove(&key);
     }
 }
 
@@ -213,10 +210,8 @@ impl PromiseResponder {
             is_handover,
             frontiers: Vec::new(),
         };
-        for (index, reply) in indices
-            .into_iter()
-            .zip(self.handle_request(from, request).await)
-        {
+        let given = self.handle_request(from, request).await;
+        for (index, reply) in indices.into_iter().zip(given) {
             replies[index] = reply;
         }
         // Such a member requests no further copies, so this node's sweep has to.
@@ -282,9 +277,10 @@ impl PromiseResponder {
         Ok((tasks, logged))
     }
 
-    /// Whether the requester, a holder or the bucket can send the version. A connected requester may be a holder that
-    /// the
-    /// directory does not show yet. A member of an older release can send requests through a relay, but no paths.
+    /// Returns whether the requester, a holder or the bucket can send the version. A connected requester may be a
+    /// holder
+    /// that the directory does not show yet. A member of an older release can send requests through a relay, but no
+    /// paths.
     fn may_fetch(&self, members: &CacheMembers, requester: NodeId, version: PathVersion) -> bool {
         members.is_connected(requester)
             || members.is_in_reach(&self.context.view.directory(), version.hash, version.nar)
@@ -374,8 +370,8 @@ impl PromiseResponder {
         })
     }
 
-    /// The reply for a version whose fetch has just failed. A new holder makes this `None`, because it may be a CI job,
-    /// which cannot wait for the failure to expire.
+    /// Returns the reply for a version whose fetch has just failed. A new holder makes this `None`, because it may be a
+    /// CI job, which cannot wait for the failure to expire.
     fn recent_refusal(&self, id: CacheId, version: PathVersion) -> Option<KeepReply> {
         let failed = self
             .state
@@ -407,7 +403,7 @@ impl PromiseResponder {
         })
     }
 
-    /// Like [`Promises::promise`], but also queues the paths so that their attachments are fetched.
+    /// Runs [`Promises::promise`], and also queues the paths so that their attachments are fetched.
     fn promise(
         &self,
         cache: &SharedCache,

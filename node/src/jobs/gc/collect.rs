@@ -225,14 +225,14 @@ impl Worker for StoreMaintainer {
 
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let local = Arc::clone(&self.0);
-        let maintain = move || {
+        let more = blocking(move || {
             // After a crash this counts the paths, which a request would otherwise wait for.
             for cache in local.caches.snapshot().values() {
                 local.store.nar_bytes(&cache.name)?;
             }
             local.store.maintain()
-        };
-        let more = blocking(maintain).await?;
+        })
+        .await?;
         Ok(if more { Duration::ZERO } else { POLL_INTERVAL })
     }
 }

@@ -27,15 +27,14 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, SuspendedExpiry};
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::deletion::{self, may_delete};
+use crate::cluster::deletion::{DeletionBlocked, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
 use crate::jobs::state::{JobContext, JobsCluster};
 use crate::local::{Local, retention_period};
 use crate::sys::clock::unix_now;
 
-/// Expires the unused paths of all caches. `ahead` is how far this machine's clock is ahead of others, if known.
-/// Blocks.
+/// Expires the unused paths of all caches, and blocks. `ahead` is how far this machine's clock is ahead, if known.
 ///
 /// **Errors**: the store or the log has failed. Earlier removals stay in effect.
 pub(crate) fn expire(
@@ -237,9 +236,7 @@ fn expire_shared(
     ahead: Option<Duration>,
 ) -> Result<CacheExpiry, ExpireError> {
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
-        return Ok(CacheExpiry::blocked(
-            deletion::DeletionBlocked::LogsNotCompared,
-        ));
+        return Ok(CacheExpiry::blocked(DeletionBlocked::LogsNotCompared));
     }
     let now = unix_now();
     if options.by_turn && !is_own_turn(context, cache.id, now) {

@@ -256,5 +256,5 @@ pub(crate) fn is_by(keys: &TrustedKeys, cache: &Cache, info: &PathInfo) -> bool 
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
-/// Pause between pages, to let pushes proceed.
+/// This pause between pages lets pushes proceed.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);

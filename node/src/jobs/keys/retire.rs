@@ -1,7 +1,7 @@
 //! Retires a cache's old signing keys: removes them from its settings, and their signatures from its paths.
 //!
 //! In a cluster, an owner of the cache does this, and the other members follow the log. The owner first signs the paths
-//! with the current key, by notes. Members of older versions cannot read notes, so they get new path records instead.
+//! with the current key, by *notes*: log records with only signatures. Older members get new path records instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -190,8 +190,7 @@ impl SharedKeyRetirement {
         Ok(left.len() as u64)
     }
 
-    /// Writes new records for the paths that need one. Returns those that it could not renew, as when the NAR is
-    /// missing.
+    /// Writes new records for the paths that need one. Returns those that it could not renew, as for a missing NAR.
     fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
         let view = &self.cluster.context.view;
         let mut left = Vec::new();

@@ -1,5 +1,4 @@
-//! The workers that write records about this node's paths to its log, where that is too much work for a client's
-//! request.
+//! Writes records about this node's paths to its log in the background, where a client's request cannot wait for them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -99,8 +99,7 @@ impl DirectoryApplier {
         Ok(())
     }
 
-    /// Records which keys of a cache have ended in the cluster. Returns the configuration without
-    /// any key that has ended.
+    /// Records which keys of a cache have ended in the cluster. Returns the configuration without any ended key.
     fn record_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut ended = cache.own_keys.keys().to_vec();
         if config.has_history() {

@@ -6,7 +6,7 @@
 //! [`Directory::merged_cache`]: attic_p2p::directory::Directory::merged_cache
 
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{CacheConfig, Record};
 use attic_p2p::signed::Signed;
@@ -68,12 +68,11 @@ impl CacheConfigWriter {
         is_rejoining: bool,
     ) -> Result<bool, ClusterFileError> {
         let id = config.genesis.cache_id();
-        let is_own = |node: &NodeId| *node == self.view.me || self.view.is_revoked(*node);
         let is_unchanged = || {
-            self.view
-                .with_directory(|directory| directory.last_config_authors(id))
+            let authors = self.view.directory().last_config_authors(id);
+            authors
                 .iter()
-                .all(is_own)
+                .all(|node| *node == self.view.me || self.view.is_revoked(*node))
         };
         Ok((!config.has_history() || (is_rejoining && is_unchanged()))
             && self.members.files.owner_seed(&id)?.is_some())
@@ -168,13 +167,10 @@ impl CacheConfigWriter {
         for retiring in &settings.retiring {
             config.end_key(&retiring.key, UnixTime(retiring.until));
         }
-        for key in config
-            .public_keys
-            .clone()
-            .iter()
-            .filter(|key| !old.contains(key))
-        {
-            config.drop_key(key);
+        for key in config.public_keys.clone() {
+            if !old.contains(&key) {
+                config.drop_key(&key);
+            }
         }
     }
 }

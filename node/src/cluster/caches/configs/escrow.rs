@@ -1,8 +1,8 @@
-//! Key escrow, which lets administrators own every cache, and caches survive the loss of all nodes.
+//! Implements key escrow, which lets administrators own every cache, and caches survive the loss of all nodes.
 //!
 //! The node that creates a cache stores its owner key, and also publishes it sealed to the cluster key.
-//! Administrators open it from there when they need it. Keepers copy the log to the bucket, from where
-//! `cluster rebuild` takes it.
+//! Administrators open it from there when they need it. *Keepers*, the members that write the S3 bucket, copy the log
+//! to the bucket, from where `cluster rebuild` takes it.
 //!
 //! A cache that predates escrow is added when its creator starts. Paths of a private cache are not
 //! reported as durable to waiting clients until the bucket has its escrow record.

@@ -1,5 +1,5 @@
 //! Grants the keys of caches to members. A grant is a log record with a key that is sealed (encrypted) to one
-//! recipient.
+//! recipient. Its *epoch* numbers the cache's keys, so that a grant of an older key is known to be outdated.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};

@@ -106,10 +106,8 @@ impl CacheConfigWriter {
             .members
             .sign_revocation(RevokeTarget::Cache(id))
             .map_err(|_| ShareError::Orphaned)?;
-        Ok(self
-            .writer
-            .append(vec![Record::Revoke(revocation)])
-            .wait()?)
+        let commit = self.writer.append(vec![Record::Revoke(revocation)]);
+        Ok(commit.wait()?)
     }
 
     /// Returns whether no member can change the cache.

@@ -1,7 +1,7 @@
 //! Reads and writes the file that stores one node's log, as a sequence of checksummed entries.
 //!
-//! **Shape** of an entry: length of the segment as u32, its number as u64, both big-endian, the
-//! first 8 bytes of the BLAKE3 of number and segment, the segment.
+//! **Shape**: an entry consists of the segment's length as u32 and its number as u64, both big-endian, then the first
+//! 8 bytes of the BLAKE3 of number and segment, and then the segment, which is a signed batch of records.
 //!
 //! **Damage**: a torn tail is truncated on open. A corrupt entry stays in the file, unreadable, and
 //! later entries are kept too: in a node's own log they are the only evidence of its length. Repair
@@ -49,12 +49,12 @@ pub(super) struct SegmentSpan {
 }
 
 impl SegmentSpan {
-    /// The length of the entry, including its header.
+    /// Returns the length of the entry, including its header.
     pub(super) fn entry_len(&self) -> u64 {
         HEAD_LEN as u64 + u64::from(self.len)
     }
 
-    /// The offset of the next entry.
+    /// Returns the offset of the next entry.
     fn end(&self) -> u64 {
         self.offset + u64::from(self.len)
     }
@@ -167,7 +167,7 @@ impl LogFile {
         Ok(None)
     }
 
-    /// Whether this is the `seq`-th segment of this log, or of one that its author forked.
+    /// Returns whether this is the `seq`-th segment of this log, or of one that its author forked.
     fn is_signed(&self, seq: u64, segment: Bytes) -> bool {
         Segment::decode(segment).is_ok_and(|segment| {
             let head = segment.head();
@@ -175,7 +175,7 @@ impl LogFile {
         })
     }
 
-    /// Whether the bytes from `at` to the end of the file are a partially written entry.
+    /// Returns whether the bytes from `at` to the end of the file are a partially written entry.
     fn is_torn(&self, at: u64, end: u64) -> io::Result<bool> {
         let Some(head) = self.read_head(at, end)? else {
             return Ok(true);
@@ -219,7 +219,7 @@ impl LogFile {
         self.index_unreadable(at, next, first.max(seq.saturating_sub(entries_max))..seq)
     }
 
-    /// Like [`LogFile::index_corrupt_range`] when no intact entry follows. It records at least one entry.
+    /// Works like [`LogFile::index_corrupt_range`] when no intact entry follows. It records at least one entry.
     fn index_corrupt_tail(&mut self, at: u64, end: u64) -> io::Result<()> {
         let first = self.last_seq() + 1;
         let mut after = first + 1;
@@ -267,7 +267,7 @@ impl LogFile {
         Ok(Some(head))
     }
 
-    /// The highest sequence number, or 0 if the log is empty.
+    /// Returns the highest sequence number, or 0 if the log is empty.
     fn last_seq(&self) -> u64 {
         self.entries.keys().next_back().copied().unwrap_or(0)
     }

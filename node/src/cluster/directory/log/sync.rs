@@ -15,7 +15,7 @@ use crate::cluster::directory::log::{LogFiles, at};
 impl LogFiles {
     /// Writes the staged segment, and syncs repairs and rewrites.
     ///
-    /// **Errors**: the next sync tries again. The result for the staged segment is returned by the next `Log::stage`.
+    /// **Errors**: the next sync tries again. The next `LogStore::stage` returns the result for the staged segment.
     pub(crate) fn sync_due<G: DerefMut<Target = Self>>(
         lock: &impl Fn() -> G,
     ) -> Result<(), LogError> {

@@ -1,5 +1,5 @@
-//! Directory queries about the S3 bucket. A *keeper* is a member that may write the bucket, a *durable* path is one
-//! that a keeper has written there, and a [`RecordId`] identifies a record by its position in its author's log.
+//! Directory queries about the S3 bucket. A *keeper* is a member that may write the bucket, and a *durable* path is one
+//! that a keeper has written there. A *dot* is a [`RecordId`]: the position of a record in its author's log.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -13,7 +13,7 @@ use attic_store::StorePathHash;
 use crate::cluster::directory::view::{DirectoryView, PAGE_LEN, PathKey, ok_or_log};
 
 impl DirectoryView {
-    /// The keepers that have not left, possibly including this node.
+    /// Returns the keepers that have not left, possibly including this node.
     pub(crate) fn keepers(&self) -> Vec<NodeId> {
         let directory = self.directory();
         let members = directory.current_members().map(|member| member.node);
@@ -22,30 +22,30 @@ impl DirectoryView {
             .collect()
     }
 
-    /// The other keepers, without those that say that they have no bucket.
+    /// Returns the other keepers, without those that say that they have no bucket.
     pub(crate) fn other_keepers_with_bucket(&self) -> Vec<NodeId> {
         let mut keepers = self.keepers();
         keepers.retain(|node| *node != self.me && !self.has_ability(*node, Abilities::NO_BUCKET));
         keepers
     }
 
-    /// Whether this node or a keeper has a bucket.
+    /// Returns whether this node or a keeper has a bucket.
     pub(crate) fn has_bucket(&self) -> bool {
         self.bucket.get().is_some() || !self.other_keepers_with_bucket().is_empty()
     }
 
-    /// Whether a node currently has the task of writing the bucket.
+    /// Returns whether a node currently has the task of writing the bucket.
     pub(crate) fn acts_as_keeper(&self, node: NodeId) -> bool {
         self.directory().is_active_keeper(node)
     }
 
-    /// Whether a node's journals and durability claims are trusted. This is also true of a former keeper.
+    /// Returns whether a node's journals and durability claims are trusted. This is also true of a former keeper.
     pub(crate) fn is_keeper(&self, node: NodeId) -> bool {
         self.directory().is_keeper(node)
     }
 
-    /// Whether the bucket has a path: a keeper has said so, and this node has no reason to doubt it.
-    /// This is not certain enough to justify deleting a local copy.
+    /// Returns whether the bucket has a path: a keeper has said so, and this node has no reason to doubt it. This is
+    /// not certain enough to justify deleting a local copy.
     pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         self.may_be_durable(cache, hash)
             && self
@@ -54,7 +54,7 @@ impl DirectoryView {
                 .is_none_or(|bucket| bucket.losses.is_index_current())
     }
 
-    /// Like `is_durable`, but also true while this node is still checking a suspected loss of data in the bucket.
+    /// Works like `is_durable`, but is also true while this node is still checking a suspected loss in the bucket.
     pub(crate) fn may_be_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         self.was_made_durable(cache, hash)
             && self.has_bucket()
@@ -71,8 +71,8 @@ impl DirectoryView {
                 .is_some_and(|record| !bucket.has(&record.manifest))
     }
 
-    /// Whether this node's records for a path are all durable or, if it has none, any record is.
-    /// If the path has several versions (different NARs), only the one that is served counts.
+    /// Returns whether this node's records for a path are all durable or, if it has none, any record is. If the path
+    /// has several versions (different NARs), only the one that is served counts.
     pub(crate) fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let mut dots = self.dots(cache, &hash);
         let has_several_versions =
@@ -91,7 +91,7 @@ impl DirectoryView {
         }
     }
 
-    /// Whether another member or the bucket has a path of the cache.
+    /// Returns whether another member or the bucket has a path of the cache.
     pub(crate) fn is_kept_elsewhere(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.path(cache, hash).is_some_and(|record| {
             !self.holders(&record.info.nar_hash).is_empty() || self.is_durable(cache, *hash)
@@ -120,7 +120,7 @@ impl DirectoryView {
             .find(|dot| self.liveness(*dot) == Liveness::Durable && self.path_at(*dot).is_some())
     }
 
-    /// The paths that a keeper has made durable. This scans all paths.
+    /// Returns the paths that a keeper has made durable. This scans all paths.
     pub(crate) fn paths_made_durable(&self) -> impl Iterator<Item = PathKey> {
         self.caches()
             .into_iter()
@@ -128,7 +128,7 @@ impl DirectoryView {
             .filter(|(cache, hash)| self.was_made_durable(*cache, *hash))
     }
 
-    /// The paths that were made durable but are missing from the bucket. This scans all paths.
+    /// Returns the paths that were made durable but are missing from the bucket. This scans all paths.
     pub(crate) fn paths_missing_in_bucket(&self) -> impl Iterator<Item = PathKey> {
         self.paths_made_durable()
             .filter(|(cache, hash)| self.is_missing_in_bucket(*cache, *hash))
@@ -157,7 +157,7 @@ impl DirectoryView {
         }
     }
 
-    /// The records of a path that are not durable.
+    /// Returns the records of a path that are not durable.
     pub(crate) fn dots_not_durable(&self, cache: CacheId, hash: StorePathHash) -> Vec<RecordId> {
         let directory = self.directory();
         let mut dots = directory.live_dots(cache, hash);
@@ -174,7 +174,7 @@ impl DirectoryView {
         count
     }
 
-    /// The number of this node's own pushes that are not durable.
+    /// Returns the number of this node's own pushes that are not durable.
     pub(crate) fn count_own_not_durable(&self) -> u64 {
         let mut count = 0;
         self.for_each_not_durable(|(cache, hash), not_durable| {
@@ -184,8 +184,7 @@ impl DirectoryView {
         count
     }
 
-    /// Whether a record with the same content that is not yet durable supersedes this one, as after
-    /// re-signing.
+    /// Returns whether a non-durable record with the same content supersedes this one, as after re-signing.
     pub(crate) fn is_reannounced(&self, dot: RecordId) -> bool {
         let Some(path) = self.path_at(dot) else {
             return false;
@@ -197,13 +196,13 @@ impl DirectoryView {
         others.any(|other| other.manifest == path.manifest)
     }
 
-    /// The liveness of a path record, or `Unknown` if its log cannot be read.
+    /// Returns the liveness of a path record, or `Unknown` if its log cannot be read.
     pub(crate) fn liveness(&self, dot: RecordId) -> Liveness {
         let liveness = self.read(|directory, log| directory.liveness(log, dot));
         ok_or_log(liveness.map(Some)).unwrap_or(Liveness::Unknown)
     }
 
-    /// All live path records and whether each is durable.
+    /// Returns all live path records and whether each is durable.
     pub(crate) fn live_records(&self) -> HashMap<RecordId, bool> {
         let mut live_records = HashMap::new();
         self.directory().for_each_live_path(|dot, is_durable| {

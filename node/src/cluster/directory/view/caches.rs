@@ -7,7 +7,7 @@ use attic_store::CacheName;
 use crate::cluster::directory::view::DirectoryView;
 
 impl DirectoryView {
-    /// The cluster's caches, each with its id, current name and configuration.
+    /// Returns the cluster's caches, each with its id, current name and configuration.
     pub(crate) fn caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();
@@ -20,13 +20,13 @@ impl DirectoryView {
         self.directory().cache(cache).cloned()
     }
 
-    /// Whether a cache is gone for good: its owner destroyed it, or the cluster key ended it.
+    /// Returns whether a cache is gone for good: its owner destroyed it, or the cluster key ended it.
     pub(crate) fn is_gone(&self, cache: CacheId) -> bool {
         let directory = self.directory();
         directory.cache(cache).is_some_and(|cache| cache.destroyed) || directory.is_ended(cache)
     }
 
-    /// The caches that a node has created and that still exist.
+    /// Returns the caches that a node has created and that still exist.
     pub(crate) fn caches_created_by(&self, node: NodeId) -> Vec<(CacheId, CacheName)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();
@@ -39,14 +39,14 @@ impl DirectoryView {
         self.directory().undecrypted_caches().len() as u64
     }
 
-    /// Whether a node was granted a right to a cache, for this key epoch or a later one.
+    /// Returns whether a node was granted a right to a cache, for this key epoch or a later one.
     pub(crate) fn has_grant(&self, cache: CacheId, node: NodeId, right: Right, epoch: u32) -> bool {
         let directory = self.directory();
         let mut grants = directory.grants(cache, node, right).into_iter();
         grants.any(|grant| grant.value().epoch >= epoch)
     }
 
-    /// The signing keys of a cache that were sealed to `node`, the latest first.
+    /// Returns the signing keys of a cache that were sealed to `node`, the latest first.
     pub(crate) fn sealed_keys_for(&self, cache: CacheId, node: NodeId) -> Vec<Vec<u8>> {
         let directory = self.directory();
         let grants = directory.grants(cache, node, Right::Sign).into_iter();

@@ -24,18 +24,18 @@ impl DirectoryView {
         }
     }
 
-    /// Whether this node has caught up with any peer since the cluster started.
+    /// Returns whether this node has caught up with any peer since the cluster started.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.replica().has_caught_up()
     }
 
-    /// Whether this node has caught up with a connected peer as of their last comparison.
+    /// Returns whether this node has caught up with a connected peer as of their last comparison.
     pub(crate) fn is_in_sync_with_a_peer(&self) -> bool {
         self.replica().is_in_sync_with_any()
     }
 
-    /// Whether this node may be missing removals that the cluster has forgotten by now. It then announces only new
-    /// pushes, so that it cannot bring removed paths back.
+    /// Returns whether this node may be missing removals that the cluster has forgotten by now. It then announces only
+    /// new pushes, so that it cannot bring removed paths back.
     pub(crate) fn may_have_missed_removals(&self) -> bool {
         let replica = self.replica();
         !replica.is_in_sync_with_any()
@@ -44,28 +44,28 @@ impl DirectoryView {
                 .may_have_missed_removals(self.me, UnixTime(unix_now()))
     }
 
-    /// Whether the state of this node's own log is known, so that it accepts records.
+    /// Returns whether the state of this node's own log is known, so that it accepts records.
     pub(crate) fn is_writable(&self) -> bool {
         !self.replica().is_starting()
     }
 
-    /// How far the logs of this node and a connected peer differ, or `None` until they have compared them.
+    /// Returns how far the logs of this node and a connected peer differ, or `None` until they have compared them.
     pub(crate) fn lag(&self, peer: NodeId) -> Option<PeerLag> {
         self.replica().lag(peer)
     }
 
-    /// Whether the local copy of a log ends before `seq`. This is false for excluded and forgotten nodes.
+    /// Returns whether the local copy of a log ends before `seq`. This is false for excluded and forgotten nodes.
     pub(crate) fn is_missing(&self, node: NodeId, seq: u64) -> bool {
         let end = self.directory().seq(node);
         end < seq && !self.is_excluded(node) && !self.is_forgotten(node)
     }
 
-    /// The number of the last segment of this node's log.
+    /// Returns the number of the last segment of this node's log.
     pub(crate) fn log_end(&self) -> u64 {
         self.directory().seq(self.me)
     }
 
-    /// Whether a node's log exceeds the size limit.
+    /// Returns whether a node's log exceeds the size limit.
     pub(crate) fn is_too_long(&self, node: NodeId) -> bool {
         self.replica().is_too_long(node)
     }

@@ -9,13 +9,13 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::sys::clock::unix_now;
 
 impl DirectoryView {
-    /// A node's certificate with the rights that are in force.
+    /// Returns a node's certificate with the rights that are in force.
     pub(crate) fn member(&self, node: NodeId) -> Option<Certificate> {
         let directory = self.directory();
         Some(directory.effective_certificate(directory.member(node)?))
     }
 
-    /// All current members, including this node, with the rights that are in force.
+    /// Returns all current members, including this node, with the rights that are in force.
     pub(crate) fn members(&self) -> Vec<Certificate> {
         let directory = self.directory();
         directory
@@ -24,7 +24,7 @@ impl DirectoryView {
             .collect()
     }
 
-    /// Like `members`, but includes CI jobs that appear to have been killed. A job with a wrong clock still needs keys.
+    /// Works like `members`, but includes CI jobs that seem to have been killed: one with a wrong clock needs keys too.
     pub(crate) fn key_recipients(&self) -> Vec<Certificate> {
         let directory = self.directory();
         directory
@@ -33,7 +33,7 @@ impl DirectoryView {
             .collect()
     }
 
-    /// The administrators that have neither left nor been revoked.
+    /// Returns the administrators that have neither left nor been revoked.
     pub(crate) fn admins(&self) -> Vec<NodeId> {
         let directory = self.directory();
         let admins = directory.all_rights().filter(|rights| rights.value().admin);
@@ -41,21 +41,21 @@ impl DirectoryView {
         nodes.filter(|node| directory.is_current(*node)).collect()
     }
 
-    /// Whether there is no current member other than this node.
+    /// Returns whether there is no current member other than this node.
     pub(crate) fn is_only_member(&self) -> bool {
         self.directory()
             .members_at(UnixTime(unix_now()))
             .all(|member| member.node == self.me)
     }
 
-    /// Whether a member runs an older release that reads neither notes nor tombstones.
+    /// Returns whether a member runs an older release that reads neither notes nor tombstones.
     pub(crate) fn has_legacy_member(&self) -> bool {
         let directory = self.directory();
         let mut members = directory.current_members().map(|member| member.node);
         members.any(|node| node != self.me && directory.presence(node).is_none())
     }
 
-    /// Former members and their self-reported departure times.
+    /// Returns former members and their self-reported departure times.
     pub(crate) fn former_members(&self) -> Vec<(Certificate, UnixTime)> {
         let now = UnixTime(unix_now());
         let directory = self.directory();
@@ -66,22 +66,22 @@ impl DirectoryView {
         left.collect()
     }
 
-    /// When a node announced its departure, unless it has published a certificate since.
+    /// Returns when a node announced its departure, unless it has published a certificate since.
     pub(crate) fn left_at(&self, node: NodeId) -> Option<UnixTime> {
         self.directory().left_at(node)
     }
 
-    /// Whether a member is about to vanish, like the node of a CI job.
+    /// Returns whether a member is about to vanish, like the node of a CI job.
     pub(crate) fn is_temporary(&self, node: NodeId) -> bool {
         self.directory().is_temporary(node)
     }
 
-    /// Whether a node forked its log.
+    /// Returns whether a node forked its log.
     pub(crate) fn has_forked(&self, node: NodeId) -> bool {
         self.directory().has_forked(node)
     }
 
-    /// Whether a node was a CI job whose log has been dropped.
+    /// Returns whether a node was a CI job whose log has been dropped.
     pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
         self.directory().is_forgotten(node)
     }
@@ -90,24 +90,24 @@ impl DirectoryView {
         self.directory().is_revoked(node)
     }
 
-    /// Whether a node is revoked or has forked its log.
+    /// Returns whether a node is revoked or has forked its log.
     pub(crate) fn is_excluded(&self, node: NodeId) -> bool {
         let directory = self.directory();
         directory.is_revoked(node) || directory.has_forked(node)
     }
 
-    /// Whether a member has announced that it supports a feature.
+    /// Returns whether a member has announced that it supports a feature.
     pub(crate) fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
         self.directory().has_ability(node, ability)
     }
 
-    /// A member's `copies` setting, which says whose paths it stores copies of.
+    /// Returns a member's `copies` setting, which says whose paths it stores copies of.
     pub(crate) fn copy_policy(&self, node: NodeId) -> CopyPolicy {
         let presence = self.directory().presence(node);
         presence.map(|presence| presence.policy).unwrap_or_default()
     }
 
-    /// Whether a member has asked to be used only if no other can help.
+    /// Returns whether a member has asked to be used only if no other can help.
     pub(crate) fn is_paused(&self, node: NodeId) -> bool {
         self.directory()
             .presence(node)

@@ -1,6 +1,7 @@
 //! Directory queries about path records, and about the *holders*: the members that have a path's NAR.
 //!
-//! A [`RecordId`] identifies a record by its position in its author's log. A *version* is a path with one particular NAR.
+//! A *dot* is a [`RecordId`]: the position of a record in its author's log. A *version* is a path with one specific
+//! NAR.
 
 use attic_p2p::directory::{PathStatus, PushInvolvement};
 use attic_p2p::ids::{CacheId, NodeId, RecordId};
@@ -20,7 +21,7 @@ impl DirectoryView {
         ok_or_log(found).map(|(_, record)| record)
     }
 
-    /// Like `path`, but for one particular version.
+    /// Looks up one particular version of a path. An unreadable log yields `None`.
     pub(crate) fn version(
         &self,
         cache: CacheId,
@@ -31,7 +32,7 @@ impl DirectoryView {
         ok_or_log(found).map(|(_, record)| record)
     }
 
-    /// One record for each version of a path, starting with the winning version that all members converge on.
+    /// Returns one record for each version of a path, starting with the winning version that all members converge on.
     pub(crate) fn versions(&self, cache: CacheId, hash: &StorePathHash) -> Vec<PathRecord> {
         let Some(winner) = self.path(cache, hash) else {
             return Vec::new();
@@ -44,7 +45,7 @@ impl DirectoryView {
         std::iter::once(winner).chain(others).collect()
     }
 
-    /// A live record of a path by a writer of the cache. Its signature is not checked.
+    /// Returns a live record of a path by a writer of the cache. Its signature is not checked.
     pub(crate) fn unverified_path(
         &self,
         cache: CacheId,
@@ -61,12 +62,12 @@ impl DirectoryView {
     }
 
     /// Looks up a path of the cache by its NAR hash.
-    pub(crate) fn nar_path(&self, cache: CacheId, nar_path: &NarHash) -> Option<PathRecord> {
-        let found = self.read(|directory, log| directory.path_by_nar(log, cache, nar_path));
+    pub(crate) fn nar_path(&self, cache: CacheId, nar: &NarHash) -> Option<PathRecord> {
+        let found = self.read(|directory, log| directory.path_by_nar(log, cache, nar));
         ok_or_log(found).map(|(_, record)| record)
     }
 
-    /// The path record at `dot`, even if removed.
+    /// Returns the path record at `dot`, even if removed.
     pub(crate) fn path_at(&self, dot: RecordId) -> Option<PathRecord> {
         match ok_or_log(self.read(|directory, log| directory.record(log, dot)))? {
             Record::Path(path) => Some(path),
@@ -74,12 +75,12 @@ impl DirectoryView {
         }
     }
 
-    /// The live records of a path.
+    /// Returns the live records of a path.
     pub(crate) fn dots(&self, cache: CacheId, hash: &StorePathHash) -> Vec<RecordId> {
         self.directory().live_dots(cache, *hash)
     }
 
-    /// The records that announce exactly this object for the path found by [`DirectoryView::path_with_nar`].
+    /// Returns the records that announce exactly this object for the path that [`Self::nar_path`] finds.
     pub(crate) fn dots_of_object(&self, cache: CacheId, object: &NarObject) -> Vec<RecordId> {
         let Some(path) = self.nar_path(cache, &object.nar) else {
             return Vec::new();
@@ -93,12 +94,12 @@ impl DirectoryView {
         dots
     }
 
-    /// Whether the path has any live record.
+    /// Returns whether the path has any live record.
     pub(crate) fn is_announced(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         !self.dots(cache, hash).is_empty()
     }
 
-    /// This node's live record for a path. An unreadable log yields `None`.
+    /// Returns this node's live record for a path. An unreadable log yields `None`.
     pub(crate) fn own_record(&self, id: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
         let record = self.read(|directory, log| {
             let mut dots = directory.live_dots(id, *hash).into_iter();
@@ -110,7 +111,7 @@ impl DirectoryView {
         }
     }
 
-    /// The segment in which this node last announced a path, even if it was removed since.
+    /// Returns the segment in which this node last announced a path, even if it was removed since.
     pub(crate) fn announced_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         self.directory().announced_at(self.me, cache, *hash)
     }
@@ -121,13 +122,13 @@ impl DirectoryView {
         ok_or_log(status.map(Some)).unwrap_or(PathStatus::Unverified)
     }
 
-    /// The members that first pushed one version of a path.
+    /// Returns the members that first pushed one version of a path.
     pub(crate) fn pushers(&self, key: PathKey, nar: &NarHash) -> FirstPushers {
         let pushers = self.read(|directory, log| directory.pushers(log, key, nar));
         ok_or_log(pushers.map(Some)).unwrap_or_default()
     }
 
-    /// What a member had to do with pushing a path, and the latest time at which it may have pushed it.
+    /// Returns what a member had to do with pushing a path, and the latest time at which it may have pushed it.
     pub(crate) fn involvement(
         &self,
         key: PathKey,
@@ -136,13 +137,13 @@ impl DirectoryView {
         self.read(|directory, log| directory.involvement(log, key, member))
     }
 
-    /// The time of the latest push among a path's records, including removed ones.
+    /// Returns the time of the latest push among a path's records, including removed ones.
     pub(crate) fn last_push(&self, cache: CacheId, hash: &StorePathHash) -> UnixTime {
         let last = self.read(|directory, log| directory.last_push(log, cache, *hash));
         ok_or_log(last.map(Some)).unwrap_or(UnixTime(0))
     }
 
-    /// The timestamp for a push made at `now`. It is later than every known removal of the path.
+    /// Returns the timestamp for a push made at `now`. It is later than every known removal of the path.
     pub(crate) fn push_time(
         &self,
         cache: CacheId,
@@ -152,12 +153,12 @@ impl DirectoryView {
         self.directory().push_time(cache, *hash, now)
     }
 
-    /// Whether a record from a peer's reply may be served before the directory has it.
+    /// Returns whether a record from a peer's reply may be served before the directory has it.
     pub(crate) fn accepts_reply(&self, record: &PathRecord) -> bool {
         self.directory().may_serve_peer_record(record)
     }
 
-    /// The announced holders of a NAR, excluding this node.
+    /// Returns the announced holders of a NAR, excluding this node.
     pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
         let mut holders = self.directory().holders(NarTag::of(nar));
         holders.retain(|node| *node != self.me);

@@ -14,7 +14,7 @@ use crate::cluster::directory::view::{DirectoryView, PathKey, ok_or_log};
 use crate::sys::log::chain;
 
 impl DirectoryView {
-    /// Why a path was removed from a cache, or `None` if it is still there or never was.
+    /// Returns why a path was removed from a cache, or `None` if it is still there or never was.
     pub(crate) fn removal_reason(
         &self,
         cache: CacheId,
@@ -23,7 +23,7 @@ impl DirectoryView {
         self.directory().removal_reason(cache, *hash)
     }
 
-    /// The tombstone to write for a path that an older release has removed without leaving one.
+    /// Returns the tombstone to write for a path that an older release has removed without leaving one.
     pub(crate) fn missing_tombstone(
         &self,
         cache: CacheId,
@@ -32,7 +32,7 @@ impl DirectoryView {
         ok_or_log(self.read(|directory, log| directory.missing_tombstone(log, cache, *hash)))
     }
 
-    /// The records that a removal at `now` must name, and the timestamp for its tombstone.
+    /// Returns the records that a removal at `now` must name, and the timestamp for its tombstone.
     pub(crate) fn records_to_remove(
         &self,
         key: PathKey,
@@ -41,7 +41,7 @@ impl DirectoryView {
         self.read(|directory, log| directory.removal_targets(log, key, now))
     }
 
-    /// A path's live records that only repeat a removed push, or are under quarantine.
+    /// Returns a path's live records that only repeat a removed push, or are under quarantine.
     pub(crate) fn stale_renewals(&self, cache: CacheId, hash: &StorePathHash) -> Vec<StaleRenewal> {
         let found = self.read(|directory, log| directory.stale_renewals(log, cache, *hash));
         found.unwrap_or_else(|error| {
@@ -80,7 +80,7 @@ impl DirectoryView {
         }
     }
 
-    /// The last use of a path, if it is announced.
+    /// Returns the last use of a path, if it is announced.
     pub(crate) fn path_use(
         &self,
         cache: CacheId,
@@ -89,19 +89,19 @@ impl DirectoryView {
         self.read(|directory, log| directory.path_usage(log, cache, *hash))
     }
 
-    /// A path's last announced access time.
+    /// Returns a path's last announced access time.
     pub(crate) fn touched_at(&self, cache: CacheId, hash: &StorePathHash) -> UnixTime {
         self.directory().touched_at(cache, *hash)
     }
 
-    /// The pins of a cache, and the records that set them.
+    /// Returns the pins of a cache, and the records that set them.
     pub(crate) fn pins(&self, cache: CacheId) -> Vec<(RecordId, Pin)> {
         let directory = self.directory();
         let pins = directory.pins(cache).into_iter();
         pins.map(|view| (view.dot, view.pin.clone())).collect()
     }
 
-    /// The valid revisions of one pin.
+    /// Returns the valid revisions of one pin.
     pub(crate) fn pins_named(&self, cache: CacheId, name: &str) -> Vec<(RecordId, Pin)> {
         let directory = self.directory();
         let pins = directory.pins_named(cache, name).into_iter();

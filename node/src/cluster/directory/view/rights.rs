@@ -1,7 +1,6 @@
 //! Directory queries about access rights: which member may read, write or sign for a cache, and who revoked a token.
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::{CachePattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::CacheName;
@@ -25,11 +24,13 @@ impl DirectoryView {
     }
 
     pub(crate) fn count_readers(&self, cache: CacheId) -> u64 {
-        let may_read = |member: &&Certificate| self.may_read(member.node, cache);
-        self.members().iter().filter(may_read).count() as u64
+        self.members()
+            .iter()
+            .filter(|member| self.may_read(member.node, cache))
+            .count() as u64
     }
 
-    /// Whether a member may read every cache.
+    /// Returns whether a member may read every cache.
     pub(crate) fn may_read_any(&self, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| {
             let scopes = &member.scopes;
@@ -42,7 +43,7 @@ impl DirectoryView {
         self.has_right(node, cache, Scopes::may_write)
     }
 
-    /// Whether a member may write a cache with this name, existing or not.
+    /// Returns whether a member may write a cache with this name, existing or not.
     pub(crate) fn may_write_cache_named(&self, node: NodeId, name: &CacheName) -> bool {
         let directory = self.directory();
         directory
@@ -50,12 +51,12 @@ impl DirectoryView {
             .is_some_and(|scopes| scopes.may_write(name))
     }
 
-    /// Whether a member is entitled to a cache's signing key.
+    /// Returns whether a member is entitled to a cache's signing key.
     pub(crate) fn may_sign(&self, node: NodeId, cache: CacheId) -> bool {
         self.may_write(node, cache) && !self.is_keyless_in_logs(node)
     }
 
-    /// Whether a member may sign for every cache, present or future.
+    /// Returns whether a member may sign for every cache, present or future.
     pub(crate) fn may_sign_any(&self, node: NodeId) -> bool {
         let directory = self.directory();
         !directory.is_keyless_member(node)
@@ -64,12 +65,12 @@ impl DirectoryView {
                 .is_some_and(|scopes| scopes.write().contains(&CachePattern::any()))
     }
 
-    /// Whether a member was invited or set with `--no-key`.
+    /// Returns whether a member was invited or set with `--no-key`.
     pub(crate) fn is_keyless_in_logs(&self, node: NodeId) -> bool {
         self.directory().is_keyless_member(node)
     }
 
-    /// Whether a member has been granted rights that its current certificate does not include yet.
+    /// Returns whether a member has been granted rights that its current certificate does not include yet.
     pub(crate) fn has_pending_rights(&self, node: NodeId) -> bool {
         let directory = self.directory();
         let Some(rights) = directory.rights(node) else {
@@ -80,7 +81,7 @@ impl DirectoryView {
             .is_some_and(|certificate| rights.value().exceeds(certificate))
     }
 
-    /// The members that revoked a token or subject, and the revocation times.
+    /// Returns the members that revoked a token or subject, and the revocation times.
     pub(crate) fn token_revokers(&self, mark: &TokenId) -> Vec<(NodeId, UnixTime)> {
         self.directory().token_revokers(mark.as_bytes())
     }

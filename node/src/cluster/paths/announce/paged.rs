@@ -1,7 +1,7 @@
 //! Announces all paths of a cache that is new to the cluster, a page at a time.
 //!
 //! The outbox stores the cursor, so a restart resumes the work. The caller announces the first page,
-//! and [`jobs::announce`](crate::jobs::member::announce) the rest.
+//! and [`crate::jobs::member::announce`] announces the rest.
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
@@ -29,8 +29,7 @@ impl PagedAnnouncer<'_> {
     }
 
     /// Announces the next page of each cache, unless a page's worth of its paths is still in the outbox. Returns
-    /// whether
-    /// any pages remain.
+    /// whether any pages remain.
     pub(crate) fn announce_next(
         &self,
         announce_pins: AnnouncePinsFn<'_>,
@@ -84,7 +83,7 @@ impl PathAnnouncer {
         }
     }
 
-    /// Whether the pins of a cache still have to be announced, which happens with the first page.
+    /// Returns whether the pins of a cache still have to be announced, which happens with the first page.
     pub(crate) fn has_pending_pins(&self, cache: CacheId) -> bool {
         self.pending.read().caches().get(&cache) == Some(&None)
     }

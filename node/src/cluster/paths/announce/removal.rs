@@ -1,6 +1,6 @@
 //! Removes paths from the cluster when a user requests it, and deletes this node's copies of removed paths.
 //!
-//! A removal consists of a *tombstone*, which names the path and the time, and a `Del` of the path's records.
+//! A removal consists of a *tombstone*, which names the path and the time, and a `Remove` of the path's records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -127,17 +127,14 @@ impl PathAnnouncer {
                     let nars = versions.get(hash).into_iter().flatten().take(VERSIONS_MAX);
                     path_versions.extend(nars.map(|nar| (*hash, *nar)));
                 }
-                let tombstones = TombstoneRecord {
+                let record = Record::Tombstones(TombstoneRecord {
                     cache: cache.id,
                     reason,
                     at,
                     paths: paths.to_vec(),
                     versions: path_versions,
-                };
-                commit.add(
-                    self.writer
-                        .append_for(cache, vec![Record::Tombstones(tombstones)]),
-                );
+                });
+                commit.add(self.writer.append_for(cache, vec![record]));
             }
         }
         commit
@@ -147,10 +144,8 @@ impl PathAnnouncer {
         let mut commit = PendingCommit::default();
         for dots in dots.chunks(DOTS_MAX) {
             let dots = dots.to_vec();
-            commit.add(
-                self.writer
-                    .append(vec![Record::Remove(RemovalRecord { dots, reason })]),
-            );
+            let record = Record::Remove(RemovalRecord { dots, reason });
+            commit.add(self.writer.append(vec![record]));
         }
         commit
     }

@@ -11,9 +11,8 @@ use crate::local::rows::for_each_row;
 impl PathAnnouncer {
     /// Announces to the cache's readers that this node has a NAR.
     pub(crate) fn announce_nar(&self, cache: &SharedCache, nar: &NarHash) {
-        self.writer
-            .append_for(cache, vec![Record::Have(vec![NarTag::of(nar)])])
-            .detach();
+        let record = Record::Have(vec![NarTag::of(nar)]);
+        self.writer.append_for(cache, vec![record]).detach();
     }
 
     /// Compares the store with this node's earlier announcements, and announces the NARs that were added or lost.
@@ -39,7 +38,7 @@ impl PathAnnouncer {
         Ok(())
     }
 
-    /// The records that make the announced NARs match those in `caches`. `announced` must return a sorted list.
+    /// Returns the records that make the announced NARs match those in `caches`. `announced` must return a sorted list.
     fn corrections<'a>(
         &self,
         caches: impl IntoIterator<Item = &'a SharedCache>,

@@ -44,7 +44,7 @@ impl BucketCopyChecker {
         }
     }
 
-    /// Whether the bucket's copy lets this node evict a path. After `Unconfirmed`, call `confirm`. This call blocks.
+    /// Returns whether the bucket's copy allows an eviction. After `Unconfirmed`, call `confirm`. This call blocks.
     pub(crate) fn clearance(&self, path: PathKey) -> EvictPermit {
         let clearance = match self.cached_result(&path) {
             Some(true) => EvictPermit::Granted,
@@ -58,7 +58,7 @@ impl BucketCopyChecker {
         }
     }
 
-    /// Whether this node has a bucket, but cannot reach it.
+    /// Returns whether this node has a bucket, but cannot reach it.
     pub(crate) fn is_bucket_unreachable(&self) -> bool {
         self.context.view.bucket.get().is_some() && !self.is_bucket_reachable()
     }
@@ -103,7 +103,7 @@ impl BucketCopyChecker {
         paths.into_iter().map(|(_, hash)| hash).collect()
     }
 
-    /// Like `confirm`, but blocks. The store calls this from one of its own threads.
+    /// Runs `confirm` and blocks until it ends. The store calls this from one of its own threads.
     pub(crate) fn confirm_blocking(self: &Arc<Self>, cache: CacheId, hashes: Vec<StorePathHash>) {
         let (done, is_done) = mpsc::channel();
         let copies = Arc::clone(self);

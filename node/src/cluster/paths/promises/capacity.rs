@@ -84,13 +84,13 @@ impl CapacityTracker {
         }
     }
 
-    /// The bytes to hand over now.
+    /// Returns the bytes to hand over now.
     pub(crate) fn excess_bytes(&self) -> Result<u64, StoreError> {
         let incoming = self.state.lock().incoming();
         Ok(self.measure(incoming)?.excess_bytes(incoming))
     }
 
-    /// Whether a push has recently requested space.
+    /// Returns whether a push has recently requested space.
     pub(crate) fn is_push_waiting(&self) -> bool {
         self.state.lock().incoming() > 0
     }
@@ -145,7 +145,7 @@ impl CapacityTracker {
         self.round_ended.notify_all();
     }
 
-    /// Whether paths cannot be handed over because only read-only members have capacity.
+    /// Returns whether paths cannot be handed over because only read-only members have capacity.
     pub(crate) fn is_missing_writer(&self) -> bool {
         self.state.lock().last_round.is_missing_writer
     }

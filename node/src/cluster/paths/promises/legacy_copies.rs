@@ -25,8 +25,8 @@ struct LegacyCopy {
 }
 
 impl LegacyCopies {
-    /// The members that have confirmed a copy. The reply of a connected member counts only for
-    /// `age_max`, since it may hand the path over without telling this node.
+    /// Returns the members that have confirmed a copy. The reply of a connected member counts only for `age_max`, since
+    /// it may hand the path over without telling this node.
     pub(super) fn confirmed(
         &self,
         key: PathKey,

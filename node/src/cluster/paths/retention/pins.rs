@@ -37,7 +37,7 @@ impl Retention {
         let mut older = self.view.pins_named(cache.id, &pin.name);
         older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
         let mut pin = to_log_pin(cache.id, pin);
-        // Make this the newest generation regardless of other nodes' clocks.
+        // The new pin must be the newest generation, regardless of other nodes' clocks.
         if let Some((_, newest)) = older.first() {
             pin.created_at.0 = pin.created_at.0.max(newest.created_at.0.saturating_add(1));
         }
@@ -89,7 +89,7 @@ impl Retention {
         Ok(())
     }
 
-    /// A cache's pins in the logs, optionally only those with `name`. `None` while local pins may be missing there.
+    /// Lists a cache's logged pins, or only those with `name`. Returns `None` while local pins may be missing there.
     pub(crate) fn logged_pins(
         &self,
         local: &Cache,
@@ -109,7 +109,7 @@ impl Retention {
         };
         for (_, pin) in logged {
             let pin = to_store_pin(&local.name, pin);
-            // Keep the newer of two concurrent pins.
+            // Of two concurrent pins, the newer one is kept.
             let newest: &mut record::Pin = pins
                 .entry((pin.name.clone(), pin.path.clone()))
                 .or_insert_with(|| pin.clone());
@@ -120,8 +120,7 @@ impl Retention {
         Some(pins.into_values().collect())
     }
 
-    /// Announces local pins that never appeared in a log, because the cache was not shared when
-    /// they were set.
+    /// Announces local pins that never appeared in a log, because the cache was not shared when they were set.
     pub(crate) fn announce_pins(&self, cache: &SharedCache) -> Result<(), ShareError> {
         let known = self.view.pins(cache.id);
         let mut unannounced = self.local.store.pins(&cache.name)?;
@@ -140,17 +139,15 @@ impl Retention {
         }
         let mut commit = PendingCommit::default();
         for pin in &unannounced {
-            commit.add(
-                self.writer
-                    .append_for(cache, vec![Record::Pin(to_log_pin(cache.id, pin))]),
-            );
+            let record = Record::Pin(to_log_pin(cache.id, pin));
+            commit.add(self.writer.append_for(cache, vec![record]));
         }
         Ok(commit.wait()?)
     }
 }
 
-/// The peers that must receive a pin of `root` before it is effective: holders of the closure's
-/// non-local paths, and keepers for paths that only the bucket has. This call blocks, also while it dials them.
+/// Returns the peers that must receive a pin of `root` before it is effective: holders of the closure's non-local
+/// paths, and keepers for paths that only the bucket has. This call blocks, also while it dials them.
 pub(crate) fn members_needing_pin(
     context: &ClusterContext,
     cache: &SharedCache,

@@ -52,7 +52,7 @@ impl Retention {
         for hashes in unused.paths.chunks(EXPIRED_PER_RECORD) {
             let mut dots = Vec::new();
             for hash in hashes {
-                // Spare paths pushed since the scan.
+                // A path that was pushed since the scan is spared.
                 let path = self.view.path_use(cache.id, hash)?;
                 if let Some(path) = path
                     && path.used_at.0 < before
@@ -71,7 +71,7 @@ impl Retention {
         })
     }
 
-    /// For shared caches that are due, publishes local reads that extend a path's known lifetime.
+    /// Publishes the local reads that extend a path's known lifetime, for the shared caches that are due.
     ///
     /// **Errors**: the store or a log fails. Records that were already appended stay published.
     pub(crate) fn announce_touches(
@@ -188,14 +188,14 @@ impl Retention {
         }
     }
 
-    /// Whether a member has announced a read within the retention period, or there is no period.
+    /// Returns whether a member has announced a read within the retention period, or there is no period.
     pub(crate) fn is_read_elsewhere(&self, cache: &SharedCache, hash: &StorePathHash) -> bool {
         let read_at = self.view.touched_at(cache.id, hash).0;
         retention_period(&self.local, cache)
             .is_none_or(|period| unix_now().saturating_sub(read_at) < period.as_secs())
     }
 
-    /// Whether local state shows that a path removed from the cluster is still needed.
+    /// Returns whether local state shows that a path removed from the cluster is still needed.
     pub(crate) fn is_needed_here(
         &self,
         cache: &SharedCache,
@@ -247,8 +247,8 @@ impl Retention {
     }
 }
 
-/// The minimum gap between published uses of a path. It is between an hour and a day, to limit log growth, but at most
-/// half the period.
+/// Returns the minimum gap between published uses of a path. It is between an hour and a day, to limit log growth, but
+/// at most half the period.
 pub(crate) fn touch_interval(period: Duration) -> Duration {
     (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
 }
