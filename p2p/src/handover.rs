@@ -28,7 +28,7 @@ enum HandoverPhase {
 }
 
 impl PathHandover {
-    /// The state after a restart, which preserves only this node's promise.
+    /// Returns the state after a restart, which preserves only this node's promise.
     pub fn restored(is_promised: bool) -> Self {
         Self {
             is_promised,
@@ -36,17 +36,17 @@ impl PathHandover {
         }
     }
 
-    /// Whether this node promised to keep the path.
+    /// Returns whether this node promised to keep the path.
     pub fn is_promised(&self) -> bool {
         self.is_promised
     }
 
-    /// Whether another node's promise was requested or received.
+    /// Returns whether another node's promise was requested or received.
     pub fn is_leaving(&self) -> bool {
         self.leaving.is_some()
     }
 
-    /// The node that promised to keep the path instead of this node.
+    /// Returns the node that promised to keep the path instead of this node.
     pub fn successor(&self) -> Option<NodeId> {
         match self.leaving {
             Some(HandoverPhase::Accepted(successor)) => Some(successor),
@@ -54,7 +54,7 @@ impl PathHandover {
         }
     }
 
-    /// Whether this node must keep the path. `is_own` is whether it pushed the path. `is_promise_counted`
+    /// Returns whether this node must keep the path. `is_own` is whether it pushed the path. `is_promise_counted`
     /// checks that another node's promise still counts.
     pub fn must_keep(&self, is_own: bool, is_promise_counted: impl FnOnce(NodeId) -> bool) -> bool {
         (is_own || self.is_promised) && !self.successor().is_some_and(is_promise_counted)

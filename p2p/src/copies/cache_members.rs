@@ -142,24 +142,24 @@ impl CacheMembers {
         cache_members
     }
 
-    /// Whether `node` is this node, or connected to it.
+    /// Returns whether `node` is this node, or connected to it.
     pub fn is_connected(&self, node: NodeId) -> bool {
         node == self.me || self.connected.contains(&node)
     }
 
-    /// How many copies a path should have.
+    /// Returns how many copies a path should have.
     pub fn target_copies(&self) -> usize {
         self.replicas.min(self.members.len()).max(1)
     }
 
-    /// Whether the promises of `node` count.
+    /// Returns whether the promises of `node` count.
     pub fn is_counted(&self, node: NodeId) -> bool {
         self.members
             .get(&node)
             .is_some_and(|member| !member.has_lapsed)
     }
 
-    /// Whether `node` is a *legacy* member, which runs an older release that writes no promises into its log.
+    /// Returns whether `node` is a *legacy* member, which runs an older release that writes no promises into its log.
     pub fn is_legacy(&self, node: NodeId) -> bool {
         node != self.me
             && self
@@ -168,7 +168,7 @@ impl CacheMembers {
                 .is_some_and(|member| member.presence.is_none())
     }
 
-    /// Whether `node` keeps build logs and realisations with their paths.
+    /// Returns whether `node` keeps build logs and realisations with their paths.
     pub fn supports_attachments(&self, node: NodeId) -> bool {
         self.presence(node)
             .is_some_and(|presence| presence.abilities.contains(Abilities::ATTACHMENTS))
@@ -196,7 +196,7 @@ impl CacheMembers {
         self.members.get(&node)?.presence
     }
 
-    /// Whether `node` and this node may both write the cache.
+    /// Returns whether `node` and this node may both write the cache.
     pub fn may_both_write(&self, node: NodeId) -> bool {
         self.may_write
             && self
@@ -224,7 +224,7 @@ impl CacheMembers {
         }
     }
 
-    /// Whether another member has promised a version of a path. For a legacy member, announcing the NAR is enough.
+    /// Returns whether another member has promised a version of a path. A legacy member need only announce the NAR.
     pub fn is_kept_by_another(&self, directory: &Directory, hash: StorePathHash) -> bool {
         directory.versions(self.cache, hash).into_iter().any(|nar| {
             let copies = self.copies(directory, &hash, nar, &[]);
@@ -233,13 +233,13 @@ impl CacheMembers {
         })
     }
 
-    /// The members that this node relies on to stay online: those with `copies = "all"`, even if they are offline now.
-    /// A node that has this setting itself relies on none.
+    /// Returns the members that this node relies on to stay online: those with `copies = "all"`, even if they are
+    /// offline now. A node that has this setting itself relies on none.
     pub fn servers(&self) -> &[NodeId] {
         &self.servers
     }
 
-    /// Whether a member with `copies = "all"`, which may be this node, has promised a version of a path.
+    /// Returns whether a member with `copies = "all"`, which may be this node, has promised a version of a path.
     pub fn is_kept_by_server(&self, directory: &Directory, hash: StorePathHash) -> bool {
         directory.versions(self.cache, hash).into_iter().any(|nar| {
             let mut promisers = directory.promisers(self.cache, VersionTag::new(&hash, nar));
@@ -247,7 +247,7 @@ impl CacheMembers {
         })
     }
 
-    /// The status to report to users. No decision to copy, hand over or evict depends on it.
+    /// Returns the status to report to users. No decision to copy, hand over or evict depends on it.
     pub fn copy_status(&self, directory: &Directory, hash: StorePathHash) -> CopyStatus {
         if !self.servers.is_empty() && self.is_kept_by_server(directory, hash) {
             CopyStatus::WithTeam
@@ -260,7 +260,7 @@ impl CacheMembers {
         }
     }
 
-    /// The other members that accept a copy of the paths pushed to this node, when they are online.
+    /// Returns the other members that accept a copy of the paths pushed to this node, when they are online.
     pub fn copy_recipients(&self) -> impl Iterator<Item = NodeId> {
         let needs_others = self.target_copies() > usize::from(self.is_counted(self.me));
         let others = self.members.keys().copied().filter(|node| *node != self.me);
@@ -271,22 +271,22 @@ impl CacheMembers {
         })
     }
 
-    /// Whether one of the [`copy_recipients`](Self::copy_recipients) would accept a copy now.
+    /// Returns whether one of the [`copy_recipients`](Self::copy_recipients) would accept a copy now.
     pub fn has_available_recipient(&self) -> bool {
         self.copy_recipients().any(|node| self.is_available(node))
     }
 
-    /// Whether a member is connected and not paused.
+    /// Returns whether a member is connected and not paused.
     pub fn is_available(&self, node: NodeId) -> bool {
         self.is_connected(node) && !self.is_paused(node)
     }
 
-    /// Whether a version has fewer copies than it should.
+    /// Returns whether a version has fewer copies than it should.
     pub fn needs_copy(&self, copies: &PromisedCopies) -> bool {
         copies.promised_by.len() < self.target_copies()
     }
 
-    /// Whether this node has to keep its copy: it has promised the version, or the version is live and no member has.
+    /// Returns whether this node must keep its copy: it has promised it, or the version is live and no member has.
     pub fn must_keep(&self, directory: &Directory, copies: &PromisedCopies) -> bool {
         copies.promised_by.contains(&self.me)
             || (copies.promised_by.is_empty()
@@ -295,7 +295,7 @@ impl CacheMembers {
                     .contains(&copies.nar))
     }
 
-    /// Whether this node has a version, or can fetch it now.
+    /// Returns whether this node has a version, or can fetch it now.
     pub fn is_in_reach(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
         let mut holders = directory.holders(nar).into_iter();
         holders.any(|node| self.is_connected(node))
@@ -312,7 +312,7 @@ impl CacheMembers {
         dots.any(|dot| directory.is_durable(dot))
     }
 
-    /// The number of legacy members that have announced a NAR.
+    /// Returns the number of legacy members that have announced a NAR.
     pub fn count_legacy_holders(&self, directory: &Directory, nar: NarTag) -> usize {
         let holders = directory.holders(nar).into_iter();
         holders.filter(|node| self.is_legacy(*node)).count()

@@ -18,22 +18,22 @@ pub struct StorageCapacity {
 }
 
 impl StorageCapacity {
-    /// Whether the protected bytes stay within 60 % of the cap with a new promise of `len` bytes.
+    /// Returns whether the protected bytes stay within 60 % of the cap with a new promise of `len` bytes.
     pub fn fits_promise(&self, len: u64) -> bool {
         self.protected.saturating_add(len) <= CapThreshold::Promises.bytes_of(self.cap)
     }
 
-    /// Whether the entire store stays within 60 % of the cap with a new copy that could be evicted again.
+    /// Returns whether the entire store stays within 60 % of the cap with a new copy that could be evicted again.
     pub fn fits_evictable_copy(&self, len: u64) -> bool {
         self.used.saturating_add(len) <= CapThreshold::Promises.bytes_of(self.cap)
     }
 
-    /// Whether `len` more bytes leave a fifth of the disk free, or 10 GiB of a large one.
+    /// Returns whether `len` more bytes leave a fifth of the disk free, or 10 GiB of a large one.
     pub fn fits_on_disk(&self, len: u64) -> bool {
         self.free.saturating_sub(len) >= (self.disk / 5).min(FREE_RESERVE_MAX)
     }
 
-    /// The bytes to hand over before a push of `incoming` bytes: none up to 70 % of the cap, else down to 60 %.
+    /// Returns the bytes to hand over before a push of `incoming` bytes: none up to 70 % of the cap, else down to 60 %.
     pub fn excess_bytes(&self, incoming: u64) -> u64 {
         let protected = self.protected.saturating_add(incoming);
         if protected <= CapThreshold::Handover.bytes_of(self.cap) {

@@ -87,7 +87,7 @@ pub fn plan(path: &PathState) -> Vec<PathAction> {
     actions
 }
 
-/// The rules for a stored path that differs from the directory. The first matching arm decides.
+/// Plans a stored path that differs from the directory. The first matching arm decides.
 fn resolve_mismatch(
     path: &PathState,
     stored: &StoredPath,
@@ -194,7 +194,7 @@ fn plan_copies(path: &PathState) -> Vec<PathAction> {
     actions
 }
 
-/// Whether this node is responsible for requesting copies of a version that has too few.
+/// Returns whether this node is responsible for requesting copies of a version that has too few.
 ///
 /// Every member that stores the version is. Another member is if it can fetch the version, and either has
 /// `copies = "all"` or knows that only members of an older release have it.

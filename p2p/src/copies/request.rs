@@ -77,8 +77,7 @@ impl EvaluatedKeepRequest {
 
 impl CacheMembers {
     /// Evaluates the request of `requester`. For a handover, `handover` lists the log positions that this node must
-    /// have
-    /// reached. `stored` is this node's version of the path.
+    /// have reached. `stored` is this node's version of the path.
     pub fn evaluate_request(
         &self,
         directory: &Directory,
@@ -109,8 +108,8 @@ impl CacheMembers {
         }
     }
 
-    /// Whether `requester` may request this copy. A writer always may. A reader may only if other members have too few
-    /// copies of the version, or this node keeps all paths.
+    /// Returns whether `requester` may request this copy. A writer always may. A reader may only if other members have
+    /// too few copies of the version, or this node keeps all paths.
     fn may_request(
         &self,
         directory: &Directory,

@@ -58,7 +58,7 @@ impl CacheMembers {
         }
     }
 
-    /// The connected members that may accept a version, in the order in which they are queried.
+    /// Returns the connected members that may accept a version, in the order in which they are queried.
     fn rank_candidates(
         &self,
         directory: &Directory,
@@ -111,7 +111,7 @@ impl CacheMembers {
         })
     }
 
-    /// Whether the push is recent and from a neighbour, so that near members are queried first. The pusher's neighbours
+    /// Returns whether the push is recent and from a neighbour, so near members go first. The pusher's neighbours
     /// agree on which members are near. Later repairs may begin at any site, and need the ranking that all sites share.
     fn is_new_and_near(&self, push: FirstPush) -> bool {
         self.now.0.abs_diff(push.at.0) < NEW_FOR_SECONDS
@@ -181,7 +181,7 @@ pub struct PromiseSearch {
 }
 
 impl PromiseSearch {
-    /// The members to query now. The list is empty when the search is over.
+    /// Returns the members to query now. The list is empty when the search is over.
     pub fn next_members(&self) -> Vec<NodeId> {
         let is_unqueried = |node: &&NodeId| !self.replies.contains_key(node);
         let is_willing = |node: &NodeId| {
@@ -220,17 +220,17 @@ impl PromiseSearch {
         self.replies.insert(node, reply);
     }
 
-    /// The reply of a member, if it was queried.
+    /// Returns the reply of a member, if it was queried.
     pub fn reply_of(&self, node: NodeId) -> Option<KeepReply> {
         self.replies.get(&node).copied()
     }
 
-    /// Whether any member has given this reply.
+    /// Returns whether any member has given this reply.
     pub fn has(&self, reply: KeepReply) -> bool {
         self.replies.values().any(|given| *given == reply)
     }
 
-    /// The number of promises that count, including the unconfirmed ones that the search relies on.
+    /// Returns the number of promises that count, including the unconfirmed ones that the search relies on.
     pub fn count_promises(&self) -> usize {
         self.relied_on
             + self
@@ -240,12 +240,12 @@ impl PromiseSearch {
                 .count()
     }
 
-    /// Whether the path has all the copies that were sought.
+    /// Returns whether the path has all the copies that were sought.
     pub fn is_complete(&self) -> bool {
         self.count_promises() >= self.target_copies
     }
 
-    /// A member that has confirmed its promise, and that the requester can rely on.
+    /// Returns a member that has confirmed its promise, and that the requester can rely on.
     pub fn successor(&self) -> Option<NodeId> {
         let has_promised = |node: &&NodeId| self.replies.get(node) == Some(&KeepReply::Promised);
         let trusted = self.trusted.iter().find(has_promised);
@@ -262,7 +262,7 @@ impl PromiseSearch {
         trusted.copied()
     }
 
-    /// The [`successor`](Self::successor), if the requester may withdraw its promise now.
+    /// Returns the [`successor`](Self::successor), if the requester may withdraw its promise now.
     pub fn successor_of_handover(&self) -> Option<NodeId> {
         if self.has(KeepReply::Working) || (self.goal == SearchGoal::Yield && !self.is_complete()) {
             return None;
@@ -270,7 +270,7 @@ impl PromiseSearch {
         self.successor()
     }
 
-    /// Whether a member would be the successor if it could write the cache.
+    /// Returns whether a member would be the successor if it could write the cache.
     pub fn is_missing_writer(&self) -> bool {
         self.successor().is_none() && self.has(KeepReply::Promised) && !self.has(KeepReply::Working)
     }

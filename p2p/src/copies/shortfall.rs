@@ -52,8 +52,7 @@ impl CacheMembers {
         })
     }
 
-    /// The version of a path that should be copied instead of `nar`: the winning one, unless that cannot be fetched
-    /// now.
+    /// Returns the version of a path to copy instead of `nar`: the winning one, unless that cannot be fetched now.
     pub fn version_to_copy(
         &self,
         directory: &Directory,

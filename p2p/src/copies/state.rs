@@ -1,7 +1,7 @@
 //! Defines the inputs of [`plan`](crate::copies::plan()), and the queries that read them from the directory.
 //!
-//! A *version* is a path with one particular NAR. A *rival* is a version that wins over the stored one. A [`RecordId`] is
-//! the position of a record in its author's log.
+//! A *version* is a path with one particular NAR. A *rival* is a version that wins over the stored one. A *dot* is a
+//! [`RecordId`]: the position of a record in its author's log.
 
 use attic_store::pusher::PathPusher;
 use attic_store::{PathInfo, StorePathHash};
@@ -55,7 +55,7 @@ pub enum PlanTrigger {
 }
 
 impl PlanTrigger {
-    /// How closely the stored path is compared with the directory.
+    /// Returns how closely the stored path is compared with the directory.
     pub fn depth(self) -> SweepDepth {
         match self {
             Self::Change | Self::Rejoin => SweepDepth::Records,
@@ -101,7 +101,7 @@ pub enum IndexMismatch {
     },
     /// No log mentions it.
     Unrecorded {
-        /// Whether this node knows of a use within the retention period. True if there is no period.
+        /// Whether this node knows of a use within the retention period, or there is no such period.
         is_used: bool,
         /// Whether a pin needs it.
         is_pinned: bool,
@@ -200,7 +200,7 @@ impl CacheMembers {
         }
     }
 
-    /// Whether a sweep has to plan a stored path.
+    /// Returns whether a sweep has to plan a stored path.
     ///
     /// Only a sweep of depth `Records` reports a fetched copy that no log mentions. Until then, the copy may
     /// come from a peer's reply whose record has not arrived yet.
@@ -221,7 +221,7 @@ impl CacheMembers {
         }
     }
 
-    /// Whether this node keeps only its own pushes, and has signed this one for another member.
+    /// Returns whether this node keeps only its own pushes, and has signed this one for another member.
     ///
     /// A record names only the first two pushers. A later push counts as this node's own if both
     /// were persistent members that signed for themselves.
@@ -249,8 +249,8 @@ impl CacheMembers {
                     .any(|pusher| has_needed_signer(pusher, &dots)))
     }
 
-    /// Whether other members could keep all copies of a version, and one that could take over this
-    /// node's promise is connected.
+    /// Returns whether other members could keep all copies of a version, and one that could take over this node's
+    /// promise is connected.
     pub fn has_successors(&self, copies: &PromisedCopies) -> bool {
         let others = || self.members.keys().copied().filter(|node| *node != self.me);
         let may_take =
@@ -261,7 +261,7 @@ impl CacheMembers {
             && others().any(|node| may_take(node) && (!self.may_write || self.may_both_write(node)))
     }
 
-    /// The availability of the version `nar`, which wins over the one that this node stores.
+    /// Returns the availability of the version `nar`, which wins over the one that this node stores.
     pub fn rival(
         &self,
         directory: &Directory,
@@ -281,7 +281,7 @@ impl CacheMembers {
         }
     }
 
-    /// Whether the path has no other version, and was never removed on request.
+    /// Returns whether the path has no other version, and was never removed on request.
     fn is_only_version(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
         directory.versions(self.cache, hash) == [nar]
             && directory
@@ -289,7 +289,7 @@ impl CacheMembers {
                 .is_none()
     }
 
-    /// Whether `info` equals the path's record. That is the usual case, and saves checking a signature.
+    /// Returns whether `info` equals the path's record. That is the usual case, and saves checking a signature.
     fn equals_record(
         &self,
         directory: &Directory,
@@ -313,7 +313,7 @@ impl CacheMembers {
     }
 }
 
-/// Whether another member must have signed for this pusher: it was a CI job, or wrote none of the records `dots`.
+/// Returns whether another member must have signed for this pusher: it was a CI job, or wrote none of `dots`.
 fn has_needed_signer(pusher: &PathPusher, dots: &[RecordId]) -> bool {
     pusher.is_job || dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
 }
