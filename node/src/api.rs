@@ -35,7 +35,7 @@
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
 //! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit
 //! POST   push/{session}/commit     commit body   -> CommitReply  see `wire`
-//! DELETE push/{session}            -> 204; releases what the session held
+//! DELETE push/{session}            -> 204; releases the session's chunks
 //! ```
 //!
 //! The routes below `cluster` and `peers` are in [`cluster`]; see also [`inspect`], [`own_builds`] and [`sharing`].

@@ -60,7 +60,7 @@ impl Caller {
         }
     }
 
-    /// Whether the caller's token may create caches, but only of some names.
+    /// Whether the caller is a *tenant*: an outsider whose token may create caches, but only of some names.
     pub(crate) fn is_tenant(&self) -> bool {
         let Self::Token(token) = self else {
             return false;
@@ -71,8 +71,7 @@ impl Caller {
 }
 
 impl Authenticator {
-    /// Authenticates an `Authorization` header: `Bearer <token>`, or `Basic` with the token as
-    /// password.
+    /// Authenticates an `Authorization` header: `Bearer <token>`, or `Basic` with the token as password.
     pub(crate) fn authenticate(&self, authorization: Option<&[u8]>) -> Caller {
         let Some(value) = authorization else {
             return Caller::Anonymous;
@@ -83,7 +82,6 @@ impl Authenticator {
         }
     }
 
-    /// Identifies the caller presenting `token`.
     pub(crate) fn identify(&self, token: &[u8]) -> Caller {
         if token.is_empty() {
             return Caller::Invalid(TokenError::Malformed);

@@ -49,12 +49,9 @@ impl BuildAdvisor {
         nix_stores: Arc<NixStoreSource>,
     ) -> Self {
         let exchange = Arc::new(BuildClaimExchange::new(context.clone()));
+        let own = ClaimedBuilds::new(Arc::clone(&local), context.clone(), Arc::clone(&exchange));
         Self {
-            own: Arc::new(ClaimedBuilds::new(
-                Arc::clone(&local),
-                context.clone(),
-                Arc::clone(&exchange),
-            )),
+            own: Arc::new(own),
             waiters: Mutex::default(),
             awaited: Mutex::new(expiring_map(AWAITED_TTL, AWAITED_MAX)),
             counted: Mutex::new(expiring_map(WAITER_TTL, AWAITED_MAX)),

@@ -57,7 +57,7 @@ mod sharing;
 pub(crate) mod signatures;
 pub(crate) mod upload_check;
 
-/// All caches of this node, by name. `LocalNode` has the only instance, and shares it behind an `Arc`.
+/// All caches of this node, by name. `Local` has the only instance, and shares it behind an `Arc`.
 pub(crate) struct CacheRegistry {
     dir: DataDir,
     snapshot: RwLock<Arc<CachesByName>>,
@@ -201,8 +201,7 @@ impl CacheRegistry {
         Ok(cache)
     }
 
-    /// Switches to `secret`, or a fresh key. The old key stays valid, until `old_until` (seconds
-    /// since 1970) if given.
+    /// Switches to `secret`, or a fresh key. The old key stays valid, until `old_until` (seconds since 1970) if given.
     ///
     /// Paths published before keep only their old signatures until they are signed again.
     ///
@@ -279,21 +278,17 @@ impl CacheRegistry {
         keys: &[PublicKey],
     ) -> Result<(), CacheError> {
         let (_writer, old, mut settings) = self.begin_edit(name)?;
-        let is_done = |key| keys.contains(key) && !old.settings.old_public_keys.contains(key);
-        let left = old
-            .settings
+        let valid = &old.settings.old_public_keys;
+        settings
             .retiring
-            .iter()
-            .filter(|retiring| !is_done(&retiring.key));
-        settings.retiring = left.cloned().collect();
+            .retain(|due| !keys.contains(&due.key) || valid.contains(&due.key));
         self.save(&old, settings).map(drop)
     }
 
     /// Moves a cache, with its paths, pins and objects, to a free name: `<name>-local`, numbered if needed. A cache
     /// left over from a cluster other than `joined` gets a name that contains its id instead.
     ///
-    /// **Errors**: file and store errors; both names may exist then, and a second attempt finishes
-    /// the work.
+    /// **Errors**: file and store errors; both names may exist then, and a second attempt finishes the work.
     pub(crate) fn rename(
         &self,
         name: &CacheName,

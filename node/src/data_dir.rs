@@ -226,8 +226,7 @@ impl DataDir {
         self.caches().join(format!("{name}.toml.copy"))
     }
 
-    /// File that lists the caches which this machine's Nix used until they were destroyed, one per line. Root writes
-    /// it.
+    /// File in which root lists, one per line, the caches that this machine's Nix used until they were destroyed.
     pub fn dropped_caches(&self) -> PathBuf {
         self.root.join("dropped-caches")
     }

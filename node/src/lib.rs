@@ -5,13 +5,13 @@
 //! | type | in | owns |
 //! |---|---|---|
 //! | [`Node`](node::Node) | `node.rs` | the data directory's lock, the listeners, the workers, and `Services` |
-//! | `Services` | `service.rs` | what requests use: `LocalNode`, `JobContext`, `PathResolver`, tokens, push sessions, and the `Cluster`, if any |
-//! | `LocalNode` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
+//! | `Services` | `service.rs` | what requests use: `Local`, `JobContext`, `PathResolver`, tokens, push sessions, and the `Cluster`, if any |
+//! | `Local` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
 //! | `JobContext` | `jobs/state.rs` | what the background jobs of every node share, such as the history of collections |
 //! | `PathResolver` | `resolve.rs` | the downloads and the upstreams |
 //! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogComponents`, `ClusterContext` |
 //! | `LogComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
-//! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `LocalNode` |
+//! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `Local` |
 //!
 //! # A fetch
 //!

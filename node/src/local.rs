@@ -139,7 +139,6 @@ impl Local {
         Ok(())
     }
 
-    /// The cached narinfo response, if any.
     pub(crate) fn cached_narinfo(&self, key: &NarinfoKey) -> Option<Arc<NarinfoText>> {
         self.narinfos
             .clear_if_stale(self.store.generation() + self.caches.generation());

@@ -143,27 +143,15 @@ impl Node {
         let address = tcp.address;
         // Local clients send the admin token to the address in this file, so the port must be ours first.
         let publish = move || write_address(&local, address);
-        node.serve(
-            tcp,
-            endpoint(SocketKind::Tcp, None),
-            connections_max,
-            publish,
-        );
+        let plain = endpoint(SocketKind::Tcp, None);
+        node.serve(tcp, plain, connections_max, publish);
         if let Some((tcp, tls)) = https {
-            node.serve(
-                tcp,
-                endpoint(SocketKind::Tcp, Some(tls)),
-                connections_max,
-                || {},
-            );
+            let secure = endpoint(SocketKind::Tcp, Some(tls));
+            node.serve(tcp, secure, connections_max, || {});
         }
         if let Some(unix) = unix {
-            node.serve(
-                unix,
-                endpoint(SocketKind::Unix, None),
-                connections_max,
-                || {},
-            );
+            let socket = endpoint(SocketKind::Unix, None);
+            node.serve(unix, socket, connections_max, || {});
         }
         if let Some(path) = &http.guest_socket {
             match ListenerBinding::open(SocketPath(path.clone())).await {
@@ -281,7 +269,6 @@ impl Node {
         });
     }
 
-    /// Marks the data directory as having served.
     fn mark_served(&self) {
         if self.data.served().exists() {
             return;

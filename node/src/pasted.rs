@@ -111,10 +111,7 @@ pub fn public_key(text: &str) -> Result<PublicKey, PastedKeyError> {
 /// Whether other words precede the key of this name on its line. They may have been meant as a part of
 /// the name, so the user must be warned.
 pub fn has_text_before(name: &str, text: &str) -> bool {
-    let visible: String = text
-        .chars()
-        .filter(|character| !is_invisible(*character))
-        .collect();
+    let visible = text.replace(is_invisible, "");
     let start = format!("{name}:");
     !visible.lines().any(|line| {
         line.trim_start().starts_with(&start)

@@ -46,7 +46,7 @@ use crate::service::state::recent_pushes::RecentPushes;
 use crate::service::state::upstream_downloads::UpstreamPathDownloads;
 use crate::source::upstream::UpstreamSource;
 use crate::sys::clock::unix_now;
-use crate::sys::expiring_map::{ExpiringMap, MapLimits};
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 use crate::sys::worker::WorkerFailures;
 
@@ -147,11 +147,7 @@ impl Services {
             tokens,
             oidc_providers: OidcProviders::new(&config.oidc, config.proxies()),
             push_log: SubjectPushLog::new(local.data.pushers()),
-            recently_announced: Mutex::new(ExpiringMap::new(MapLimits {
-                ttl: REANNOUNCE_INTERVAL,
-                len_max: ANNOUNCED_MAX,
-                weight_max: ANNOUNCED_MAX,
-            })),
+            recently_announced: Mutex::new(expiring_map(REANNOUNCE_INTERVAL, ANNOUNCED_MAX)),
             membership: Arc::default(),
             join_waits: Mutex::default(),
             unapplied: Mutex::default(),
@@ -246,10 +242,8 @@ impl Services {
 
     /// Like `store_downloads`, for these paths only, so that a push does not send them again.
     pub(crate) async fn store_downloads_of(&self, paths: BTreeSet<StorePathHash>) {
-        self.resolver
-            .downloads
-            .flush(|path| paths.contains(path))
-            .await;
+        let downloads = &self.resolver.downloads;
+        downloads.flush(|path| paths.contains(path)).await;
     }
 
     /// Hands promised paths over to other members if a push of `len` bytes needs their space. This call blocks.

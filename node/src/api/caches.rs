@@ -60,7 +60,7 @@ pub struct CacheView {
     /// may find incomplete closures.
     #[serde(default = "yes")]
     pub keep_references: bool,
-    /// Whether the cache is a tenant's, and so has no effect on a machine that does not use it.
+    /// Whether the cache is a tenant's (an outsider's), and so has no effect on a machine that does not use it.
     #[serde(default)]
     pub tenant: bool,
     /// Limit on the cache's NAR bytes, before deduplication; absent if unlimited. Set per node.

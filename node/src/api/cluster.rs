@@ -17,7 +17,7 @@
 //! | 400 | `BadTicket` | no ticket, a damaged one, or one of a newer version |
 //! | 403 | `NotIssuer` | this node is no administrator |
 //! | 403 | `NotAdmitted` | a member replied and refused; the message has the reason |
-//! | 403 | `RevocationEvidence` | a member replied and refused: this node is out of the cluster for good |
+//! | 403 | `Revoked` | a member replied and refused: this node is out of the cluster for good |
 //! | 404 | `NoCluster` | this node is in no cluster |
 //! | 404 | `NoSuchPeer` | no member of the cluster has this id |
 //! | 409 | `InCluster` | this node is in a cluster already |
@@ -26,7 +26,7 @@
 //! | 410 | `TicketUsedUp` | the ticket admitted as many nodes as it may |
 //! | 504 | `NobodyReached` | no member replied; the message lists the addresses tried |
 //!
-//! These routes never report which member holds a path; paths are listed per cache.
+//! These routes never report which member stores a path; paths are listed per cache.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
@@ -40,8 +40,8 @@ use crate::api::defaults::is_default;
 use crate::api::health::HealthReport;
 use crate::api::text;
 
-pub use attic_p2p::ids::{ClusterId, NodeId};
 /// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
+pub use attic_p2p::ids::{ClusterId, NodeId};
 pub use attic_p2p::membership::time::UnixTime;
 pub use attic_p2p::record::CopyPolicy;
 
@@ -86,7 +86,7 @@ pub struct InviteRequest {
     /// Lifetime from now; at least 1.
     pub expires_seconds: u64,
     /// How many nodes the ticket admits, at least 1. An explicit `null` means unlimited, and lets
-    /// any member admit the holder, not only an issuer.
+    /// any member admit them, not only an administrator.
     #[serde(deserialize_with = "Option::deserialize")]
     pub uses: Option<u32>,
 }
@@ -162,13 +162,8 @@ pub fn ticket_write_patterns(text: &str) -> Vec<String> {
     let Ok(ticket) = text.trim().parse::<Ticket>() else {
         return Vec::new();
     };
-    let terms = ticket.terms();
-    terms
-        .scopes
-        .write()
-        .iter()
-        .map(ToString::to_string)
-        .collect()
+    let scopes = ticket.terms().scopes;
+    scopes.write().iter().map(ToString::to_string).collect()
 }
 
 /// Result of joining. Peers connect afterwards; [`PeerView`]s show them.
@@ -192,8 +187,7 @@ pub struct JoinReply {
     /// Whether the node has a new id because its old id was permanently revoked.
     #[serde(default, skip_serializing_if = "is_default")]
     pub new_identity: bool,
-    /// Whether the first sync has stalled. The node goes on with it, and has none of the cluster's
-    /// caches until then.
+    /// Whether the first sync has stalled. The node keeps trying, and has none of the cluster's caches until it ends.
     #[serde(default, skip_serializing_if = "is_default")]
     pub incomplete: bool,
 }
@@ -242,8 +236,7 @@ pub struct LeaveRequest {
 pub struct LeaveReply {
     /// Paths that only this node kept and another member took over.
     pub handed_off: u64,
-    /// Paths that no connected member has promised to keep: they are here, and the cluster may have
-    /// lost them.
+    /// Paths that no connected member has promised to keep: they are here, and the cluster may have lost them.
     #[serde(default)]
     pub only_here: u64,
     /// Realisations that no member has taken over. Nix cannot find their paths any more.
@@ -270,7 +263,7 @@ pub struct ClusterView {
     pub node: NodeId,
     /// This node's role.
     pub role: Role,
-    /// When this node's certificate expires. Renewed well ahead if an issuer is reachable.
+    /// When this node's certificate expires. It is renewed well ahead if an administrator is reachable.
     pub certificate_expires: u64,
     /// Set if this node has received notice of its revocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -361,8 +354,7 @@ pub struct ClusterStatus {
     /// copied, or restored while no peer could report the log's head. Also set while a copy runs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
-    /// Paths pushed here whose announcement failed because they have too many references. Only this
-    /// node serves them.
+    /// Paths pushed here that have too many references to be announced. Only this node serves them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub untold_paths: u64,
     /// About how many paths of a newly shared or signed cache are still to be announced.

@@ -52,7 +52,7 @@ pub struct GcReply {
     /// Result of collecting the bucket; absent if this node does not collect a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<bucket::BucketGcReply>,
-    /// Whether there is a bucket whose collection is left to keepers.
+    /// Whether there is a bucket whose collection is left to *keepers*, the members that may write it.
     #[serde(default)]
     pub bucket_is_keepers: bool,
     /// Why the bucket was not collected.

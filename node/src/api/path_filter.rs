@@ -189,10 +189,8 @@ impl UpstreamKeys {
 
     /// The name of the key that has signed a path, if one has.
     pub fn key_name<'a>(&'a self, info: &'a PathInfo, store_dir: &StoreDir) -> Option<&'a str> {
-        if let Some(key) = self
-            .keys
-            .verify(&info.fingerprint(store_dir), &info.signatures)
-        {
+        let fingerprint = info.fingerprint(store_dir);
+        if let Some(key) = self.keys.verify(&fingerprint, &info.signatures) {
             return Some(key.name());
         }
         let mut names = info.signatures.iter().map(Signature::key_name);

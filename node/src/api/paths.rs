@@ -92,8 +92,7 @@ pub struct PathCopies {
 pub struct RemoveRequest {
     /// Hash parts of the paths; at most [`REMOVE_MAX`].
     pub paths: Vec<StorePathHash>,
-    /// Also remove references that no other path needs. In a shared cache, paths on all nodes
-    /// count.
+    /// Also remove references that no other path needs. In a shared cache, paths on all nodes count.
     #[serde(default)]
     pub closure: bool,
     /// Report the outcome without changing anything.

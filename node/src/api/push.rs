@@ -19,8 +19,7 @@ pub struct PushPlan {
     /// Continue the session opened for an earlier part of the closure. Ignored if it has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
-    /// Verify the stored copies first and report corrupt paths as missing. Takes as long as hashing
-    /// their NARs.
+    /// Verify the stored copies first, and report corrupt paths as missing. This hashes their NARs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub recheck: bool,
     /// The client will upload nothing. Otherwise a plan counts as a push of the paths already
@@ -87,8 +86,7 @@ pub struct PushPlanReply {
     /// Missing paths that another member or the bucket has. Only in a dry run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub in_cluster: Vec<StorePathHash>,
-    /// Cached paths with too many references to announce to the cluster. Only this node serves
-    /// them.
+    /// Cached paths with too many references to announce to the cluster. Only this node serves them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub untold: Vec<StorePathHash>,
     /// Leave out a missing path that has a valid signature of one of these keys (text form),

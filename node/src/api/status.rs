@@ -21,7 +21,7 @@ pub struct NodeStatus {
     pub addresses: Vec<String>,
     /// When the process began to serve.
     pub started_at: u64,
-    /// Whether `/readyz` answers 200.
+    /// Whether `/readyz` responds with 200.
     pub ready: bool,
     /// Resident memory of the process, if available.
     pub rss_bytes: Option<u64>,
@@ -31,7 +31,7 @@ pub struct NodeStatus {
     pub push_sessions: u64,
     /// Narinfo requests served from this node, a peer or an upstream since startup.
     pub narinfo_hits: u64,
-    /// Narinfo requests answered with 404 since startup.
+    /// Narinfo requests that got a 404 since startup.
     pub narinfo_misses: u64,
     /// NAR bytes sent since startup (compressed as sent).
     pub nar_bytes_sent: u64,
@@ -91,8 +91,7 @@ pub struct UpstreamStatus {
     pub url: String,
     /// Lower values are queried first.
     pub priority: i32,
-    /// False during backoff after a failure, or if the last response did not look like a binary
-    /// cache's.
+    /// False during backoff after a failure, or if the last response did not look like a binary cache's.
     pub healthy: bool,
     /// Start of the current run of failures, in Unix seconds; absent if the last request succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]

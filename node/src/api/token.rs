@@ -67,8 +67,7 @@ pub enum TokenRevoke {
     Subject(String),
 }
 
-/// Exchanges an identity provider's token for a node token with the same issue time. Needs no other
-/// token.
+/// Exchanges an identity provider's token for a node token with the same issue time. Needs no other token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenExchangeRequest {

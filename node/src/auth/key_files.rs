@@ -65,12 +65,9 @@ pub(crate) fn add_key(
     file: &Path,
 ) -> Result<(), String> {
     let text = Zeroizing::new(read_file(file).map_err(|error| chain(&error))?);
+    let issuer = config.token_issuer.as_deref();
     keys.write()
-        .add(
-            &text,
-            config.token_issuer.as_deref(),
-            &config.token_audiences,
-        )
+        .add(&text, issuer, &config.token_audiences)
         .map_err(|error| format!("key for tokens in {}: {error}", file.display()))
 }
 

@@ -73,21 +73,16 @@ impl OidcProviders {
             config: config.clone(),
             keys: Mutex::default(),
         };
+        let tls = client_config(Vec::new());
         Self {
             providers: providers.iter().map(provider).collect(),
-            client: DownloadClient::new(
-                client_config(Vec::new()),
-                proxies,
-                FETCH_TIMEOUT,
-                FETCH_TIMEOUT,
-            ),
+            client: DownloadClient::new(tls, proxies, FETCH_TIMEOUT, FETCH_TIMEOUT),
         }
     }
 
-    /// Verifies a token against the first table matching its issuer and claims. Dropping the future
-    /// cancels the check.
+    /// Verifies a token with the first provider that matches its issuer and claims. Dropping the future cancels that.
     ///
-    /// **Errors**: the refusal from the last table tried.
+    /// **Errors**: the refusal from the last provider tried.
     pub(crate) async fn verify(&self, token: &str) -> Result<OidcGrant, OidcError> {
         let issuer = claimed_issuer(token).ok_or(TokenError::Malformed)?;
         let mut refused = OidcError::Issuer;

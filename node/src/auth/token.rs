@@ -233,8 +233,7 @@ impl AuthToken {
     }
 }
 
-/// Issues a token signed by this node, valid across its cluster until `expires_at`, in seconds
-/// since 1970.
+/// Issues a token signed by this node, valid across its cluster until `expires_at`, in seconds since 1970.
 pub(crate) fn issue(
     identity: &Identity,
     subject: &str,
@@ -419,7 +418,6 @@ pub(crate) enum TokenError {
 /// Why a token key file is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum TokenKeyError {
-    /// Neither PEM nor base64.
     #[error("neither PEM nor base64")]
     Base64,
     /// PEM, but not an RSA key.

@@ -38,8 +38,7 @@ struct TokenStoreContents {
 }
 
 impl TokenStore {
-    /// Reads the store in `file`, which may be missing. If it is damaged, every token is treated as
-    /// revoked.
+    /// Reads the store in `file`, which may be missing. If it is damaged, every token is treated as revoked.
     pub(crate) fn open(file: PathBuf) -> Result<Self, TokenStoreError> {
         let read = match read_list(&file) {
             Ok(text) => serde_json::from_str(&text).map_err(|error| error.to_string()),
@@ -153,8 +152,7 @@ pub(crate) fn revocation_ids(token: &AuthToken) -> impl Iterator<Item = TokenId>
     token.ids().chain(subject)
 }
 
-/// Whether revoking `id` at time `at` covers `token`. Revoking a subject does not cover tokens
-/// issued later.
+/// Whether revoking `id` at time `at` covers `token`. Revoking a subject does not cover tokens issued later.
 pub(crate) fn revocation_covers(token: &AuthToken, id: TokenId, at: u64) -> bool {
     token.ids().any(|own| own == id) || token.issued_at.is_none_or(|issued_at| issued_at <= at)
 }

@@ -347,10 +347,8 @@ impl ClaimedBuilds {
     }
 
     fn is_cached(&self, own: &ClaimedBuild, path: &StorePath) -> bool {
-        matches!(
-            self.local.store.path(&own.cache.name, path.hash()),
-            Ok(Some(_))
-        )
+        let row = self.local.store.path(&own.cache.name, path.hash());
+        matches!(row, Ok(Some(_)))
     }
 
     /// Whether the hook has not reported the build since `seen`. Nix may have started it again meanwhile.

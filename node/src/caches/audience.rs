@@ -43,7 +43,7 @@ pub(crate) struct AudienceInputs {
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
     pub(crate) stored_in: Vec<PrivateCache>,
-    /// Likewise, the tenants' caches that this machine does not use. They do not make the path private.
+    /// Likewise, the caches of tenants (outsiders) that this machine does not use. They do not make the path private.
     pub(crate) in_tenant_caches: Vec<PrivateCache>,
     /// The private caches that have signed the path, even with a key that is retired.
     pub(crate) signed_by: Vec<PrivateCache>,

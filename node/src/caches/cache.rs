@@ -108,13 +108,9 @@ impl Cache {
     /// Returns the current key, and the old ones that have not expired at `now`, in seconds since 1970.
     pub(crate) fn valid_keys(&self, now: u64) -> Vec<PublicKey> {
         let ended = self.settings.expired_keys(now);
-        let old = self
-            .settings
-            .old_public_keys
-            .iter()
-            .filter(|key| !ended.contains(key))
-            .cloned();
-        self.public_key().into_iter().chain(old).collect()
+        let old = &self.settings.old_public_keys;
+        let valid = old.iter().filter(|key| !ended.contains(key)).cloned();
+        self.public_key().into_iter().chain(valid).collect()
     }
 
     /// Returns the cache's identity for privacy decisions, or `None` if the cache is public.

@@ -1,7 +1,7 @@
 //! In-memory cache of rendered narinfos.
 //!
 //! A bounded map from (cache, path) to bytes. Changing a path invalidates its entry. To reject responses rendered
-//! before the change, [`NarinfoMemoryCache::insert`] takes the [`InvalidationEpoch`] from before the store was read.
+//! before the change, [`NarinfoMemoryCache::keep`] takes the [`InvalidationEpoch`] from before the store was read.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -107,7 +107,7 @@ impl NarinfoMemoryCache {
         Some(Arc::clone(entry))
     }
 
-    /// Returns the epoch to pass to `insert`. Call this before reading the store for `key`.
+    /// Returns the epoch to pass to `keep`. Call this before reading the store for `key`.
     pub(crate) fn epoch(&self, key: &NarinfoKey) -> InvalidationEpoch {
         InvalidationEpoch(self.shard(key).read().epoch)
     }
@@ -134,7 +134,6 @@ impl NarinfoMemoryCache {
         }
     }
 
-    /// Invalidates all entries.
     fn clear(&self) {
         for shard in &self.shards {
             let mut shard = shard.write();

@@ -1,6 +1,6 @@
 //! Gathers the inputs from which [`decide_audience`] decides who may see a path. All of it may block on the disk.
 //!
-//! Call [`PrivacyChecker::snapshot`] once for a batch of paths, then [`PrivacySnapshot::of_path`] for each,
+//! Call [`PrivacyChecker::now`] once for a batch of paths, then [`PrivacySnapshot::of_path`] for each,
 //! or [`PrivacySnapshot::audience_of_hash`] if only the hash is known. The inputs come from the store, from the
 //! cluster's logs, and from the [history](super::private_history), which remembers what both have dropped.
 //!
@@ -126,11 +126,9 @@ impl PrivacyChecker {
     /// Returns the private caches that are a tenant's, or were when they were destroyed.
     fn tenant_caches(&self, caches: &CachesByName, logged: &[LoggedCache]) -> Vec<PrivateCache> {
         let mut marks = self.publisher.caches.private_history.tenant_marks();
-        marks.extend(
-            logged
-                .iter()
-                .map(|entry| (entry.cache.clone(), entry.is_tenant_cache)),
-        );
+        for entry in logged {
+            marks.insert(entry.cache.clone(), entry.is_tenant_cache);
+        }
         for cache in caches.values() {
             marks.extend(cache.as_private().map(|private| (private, false)));
         }
@@ -354,7 +352,7 @@ impl PrivacySnapshot<'_> {
             .filter(|cache| cache.settings.public && !cache.settings.tenant)
     }
 
-    /// Like [`is_in_cache`](Self::is_in_cache), for the path with these contents.
+    /// Like [`has`](Self::has), for the path with these contents.
     fn has_version(&self, cache: &Cache, info: &PathInfo) -> bool {
         let Publisher { store, cluster, .. } = &self.privacy.publisher;
         let row = store.listed_path(&cache.name, info.path.hash());

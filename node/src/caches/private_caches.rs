@@ -86,23 +86,18 @@ impl CacheRegistry {
         let mut keys = self.private_history.keys();
         // The history lags a moment behind the logs, so their keys are added too.
         for entry in logged {
-            keys.extend(
-                entry
-                    .keys
-                    .iter()
-                    .map(|key| (entry.cache.clone(), key.clone())),
-            );
+            for key in &entry.keys {
+                keys.push((entry.cache.clone(), key.clone()));
+            }
         }
         for cache in caches.values().filter(|cache| cache.settings.public) {
             keys.retain(|(_, key)| !cache.own_keys.keys().contains(key));
         }
         for cache in caches.values() {
             if let Some(private) = cache.as_private() {
-                keys.extend(
-                    self.current_and_ended_keys(cache)
-                        .into_iter()
-                        .map(|key| (private.clone(), key)),
-                );
+                for key in self.current_and_ended_keys(cache) {
+                    keys.push((private.clone(), key));
+                }
             }
         }
         keys.sort_by(|(one, key), (other, next)| {

@@ -40,8 +40,7 @@ pub(crate) enum Arrival {
     /// By a narinfo `PUT`. Never replaces different contents, and only merges signatures into
     /// identical contents. Its references must not have been recently evicted.
     Put,
-    /// From an upstream, on demand. Like [`Arrival::Put`], but references are fetched only when
-    /// requested.
+    /// From an upstream, on demand. Like [`Arrival::Put`], but references are fetched only when requested.
     Pulled,
     /// From a member's Nix store, on demand. Like [`Arrival::Pulled`], but no push: it never brings
     /// a removed path back.
@@ -58,9 +57,8 @@ pub(crate) struct PathTimes {
 }
 
 impl Publisher {
-    /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable
-    /// and visible, failed paths changed nothing. If the batch exceeds the quota, no path is
-    /// published.
+    /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable and visible,
+    /// failed paths changed nothing. If the batch exceeds the quota, no path is published.
     ///
     /// The lease that protects the NARs from collection must live until this returns.
     pub(crate) fn publish(
@@ -166,9 +164,8 @@ impl Publisher {
         Ok(Some(quota.saturating_sub(stored_bytes)))
     }
 
-    /// Re-announces pushed paths that the cache already has, so a concurrent removal spares them.
-    /// Recorded durably on return. Call this before checking that the paths exist: removed paths
-    /// are skipped.
+    /// Re-announces pushed paths that the cache already has, so a concurrent removal spares them. That is durable
+    /// on return. Call this before checking that the paths exist: removed paths are skipped.
     ///
     /// Paths without a valid cache signature are signed again, since they were pushed anew.
     pub(crate) fn reannounce(

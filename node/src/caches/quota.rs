@@ -21,8 +21,8 @@ pub(crate) struct QuotaReservation<'a> {
 }
 
 impl QuotaReservations {
-    /// Reserves `bytes` under `quota`, on top of `stored_bytes`. Waits for concurrent publications if the outcome
-    /// depends on them. Returns `None` if the bytes do not fit.
+    /// Reserves `bytes` under `quota`, on top of the stored bytes that `used` returns. Waits for concurrent
+    /// publications if the outcome depends on them. Returns `None` if the bytes do not fit.
     pub(crate) fn reserve(
         &self,
         bytes: u64,
@@ -38,9 +38,8 @@ impl QuotaReservations {
             // A just-stored path may count twice until its reservation is released.
             if total.saturating_add(*reserved) <= quota {
                 *reserved += bytes;
-                let reservations = self;
                 return Ok(Some(QuotaReservation {
-                    reservations,
+                    reservations: self,
                     bytes,
                 }));
             }

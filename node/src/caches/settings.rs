@@ -42,7 +42,7 @@ pub(crate) struct CacheSettings {
     /// Whether a used path keeps its references alive. Only written if false.
     #[serde(skip_serializing_if = "bool::clone")]
     pub(crate) keep_references: bool,
-    /// Whether the cache is a tenant's. Only written if true, since older versions refuse the key.
+    /// Whether the cache is a tenant's (an outsider's). Only written if true, since older versions refuse the key.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) tenant: bool,
     /// Bytes of NAR that the cache may have on this node.

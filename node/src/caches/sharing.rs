@@ -152,8 +152,7 @@ impl CacheRegistry {
 
     /// Makes a cache that another node owns in `cluster` local, deleting the secret key.
     ///
-    /// **Errors**: file errors; the cache is the cluster's after a restart, and a second attempt
-    /// finishes the work.
+    /// **Errors**: file errors; the cache is the cluster's after a restart, and a second attempt finishes the work.
     pub(crate) fn unshare_without_key(&self, name: &CacheName, cluster: ClusterId) -> ChangeResult {
         let (_writer, old, mut settings) = self.begin_edit(name)?;
         // Without a secret key the settings must name the public one, or the cache cannot be read.
@@ -177,8 +176,7 @@ impl CacheRegistry {
         Ok(self.insert(successor(&old, settings, None)))
     }
 
-    /// Installs `secret`, whose public half the settings name, and records that existing paths may
-    /// need re-signing.
+    /// Installs `secret`, whose public half the settings name, and records that existing paths may need re-signing.
     ///
     /// **Errors**: file errors; the old key stays in use then.
     pub(crate) fn install_key(&self, name: &CacheName, secret: SecretKey) -> ChangeResult {

@@ -5,7 +5,7 @@ use attic_store::{PathFingerprint, PathInfo, PublicKey, SecretKey, Signature};
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, content_path};
 
-/// Signs a path with every valid cache secret this node holds, if any.
+/// Signs a path with every valid secret key of the cache that this node has, if any.
 pub(crate) fn sign(cache: &Cache, info: &mut PathInfo) {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     for secret in cache.secrets() {
@@ -29,12 +29,10 @@ pub(super) fn sign_verified(cache: &Cache, info: &mut PathInfo) {
 /// Refuses forged signatures.
 pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    if let Some(wrong) = info
-        .signatures
-        .iter()
-        .find(|signature| is_invalid(cache, &fingerprint, signature))
-    {
-        return Err(PublishError::BadSignature(wrong.key_name().to_owned()));
+    for signature in &info.signatures {
+        if is_invalid(cache, &fingerprint, signature) {
+            return Err(PublishError::BadSignature(signature.key_name().to_owned()));
+        }
     }
     Ok(())
 }
@@ -78,8 +76,7 @@ pub(crate) fn may_show(cache: &Cache, info: &PathInfo) -> bool {
 
 /// Removes signatures that have a known key's name but do not verify with it.
 ///
-/// Attic names keys after caches, so another server's `ci` cache has a different key of the same
-/// name.
+/// Attic names keys after caches, so another server's `ci` cache has a different key of the same name.
 pub(crate) fn drop_invalid_signatures(cache: &Cache, info: &mut PathInfo) {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let is_invalid = |signature: &Signature| is_invalid(cache, &fingerprint, signature);

@@ -89,7 +89,7 @@ impl DeltaBase {
         }
     }
 
-    /// Finds the region that matches a piece of a newer NAR. This needs file names, which only a Nix store knows.
+    /// Finds the region that matches a 512 KiB piece of a newer NAR. Only a Nix store has the file names for that.
     pub(crate) fn piece_region(&self, newer: &VerifiedPath, number: u64) -> Option<BaseRegion> {
         match &self.storage {
             BaseStorage::NixStore(checked) => newer.region_in(checked, number),

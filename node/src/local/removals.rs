@@ -59,10 +59,8 @@ impl RemovalLists {
 
     /// Reads the removed paths of a cache, including those that were pushed again since.
     pub(crate) fn of(&self, cache: &CacheName) -> Result<BTreeSet<StorePathHash>, FileError> {
-        Ok(read(&self.file(cache))?
-            .lines()
-            .flat_map(str::parse)
-            .collect())
+        let text = read(&self.file(cache))?;
+        Ok(text.lines().flat_map(str::parse).collect())
     }
 
     /// Reads the quarantined paths of a cache, including those that were pushed again since.
@@ -88,10 +86,8 @@ impl RemovalLists {
             Some((hash, at, NarTag::from_bytes(tag.to_be_bytes())))
         };
         let mut versions = QuarantinedVersions::new();
-        for (hash, at, nar) in read(&self.quarantines_file(cache))?
-            .lines()
-            .filter_map(parse)
-        {
+        let text = read(&self.quarantines_file(cache))?;
+        for (hash, at, nar) in text.lines().filter_map(parse) {
             versions.entry(hash).or_default().push((at, nar));
         }
         Ok(versions)

@@ -106,7 +106,6 @@ impl Services {
         caller
     }
 
-    /// Refuses everybody but the admin.
     pub(crate) fn require_admin_token(&self, caller: &Caller) -> Result<(), Failure> {
         let (kind, message) = match caller {
             Caller::Admin => return Ok(()),

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::provider::ProviderEvent;
 use attic_store::CacheName;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -130,11 +131,8 @@ impl Cluster {
         };
         let started = start(local, credentials, start_reason, &tasks).await?;
         if let Some(bucket) = &bucket {
-            started
-                .context
-                .view
-                .bucket
-                .get_or_init(|| Arc::clone(bucket));
+            let view = &started.context.view;
+            view.bucket.get_or_init(|| Arc::clone(bucket));
         }
         let (sources, progress) = build_sources(&started, bucket.clone(), resolver, &tasks);
         let StartedCluster {
@@ -147,12 +145,8 @@ impl Cluster {
         let signings = Arc::<RemoteSigningState>::default();
         let deltas = DeltaEncoder::new(Arc::new(context.clone()));
         let bucket_provider = bucket.clone().map(|bucket| {
-            BucketProvider::new(
-                bucket,
-                &exchange,
-                Arc::clone(&paths.finder),
-                Arc::clone(&paths.provenance),
-            )
+            let finder = Arc::clone(&paths.finder);
+            BucketProvider::new(bucket, &exchange, finder, Arc::clone(&paths.provenance))
         });
         let providers = PeerProviders {
             bucket: bucket_provider.clone(),
@@ -186,35 +180,23 @@ impl Cluster {
             },
         };
         let collector = bucket.map(|bucket| {
-            let writer = Arc::new(BucketUploader::new(
-                bucket,
-                Arc::clone(paths),
-                parts.configs.clone(),
-            ));
+            let uploader = BucketUploader::new(bucket, Arc::clone(paths), parts.configs.clone());
             let checker = Arc::clone(checker);
             let history = Arc::clone(&jobs.history);
-            Arc::new(BucketCollector::new(
-                writer,
-                checker,
-                history,
-                tasks.clone(),
-            ))
+            let collector =
+                BucketCollector::new(Arc::new(uploader), checker, history, tasks.clone());
+            Arc::new(collector)
         });
         let names = Arc::new(names);
         let nix_stores = Arc::clone(&sources.nix_stores);
+        let promiser = PromiseResponder::new(&parts, Arc::clone(paths), tasks.clone());
+        let copier = AttachmentCopier::new(parts.attachments.clone(), tasks.clone());
         let cluster = Self {
             builds: BuildAdvisor::new(local.clone(), context.clone(), names.clone(), nix_stores),
             view: context.view.clone(),
             members: Arc::clone(&parts.member_records.members),
-            promiser: Arc::new(PromiseResponder::new(
-                &parts,
-                Arc::clone(paths),
-                tasks.clone(),
-            )),
-            copier: Arc::new(AttachmentCopier::new(
-                parts.attachments.clone(),
-                tasks.clone(),
-            )),
+            promiser: Arc::new(promiser),
+            copier: Arc::new(copier),
             finder: started.finder,
             addresses: started.addresses,
             pulls: Arc::new(PullClient {
@@ -247,14 +229,9 @@ impl Cluster {
 
     fn start_jobs(&self) {
         let tasks = &self.tasks;
-        member::start(
-            tasks,
-            &self.context,
-            &self.owners,
-            &self.addresses,
-            &self.names,
-        );
-        copies::start_workers(tasks, &self.promiser, &self.copier, &self.owners.planner);
+        let parts = &self.owners;
+        member::start(tasks, &self.context, parts, &self.addresses, &self.names);
+        copies::start_workers(tasks, &self.promiser, &self.copier, &parts.planner);
         tasks.start_worker(OfferAnnouncer::new(&self.providers.nix_store));
         tasks.start_worker(MemberStoreWatcher(Arc::clone(&self.sources.nix_stores)));
         tasks.start_worker(BuildClaimSender::new(&self.builds.exchange));
@@ -319,12 +296,8 @@ impl Cluster {
     pub(super) fn delegates(&self) -> DelegateFinder {
         let context = self.context.clone();
         let pulls = Arc::clone(&self.pulls);
-        DelegateFinder::new(
-            context,
-            pulls,
-            self.owners.planner.clone(),
-            self.finder.clone(),
-        )
+        let planner = self.owners.planner.clone();
+        DelegateFinder::new(context, pulls, planner, self.finder.clone())
     }
 
     /// Whether no other member has received this node's latest records. Just after the start, it waits for connections.
@@ -343,12 +316,8 @@ impl Cluster {
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
         let repair = CopyRepair::new(&self.owners.planner, &self.promiser);
         let _ = timeout(STOP_HANDOVER_MAX, async {
-            log_failure(
-                self.owners
-                    .retention
-                    .blocking(Retention::announce_unstored_uses)
-                    .await,
-            );
+            let retention = &self.owners.retention;
+            log_failure(retention.blocking(Retention::announce_unstored_uses).await);
             repair.hand_over_pushes().await;
             if self.context.local.config.cluster.replicas > 1
                 && !self.context.connected().is_empty()
@@ -406,10 +375,7 @@ fn build_sources(
     bucket: Option<Arc<SharedBucket>>,
     resolver: &PathResolver,
     tasks: &ClusterTasks,
-) -> (
-    Arc<ClusterSources>,
-    mpsc::Receiver<attic_p2p::provider::ProviderEvent>,
-) {
+) -> (Arc<ClusterSources>, mpsc::Receiver<ProviderEvent>) {
     let StartedCluster {
         parts,
         context,

@@ -149,8 +149,7 @@ pub(crate) fn no_such_cache() -> Failure {
     Failure::new(ErrorKind::NoSuchCache, "no such cache")
 }
 
-/// Runs `work`, which may wait for the disk, on a blocking thread. Dropping the future does not
-/// stop it.
+/// Runs `work`, which may wait for the disk, on a blocking thread. Dropping the future does not stop it.
 pub(crate) async fn try_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {

@@ -90,9 +90,7 @@ fn search_cache(
     let mut after = start;
     let local_len = found.len();
     while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {
-        let hashes = cluster
-            .view
-            .with_directory(|directory| directory.paths(shared.id, after, PAGE));
+        let hashes = cluster.view.directory().paths(shared.id, after, PAGE);
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
         let records = hashes

@@ -48,12 +48,8 @@ impl<'a> PathLister<'a> {
             let announced_hashes = cluster.view.directory().paths(shared.id, after, limit);
             rows.extend(announced_hashes.into_iter().map(|hash| (hash, None)));
         }
-        for row in self
-            .services
-            .local
-            .store
-            .paths(&self.cache.name, after, limit)?
-        {
+        let store = &self.services.local.store;
+        for row in store.paths(&self.cache.name, after, limit)? {
             rows.insert(*row.info.path.hash(), Some(row));
         }
         let next = rows.keys().nth(limit - 1).copied();

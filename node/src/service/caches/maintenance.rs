@@ -79,15 +79,11 @@ pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<Ver
 /// Downloads the damaged chunks of `nars` again. Returns the number of NARs repaired.
 async fn repair_all(services: &Services, nars: Vec<NarHash>) -> u64 {
     let caches = &services.local.caches.snapshot();
+    let resolver = &services.resolver;
     let repairs = stream::iter(nars).map(|nar| async move {
         for cache in caches.values() {
             let query = NarQuery::frames(cache, nar);
-            if services
-                .resolver
-                .repair(&query, Purpose::Copy)
-                .await
-                .is_some()
-            {
+            if resolver.repair(&query, Purpose::Copy).await.is_some() {
                 return 1;
             }
         }
@@ -97,7 +93,7 @@ async fn repair_all(services: &Services, nars: Vec<NarHash>) -> u64 {
     repaired.iter().sum()
 }
 
-/// Collects the bucket on request.
+/// Collects garbage in the bucket. If this node has none, the error names the keepers that have one.
 pub(crate) async fn collect_bucket(
     services: &Services,
     request: BucketGcRequest,

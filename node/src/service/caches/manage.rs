@@ -133,8 +133,7 @@ pub(crate) fn patch_cache(
     }
 }
 
-/// Returns the names of the members that may write a cache, but are too old to enforce its `require_signed_by`.
-/// Blocks on the disk.
+/// Names the members that may write a cache, but are too old to enforce its `require_signed_by`. Blocks on the disk.
 pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String> {
     let cache = services.local.caches.find(name.as_str());
     let Some((cache, cluster)) = cache.and_then(|cache| services.as_shared(&cache)) else {
@@ -196,10 +195,8 @@ pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc
             ended.map_err(|error| add_admin_hint(&cluster, error.into()))?;
         }
         Some((shared, cluster)) => {
-            cluster
-                .owners
-                .applier
-                .change_cache(shared.id, None, |config| config.destroyed = true)?
+            let applier = &cluster.owners.applier;
+            applier.change_cache(shared.id, None, |config| config.destroyed = true)?
         }
         None => {}
     }
@@ -208,11 +205,8 @@ pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc
         Err(CacheError::Absent(_)) if cache.settings.shared_as.is_some() => {}
         destroyed => drop(destroyed?),
     }
-    services
-        .local
-        .removals
-        .forget(name)
-        .map_err(Failure::internal)?;
+    let removals = &services.local.removals;
+    removals.forget(name).map_err(Failure::internal)?;
     Ok(cache)
 }
 
@@ -237,10 +231,8 @@ pub(crate) fn replace_key(
             let rotate = |config: &mut CacheConfig| {
                 config.rotate_key(secret.public(), old_until.map(UnixTime))
             };
-            cluster
-                .owners
-                .applier
-                .change_cache(*id, Some(&secret), rotate)?;
+            let applier = &cluster.owners.applier;
+            applier.change_cache(*id, Some(&secret), rotate)?;
             find_cache(services, name)?
         }
         None => services.local.caches.replace_key(name, secret, old_until)?,
@@ -295,23 +287,15 @@ pub(crate) async fn retire_key(
 ) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     let is_named = |old: &PublicKey| old.name() == key.trim() || old.to_string() == key.trim();
-    let keys: Vec<_> = cache
-        .settings
-        .old_public_keys
-        .iter()
-        .filter(|key| is_named(key))
-        .cloned()
-        .collect();
+    let mut keys = cache.settings.old_public_keys.clone();
+    keys.retain(is_named);
     if keys.is_empty() {
-        return Err(Failure::bad_request(
-            if cache.public_key().is_some_and(|key| is_named(&key)) {
-                format!(
-                    "this is the signing key: replace it first with `attic-node key rotate {name}`"
-                )
-            } else {
-                format!("cache {name} has no such old key: see `attic-node key show {name}`")
-            },
-        ));
+        let message = if cache.public_key().is_some_and(|key| is_named(&key)) {
+            format!("this is the signing key: replace it first with `attic-node key rotate {name}`")
+        } else {
+            format!("cache {name} has no such old key: see `attic-node key show {name}`")
+        };
+        return Err(Failure::bad_request(message));
     }
     let checked = Arc::clone(&cache);
     services
@@ -350,10 +334,8 @@ fn require_ownership(
     if cluster.owners.configs.is_owner(&shared.id)? && cluster.owners.writer.may_write(shared.id) {
         Ok(Some((shared.id, cluster)))
     } else {
-        Err(add_admin_hint(
-            &cluster,
-            cluster.owners.configs.not_owner_error(shared.id).into(),
-        ))
+        let error = cluster.owners.configs.not_owner_error(shared.id);
+        Err(add_admin_hint(&cluster, error.into()))
     }
 }
 

@@ -24,20 +24,16 @@ pub(crate) async fn pin(
     services: &Arc<Services>,
     cache: Arc<Cache>,
     pin: String,
-    PinPut {
-        path,
-        keep,
-        publish,
-    }: PinPut,
+    request: PinPut,
 ) -> Result<PinView, Failure> {
-    check_pin(&pin, keep)?;
+    check_pin(&pin, request.keep)?;
     let pin = Pin {
         cache: cache.name.clone(),
         name: pin,
-        path,
-        keep,
+        path: request.path,
+        keep: request.keep,
         created_at: unix_now(),
-        published: publish,
+        published: request.publish,
     };
     set_revision(services, cache, pin, None).await
 }
@@ -180,13 +176,10 @@ fn was_removed(
     cache: &Cache,
     hash: &StorePathHash,
 ) -> Result<bool, StoreError> {
+    let store = &services.local.store;
     match services.as_shared(cache) {
         Some((shared, cluster)) => Ok(is_removed(&cluster.view, shared.id, hash)),
-        None => Ok(services
-            .local
-            .store
-            .listed_path(&cache.name, hash)?
-            .is_none()),
+        None => Ok(store.listed_path(&cache.name, hash)?.is_none()),
     }
 }
 

@@ -81,12 +81,8 @@ pub(crate) async fn find_pushed_paths(
     let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
     let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];
     if let Some((shared, cluster)) = shared {
-        let mut readers: Vec<_> = cluster
-            .view
-            .members()
-            .iter()
-            .map(|member| member.node)
-            .collect();
+        let members = cluster.view.members();
+        let mut readers: Vec<_> = members.iter().map(|member| member.node).collect();
         readers
             .retain(|node| *node != cluster.context.me && cluster.view.may_read(*node, shared.id));
         let dials = Semaphore::new(DIALS_MAX);
@@ -181,11 +177,8 @@ pub(crate) async fn reply_to_pushed_by(
         _ => {
             let by = subject.clone();
             let name = cache.name.clone();
-            log_failure(
-                services
-                    .blocking(move |services| services.pushed_by(&by, &name))
-                    .await,
-            )?
+            let read = services.blocking(move |services| services.pushed_by(&by, &name));
+            log_failure(read.await)?
         }
     };
     let later = (after.map_or(Unbounded, Excluded), Unbounded);

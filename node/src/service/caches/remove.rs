@@ -81,11 +81,9 @@ pub(crate) fn remove_paths(
             } else {
                 RemovalReason::Removed
             };
-            cluster
-                .owners
-                .announcer
-                .remove(&shared, &to_remove, &rows, reason)?;
-            cluster.owners.promises.withdraw_deleted(&shared, &rows)?;
+            let parts = &cluster.owners;
+            parts.announcer.remove(&shared, &to_remove, &rows, reason)?;
+            parts.promises.withdraw_deleted(&shared, &rows)?;
         } else if let Err(error) = remember(&services.local, cache, &to_remove, &rows, request) {
             // Removing must work on a full disk.
             tracing::warn!(

@@ -127,17 +127,14 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
     let announced = cluster.owners.member_records.blocking(|records| {
         let key = records.members.admin_key().ok()?;
         let ordinary_terms = (Role::Member, Scopes::read_all());
-        let is_last = records
-            .view
-            .admins()
-            .iter()
-            .all(|node| *node == records.view.me);
+        let me = records.view.me;
         // The last administrator does not step down, because it would make itself an administrator again.
-        let rights = (!is_last).then(|| {
-            records
-                .members
-                .sign_rights(&key, records.view.me, ordinary_terms, |rights| rights)
-        })?;
+        if records.view.admins().iter().all(|node| *node == me) {
+            return None;
+        }
+        let rights = records
+            .members
+            .sign_rights(&key, me, ordinary_terms, |rights| rights);
         Some(records.writer.append(vec![Record::Rights(rights)]))
     });
     if let Some(commit) = announced.await {
@@ -178,11 +175,8 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
         }
         let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
         // There is no need to wait for the log: the member waits until its own directory has the rights.
-        cluster
-            .owners
-            .writer
-            .append(vec![Record::Rights(rights)])
-            .detach();
+        let writer = &cluster.owners.writer;
+        writer.append(vec![Record::Rights(rights)]).detach();
     }
     Ok(is_due)
 }
@@ -228,10 +222,8 @@ pub(crate) async fn wait_until<F: Future<Output = bool>>(
     cluster: &Cluster,
     condition: impl Fn() -> F,
 ) -> bool {
-    let mut changes = cluster
-        .context
-        .events
-        .subscribe(ClusterEvent::DirectoryApplied);
+    let events = &cluster.context.events;
+    let mut changes = events.subscribe(ClusterEvent::DirectoryApplied);
     let deadline = Instant::now() + WAIT_MAX;
     while !condition().await {
         if Instant::now() >= deadline && cluster.view.replica().sync_progress().left.is_none() {
@@ -264,15 +256,9 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
         .map(|(.., config)| config.genesis.name)
         .collect();
     // The log may not have a cache that was shared just now.
-    names.extend(
-        cluster
-            .context
-            .local
-            .caches
-            .shared()
-            .into_iter()
-            .map(|cache| cache.name.clone()),
-    );
+    for cache in cluster.context.local.caches.shared() {
+        names.push(cache.name.clone());
+    }
     let mut unknown = [scopes.read(), scopes.write()].concat();
     unknown.retain(|pattern| {
         *pattern != CachePattern::any() && !names.iter().any(|name| pattern.matches(name))
@@ -300,12 +286,8 @@ fn find_member_to_change(cluster: &Cluster, node: &str) -> Result<Certificate, F
         .members()
         .into_iter()
         .find(|member| Some(member.node) == node);
-    found.ok_or_else(|| {
-        Failure::new(
-            ErrorKind::NoSuchPeer,
-            "no member of the cluster has this id",
-        )
-    })
+    let message = "no member of the cluster has this id";
+    found.ok_or_else(|| Failure::new(ErrorKind::NoSuchPeer, message))
 }
 
 fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {

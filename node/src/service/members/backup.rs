@@ -77,20 +77,18 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     if is_new || cluster.is_joining() {
         renamed = first_sync::require(services, &cluster).await?.renamed;
     }
-    cluster
-        .owners
-        .member_records
+    let me = cluster.context.me;
+    let records = &cluster.owners.member_records;
+    records
         .blocking(|records| records.members.install_cluster_key(backup.key))
         .await?;
-    announce(&cluster, cluster.context.me, all(), admin_with_backup).await?;
-    cluster
-        .owners
-        .member_records
+    announce(&cluster, me, all(), admin_with_backup).await?;
+    records
         .blocking(|records| records.members.force_own_renewal())
         .await?;
     let has_keys = || async {
         let shared = cluster.context.local.caches.shared();
-        !cluster.view.has_pending_rights(cluster.context.me)
+        !cluster.view.has_pending_rights(me)
             && cluster.view.count_unopened_caches() == 0
             && shared.len() == cluster.view.caches().len()
             && shared.iter().all(|cache| cache.secret.is_some())
@@ -104,7 +102,6 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
 
 /// Joins with tickets that the backup's key signs, each for some of its addresses.
 async fn join_with_backup(services: &Arc<Services>, backup: &ClusterBackup) -> Result<(), Failure> {
-    let no_addresses = "the file names no member of the cluster".to_owned();
     let mut failures = Vec::new();
     if let Some(genesis) = &backup.genesis {
         for addresses in backup.addresses.chunks(Ticket::ADDRESSES_MAX) {
@@ -126,7 +123,7 @@ async fn join_with_backup(services: &Arc<Services>, backup: &ClusterBackup) -> R
         }
     }
     let cause = if failures.is_empty() {
-        no_addresses
+        "the file names no member of the cluster".to_owned()
     } else {
         failures.join("; ")
     };

@@ -45,11 +45,8 @@ impl Worker for ConfigApplier {
         let Some(cluster) = self.0.cluster.get().filter(|cluster| cluster.is_joining()) else {
             return std::future::pending().await;
         };
-        let _ = cluster
-            .join_state
-            .subscribe()
-            .wait_for(JoinState::is_complete)
-            .await;
+        let mut states = cluster.join_state.subscribe();
+        let _ = states.wait_for(JoinState::is_complete).await;
     }
 }
 

@@ -115,11 +115,8 @@ async fn poll_until(cluster: &Arc<Cluster>, condition: fn(&Cluster) -> bool) {
             return;
         }
         sleep((started.elapsed() / 10).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX)).await;
-        cluster
-            .context
-            .network
-            .until(|status| !status.peers.is_empty())
-            .await;
+        let network = &cluster.context.network;
+        network.until(|status| !status.peers.is_empty()).await;
     }
 }
 

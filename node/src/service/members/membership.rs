@@ -71,25 +71,19 @@ pub(crate) async fn leave(
             admins::step_down(&cluster).await?;
         }
     }
-    let promises = Arc::clone(&cluster.owners.promises);
+    let parts = &cluster.owners;
+    let promises = Arc::clone(&parts.promises);
     let _leaving = promises.leaving.write().await;
-    let handed_over = hand_over_all(
-        &cluster.promiser,
-        &cluster.owners.announcer,
-        &cluster.exchange,
-    )
-    .await?;
+    let handed_over = hand_over_all(&cluster.promiser, &parts.announcer, &cluster.exchange).await?;
     attach_uploads(&services.jobs).await?;
-    let attached = cluster
-        .owners
+    let attached = parts
         .attachments
         .blocking(AttachmentTracker::paths_with_attachments)
         .await?;
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
     // Announce the latest reads, or paths that only this node has used would expire.
-    let reads = cluster
-        .owners
+    let reads = parts
         .retention
         .blocking(|retention| retention.announce_touches(|_, _| true));
     log_failure(reads.await);
@@ -185,9 +179,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     admins::require_admin(&cluster)?;
     let revocation = cluster.members.sign_revocation(RevokeTarget::Node(node))?;
     let was_admin = cluster.members.view().is_admin(&node);
-    let certified = cluster
-        .view
-        .with_directory(|directory| directory.member(node).cloned());
+    let certified = cluster.view.directory().member(node).cloned();
     let members = Arc::clone(&cluster.members);
     let known = revocation.clone();
     // The revocation proceeds even if the tickets cannot be withdrawn.
@@ -212,11 +204,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
             .map_or(name, |cache| cache.name.clone())
     };
     let mut orphaned = cluster.view.caches_created_by(node);
-    orphaned.retain(|(id, _)| {
-        cluster
-            .view
-            .with_directory(|directory| directory.escrows(*id).is_empty())
-    });
+    orphaned.retain(|(id, _)| cluster.view.directory().escrows(*id).is_empty());
     let mut writable = cluster.view.caches();
     writable.retain(|(id, _, config)| {
         let was_entitled = certified
@@ -351,10 +339,8 @@ async fn launch(
     let (cluster, events) =
         Cluster::start(jobs, resolver, bucket_checker, credentials, start_reason).await?;
     let cluster = Arc::new(cluster);
-    cluster.tasks.spawn_once(
-        "reactor",
-        react(Arc::clone(services), Arc::clone(&cluster), events),
-    );
+    let reactor = react(Arc::clone(services), Arc::clone(&cluster), events);
+    cluster.tasks.spawn_once("reactor", reactor);
     if cluster.is_joining() {
         let work = first_sync::run(Arc::clone(services), Arc::clone(&cluster));
         cluster.tasks.spawn_once("first sync", work);

@@ -60,12 +60,8 @@ pub(crate) async fn respond(
                 .promiser
                 .handle_legacy_request(from, (cache, hashes), true)
                 .await;
-            PeerReply::LegacyPromise(
-                replies
-                    .iter()
-                    .map(|reply| *reply == KeepReply::Promised)
-                    .collect(),
-            )
+            let promised = replies.iter().map(|reply| *reply == KeepReply::Promised);
+            PeerReply::LegacyPromise(promised.collect())
         }
         PeerQuery::InBucket { cache, versions } => {
             let copies = &cluster.owners.promises.bucket_copies;
@@ -119,11 +115,8 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             Some(PeerReply::Renew(next.map(|next| next.encode().into())))
         }
         PeerQuery::Peers => {
-            let peers = peers_for(
-                from,
-                &cluster.context.network.peers(),
-                peer_exchange::random_index(),
-            );
+            let connected = cluster.context.network.peers();
+            let peers = peers_for(from, &connected, peer_exchange::random_index());
             Some(PeerReply::Peers(peers))
         }
         PeerQuery::Blob { cache, key } => {

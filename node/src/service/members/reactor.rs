@@ -96,14 +96,9 @@ fn write_due_records(services: &Services, owners: &LogComponents) {
 
 /// Applies directory changes locally. Caches and pins come first because they determine which paths are needed.
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
-    let LogComponents {
-        promises,
-        planner,
-        applier,
-        ..
-    } = &cluster.owners;
+    let parts = &cluster.owners;
     let events = &cluster.context.events;
-    let done = applier.apply_changes(&changes);
+    let done = parts.applier.apply_changes(&changes);
     if done.contains(&ApplyStep::Members) {
         ban_revoked(cluster);
     }
@@ -120,7 +115,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
                     }
                 }
             }
-            ViewChange::Attachment { cache, hash } => promises.queue.paths.add((cache, hash)),
+            ViewChange::Attachment { cache, hash } => parts.promises.queue.paths.add((cache, hash)),
             ViewChange::Durable(node) => {
                 events.send(ClusterEvent::DurableChanged);
                 if node != cluster.context.me
@@ -144,7 +139,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
         }
     }
     for (cache, hashes) in paths {
-        planner.on_records_changed(cache, &hashes);
+        parts.planner.on_records_changed(cache, &hashes);
     }
     if done.contains(&ApplyStep::AllPaths) {
         if let Some(backlog) = cluster.backlog() {

@@ -120,9 +120,7 @@ async fn find_unaware(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec
     away.extend(deliver_log(&cluster.context, connected).await);
     let mut unheeding = Vec::new();
     for node in admitting {
-        let too_old = cluster
-            .view
-            .with_directory(|directory| directory.presence(node).is_none());
+        let too_old = cluster.view.directory().presence(node).is_none();
         if too_old || away.contains(&node) {
             let name = cluster.names.label(&node, None).name;
             unheeding.push(UnawareMember {

@@ -114,10 +114,8 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     let context = &cluster.context;
     let mut why = None;
     for admin in context.connected_first(cluster.view.admins()) {
-        match context
-            .call(admin, RedeemTicket(SecretText(ticket.to_text())))
-            .await
-        {
+        let request = RedeemTicket(SecretText(ticket.to_text()));
+        match context.call(admin, request).await {
             Ok(Ok(true)) => reply.changed = true,
             Ok(Ok(false)) => why = Some("an administrator has changed them since".to_owned()),
             Ok(Err(Refusal::TicketUnknown)) | Err(_) => continue,

@@ -67,13 +67,8 @@ pub(crate) fn plan_push(
             };
             local.publisher.reannounce(cache, present, &push)?;
         }
-        Ok(partition_paths(
-            &local.store,
-            job.as_ref(),
-            plan,
-            &quarantines,
-            false,
-        )?)
+        let split = partition_paths(&local.store, job.as_ref(), plan, &quarantines, false)?;
+        Ok(split)
     };
     if paths.absent.is_empty() {
         paths = reannounce(&hashes(&paths.present))?;
@@ -314,8 +309,7 @@ fn capacity_if_exceeded(store: &Store, absent: &[&PlanPath]) -> Result<Option<u6
     Ok((capacity < largest).then_some(capacity))
 }
 
-/// NAR bytes available to the absent paths under the cache's quota, if any, including the bytes of
-/// paths they replace.
+/// NAR bytes available to the absent paths under the cache's quota, if any, including those of paths they replace.
 fn quota_left(local: &Local, cache: &Cache, paths: &SplitPlan) -> Result<Option<u64>, StoreError> {
     let Some(mut left) = local.publisher.quota_left(cache)? else {
         return Ok(None);
@@ -355,8 +349,7 @@ pub(crate) fn must_prove(caller: &Caller) -> bool {
     !matches!(caller, Caller::Admin)
 }
 
-/// For each chunk, whether it must be sent because it is missing or unproven. Only the first proof
-/// per chunk is checked.
+/// For each chunk, whether it must be sent because it is missing or unproven. Only its first proof is checked.
 pub(crate) fn missing_or_unproven(
     store: &Store,
     session: &Session,

@@ -377,14 +377,9 @@ impl RemoteSigningJob {
 
     /// Polls a signer for its final reply. `None` if it stops responding.
     async fn poll(&self, signer: NodeId, request: &SignRequest) -> Option<SignReply> {
+        let context = &self.cluster.context;
         loop {
-            match self
-                .cluster
-                .context
-                .call(signer, request.clone())
-                .await
-                .ok()?
-            {
+            match context.call(signer, request.clone()).await.ok()? {
                 SignReply::Working => sleep(POLL_INTERVAL).await,
                 reply => return Some(reply),
             }
@@ -407,11 +402,8 @@ impl RemoteSigningJob {
                 pushed_at,
                 used_at: unix_now(),
             };
-            cluster
-                .owners
-                .planner
-                .expected_records
-                .add((cache.id, *info.path.hash()));
+            let planner = &cluster.owners.planner;
+            planner.expected_records.add((cache.id, *info.path.hash()));
             if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
                 cluster.owners.announcer.announce_nar(&cache, &nar);
             }

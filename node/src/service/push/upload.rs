@@ -66,8 +66,7 @@ impl Services {
 }
 
 /// Imports an uploaded NAR, and records its file name once the full body hashes to that name.
-/// Refuses a NAR over the remaining quota: it could never be published, yet would evict other
-/// paths.
+/// Refuses a NAR over the remaining quota: it could never be published, yet would evict other paths.
 pub(crate) fn store_nar(
     local: &Local,
     cache: &Cache,

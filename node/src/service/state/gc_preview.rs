@@ -37,12 +37,8 @@ impl GcPreview {
 
     /// Returns the prediction. Fails as busy if a large store has none yet, or a running dry run takes too long.
     pub(crate) async fn get(self: &Arc<Self>) -> Result<GcReply, Failure> {
-        let busy = || {
-            Failure::new(
-                ErrorKind::Busy,
-                "the next collection is still being worked out",
-            )
-        };
+        let message = "the next collection is still being worked out";
+        let busy = || Failure::new(ErrorKind::Busy, message);
         let jobs = Arc::clone(&self.jobs);
         if blocking(move || count_paths(&jobs)).await? > SMALL_PATHS_MAX {
             let last = self.last.lock().clone();

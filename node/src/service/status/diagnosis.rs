@@ -74,12 +74,8 @@ pub(crate) async fn diagnose(
         let info = served.info.clone();
         let pushers = services.blocking(move |services| {
             let pushers = services.pushers_of(&cache, &info)?;
-            Ok::<_, Failure>(
-                pushers
-                    .iter()
-                    .map(|pusher| services.pusher_view(pusher))
-                    .collect(),
-            )
+            let views = pushers.iter().map(|pusher| services.pusher_view(pusher));
+            Ok::<_, Failure>(views.collect())
         });
         served.pushers = pushers.await?;
         let first = served.pushers.first().map(|pusher| pusher.node);
@@ -178,12 +174,8 @@ async fn query_members(
 ) {
     let context = cluster.context.clone();
     let (record, members, audience) = blocking(move || {
-        let mut members: Vec<NodeId> = context
-            .view
-            .members()
-            .iter()
-            .map(|member| member.node)
-            .collect();
+        let certificates = context.view.members();
+        let mut members: Vec<NodeId> = certificates.iter().map(|member| member.node).collect();
         members.retain(|node| *node != context.me && context.view.may_read(*node, cache));
         let audience = context.audience((cache, hash), members.clone());
         (context.view.path(cache, &hash), members, audience)
@@ -193,15 +185,12 @@ async fn query_members(
         .iter()
         .flat_map(|record| cluster.view.holders(&record.info.nar_hash))
         .collect();
-    for node in holders
-        .iter()
-        .copied()
-        .filter(|node| !cluster.context.is_connected(node))
-    {
-        diagnosis.absent_holders.push(cluster.name_of(node));
-        diagnosis
-            .unreachable_holders
-            .extend(describe_unreachable(cluster, node));
+    for &node in &holders {
+        if !cluster.context.is_connected(&node) {
+            diagnosis.absent_holders.push(cluster.name_of(node));
+            let reason = describe_unreachable(cluster, node);
+            diagnosis.unreachable_holders.extend(reason);
+        }
     }
     let audience = &audience;
     let query = |node: NodeId| async move {

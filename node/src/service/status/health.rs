@@ -260,23 +260,17 @@ fn check_lost_paths(cluster: &ClusterStatus) -> Option<Problem> {
         0 => named.join(", "),
         more => format!("{} and {more} more, see `status --json`", named.join(", ")),
     };
+    let title = "Paths have no copy left, and cannot be fetched";
     let hint = "Push them again from a machine that has or builds them, or remove them with `attic-node rm CACHE PATH`.";
-    Some(Warning.of(
-        "Paths have no copy left, and cannot be fetched",
-        detail,
-        hint,
-    ))
+    Some(Warning.of(title, detail, hint))
 }
 
 fn check_keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
     if cluster.paths_without_room > 0 {
         let title = "This member cannot keep all paths, because it has no room";
+        let detail = format!("it lacks {}", cluster.paths_without_room);
         let hint = "Raise `store.size-cap`, free disk space, or remove paths.";
-        return Some(Warning.of(
-            title,
-            format!("it lacks {}", cluster.paths_without_room),
-            hint,
-        ));
+        return Some(Warning.of(title, detail, hint));
     }
     let title = "This member does not keep all paths yet";
     let detail = format!("it lacks {}", cluster.paths_not_kept);
@@ -420,14 +414,11 @@ fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
 }
 
 fn check_private_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
+    let title = "A private upstream is not used for a public cache";
     let detail = format!("{} for {}", upstream.url, upstream.refused_caches.first()?);
     let hint =
         "Name a private cache, or set `allow-public = true` to let everybody read its paths.";
-    Some(Warning.of(
-        "A private upstream is not used for a public cache",
-        detail,
-        hint,
-    ))
+    Some(Warning.of(title, detail, hint))
 }
 
 pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {

@@ -97,47 +97,37 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
         dropped_builds: stalls.dropped,
         stayed_builds: services.blocking(|services| count_stayed(services)).await,
     };
-    status.problems = health::find_problems(&status, &peers, &gc, unix_now());
-    status
-        .problems
-        .extend(services.unapplied.lock().iter().map(health::unapplied));
-    status.problems.extend(stalls.problems());
-    status
-        .problems
-        .extend(services.blocking(|services| dropped_caches(services)).await);
+    let mut problems = health::find_problems(&status, &peers, &gc, unix_now());
+    problems.extend(services.unapplied.lock().iter().map(health::unapplied));
+    problems.extend(stalls.problems());
+    problems.extend(services.blocking(|services| dropped_caches(services)).await);
     let unmet = services.blocking(|services| unmet_prerequisites(&services.local.config));
-    status
-        .problems
-        .extend(unmet.await.into_iter().map(|unmet| unmet.problem));
+    problems.extend(unmet.await.into_iter().map(|unmet| unmet.problem));
     let exclude_fault = services.local.config.exclude_error.as_ref();
-    status.problems.extend(exclude_fault.map(health::exclude));
+    problems.extend(exclude_fault.map(health::exclude));
     for (key, pattern) in &services.local.config.regex_like {
-        status.problems.push(health::regex_like(key, pattern));
+        problems.push(health::regex_like(key, pattern));
     }
     let mut failures = services.worker_failures.list();
     if let Some(cluster) = services.cluster.get() {
         failures.extend(cluster.tasks.failures.list());
-        status
-            .problems
-            .extend(health::check_join(&cluster.join_state.borrow()));
-        status.problems.extend(
-            shadowed_caches(services)
-                .iter()
-                .map(health::shadowed_cache_problem),
-        );
+        problems.extend(health::check_join(&cluster.join_state.borrow()));
+        let shadowed = shadowed_caches(services);
+        problems.extend(shadowed.iter().map(health::shadowed_cache_problem));
         let members = Arc::clone(&cluster);
         let leaking = blocking(move || leaking_members(&members)).await;
-        status.problems.extend(health::check_key_leaks(&leaking));
+        problems.extend(health::check_key_leaks(&leaking));
         let ahead = services
             .probes
             .clock_ahead(&cluster.context, freshness)
             .await;
-        status.problems.extend(ahead.and_then(health::clock));
+        problems.extend(ahead.and_then(health::clock));
     }
     for (name, cause) in failures {
-        status.problems.push(health::failing_worker(name, cause));
+        problems.push(health::failing_worker(name, cause));
     }
-    status.problems.sort_by_key(|problem| problem.severity);
+    problems.sort_by_key(|problem| problem.severity);
+    status.problems = problems;
     status
 }
 
