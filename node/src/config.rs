@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use attic_p2p::record::CopyPolicy;
 use attic_store::CacheName;
 use attic_store::bucket::s3::{S3Credentials, S3OptionsError};
-use attic_store::http_client::Proxies;
+use attic_store::http_client::ProxySettings;
 use url::Url;
 
 use crate::api::name_pattern::{NamePattern, RegexLikePattern};
@@ -87,7 +87,7 @@ impl Config {
     }
 
     /// The proxies for requests to servers other than the bucket and members.
-    pub fn proxies(&self) -> Proxies {
+    pub fn proxies(&self) -> ProxySettings {
         self.pull_through.proxies.clone()
     }
 
@@ -204,7 +204,7 @@ impl ConfigSources {
     }
 
     /// The proxies that the environment names, in lower or upper case.
-    fn proxies(&self) -> Proxies {
+    fn proxies(&self) -> ProxySettings {
         let variable = |name: &str| {
             let values =
                 [name.to_owned(), name.to_uppercase()].map(|name| self.env.get(OsStr::new(&name)));
@@ -217,7 +217,7 @@ impl ConfigSources {
                 .or_else(|| variable("all_proxy"))
                 .unwrap_or_default()
         };
-        Proxies {
+        ProxySettings {
             http: proxy("http_proxy"),
             https: proxy("https_proxy"),
             except: Vec::from_iter(variable("no_proxy")),
@@ -267,7 +267,7 @@ pub struct ConfigLayers {
     file: Option<PathBuf>,
     default_data_dir: Option<PathBuf>,
     /// The proxies that the environment names.
-    proxies: Proxies,
+    proxies: ProxySettings,
 }
 
 impl ConfigLayers {
@@ -439,10 +439,13 @@ impl ConfigLayers {
     }
 }
 
-fn effective_proxies(config: &PullThroughConfig, from_environment: &Proxies) -> Proxies {
+fn effective_proxies(
+    config: &PullThroughConfig,
+    from_environment: &ProxySettings,
+) -> ProxySettings {
     let mut proxies = from_environment.clone();
     match config.proxy.as_deref() {
-        Some("off") => return Proxies::default(),
+        Some("off") => return ProxySettings::default(),
         Some(proxy) => (proxies.http, proxies.https) = (proxy.to_owned(), proxy.to_owned()),
         // The environment's proxy is meant for the internet.
         None => proxies

@@ -23,7 +23,7 @@ use crate::guard::{CachePathList, EvictPermit, EvictionGuard};
 use crate::hash::NarHash;
 use crate::index::{NarRow, StoreIndex};
 use crate::liveness::{EvictionCandidate, EvictionCandidates, LastUse, eviction_order};
-use crate::record::MetaChange;
+use crate::record::MetadataChange;
 use crate::store::Store;
 use crate::store::inner::StoreInner;
 use crate::store::progress::CollectionProgress;
@@ -347,7 +347,7 @@ impl StoreInner {
 
     fn remove_evicted(&self, cache: &CacheName, hashes: Vec<StorePathHash>) -> Result<()> {
         let len = hashes.len() as u64;
-        let remove = |hash| MetaChange::RemovePath(cache.clone(), hash);
+        let remove = |hash| MetadataChange::RemovePath(cache.clone(), hash);
         self.commit(hashes.into_iter().map(remove).collect())?;
         self.size.evicted_paths.fetch_add(len, Ordering::Release);
         Ok(())

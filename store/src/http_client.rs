@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use self::proxy::ProxyConnector;
 
-pub use self::proxy::Proxies;
+pub use self::proxy::ProxySettings;
 
 mod proxy;
 
@@ -44,7 +44,7 @@ pub struct HttpClientOptions {
     /// Whether HTTP/2 is offered over TLS, so that all requests to a host share one connection.
     pub http2: bool,
     /// The proxies to go through.
-    pub proxies: Proxies,
+    pub proxies: ProxySettings,
     /// Whether connections fail as soon as their local address is gone. A client that reuses them needs this.
     pub watches_addresses: bool,
 }

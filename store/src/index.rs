@@ -32,7 +32,9 @@ use crate::lock::Mutex;
 use crate::manifest::Manifest;
 use crate::pack::FooterEntry;
 use crate::pack_id::PackId;
-use crate::record::{BlobRow, ImportedManifest, MetaChange, MetadataRow, PathRow, Pin, UploadName};
+use crate::record::{
+    BlobRow, ImportedManifest, MetadataChange, MetadataRow, PathRow, Pin, UploadName,
+};
 use crate::store_path::{StorePath, StorePathHash};
 
 pub use families::FAMILY_NAR_LEN_MIN;
@@ -254,27 +256,27 @@ impl StoreIndex {
     pub(crate) fn apply(&self, row: &MetadataRow) -> Result<()> {
         let seq = row.seq;
         match &row.change {
-            MetaChange::Path(path) => self.put_path(path, seq),
-            MetaChange::RemovePath(cache, hash) => self.remove_path(cache, hash, seq),
-            MetaChange::Blob(blob) => {
+            MetadataChange::Path(path) => self.put_path(path, seq),
+            MetadataChange::RemovePath(cache, hash) => self.remove_path(cache, hash, seq),
+            MetadataChange::Blob(blob) => {
                 let key = keys::named(&blob.cache, &blob.key);
                 self.put(&self.blobs, BLOBS, &blob.cache, key, seq, blob)
             }
-            MetaChange::Pin(pin) => {
+            MetadataChange::Pin(pin) => {
                 let key = keys::pin(&pin.cache, &pin.name, &pin.path);
                 self.put(&self.pins, PINS, &pin.cache, key, seq, pin)
             }
-            MetaChange::Unpin(cache, name, path) => {
+            MetadataChange::Unpin(cache, name, path) => {
                 self.remove(&self.pins, PINS, keys::pin(cache, name, path), seq)
             }
-            MetaChange::UploadName(upload) => {
+            MetadataChange::UploadName(upload) => {
                 let key = keys::named(&upload.cache, &upload.file);
                 self.put(&self.uploads, UPLOADS, &upload.cache, key, seq, upload)
             }
-            MetaChange::RemoveBlob(cache, key) => {
+            MetadataChange::RemoveBlob(cache, key) => {
                 self.remove(&self.blobs, BLOBS, keys::named(cache, key), seq)
             }
-            MetaChange::PurgeCache(cache) => self.purge(cache, seq),
+            MetadataChange::PurgeCache(cache) => self.purge(cache, seq),
         }
     }
 
@@ -334,7 +336,7 @@ impl StoreIndex {
         let mut summaries = self.summaries.by_cache.lock();
         if !summaries.contains_key(cache) && new.is_some() {
             let is_complete = self.paths(cache, None).next().is_none();
-            summaries.entry(cache.clone()).or_default().is_whole = is_complete;
+            summaries.entry(cache.clone()).or_default().is_complete = is_complete;
         }
         let old = old.map(|row| self.with_file_size(row)).transpose()?;
         let new = new.map(|row| self.with_file_size(row)).transpose()?;
@@ -365,7 +367,7 @@ impl StoreIndex {
         loop {
             let mut summaries = self.summaries.by_cache.lock();
             let summary = summaries.entry(cache.clone()).or_default();
-            if summary.is_whole {
+            if summary.is_complete {
                 return Ok(read(summary));
             }
             let mut len = 0;
@@ -376,7 +378,7 @@ impl StoreIndex {
                 summary.counted = Some(*row.info.path.hash());
                 len += 1;
             }
-            summary.is_whole = len < COUNT_BATCH_LEN;
+            summary.is_complete = len < COUNT_BATCH_LEN;
             drop(summaries);
             thread::yield_now();
         }
@@ -470,19 +472,21 @@ impl StoreIndex {
         }
         let live = |tree, key: Vec<u8>| seq_at(tree, &key).map(|seq| seq == Some(row.seq));
         match &row.change {
-            MetaChange::Path(path) => {
+            MetadataChange::Path(path) => {
                 live(&self.paths, keys::path(&path.cache, path.info.path.hash()))
             }
-            MetaChange::Blob(blob) => live(&self.blobs, keys::named(&blob.cache, &blob.key)),
-            MetaChange::Pin(pin) => live(&self.pins, keys::pin(&pin.cache, &pin.name, &pin.path)),
-            MetaChange::UploadName(upload) => {
+            MetadataChange::Blob(blob) => live(&self.blobs, keys::named(&blob.cache, &blob.key)),
+            MetadataChange::Pin(pin) => {
+                live(&self.pins, keys::pin(&pin.cache, &pin.name, &pin.path))
+            }
+            MetadataChange::UploadName(upload) => {
                 let nar_here = self.nars.contains_key(upload.nar_hash.as_bytes())?;
                 Ok(nar_here && live(&self.uploads, keys::named(&upload.cache, &upload.file))?)
             }
-            MetaChange::RemovePath(..)
-            | MetaChange::Unpin(..)
-            | MetaChange::PurgeCache(..)
-            | MetaChange::RemoveBlob(..) => Ok(false),
+            MetadataChange::RemovePath(..)
+            | MetadataChange::Unpin(..)
+            | MetadataChange::PurgeCache(..)
+            | MetadataChange::RemoveBlob(..) => Ok(false),
         }
     }
 
@@ -494,7 +498,7 @@ impl StoreIndex {
         {
             self.removed.remove(keys::removal(kind, &key))?;
         }
-        if let MetaChange::UploadName(upload) = &row.change {
+        if let MetadataChange::UploadName(upload) = &row.change {
             let key = keys::named(&upload.cache, &upload.file);
             if seq_at(&self.uploads, &key)? == Some(row.seq) {
                 self.uploads.remove(key)?;
@@ -683,20 +687,20 @@ impl StoreIndex {
     }
 
     /// The rows whose numbers are not in `known`, to be written again.
-    pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<MetaChange>> {
-        type RowDecoder = fn(&[u8]) -> Result<MetaChange>;
+    pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<MetadataChange>> {
+        type RowDecoder = fn(&[u8]) -> Result<MetadataChange>;
         let trees: [(&Tree, RowDecoder); 4] = [
             (&self.paths, |row| {
-                decode_row(row, "path").map(MetaChange::Path)
+                decode_row(row, "path").map(MetadataChange::Path)
             }),
             (&self.blobs, |row| {
-                decode_row(row, "blob").map(MetaChange::Blob)
+                decode_row(row, "blob").map(MetadataChange::Blob)
             }),
             (&self.pins, |row| {
-                decode_row(row, "pin").map(MetaChange::Pin)
+                decode_row(row, "pin").map(MetadataChange::Pin)
             }),
             (&self.uploads, |row| {
-                decode_row(row, "upload").map(MetaChange::UploadName)
+                decode_row(row, "upload").map(MetadataChange::UploadName)
             }),
         ];
         let mut changes = Vec::new();
@@ -896,16 +900,16 @@ impl StoreIndex {
 }
 
 /// The kind and key that a change removes, if any.
-fn removal_key(change: &MetaChange) -> Option<(u8, Vec<u8>)> {
+fn removal_key(change: &MetadataChange) -> Option<(u8, Vec<u8>)> {
     match change {
-        MetaChange::RemovePath(cache, hash) => Some((PATHS, keys::path(cache, hash))),
-        MetaChange::Unpin(cache, name, path) => Some((PINS, keys::pin(cache, name, path))),
-        MetaChange::RemoveBlob(cache, key) => Some((BLOBS, keys::named(cache, key))),
-        MetaChange::PurgeCache(cache) => Some((CACHES, keys::cache(cache))),
-        MetaChange::Path(_)
-        | MetaChange::Blob(_)
-        | MetaChange::Pin(_)
-        | MetaChange::UploadName(_) => None,
+        MetadataChange::RemovePath(cache, hash) => Some((PATHS, keys::path(cache, hash))),
+        MetadataChange::Unpin(cache, name, path) => Some((PINS, keys::pin(cache, name, path))),
+        MetadataChange::RemoveBlob(cache, key) => Some((BLOBS, keys::named(cache, key))),
+        MetadataChange::PurgeCache(cache) => Some((CACHES, keys::cache(cache))),
+        MetadataChange::Path(_)
+        | MetadataChange::Blob(_)
+        | MetadataChange::Pin(_)
+        | MetadataChange::UploadName(_) => None,
     }
 }
 

@@ -192,12 +192,12 @@ pub struct MetadataRow {
     /// The store-wide sequence number. For rows with the same key, the higher number wins.
     pub seq: u64,
     /// The change.
-    pub change: MetaChange,
+    pub change: MetadataChange,
 }
 
 /// The change in a [`MetadataRow`]. Never reorder or remove variants; add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MetaChange {
+pub enum MetadataChange {
     /// A path is added to a cache, or replaced.
     Path(PathRow),
     /// A path is removed from a cache.
@@ -217,21 +217,23 @@ pub enum MetaChange {
 }
 
 #[cfg(feature = "backends")]
-impl MetaChange {
+impl MetadataChange {
     /// Approximate size in the index, in bytes.
     pub(crate) fn len_estimate(&self) -> u64 {
         const KEYS: u64 = 256;
         KEYS + match self {
-            MetaChange::Path(row) => {
+            MetadataChange::Path(row) => {
                 let references = &row.info.references;
                 let signatures = &row.info.signatures;
                 let lists = 64 * references.len() + 128 * signatures.len();
                 256 + (lists + row.info.other_lines.len()) as u64
             }
-            MetaChange::Blob(row) => row.key.len() as u64 + 40 * row.chunks.len() as u64,
-            MetaChange::Pin(_) | MetaChange::Unpin(..) | MetaChange::RemovePath(..) => 128,
-            MetaChange::UploadName(_) | MetaChange::RemoveBlob(..) => 256,
-            MetaChange::PurgeCache(_) => 64 << 10,
+            MetadataChange::Blob(row) => row.key.len() as u64 + 40 * row.chunks.len() as u64,
+            MetadataChange::Pin(_) | MetadataChange::Unpin(..) | MetadataChange::RemovePath(..) => {
+                128
+            }
+            MetadataChange::UploadName(_) | MetadataChange::RemoveBlob(..) => 256,
+            MetadataChange::PurgeCache(_) => 64 << 10,
         }
     }
 
@@ -430,7 +432,7 @@ mod tests {
         let cache: CacheName = "main".parse().expect("cache name");
         let row = MetadataRow {
             seq: 9,
-            change: MetaChange::PurgeCache(cache),
+            change: MetadataChange::PurgeCache(cache),
         };
         assert_eq!(MetadataRow::decode(&row.encode()), Some(row));
     }
@@ -471,7 +473,7 @@ mod tests {
         assert_eq!(postcard::from_bytes::<PathRowV1>(&bytes), Ok(older));
         let row = MetadataRow {
             seq: 3,
-            change: MetaChange::Path(row),
+            change: MetadataChange::Path(row),
         };
         assert_eq!(MetadataRow::decode(&row.encode()), Some(row));
     }

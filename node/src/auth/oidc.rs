@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use attic_p2p::membership::scopes::glob;
-use attic_store::http_client::Proxies;
+use attic_store::http_client::ProxySettings;
 use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, DecodingKey, decode, decode_header};
 use serde::Deserialize;
@@ -68,7 +68,7 @@ pub(crate) enum OidcError {
 }
 
 impl OidcProviders {
-    pub(crate) fn new(providers: &[OidcConfig], proxies: Proxies) -> Self {
+    pub(crate) fn new(providers: &[OidcConfig], proxies: ProxySettings) -> Self {
         let provider = |config: &OidcConfig| OidcProvider {
             config: config.clone(),
             keys: Mutex::default(),

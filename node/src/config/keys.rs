@@ -10,7 +10,7 @@ use std::time::Duration;
 use attic_p2p::membership::scopes::CachePattern;
 use attic_p2p::record::CopyPolicy;
 use attic_p2p::transport::DEFAULT_CONGESTION_CONTROL;
-use attic_store::http_client::Proxies;
+use attic_store::http_client::ProxySettings;
 use attic_store::{CacheName, PublicKey};
 use url::Url;
 
@@ -300,7 +300,7 @@ sections! {
         /// Hosts, domains and networks that are reached without that proxy, besides those in the
         /// variable no_proxy.
         no_proxy: Vec<String> = EmptyList => list(value::trimmed);
-    } derives proxies: Proxies;
+    } derives proxies: ProxySettings;
 
     struct LogConfig in "log" {
         /// Log filter: off, error, warn, info, debug or trace, or a list such as

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::http_client::{HttpClient, HttpClientOptions, Proxies};
+use attic_store::http_client::{HttpClient, HttpClientOptions, ProxySettings};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
@@ -60,7 +60,7 @@ pub(crate) struct DownloadBody {
 impl DownloadClient {
     pub(crate) fn new(
         tls: ClientConfig,
-        proxies: Proxies,
+        proxies: ProxySettings,
         connect_timeout: Duration,
         read_timeout: Duration,
     ) -> Self {

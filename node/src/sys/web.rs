@@ -21,7 +21,7 @@
 use std::io::{self, BufRead, Read};
 use std::time::Duration;
 
-use attic_store::http_client::Proxies;
+use attic_store::http_client::ProxySettings;
 use bytes::{Buf, Bytes};
 use hyper::body::Incoming;
 use rustls::ClientConfig;
@@ -44,7 +44,7 @@ pub struct WebError(#[from] FetchError);
 
 impl WebClient {
     /// A client with these TLS settings and proxies.
-    pub fn new(tls: ClientConfig, proxies: Proxies) -> Self {
+    pub fn new(tls: ClientConfig, proxies: ProxySettings) -> Self {
         Self(DownloadClient::new(tls, proxies, TIMEOUT, TIMEOUT))
     }
 

@@ -18,7 +18,7 @@ pub async fn find_violations(bucket: &dyn Bucket, folder: &str) -> Vec<String> {
         ("bounds", check_bounds(bucket, &at("bounds")).await),
         ("lengths", check_lengths(bucket, &at("lengths")).await),
         ("deletion", check_deletion(bucket, &at("deletion")).await),
-        ("nothing", nothing(bucket, &at("nothing")).await),
+        ("nothing", check_absent(bucket, &at("nothing")).await),
         ("order", check_order(bucket, &at("order")).await),
         ("pages", check_pages(bucket, &at("pages")).await),
         ("prefixes", check_prefixes(bucket, &at("prefixes")).await),
@@ -111,7 +111,7 @@ async fn check_deletion(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     expect_equal("listed", list(bucket, folder, None).await?, Vec::new())
 }
 
-async fn nothing(bucket: &dyn Bucket, folder: &str) -> CheckResult {
+async fn check_absent(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     expect_absent(bucket, &format!("{folder}/object")).await?;
     // A folder is not an object.
     put(bucket, &format!("{folder}/a/b"), bytes(1)).await?;

@@ -23,7 +23,7 @@ use crate::local_addresses::{AddressLossFuture, LocalAddressMonitor};
 
 /// The proxy for each scheme; an empty URL means none. `Debug` omits them, as they may have passwords.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Proxies {
+pub struct ProxySettings {
     /// For `http://`.
     pub http: String,
     /// For `https://`.
@@ -32,7 +32,7 @@ pub struct Proxies {
     pub except: Vec<String>,
 }
 
-impl fmt::Debug for Proxies {
+impl fmt::Debug for ProxySettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Proxies")
             .field("except", &self.except)
@@ -65,7 +65,11 @@ impl AddressWatcher {
 }
 
 impl ProxyConnector {
-    pub(super) fn new(tcp: HttpConnector, proxies: &Proxies, watches_addresses: bool) -> Self {
+    pub(super) fn new(
+        tcp: HttpConnector,
+        proxies: &ProxySettings,
+        watches_addresses: bool,
+    ) -> Self {
         let matcher = Matcher::builder()
             .http(&proxies.http)
             .https(&proxies.https)

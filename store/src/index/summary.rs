@@ -38,7 +38,7 @@ pub(super) struct CacheSummary {
     /// The last path counted so far.
     pub(super) counted: Option<StorePathHash>,
     /// Whether all paths are counted.
-    pub(super) is_whole: bool,
+    pub(super) is_complete: bool,
 }
 
 /// A path, and the size of its compressed NAR if the store has that.
@@ -46,7 +46,7 @@ pub(super) type PathWithFileSize<'a> = (&'a PathInfo, Option<u64>);
 
 impl CacheSummary {
     pub(super) fn covers(&self, hash: &StorePathHash) -> bool {
-        self.is_whole || self.counted.is_some_and(|last| *hash <= last)
+        self.is_complete || self.counted.is_some_and(|last| *hash <= last)
     }
 
     pub(super) fn replace(

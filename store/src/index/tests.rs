@@ -9,9 +9,9 @@ fn cache() -> CacheName {
     "main".parse().expect("cache name")
 }
 
-fn path_row(index: u8, published_at: u64) -> MetaChange {
+fn path_row(index: u8, published_at: u64) -> MetadataChange {
     let path = format!("{}-p", StorePathHash::from_bytes([index; 20]));
-    MetaChange::Path(PathRow {
+    MetadataChange::Path(PathRow {
         cache: cache(),
         info: PathInfo::new(
             path.parse().expect("store path"),
@@ -46,7 +46,7 @@ fn state(rows: &[MetadataRow]) -> Vec<PathRow> {
     paths
 }
 
-fn apply(index: &StoreIndex, seq: u64, change: MetaChange) {
+fn apply(index: &StoreIndex, seq: u64, change: MetadataChange) {
     index.apply(&MetadataRow { seq, change }).expect("applies");
 }
 
@@ -61,13 +61,13 @@ fn counted(index: &StoreIndex) -> u64 {
     listed(index).iter().map(|row| row.info.nar_size).sum()
 }
 
-fn change() -> impl Strategy<Value = MetaChange> {
+fn change() -> impl Strategy<Value = MetadataChange> {
     prop_oneof![
         4 => (0u8..3, 0u64..100).prop_map(|(index, at)| path_row(index, at)),
         2 => (0u8..3).prop_map(|index| {
-            MetaChange::RemovePath(cache(), StorePathHash::from_bytes([index; 20]))
+            MetadataChange::RemovePath(cache(), StorePathHash::from_bytes([index; 20]))
         }),
-        1 => Just(MetaChange::PurgeCache(cache())),
+        1 => Just(MetadataChange::PurgeCache(cache())),
     ]
 }
 
@@ -132,7 +132,7 @@ fn a_sum_that_is_half_counted_follows_changes() {
     }
     for number in [2, 5] {
         let hash = StorePathHash::from_bytes([number; 20]);
-        apply(MetaChange::RemovePath(cache(), hash));
+        apply(MetadataChange::RemovePath(cache(), hash));
     }
     assert_eq!(index.totals(&cache()).expect("sums").nar_bytes, 4 * 101);
     assert_eq!(counted(&index), 4 * 101);
@@ -152,11 +152,11 @@ fn summaries_are_kept_over_a_restart_only_for_the_index_that_they_describe() {
     };
     let index = open();
     for number in 0..summary::SAVED_PATHS_MIN {
-        let MetaChange::Path(mut row) = path_row(0, 1) else {
+        let MetadataChange::Path(mut row) = path_row(0, 1) else {
             unreachable!()
         };
         row.info.path = format!("{number:032}-a").parse().expect("a path");
-        apply(&index, number + 1, MetaChange::Path(row));
+        apply(&index, number + 1, MetadataChange::Path(row));
     }
     let totals = known(&index).expect("counted from the first path");
     assert_eq!(totals.paths, summary::SAVED_PATHS_MIN);
@@ -199,12 +199,12 @@ fn caches_do_not_see_each_other() {
     let longer: CacheName = "main2".parse().expect("cache name");
     assert_eq!(index.paths(&cache(), None).count(), 1);
     assert_eq!(index.paths(&longer, None).count(), 0);
-    apply(&index, 2, MetaChange::PurgeCache(longer));
+    apply(&index, 2, MetadataChange::PurgeCache(longer));
     assert_eq!(index.paths(&cache(), None).count(), 1);
 }
 
 fn version_row(cache: &str, name: &str, number: u32) -> PathRow {
-    let MetaChange::Path(mut row) = path_row(0, number.into()) else {
+    let MetadataChange::Path(mut row) = path_row(0, number.into()) else {
         unreachable!("it is a path");
     };
     let mut hash = [0; 20];
@@ -221,17 +221,17 @@ fn a_family_has_the_newest_versions_of_its_cache_and_follows_changes() {
     let index = StoreIndex::open(dir.path(), 0).expect("opens");
     let version = |number| version_row("main", &format!("gcc-{number}.1-lib"), number);
     for number in 1..=10 {
-        apply(&index, number.into(), MetaChange::Path(version(number)));
+        apply(&index, number.into(), MetadataChange::Path(version(number)));
     }
     apply(
         &index,
         11,
-        MetaChange::Path(version_row("main", "gcc-11.1", 11)),
+        MetadataChange::Path(version_row("main", "gcc-11.1", 11)),
     );
     apply(
         &index,
         12,
-        MetaChange::Path(version_row("other", "gcc-12.1-lib", 12)),
+        MetadataChange::Path(version_row("other", "gcc-12.1-lib", 12)),
     );
     let family = || {
         index
@@ -246,8 +246,12 @@ fn a_family_has_the_newest_versions_of_its_cache_and_follows_changes() {
     };
     assert_eq!(family(), hashes(&[10, 9, 8, 7, 6, 5, 4, 3]));
 
-    apply(&index, 13, MetaChange::RemovePath(cache(), hashes(&[9])[0]));
-    apply(&index, 14, MetaChange::Path(version(14)));
+    apply(
+        &index,
+        13,
+        MetadataChange::RemovePath(cache(), hashes(&[9])[0]),
+    );
+    apply(&index, 14, MetadataChange::Path(version(14)));
     assert_eq!(family(), hashes(&[14, 10, 8, 7, 6, 5, 4, 3]));
 }
 
@@ -260,11 +264,11 @@ fn a_search_for_a_family_reads_one_page_and_maintenance_the_rest() {
         apply(
             &index,
             1,
-            MetaChange::Path(version_row("main", "other-1", number)),
+            MetadataChange::Path(version_row("main", "other-1", number)),
         );
     }
     let wanted = version_row("main", "tool-1", last);
-    apply(&index, 1, MetaChange::Path(wanted.clone()));
+    apply(&index, 1, MetadataChange::Path(wanted.clone()));
     let family = || index.family(&cache(), &wanted.info.path).expect("reads");
     assert!(
         !index.scan_families().expect("reads"),

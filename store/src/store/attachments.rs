@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::cache_name::CacheName;
 use crate::error::Result;
-use crate::record::{BlobRow, MetaChange, PathRow};
+use crate::record::{BlobRow, MetadataChange, PathRow};
 use crate::store::Store;
 use crate::store_path::StorePathHash;
 
@@ -57,7 +57,7 @@ impl Store {
         &self,
         cache: &CacheName,
         hashes: &[StorePathHash],
-    ) -> Result<Vec<MetaChange>> {
+    ) -> Result<Vec<MetadataChange>> {
         let index = self.inner.index()?;
         let detached: BTreeSet<String> = hashes.iter().map(ToString::to_string).collect();
         let mut removed = BTreeSet::new();
@@ -72,12 +72,12 @@ impl Store {
         }
         Ok(removed
             .into_iter()
-            .map(|key| MetaChange::RemoveBlob(cache.clone(), key))
+            .map(|key| MetadataChange::RemoveBlob(cache.clone(), key))
             .collect())
     }
 
     /// The ties of new paths to build logs that are already stored, as for a derivation's second output.
-    pub(super) fn ties_to_logs(&self, rows: &[PathRow]) -> Result<Vec<MetaChange>> {
+    pub(super) fn ties_to_logs(&self, rows: &[PathRow]) -> Result<Vec<MetadataChange>> {
         let index = self.inner.index()?;
         let mut changes = Vec::new();
         for row in rows {
@@ -91,9 +91,9 @@ impl Store {
     }
 }
 
-fn tie(cache: &CacheName, hash: &StorePathHash, key: &str) -> [MetaChange; 2] {
+fn tie(cache: &CacheName, hash: &StorePathHash, key: &str) -> [MetadataChange; 2] {
     tie_keys(hash, key).map(|key| {
-        MetaChange::Blob(BlobRow {
+        MetadataChange::Blob(BlobRow {
             cache: cache.clone(),
             key,
             len: 0,

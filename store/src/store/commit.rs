@@ -3,7 +3,7 @@
 use std::sync::mpsc::sync_channel;
 
 use crate::error::{Result, StoreError};
-use crate::record::{MetaChange, MetadataRow};
+use crate::record::{MetadataChange, MetadataRow};
 use crate::store::append::RecordAppender;
 use crate::store::commit_queue::PendingCommit;
 use crate::store::inner::StoreInner;
@@ -11,7 +11,7 @@ use crate::store::inner::StoreInner;
 impl StoreInner {
     /// Numbers, stores and applies rows, in order. They are durable when this returns.
     /// After an error, none or some of the rows are stored, and a retry is safe.
-    pub(crate) fn commit(&self, changes: Vec<MetaChange>) -> Result<()> {
+    pub(crate) fn commit(&self, changes: Vec<MetadataChange>) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -33,7 +33,7 @@ impl StoreInner {
     /// Commits the changes that `read` takes from the index, with no other commit in between.
     pub(crate) fn commit_exclusively(
         &self,
-        read: impl FnOnce() -> Result<Vec<MetaChange>>,
+        read: impl FnOnce() -> Result<Vec<MetadataChange>>,
     ) -> Result<()> {
         let _committing = self.commits.committing.lock();
         let changes = read()?;
@@ -71,9 +71,9 @@ impl StoreInner {
 
     fn reserve_space_for(&self, batches: &[PendingCommit]) -> Result<()> {
         let changes = || batches.iter().flat_map(|batch| &batch.changes);
-        let len = changes().map(MetaChange::len_estimate).sum();
+        let len = changes().map(MetadataChange::len_estimate).sum();
         let index = self.writable_index()?;
-        if changes().all(MetaChange::is_removal) {
+        if changes().all(MetadataChange::is_removal) {
             index.reserve_space_for_removal(len)
         } else {
             index.reserve_space(len)

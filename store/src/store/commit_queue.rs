@@ -4,7 +4,7 @@ use std::sync::mpsc::SyncSender;
 
 use crate::error::Result;
 use crate::lock::Mutex;
-use crate::record::MetaChange;
+use crate::record::MetadataChange;
 
 /// Rows waiting for the next commit.
 ///
@@ -17,6 +17,6 @@ pub(super) struct CommitQueue {
 }
 
 pub(super) struct PendingCommit {
-    pub(super) changes: Vec<MetaChange>,
+    pub(super) changes: Vec<MetadataChange>,
     pub(super) done: SyncSender<Result<()>>,
 }

@@ -140,7 +140,7 @@ mod tests {
         assert!(is_damage(&error(ErrorKind::UnexpectedEof)));
     }
     use crate::cache_name::CacheName;
-    use crate::record::{MetaChange, MetadataRow, Pin};
+    use crate::record::{MetadataChange, MetadataRow, Pin};
     use crate::store::Store;
     use crate::store::options::StoreOptions;
 
@@ -194,7 +194,7 @@ mod tests {
         let index = store.inner.index().expect("open");
         // Skip the space check, which can wrongly pass on a copy-on-write file system.
         for number in 1.. {
-            let change = MetaChange::Pin(pin(1_000_000 + number));
+            let change = MetadataChange::Pin(pin(1_000_000 + number));
             let applied = index.apply(&MetadataRow { seq: 1, change });
             if applied.and_then(|()| index.flush()).is_err() {
                 break;

@@ -12,7 +12,7 @@ use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
 use crate::index::{CacheTotals, NarRow, StoreIndex};
 use crate::liveness::{GcScope, PathUseGraph, UnusedPaths};
-use crate::record::{BlobRow, MetaChange, PathRow, Pin, UploadName};
+use crate::record::{BlobRow, MetadataChange, PathRow, Pin, UploadName};
 use crate::store::Store;
 use crate::store::append::SizeCap;
 use crate::store::inner::StoreInner;
@@ -67,7 +67,7 @@ impl Store {
             }
         }
         let mut changes = self.ties_to_logs(&rows)?;
-        changes.extend(rows.iter().cloned().map(MetaChange::Path));
+        changes.extend(rows.iter().cloned().map(MetadataChange::Path));
         self.inner.commit(changes)?;
         for row in &rows {
             self.inner.evicted.forget(&row.cache, row.info.path.hash());
@@ -166,7 +166,7 @@ impl Store {
         let index = self.inner.index()?;
         for hash in hashes {
             if index.path(cache, hash)?.is_some() {
-                changes.push(MetaChange::RemovePath(cache.clone(), *hash));
+                changes.push(MetadataChange::RemovePath(cache.clone(), *hash));
             }
         }
         drop(index);
@@ -180,7 +180,7 @@ impl Store {
     }
 
     /// Commits removals, using the emergency space if the disk is full.
-    pub(super) fn commit_removals(&self, changes: &[MetaChange]) -> Result<()> {
+    pub(super) fn commit_removals(&self, changes: &[MetadataChange]) -> Result<()> {
         let commit = || self.inner.commit(changes.to_vec());
         self.inner.emergency_space.with_release(commit)
     }
@@ -199,13 +199,14 @@ impl Store {
                 cache: to.clone(),
                 ..row
             });
-            self.inner.commit(renamed.map(MetaChange::Path).collect())?;
+            self.inner
+                .commit(renamed.map(MetadataChange::Path).collect())?;
         }
         let blobs = self.inner.index()?.blobs(from)?;
         for blob in blobs {
             let cache = to.clone();
             self.inner
-                .commit(vec![MetaChange::Blob(BlobRow { cache, ..blob })])?;
+                .commit(vec![MetadataChange::Blob(BlobRow { cache, ..blob })])?;
         }
         // Oldest generation first, to preserve the order.
         for pin in self.pins(from)?.into_iter().rev() {
@@ -217,7 +218,7 @@ impl Store {
 
     /// Drops everything a cache has.
     pub fn purge_cache(&self, cache: &CacheName) -> Result<()> {
-        self.commit_removals(&[MetaChange::PurgeCache(cache.clone())])?;
+        self.commit_removals(&[MetadataChange::PurgeCache(cache.clone())])?;
         self.inner.evicted.forget_cache(cache);
         self.inner.withheld.write().remove(cache);
         Ok(())
@@ -253,8 +254,12 @@ impl Store {
 
     /// Records several upload names.
     pub fn set_upload_names(&self, uploads: Vec<UploadName>) -> Result<()> {
-        self.inner
-            .commit(uploads.into_iter().map(MetaChange::UploadName).collect())
+        self.inner.commit(
+            uploads
+                .into_iter()
+                .map(MetadataChange::UploadName)
+                .collect(),
+        )
     }
 
     /// The upload with this file name in a cache, if its NAR is still stored.
@@ -298,7 +303,7 @@ impl Store {
             len: bytes.len() as u64,
             chunks: entries.iter().map(|entry| entry.id).collect(),
         };
-        Ok(self.inner.commit(vec![MetaChange::Blob(row)])?)
+        Ok(self.inner.commit(vec![MetadataChange::Blob(row)])?)
     }
 
     /// A small object of a cache; `None` if it is not here or damaged.
@@ -320,8 +325,8 @@ impl Store {
             pin.created_at = pin.created_at.max(newest.created_at.saturating_add(1));
         }
         let surplus = older.into_iter().skip((pin.keep.max(1) - 1) as usize);
-        let mut changes: Vec<MetaChange> = surplus.map(unpin).collect();
-        changes.insert(0, MetaChange::Pin(pin));
+        let mut changes: Vec<MetadataChange> = surplus.map(unpin).collect();
+        changes.insert(0, MetadataChange::Pin(pin));
         self.inner.commit(changes)
     }
 
@@ -336,14 +341,14 @@ impl Store {
             .filter(|pin| known_by_key.get(&(&pin.name, &pin.path)) != Some(pin));
         let is_gone = |pin: &&Pin| !desired.contains_key(&(&pin.name, &pin.path));
         let gone = known.iter().filter(is_gone).cloned().map(unpin);
-        let changes = new.cloned().map(MetaChange::Pin).chain(gone);
+        let changes = new.cloned().map(MetadataChange::Pin).chain(gone);
         self.inner.commit(changes.collect())
     }
 
     /// Removes a pin with all its generations; returns how many there were.
     pub fn unpin(&self, cache: &CacheName, name: &str) -> Result<usize> {
         let generations = self.pins_named(cache, name)?;
-        let changes: Vec<MetaChange> = generations.into_iter().map(unpin).collect();
+        let changes: Vec<MetadataChange> = generations.into_iter().map(unpin).collect();
         let count = changes.len();
         self.inner.commit(changes)?;
         Ok(count)
@@ -528,6 +533,6 @@ fn by_key(pins: &[Pin]) -> BTreeMap<(&String, &StorePath), &Pin> {
         .collect()
 }
 
-fn unpin(pin: Pin) -> MetaChange {
-    MetaChange::Unpin(pin.cache, pin.name, pin.path)
+fn unpin(pin: Pin) -> MetadataChange {
+    MetadataChange::Unpin(pin.cache, pin.name, pin.path)
 }

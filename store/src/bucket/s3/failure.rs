@@ -15,7 +15,7 @@ use crate::clock_offset::ClockOffset;
 
 /// The operation, key and bucket of a request, which its errors name.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CacheRequest<'a> {
+pub(super) struct S3Request<'a> {
     pub(super) operation: BucketOp,
     /// Without the bucket's prefix.
     pub(super) key: &'a str,
@@ -104,7 +104,7 @@ impl AttemptFailure {
     }
 
     /// Converts the last attempt's failure to the caller's error. `may_be_applied` covers all attempts.
-    pub(super) fn error(self, target: CacheRequest<'_>, may_be_applied: bool) -> BucketError {
+    pub(super) fn error(self, target: S3Request<'_>, may_be_applied: bool) -> BucketError {
         let is_unclear = target.operation.is_write() && may_be_applied;
         let bucket = target.bucket.to_owned();
         let reason = match self {
@@ -130,7 +130,7 @@ impl AttemptFailure {
 
 /// Classifies an SDK error. `ahead` is the server's clock offset in seconds.
 pub(super) fn classify_sdk_error<E>(
-    target: CacheRequest<'_>,
+    target: S3Request<'_>,
     ahead: Option<i64>,
     credentials: &S3Credentials,
     error: SdkError<E, HttpResponse>,
@@ -168,7 +168,7 @@ where
 }
 
 /// Classifies a failure to get an access key. A key server may work on retry, but a wrong configuration will not.
-fn missing_key_failure(target: CacheRequest<'_>, error: &CredentialsError) -> AttemptFailure {
+fn missing_key_failure(target: S3Request<'_>, error: &CredentialsError) -> AttemptFailure {
     let reason = format!("no credentials for S3: {}", root_cause(error));
     if let CredentialsError::InvalidConfiguration(_) = error {
         let bucket = target.bucket.to_owned();
@@ -220,11 +220,7 @@ impl ErrorResponse {
     }
 }
 
-fn classify(
-    target: CacheRequest<'_>,
-    ahead: Option<i64>,
-    response: &ErrorResponse,
-) -> AttemptFailure {
+fn classify(target: S3Request<'_>, ahead: Option<i64>, response: &ErrorResponse) -> AttemptFailure {
     let bucket = target.bucket.to_owned();
     let key = target.key.to_owned();
     let is_object = !matches!(target.operation, BucketOp::Put | BucketOp::List);
@@ -261,7 +257,7 @@ fn classify(
 }
 
 /// The error for a range that starts past the end of the object. The caller fills in `wanted`.
-fn truncated(target: CacheRequest<'_>, content_range: Option<&str>) -> BucketError {
+fn truncated(target: S3Request<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());
     BucketError::Truncated {
         key: target.key.to_owned(),
@@ -282,7 +278,7 @@ pub(super) fn timed_out(time: Duration) -> AttemptFailure {
     AttemptFailure::Timeout(format!("no answer in {} ms", time.as_millis()))
 }
 
-pub(super) fn invalid_response(target: CacheRequest<'_>, reason: &str) -> BucketError {
+pub(super) fn invalid_response(target: S3Request<'_>, reason: &str) -> BucketError {
     BucketError::InvalidResponse {
         operation: target.operation,
         key: target.key.to_owned(),
@@ -290,7 +286,7 @@ pub(super) fn invalid_response(target: CacheRequest<'_>, reason: &str) -> Bucket
     }
 }
 
-fn other(target: CacheRequest<'_>, reason: String) -> BucketError {
+fn other(target: S3Request<'_>, reason: String) -> BucketError {
     BucketError::Other {
         operation: target.operation,
         key: target.key.to_owned(),
@@ -352,8 +348,8 @@ const TEXT_LEN_MAX: usize = 300;
 mod tests {
     use super::*;
 
-    fn target(operation: BucketOp) -> CacheRequest<'static> {
-        CacheRequest {
+    fn target(operation: BucketOp) -> S3Request<'static> {
+        S3Request {
             operation,
             key: "pack/1",
             bucket: "attic at http://s3",

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::timeout;
 
 use super::super::BucketError;
-use super::failure::{AttemptFailure, CacheRequest, invalid_response, root_cause, timed_out};
+use super::failure::{AttemptFailure, S3Request, invalid_response, root_cause, timed_out};
 
 /// Adds the requested range to the error for a read past the end of an object.
 pub(super) fn with_range(failure: AttemptFailure, range: Option<&Range<u64>>) -> AttemptFailure {
@@ -25,7 +25,7 @@ pub(super) fn with_range(failure: AttemptFailure, range: Option<&Range<u64>>) ->
 
 /// Checks that the response headers describe exactly `range`.
 pub(super) fn check_range(
-    target: CacheRequest<'_>,
+    target: S3Request<'_>,
     range: &Range<u64>,
     output: &GetObjectOutput,
 ) -> Result<(), BucketError> {
@@ -65,7 +65,7 @@ fn parse_content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
 
 /// Reads a body of exactly `len` bytes. Each fragment must arrive within `pause_max`.
 pub(super) async fn read_body(
-    target: CacheRequest<'_>,
+    target: S3Request<'_>,
     mut body: ByteStream,
     len: u64,
     pause_max: Duration,
@@ -97,7 +97,7 @@ pub(super) async fn read_body(
     }
 }
 
-pub(super) fn declared_len(target: CacheRequest<'_>, len: Option<i64>) -> Result<u64, BucketError> {
+pub(super) fn declared_len(target: S3Request<'_>, len: Option<i64>) -> Result<u64, BucketError> {
     content_length(len)
         .ok_or_else(|| invalid_response(target, "the response has no content length"))
 }

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use attic_store::ChunkId;
-use attic_store::record::{MetaChange, MetadataRow, PackSalt, RecordHeader, RecordKind};
+use attic_store::record::{MetadataChange, MetadataRow, PackSalt, RecordHeader, RecordKind};
 
 use super::*;
 
@@ -72,8 +72,8 @@ fn records_inside_an_upload_are_not_taken_for_records() {
         let header = RecordHeader::new(RecordKind::MetadataRow, [0; 32], body.len() as u32, &body);
         [&header.encode(&PackSalt::from_bytes([0; 8]))[..], &body].concat()
     };
-    let removal = MetaChange::RemovePath(cache(), *path(1).hash());
-    let forged = [forge(MetaChange::Path(forged_row)), forge(removal)].concat();
+    let removal = MetadataChange::RemovePath(cache(), *path(1).hash());
+    let forged = [forge(MetadataChange::Path(forged_row)), forge(removal)].concat();
     let nar = nar_of(&[&noise(201, 10_000)[..], &forged, &noise(202, 60_000)].concat());
     fixture.import(&fixture.store().lease(), &nar);
     fixture.store = None;
