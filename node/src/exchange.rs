@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::link::LinkTable;
 use attic_p2p::link_speed::LinkSpeed;
-use attic_p2p::network::Network;
+use attic_p2p::network::NetworkHandle;
 use attic_p2p::peer_stats::PeerTable;
 use attic_store::Backoff;
 use parking_lot::Mutex;
@@ -91,7 +91,7 @@ impl BanCause {
 impl ChunkExchange {
     /// Creates an exchange. Its tasks run in the caller's tokio runtime.
     pub(crate) fn new(
-        network: Network,
+        network: NetworkHandle,
         me: NodeId,
         cluster: ClusterId,
         uploads: UploadLimiter,

@@ -62,7 +62,7 @@ pub use crate::collector::writer::{
     CheckPacksStep, DurabilityResult, DurabilityWriter, WriteReferencesStep, WriterListStep,
     WriterReadStep,
 };
-pub use crate::directory::Liveness;
+pub use crate::directory::RecordLiveness;
 
 mod condemnation_reader;
 mod dependencies;
@@ -232,7 +232,7 @@ impl ReadJournalsStep {
     pub fn read(
         self,
         references: &ReferenceIndex,
-        liveness: impl FnMut(&RecordId) -> Liveness,
+        liveness: impl FnMut(&RecordId) -> RecordLiveness,
     ) -> Collector {
         let dependencies = references.dependencies(&self.sets, liveness);
         CondemnationReview {

@@ -22,7 +22,7 @@ pub use crate::copies::request::{EvaluatedKeepRequest, KeepStep, LocalCopyState}
 pub use crate::copies::search::{KeepReply, PromiseSearch, SearchGoal};
 pub use crate::copies::shortfall::CopyShortfall;
 pub use crate::copies::state::{
-    IndexMismatch, LogSyncState, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion,
+    LogSyncState, PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion,
     RivalAvailability, StoredPath, SweepDepth,
 };
 

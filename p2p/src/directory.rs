@@ -9,7 +9,7 @@
 //! - A removal on request also leaves a tombstone, which ends every record that only repeats an earlier push
 //!   ([`Directory::removed_since`]).
 //! - Each log is folded in order, without gaps. A segment that names records of another log waits for them
-//!   ([`Rejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
+//!   ([`SegmentRejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
 //! - Trust is checked at query time, against the certificates and keys valid then. A certificate counts only in its own
 //!   node's log.
 //! - All records of a node that forks its log are ignored. A revocation states how much of the node's log counts.
@@ -30,7 +30,7 @@ use crate::directory::changes::ChangeList;
 use crate::directory::forgotten_jobs::ForgottenJobs;
 use crate::directory::holders::HolderIndex;
 use crate::directory::interner::Interner;
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::directory::sorted_set::SortedSet;
 use crate::directory::statements::{PermanentStatements, VersionedStatements};
 use crate::ids::{CacheId, ClusterId, NodeId, RecordId};
@@ -41,7 +41,7 @@ use crate::membership::revocation::{Revocation, RevokeTarget};
 use crate::membership::rights::MemberRights;
 use crate::membership::time::UnixTime;
 use crate::record::{
-    CacheConfig, KeyGrant, NarTag, PathTag, Pin, RemovalReason, Right, SealedRecord,
+    CacheConfig, CacheRight, KeyGrant, NarTag, PathTag, Pin, RemovalReason, SealedRecord,
 };
 use crate::segment::ForkProof;
 use crate::signed::Signed;
@@ -50,11 +50,11 @@ pub use crate::directory::author::LogTip;
 pub(crate) use crate::directory::author::{NODES_MAX, log_dependencies};
 pub use crate::directory::changes::{FoldResult, ViewChange};
 pub use crate::directory::checkpoint::{LiveRecord, LiveRecords};
-pub use crate::directory::rejection::Rejection;
+pub use crate::directory::rejection::SegmentRejection;
 pub use crate::directory::repeats::RecordsToRepeat;
 
 pub use crate::directory::views::{
-    CacheView, Liveness, PathStatus, PathUsage, PinView, PushInvolvement, StaleRenewal,
+    CacheView, PathStatus, PathUsage, PinView, PushInvolvement, RecordLiveness, StaleRenewal,
     fallback_names,
 };
 
@@ -136,10 +136,10 @@ pub struct Directory {
     rights: VersionedStatements<NodeId, Signed<MemberRights>>,
     caches: VersionedStatements<CacheId, Signed<CacheConfig>>,
     /// Each grant with the dot of its record.
-    grants: VersionedStatements<(CacheId, NodeId, Right), (Signed<KeyGrant>, RecordId)>,
-    pins: BTreeMap<(u32, RecordPos), Pin>,
+    grants: VersionedStatements<(CacheId, NodeId, CacheRight), (Signed<KeyGrant>, RecordId)>,
+    pins: BTreeMap<(u32, RecordPosition), Pin>,
     /// The keys of `pins`, by cache and name.
-    pin_names: BTreeMap<(CacheId, String), BTreeSet<(u32, RecordPos)>>,
+    pin_names: BTreeMap<(CacheId, String), BTreeSet<(u32, RecordPosition)>>,
     forks: PermanentStatements<NodeId, ForkProof>,
     revocations: PermanentStatements<(RevokeTarget, [u8; 32]), Signed<Revocation>>,
     forgotten: ForgottenJobs,
@@ -349,11 +349,11 @@ impl Directory {
     }
 
     /// The author's number and the position of a record, if both can exist.
-    fn locate(&self, dot: &RecordId) -> Option<(u32, RecordPos)> {
-        Some((self.nodes.number(&dot.node)?, RecordPos::of(dot)?))
+    fn locate(&self, dot: &RecordId) -> Option<(u32, RecordPosition)> {
+        Some((self.nodes.number(&dot.node)?, RecordPosition::of(dot)?))
     }
 
-    fn dot(&self, author: u32, position: RecordPos) -> RecordId {
+    fn dot(&self, author: u32, position: RecordPosition) -> RecordId {
         RecordId {
             node: self.nodes.name(author),
             seq: u64::from(position.seq),
@@ -371,13 +371,13 @@ struct PathRow {
     /// Last byte first, see [`StorePathHash`].
     hash: [u8; 20],
     author: u32,
-    position: RecordPos,
+    position: RecordPosition,
     tag: NarTag,
 }
 
 impl PathRow {
     fn lower_bound(cache: u16, hash: [u8; 20]) -> Self {
-        let position = RecordPos { seq: 0, index: 0 };
+        let position = RecordPosition { seq: 0, index: 0 };
         Self {
             cache,
             hash,
@@ -420,7 +420,7 @@ struct NarRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RemovalRow {
     author: u32,
-    position: RecordPos,
+    position: RecordPosition,
     by: u32,
     reason: RemovalReason,
 }
@@ -442,7 +442,7 @@ struct NoteRow {
     cache: u16,
     hash: [u8; 20],
     author: u32,
-    position: RecordPos,
+    position: RecordPosition,
 }
 
 /// Indexes the newest record of `author` for one attachment of a path.
@@ -453,14 +453,14 @@ struct AttachmentRow {
     /// The first bytes of the key's hash.
     key: [u8; 8],
     author: u32,
-    position: RecordPos,
+    position: RecordPosition,
 }
 
 /// A statement, by node `by`, that the data of the record at `position` of `author` is in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct DurableRow {
     author: u32,
-    position: RecordPos,
+    position: RecordPosition,
     by: u32,
 }
 

@@ -16,7 +16,7 @@
 //!   NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of wrong bytes is banned.
 //! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks one node to fetch
 //!   each scarce section. The others wait, and take over if it makes no progress.
-//! - Near sources come before far ones, by their [`Tier`]. A node announces an *intent* for the sections that it
+//! - Near sources come before far ones, by their [`SourceTier`]. A node announces an *intent* for the sections that it
 //!   requests from a far source. Its neighbours wait for those, so that each crosses their shared line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
@@ -50,9 +50,11 @@ use crate::fetch::requests::{RequestProgress, RequestTable};
 use crate::fetch::sources::SourceTable;
 use crate::ids::NodeId;
 use crate::peer_stats::{DownloadUrgency, PeerTable};
-use crate::wire::{Have, NarLayout, SectionSet};
+use crate::wire::{NarLayout, SectionAvailability, SectionSet};
 
-pub use event::{BanReason, FetchAction, FetchError, FetchEvent, FetchStats, RequestId, Tier};
+pub use event::{
+    BanReason, FetchAction, FetchError, FetchEvent, FetchStats, RequestId, SourceTier,
+};
 pub use intents::INTENT_LIFETIME;
 pub use sources::SOURCES_MAX;
 
@@ -257,7 +259,7 @@ impl FetchScheduler {
                     self.remove_source(node, peers);
                 }
             },
-            FetchEvent::SectionsGained { node, sections } => self.gained(now, node, &sections),
+            FetchEvent::SectionsGained { node, sections } => self.on_gain(now, node, &sections),
             FetchEvent::Intent { node, sections } => self.on_intent(now, node, sections),
             FetchEvent::SourceGone { node } => self.remove_source(node, peers),
             FetchEvent::Resuming => self.sourceless_since = None,
@@ -323,15 +325,17 @@ impl FetchScheduler {
     }
 
     /// The sections that a peer announced; `None` if the peer is no source.
-    fn announced_sections(&self, have: Have) -> Option<SectionSet> {
+    fn announced_sections(&self, have: SectionAvailability) -> Option<SectionSet> {
         match have {
-            Have::Complete => Some(SectionSet::full(self.layout.sections())),
-            Have::Partial(have) if have.len() == self.layout.sections() => Some(have),
-            Have::Partial(_) | Have::Nothing => None,
+            SectionAvailability::Complete => Some(SectionSet::full(self.layout.sections())),
+            SectionAvailability::Partial(have) if have.len() == self.layout.sections() => {
+                Some(have)
+            }
+            SectionAvailability::Partial(_) | SectionAvailability::Nothing => None,
         }
     }
 
-    fn gained(&mut self, now: Duration, node: NodeId, sections: &[u32]) {
+    fn on_gain(&mut self, now: Duration, node: NodeId, sections: &[u32]) {
         for &section in sections {
             let was_scarce = self.sources.is_scarce(section);
             self.sources.add_section(node, section);

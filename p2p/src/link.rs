@@ -301,9 +301,9 @@ mod tests {
                 [1, 2].map(|number| links.link_to(NodeId::from_bytes([number; 32])));
             sleep(second).await;
             busy.record_transfer(links.epoch);
-            let asked_at = Instant::now();
+            let sent_at = Instant::now();
             assert_eq!(silent.wait(timeout, pending::<()>()).await, Err(StallError));
-            assert_eq!(asked_at.elapsed().as_secs(), seconds);
+            assert_eq!(sent_at.elapsed().as_secs(), seconds);
         }
     }
 }

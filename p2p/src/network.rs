@@ -1,4 +1,4 @@
-//! The node's interface to the peer-to-peer network: a [`Network`] for commands and a [`NetworkInbox`] for events.
+//! The node's interface to the peer-to-peer network: a [`NetworkHandle`] for commands and a [`NetworkInbox`] for events.
 //!
 //! One task owns all connections and never waits for the node. If the node is too slow, events are
 //! dropped as documented on [`NetworkEvent`], except connects and disconnects. The task restarts
@@ -22,7 +22,7 @@ use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::link::{LinkTable, PeerLink};
 use crate::member_list::MemberList;
-use crate::network::command::{NetCommand, OutboundControlRequest};
+use crate::network::command::{NetworkCommand, OutboundControlRequest};
 use crate::network::supervisor::SwarmSupervisor;
 use crate::network::swarm::state::NetworkState;
 use crate::request_queue::SlotPolicy;
@@ -54,10 +54,10 @@ const STREAMS_MAX: usize = 256;
 /// Capacity of the command queue. Callers wait when it is full.
 const COMMANDS_MAX: usize = 256;
 
-/// A handle to the running network, which ends when the last handle is dropped or on [`Network::shutdown`].
+/// A handle to the running network, which ends when the last handle is dropped or on [`NetworkHandle::shutdown`].
 #[derive(Clone, Debug)]
-pub struct Network {
-    pub(crate) commands: mpsc::Sender<NetCommand>,
+pub struct NetworkHandle {
+    pub(crate) commands: mpsc::Sender<NetworkCommand>,
     pub(crate) status: watch::Receiver<Arc<NetworkStatus>>,
     links: LinkTable,
 }
@@ -72,7 +72,7 @@ pub struct NetworkInbox {
     pub streams: mpsc::Receiver<BulkStream>,
 }
 
-impl Network {
+impl NetworkHandle {
     /// Starts the network, in the tokio runtime this is called in.
     pub fn start(
         options: NetworkOptions,
@@ -110,7 +110,7 @@ impl Network {
             return Err(GossipPublishError::Length(bytes.len()));
         }
         let topic = topic.clone();
-        let published = self.call(|reply| NetCommand::Publish(topic, bytes, reply));
+        let published = self.call(|reply| NetworkCommand::Publish(topic, bytes, reply));
         published
             .await
             .unwrap_or(Err(GossipPublishError::Unavailable))
@@ -118,7 +118,7 @@ impl Network {
 
     /// Reports whether a gossip message is accepted. Has no effect after about ten seconds or after a restart.
     pub async fn report_validation(&self, token: GossipToken, decision: GossipDecision) {
-        let command = NetCommand::ReportValidation(token, decision);
+        let command = NetworkCommand::ReportValidation(token, decision);
         let _ = self.commands.send(command).await;
     }
 
@@ -144,7 +144,7 @@ impl Network {
                 .await
                 .ok_or(RequestError::TooMany)?;
             let response = self.call(|reply| {
-                NetCommand::Request(OutboundControlRequest {
+                NetworkCommand::Request(OutboundControlRequest {
                     node,
                     body: bytes,
                     _turn: turn,
@@ -169,7 +169,7 @@ impl Network {
 
     /// Opens a bulk stream to a peer, which sees it with the first frame.
     pub async fn open_bulk(&self, node: NodeId) -> Result<BulkStream, OpenStreamError> {
-        let open = || self.call(|reply| NetCommand::OpenBulk(node, reply));
+        let open = || self.call(|reply| NetworkCommand::OpenBulk(node, reply));
         match open().await {
             Some(opened) => opened,
             // The connection has closed, and another may have replaced it.
@@ -182,21 +182,21 @@ impl Network {
     /// Makes one attempt of up to about ten seconds; use [`NetworkOptions::peers`] for retries. With a
     /// trailing `/p2p/…`, only that node is accepted and an existing connection is reused.
     pub async fn dial(&self, address: Multiaddr) -> Result<NodeId, DialError> {
-        let dialed = self.call(|reply| NetCommand::Dial(address, reply));
+        let dialed = self.call(|reply| NetworkCommand::Dial(address, reply));
         dialed.await.unwrap_or(Err(DialError::Unavailable))
     }
 
     /// Dials addresses reported by a peer, ignoring any without `/p2p/…`. They never evict other
     /// addresses and are evicted first.
     pub async fn suggest_addresses(&self, addresses: Vec<Multiaddr>) {
-        let command = NetCommand::SuggestAddresses(addresses);
+        let command = NetworkCommand::SuggestAddresses(addresses);
         let _ = self.commands.send(command).await;
     }
 
     /// Connects to nodes that are known to be online: directly if that is quick, otherwise through a relay. Returns
     /// once [`NetworkStatus::is_seeking`] reflects the search.
     pub async fn seek(&self, nodes: Vec<NodeId>) {
-        self.call(|reply| NetCommand::Seek(nodes, reply)).await;
+        self.call(|reply| NetworkCommand::Seek(nodes, reply)).await;
     }
 
     /// Whether the cluster is too large for a full mesh, so that most members are dialed only when needed.
@@ -212,7 +212,7 @@ impl Network {
         }
         let has_one = |status: &NetworkStatus| nodes.iter().any(|node| status.peer(node).is_some());
         let dial = async {
-            let command = |reply| NetCommand::RequestConnection(nodes.to_vec(), reply);
+            let command = |reply| NetworkCommand::RequestConnection(nodes.to_vec(), reply);
             while self.call(command).await == Some(true) {
                 let connected = timeout(ON_DEMAND_INTERVAL, self.until(has_one)).await;
                 if connected.is_ok() {
@@ -223,32 +223,35 @@ impl Network {
         let _ = timeout(ON_DEMAND_TIMEOUT, dial).await;
     }
 
-    /// Like [`Network::reach`], but does not wait. The caller repeats it while it needs the connection.
+    /// Like [`NetworkHandle::reach`], but does not wait. The caller repeats it while it needs the connection.
     pub fn request_connection(&self, nodes: Vec<NodeId>) {
-        let command = NetCommand::RequestConnection(nodes, oneshot::channel().0);
+        let command = NetworkCommand::RequestConnection(nodes, oneshot::channel().0);
         let _ = self.commands.try_send(command);
     }
 
     /// Replaces the member list. Members that are no longer on it are no longer dialed.
     pub async fn set_members(&self, list: Arc<MemberList>) {
-        let _ = self.commands.send(NetCommand::SetMembers(list)).await;
+        let _ = self.commands.send(NetworkCommand::SetMembers(list)).await;
     }
 
     /// Sets the peers that are used as relays only if no other peer can relay.
     pub async fn spare_relays(&self, nodes: BTreeSet<NodeId>) {
-        let _ = self.commands.send(NetCommand::SpareRelays(nodes)).await;
+        let _ = self.commands.send(NetworkCommand::SpareRelays(nodes)).await;
     }
 
     /// Immediately redials all known disconnected nodes, as after a network change, even those that refused this node.
     pub async fn redial_all(&self) {
-        let _ = self.commands.send(NetCommand::RedialAll).await;
+        let _ = self.commands.send(NetworkCommand::RedialAll).await;
     }
 
     /// Closes all connections to `node` and refuses new ones for `time`, unless a longer ban exists. At most 1,024 bans
     /// are kept; beyond that, the one that ends first is lifted.
     pub async fn ban(&self, node: NodeId, time: Duration, why: impl Into<String> + Send) {
         let why = why.into();
-        let _ = self.commands.send(NetCommand::Ban(node, time, why)).await;
+        let _ = self
+            .commands
+            .send(NetworkCommand::Ban(node, time, why))
+            .await;
     }
 
     /// The network's status, at most a second old.
@@ -281,12 +284,15 @@ impl Network {
 
     /// Stops the network and waits for its task to end. All handles become unusable.
     pub async fn shutdown(&self) {
-        let _ = self.commands.send(NetCommand::Shutdown).await;
+        let _ = self.commands.send(NetworkCommand::Shutdown).await;
         self.commands.closed().await;
     }
 
     /// Sends a command with a reply; `None` if the network ended or restarted.
-    async fn call<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> NetCommand) -> Option<T> {
+    async fn call<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> NetworkCommand,
+    ) -> Option<T> {
         let (reply, replied) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;
         replied.await.ok()

@@ -346,10 +346,10 @@ mod tests {
         table.observe_rtt(peer, rtt);
         let mut now = at(0);
         while now < at(2_000) {
-            let asked = table.snapshot(now, &peer).in_flight_max;
-            table.record_request(now, peer, asked);
-            now += rtt.max(Duration::from_micros(asked * 1_000_000 / rate));
-            table.record_arrival(now, peer, asked);
+            let bytes = table.snapshot(now, &peer).in_flight_max;
+            table.record_request(now, peer, bytes);
+            now += rtt.max(Duration::from_micros(bytes * 1_000_000 / rate));
+            table.record_arrival(now, peer, bytes);
         }
         let in_flight = table.snapshot(now, &peer).in_flight_max;
         assert!(in_flight >= 10 << 20, "{in_flight}");

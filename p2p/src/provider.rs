@@ -31,8 +31,8 @@ use crate::fetch::WAIT_MAX;
 use crate::ids::NodeId;
 use crate::provider::requester::{PendingResponse, ResponsePart, ServedPeer};
 use crate::wire::{
-    BaseRegions, ChunkRange, Frame, Have, NarObject, RequestErrorCode, RequestNumber,
-    RequestPriority,
+    BaseRegions, ChunkRange, Frame, NarObject, RequestErrorCode, RequestNumber, RequestPriority,
+    SectionAvailability,
 };
 
 pub use event::{
@@ -137,7 +137,7 @@ impl ProviderScheduler {
     /// Handles an event and returns the actions to run, in order.
     pub fn handle(&mut self, now: Duration, event: ProviderEvent) -> Vec<ProviderAction> {
         match event {
-            ProviderEvent::Frame { peer, frame } => self.frame(now, peer, frame),
+            ProviderEvent::Frame { peer, frame } => self.on_frame(now, peer, frame),
             ProviderEvent::PeerGone { peer } => self.on_peer_gone(peer),
             ProviderEvent::Found { task, copy } => self.on_found(now, task, copy),
             ProviderEvent::Absent { task } => self.on_absent(task),
@@ -152,7 +152,7 @@ impl ProviderScheduler {
                     requester.unsent = requester.unsent.saturating_sub(bytes);
                 }
             }
-            ProviderEvent::SectionsGained { object, sections } => self.gained(object, &sections),
+            ProviderEvent::SectionsGained { object, sections } => self.on_gain(object, &sections),
             ProviderEvent::Intent { object, sections } => self.on_intent(now, object, sections),
             ProviderEvent::Tick => self.expire(now),
         }
@@ -178,8 +178,8 @@ impl ProviderScheduler {
         responses.any(|response| response.object == *object)
     }
 
-    fn frame(&mut self, now: Duration, peer: NodeId, frame: Frame) {
-        match frame {
+    fn on_frame(&mut self, now: Duration, peer: NodeId, on_frame: Frame) {
+        match on_frame {
             Frame::HaveQuery { req, object } => self.watch(peer, req, object),
             Frame::ManifestQuery { req, object } => {
                 let lookup = PendingLookup::new(peer, req, object, ServeTarget::Manifest);
@@ -319,7 +319,7 @@ impl ProviderScheduler {
         let PendingLookup { peer, req, .. } = lookup;
         match lookup.content {
             // The watch stays, so the peer is told if this node begins to fetch the object.
-            ServeTarget::Have => self.respond_to_watch(peer, req, Have::Nothing),
+            ServeTarget::Have => self.respond_to_watch(peer, req, SectionAvailability::Nothing),
             ServeTarget::Manifest | ServeTarget::CompleteNar | ServeTarget::Chunks { .. } => {
                 self.send_not_found(peer, req)
             }

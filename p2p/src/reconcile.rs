@@ -178,20 +178,20 @@ impl TipSummary {
 
 /// The tips of the logs in `groups`, as many as fit into a response, and the groups that are left over.
 pub(crate) fn tips_in_groups(tips: &[LogTip], groups: u64) -> (Vec<AbbreviatedTip>, u64) {
-    let mut hints = Vec::new();
+    let mut found = Vec::new();
     let mut left = 0;
     for number in (0..GROUPS).filter(|number| groups & 1 << number != 0) {
         let of_group = tips.iter().filter(|tip| group_index(&tip.node) == number);
-        let before = hints.len();
-        hints.extend(of_group.map(AbbreviatedTip::from));
+        let before = found.len();
+        found.extend(of_group.map(AbbreviatedTip::from));
         // A single group always fits: there are at most 2^19 nodes, 8,192 to a group.
-        if before > 0 && hints.len() > TIPS_MAX {
-            hints.truncate(before);
+        if before > 0 && found.len() > TIPS_MAX {
+            found.truncate(before);
             left |= 1 << number;
         }
     }
-    hints.truncate(TIPS_MAX);
-    (hints, left)
+    found.truncate(TIPS_MAX);
+    (found, left)
 }
 
 /// The group of `node`, as a mask for [`SyncRequest::Tips`].
@@ -414,8 +414,8 @@ mod tests {
         assert_ne!(before.all, after.all);
         let differing = before.differing_groups(&after.groups);
         assert_eq!(differing.count_ones(), 1);
-        let (hints, left) = tips_in_groups(&tips, differing);
-        assert!(hints.contains(&AbbreviatedTip::from(&tips[500])));
+        let (found, left) = tips_in_groups(&tips, differing);
+        assert!(found.contains(&AbbreviatedTip::from(&tips[500])));
         assert_eq!(left, 0);
     }
 
@@ -439,9 +439,9 @@ mod tests {
         let groups = mine.differing_groups(&theirs.groups);
         let (tips, left) = tips_in_groups(&other, groups);
         let response = SyncResponse::Tips { tips, left };
-        let asked = hello.encode().len() + SyncRequest::Tips { groups }.encode().len();
-        let answered = welcome.encode().len() + response.encode().len();
-        assert!(asked + answered <= 2700, "{} bytes", asked + answered);
+        let sent = hello.encode().len() + SyncRequest::Tips { groups }.encode().len();
+        let received = welcome.encode().len() + response.encode().len();
+        assert!(sent + received <= 2700, "{} bytes", sent + received);
     }
 
     #[test]

@@ -25,12 +25,12 @@ use crate::signed::Signed;
 
 pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
 pub use crate::record::cache::{
-    CacheConfig, CacheGenesis, KeyGrant, RequiredKeys, Right, TenantMark,
+    CacheConfig, CacheGenesis, CacheRight, KeyGrant, RequiredKeys, TenantMark,
 };
 pub use crate::record::contact::{HubKind, MemberContact};
 pub use crate::record::key_history::KeyPeriod;
 pub use crate::record::path::{PathOrigin, PathRecord};
-pub use crate::record::presence::{Abilities, CopyPolicy, MemberPresence};
+pub use crate::record::presence::{CopyPolicy, MemberAbilities, MemberPresence};
 pub use crate::record::signature_notes::{SignatureNote, SignatureNotes};
 
 mod cache;

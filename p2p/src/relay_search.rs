@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_that_was_ended_asks_no_relay() {
+    fn a_search_that_was_ended_tries_no_relay() {
         let now = Instant::now();
         let mut searches = RelaySearches::default();
         searches.start(node(1), now);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn each_relay_is_asked_once_after_the_head_start() {
+    fn each_relay_is_tried_once_after_the_head_start() {
         let relays = [3, 1, 2].map(node);
         let now = Instant::now();
         let later = now + Duration::from_secs(1);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_relay_is_asked_only_while_the_search_is_recent() {
+    fn a_new_relay_is_tried_only_while_the_search_is_recent() {
         let now = Instant::now();
         let mut searches = RelaySearches::default();
         searches.start(node(9), now);

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::directory::{Directory, FoldResult, RecordUnsealer, Rejection, ViewChange};
+use crate::directory::{Directory, FoldResult, RecordUnsealer, SegmentRejection, ViewChange};
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
@@ -61,7 +61,7 @@ mod write;
 ///
 /// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in `WritePhase::Running`,
 /// one at a time. `actions` is empty between events. A segment goes to `waiting` if earlier ones of its own log are
-/// missing (`Rejection::Gap`), or if it depends on a missing part of another log (`Rejection::Waiting`).
+/// missing (`SegmentRejection::Gap`), or if it depends on a missing part of another log (`SegmentRejection::Waiting`).
 ///
 /// | file | changes |
 /// |---|---|
@@ -584,13 +584,15 @@ impl<L: LogStore> Replica<L> {
 
     fn receive_gossip(&mut self, now: UnixMillis, from: NodeId, bytes: Bytes) {
         let outcome = self.receive(now, from, bytes);
-        if let Err(Rejection::Gap { .. } | Rejection::Waiting(_)) = outcome {
+        if let Err(SegmentRejection::Gap { .. } | SegmentRejection::Waiting(_)) = outcome {
             self.sync.sync_soon(from);
         }
         let decision = match outcome {
             // The log's first segment is missing, and with it the certificate that shows its author to be a member.
-            Err(Rejection::Gap { next: 1 }) => GossipDecision::Ignore,
-            Ok(()) | Err(Rejection::Gap { .. } | Rejection::Waiting(_)) => GossipDecision::Accept,
+            Err(SegmentRejection::Gap { next: 1 }) => GossipDecision::Ignore,
+            Ok(()) | Err(SegmentRejection::Gap { .. } | SegmentRejection::Waiting(_)) => {
+                GossipDecision::Accept
+            }
             Err(refused) if refused.is_misbehaviour() => GossipDecision::Reject,
             Err(_) => GossipDecision::Ignore,
         };
@@ -614,7 +616,12 @@ impl<L: LogStore> Replica<L> {
     }
 
     /// Folds a segment and any segments that were waiting for it.
-    fn receive(&mut self, now: UnixMillis, from: NodeId, bytes: Bytes) -> Result<(), Rejection> {
+    fn receive(
+        &mut self,
+        now: UnixMillis,
+        from: NodeId,
+        bytes: Bytes,
+    ) -> Result<(), SegmentRejection> {
         let outcome = self.receive_one(now, from, bytes);
         match &outcome {
             Ok(()) => self.retry_waiting(),
@@ -629,32 +636,32 @@ impl<L: LogStore> Replica<L> {
         now: UnixMillis,
         from: NodeId,
         bytes: Bytes,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), SegmentRejection> {
         let segment = Segment::decode(bytes)?;
         // Duplicates are common, so skip their signature check.
         let checked = self.directory.check(&segment, &self.log);
-        if let Err(Rejection::Duplicate | Rejection::WrongCluster) = checked {
+        if let Err(SegmentRejection::Duplicate | SegmentRejection::WrongCluster) = checked {
             return checked;
         }
         segment.verify()?;
         let author = segment.head().node;
-        let is_fork = matches!(checked, Err(Rejection::Fork(_)));
+        let is_fork = matches!(checked, Err(SegmentRejection::Fork(_)));
         if author == self.me && self.phase == WritePhase::Running && !is_fork {
             // Once this node is writing, only it may append to its log.
-            return Err(Rejection::Duplicate);
+            return Err(SegmentRejection::Duplicate);
         }
         if author != self.me && self.exceeds_size_limit(&segment) {
             self.too_long.insert(author, now.plus(TOO_LONG_PAUSE));
-            return Err(Rejection::LogTooLong);
+            return Err(SegmentRejection::LogTooLong);
         }
         let outcome = checked.and_then(|()| self.add_checked_segment(&segment));
         match &outcome {
-            Err(Rejection::Gap { next: 1 }) => {}
-            Err(Rejection::Gap { .. } | Rejection::Waiting(_)) => {
+            Err(SegmentRejection::Gap { next: 1 }) => {}
+            Err(SegmentRejection::Gap { .. } | SegmentRejection::Waiting(_)) => {
                 self.record_peer_tip(from, author, segment.head().seq);
                 self.waiting.add(segment);
             }
-            Err(Rejection::Fork(proof)) => {
+            Err(SegmentRejection::Fork(proof)) => {
                 let proof = ForkProof::clone(proof);
                 match self.directory.add_fork_proof(proof, &mut self.log) {
                     Ok(folded) => self.actions.push(ReplicaAction::Changed(folded.changes)),
@@ -681,12 +688,12 @@ impl<L: LogStore> Replica<L> {
         self.actions.push(ReplicaAction::Misbehaved { node, why });
     }
 
-    fn add_segment(&mut self, segment: &Segment) -> Result<(), Rejection> {
+    fn add_segment(&mut self, segment: &Segment) -> Result<(), SegmentRejection> {
         self.directory.check(segment, &self.log)?;
         self.add_checked_segment(segment)
     }
 
-    fn add_checked_segment(&mut self, segment: &Segment) -> Result<(), Rejection> {
+    fn add_checked_segment(&mut self, segment: &Segment) -> Result<(), SegmentRejection> {
         let folded = self.directory.add_checked_segment(segment, &mut self.log)?;
         self.too_long.remove(&segment.head().node);
         self.report_fold(folded);
@@ -731,7 +738,7 @@ impl<L: LogStore> Replica<L> {
                 }
                 match self.add_segment(&segment) {
                     Ok(()) => progress = true,
-                    Err(Rejection::Waiting(_)) => self.waiting.add(segment),
+                    Err(SegmentRejection::Waiting(_)) => self.waiting.add(segment),
                     // The segment is fetched and checked again if needed.
                     Err(_) => {}
                 }

@@ -384,13 +384,13 @@ mod tests {
         }
     }
 
-    fn hold(byte: u8) -> Vec<u8> {
+    fn have(byte: u8) -> Vec<u8> {
         let tag = NarTag::from_bytes([byte; 8]);
         Record::Have(vec![tag]).encode().unwrap()
     }
 
     fn sample(seq: u64, byte: u8) -> Segment {
-        let body = [hold(byte), hold(byte + 1)].concat();
+        let body = [have(byte), have(byte + 1)].concat();
         Segment::append(&Identity::from_seed([1; 32]), position(seq), &body).unwrap()
     }
 
@@ -405,7 +405,7 @@ mod tests {
             .map(|entry| (entry.seq, entry.index))
             .collect();
         assert_eq!(indexes, [(1, 0), (1, 1)]);
-        let overhead = segment.bytes().len() - 2 * hold(5).len();
+        let overhead = segment.bytes().len() - 2 * have(5).len();
         assert!(overhead <= 200, "{overhead} bytes of head");
     }
 
@@ -413,8 +413,8 @@ mod tests {
     fn a_checkpoint_keeps_the_original_positions() {
         let signer = Identity::from_seed([1; 32]);
         let body = [
-            Segment::checkpoint_entry(3, 7, &hold(1)),
-            Segment::checkpoint_entry(900, 0, &hold(2)),
+            Segment::checkpoint_entry(3, 7, &have(1)),
+            Segment::checkpoint_entry(900, 0, &have(2)),
         ]
         .concat();
         let segment = Segment::checkpoint(&signer, position(1000), (0, 2), &body).unwrap();
@@ -463,7 +463,7 @@ mod tests {
             prev: one.id(),
             ..position(5)
         };
-        let honest = Segment::append(&signer, next, &hold(1)).unwrap();
+        let honest = Segment::append(&signer, next, &have(1)).unwrap();
         assert_eq!(ForkProof::between(&one, &honest), None);
     }
 

@@ -13,7 +13,7 @@
 //! |---|---|---|---|
 //! | 1 | [`StreamHello`] | both, once, first | protocol `u16`, capabilities `u32`, window `u32`, cluster 16 |
 //! | 2 | [`Frame::HaveQuery`] | requester | object |
-//! | 3 | [`Frame::Have`] | responder | [`Have`] |
+//! | 3 | [`Frame::Have`] | responder | [`SectionAvailability`] |
 //! | 4 | [`Frame::HaveDelta`] | responder | sections, `u32` each |
 //! | 5 | [`Frame::Get`] | requester | object, priority `u8`, deadline `u32` ms, ranges (`u32`, `u32`) |
 //! | 6 | [`Frame::GetMany`] | requester | objects |
@@ -48,9 +48,9 @@ pub use credit::{CREDIT_WINDOW, CreditMeter};
 pub use decoder::WireDecoder;
 pub use encode::EncodedFrame;
 pub use frame::{
-    BaseRegions, ChunkRange, DELTA_MAX, DeltaBaseId, Frame, FrameDecodeError, HEADER_LEN, Have,
+    BaseRegions, ChunkRange, DELTA_MAX, DeltaBaseId, Frame, FrameDecodeError, HEADER_LEN,
     MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NarObject, OBJECTS_MAX, OTHERS_MAX, PAYLOAD_LEN_MAX,
     PROTOCOL, RANGES_MAX, REGIONS_MAX, RequestErrorCode, RequestNumber, RequestPriority,
-    StreamHello,
+    SectionAvailability, StreamHello,
 };
 pub use sections::{LayoutError, NarLayout, SECTION_LEN_MAX, SECTION_LEN_MIN, SectionSet};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{GossipTopic, Network, NetworkOptions};
+use attic_p2p::network::{GossipTopic, NetworkHandle, NetworkOptions};
 use clap::Args;
 
 use self::admission::AdversaryGateState;
@@ -70,7 +70,7 @@ pub async fn run(args: AdversaryArgs) -> Result<(), Box<dyn Error>> {
         ..NetworkOptions::default()
     };
     let gate = Arc::new(MemberGate::new(admission.clone()));
-    let (network, inbox) = Network::start(options, gate.clone(), identity.clone())?;
+    let (network, inbox) = NetworkHandle::start(options, gate.clone(), identity.clone())?;
     let certificate = admission.certificate().await;
     println!("joined as {}", identity.node_id());
     let mut member = AdversaryMember::new(

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::LocalCopy;
-use attic_p2p::wire::{ChunkRange, Have, NarLayout, NarObject, RequestPriority, SectionSet};
+use attic_p2p::wire::{
+    ChunkRange, NarLayout, NarObject, RequestPriority, SectionAvailability, SectionSet,
+};
 use attic_store::bucket::pack::BucketLocation;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
@@ -46,7 +48,7 @@ struct LocatedNar {
     object: NarObject,
     encoded: Bytes,
     manifest: Manifest,
-    have: Have,
+    have: SectionAvailability,
     locations: Vec<Option<BucketLocation>>,
     at: Instant,
 }
@@ -129,7 +131,7 @@ impl BucketChunks {
         | DataRequest::SmallNar(object)
         | DataRequest::Chunks { object, .. }) = request;
         let body = match (request, self.locate(object).await?) {
-            (DataRequest::Have(_), None) => ReplyBody::Have(Have::Nothing),
+            (DataRequest::Have(_), None) => ReplyBody::Have(SectionAvailability::Nothing),
             (_, None) | (DataRequest::SmallNar(_), _) => ReplyBody::NotFound(None),
             (DataRequest::Have(_), Some(located)) => ReplyBody::Have(located.have.clone()),
             (DataRequest::Manifest(_), Some(located)) => ReplyBody::Manifest {
@@ -221,7 +223,7 @@ impl BucketChunks {
     async fn locate(&self, object: NarObject) -> Result<Option<Arc<LocatedNar>>, ReadError> {
         // A cached lookup of an incomplete NAR expires, since the missing chunks may appear.
         if let Some(known) = self.located.lock().find(&object, Instant::now())
-            && (known.have == Have::Complete || known.at.elapsed() < INCOMPLETE_TTL)
+            && (known.have == SectionAvailability::Complete || known.at.elapsed() < INCOMPLETE_TTL)
         {
             return Ok(Some(Arc::clone(known)));
         }
@@ -259,9 +261,12 @@ impl BucketChunks {
 }
 
 /// The available sections of a NAR. `None` if it has no layout.
-fn available_sections(manifest: &Manifest, locations: &[Option<BucketLocation>]) -> Option<Have> {
+fn available_sections(
+    manifest: &Manifest,
+    locations: &[Option<BucketLocation>],
+) -> Option<SectionAvailability> {
     if locations.iter().all(Option::is_some) {
-        return Some(Have::Complete);
+        return Some(SectionAvailability::Complete);
     }
     let layout = NarLayout::from_manifest(manifest).ok()?;
     let mut sections = SectionSet::empty(layout.sections());
@@ -272,9 +277,9 @@ fn available_sections(manifest: &Manifest, locations: &[Option<BucketLocation>])
         }
     }
     Some(if sections.is_empty() {
-        Have::Nothing
+        SectionAvailability::Nothing
     } else {
-        Have::Partial(sections)
+        SectionAvailability::Partial(sections)
     })
 }
 

@@ -10,7 +10,7 @@ use attic_p2p::buffered_log::BufferedLog;
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::sealing::OpeningKey;
-use attic_p2p::network::{GossipTopic, Network, NetworkInbox, NetworkOptions};
+use attic_p2p::network::{GossipTopic, NetworkHandle, NetworkInbox, NetworkOptions};
 use attic_p2p::private::Keyring;
 use attic_p2p::replica::{Replica, ReplicaSetup};
 use parking_lot::{Mutex, RwLock};
@@ -202,7 +202,8 @@ pub(crate) async fn start(
         inner: MemberGate::new(MemberGateState(Arc::clone(&keys.members))),
         clones: Arc::clone(&keys.members.clones),
     });
-    let (network, NetworkInbox { events, streams }) = Network::start(options, gate, identity)?;
+    let (network, NetworkInbox { events, streams }) =
+        NetworkHandle::start(options, gate, identity)?;
     tasks.start_worker(CloneWatcher::new(&keys.members.clones, &network));
     let context = ClusterContext {
         me: keys.view.me,

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::peer_stats::DownloadUrgency;
-use attic_p2p::wire::Have;
+use attic_p2p::wire::SectionAvailability;
 use attic_store::{Lease, Store};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -176,11 +176,11 @@ impl Download {
         self.chunk_map.get()
     }
 
-    pub(crate) fn available_sections(&self) -> Have {
+    pub(crate) fn available_sections(&self) -> SectionAvailability {
         match &self.state.borrow().sections {
-            Some(sections) if sections.is_full() => Have::Complete,
-            Some(sections) => Have::Partial(sections.clone()),
-            None => Have::Nothing,
+            Some(sections) if sections.is_full() => SectionAvailability::Complete,
+            Some(sections) => SectionAvailability::Partial(sections.clone()),
+            None => SectionAvailability::Nothing,
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use attic_p2p::collector::Liveness;
+use attic_p2p::collector::RecordLiveness;
 use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::{NodeId, RecordId};
 use tokio::time::Instant;
@@ -128,7 +128,7 @@ fn sample_missing(writer: &BucketUploader) -> Vec<RecordId> {
 fn is_missing(writer: &BucketUploader, dot: RecordId) -> bool {
     let view = &writer.context.view;
     view.sync_state() != LogSyncState::CatchingUp
-        && view.liveness(dot) == Liveness::Durable
+        && view.liveness(dot) == RecordLiveness::Durable
         && view
             .path_at(dot)
             .is_some_and(|record| !writer.bucket.has(&record.manifest))

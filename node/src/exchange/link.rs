@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 use attic_p2p::bulk::{BulkReceiver, BulkSender};
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::link_speed::TransferSample;
-use attic_p2p::network::Network;
+use attic_p2p::network::NetworkHandle;
 use attic_p2p::wire::{
-    BaseRegions, CREDIT_WINDOW, ChunkRange, CreditMeter, EncodedFrame, Frame, Have,
-    MANIFEST_LEN_MAX, NarObject, RequestNumber, RequestPriority,
+    BaseRegions, CREDIT_WINDOW, ChunkRange, CreditMeter, EncodedFrame, Frame, MANIFEST_LEN_MAX,
+    NarObject, RequestNumber, RequestPriority, SectionAvailability,
 };
 use attic_store::frame::checksum;
 use attic_store::manifest::ManifestEntry;
@@ -90,7 +90,7 @@ pub(crate) struct ExchangeReply {
 }
 
 pub(crate) enum ReplyBody {
-    Have(Have),
+    Have(SectionAvailability),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
     /// The peer is fetching these sections from a far source.
@@ -220,7 +220,7 @@ struct ReplyRoute {
 
 /// The state that all links share.
 pub(crate) struct LinkContext {
-    pub(crate) network: Network,
+    pub(crate) network: NetworkHandle,
     pub(crate) cluster: ClusterId,
     /// The memory budget for received chunks, in units of [`MEMORY_UNIT`].
     pub(crate) memory: Arc<Semaphore>,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::invite::Invite;
 use attic_p2p::membership::scopes::Scopes;
-use attic_p2p::record::Abilities;
+use attic_p2p::record::MemberAbilities;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
@@ -96,5 +96,8 @@ fn older_granters(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
 }
 
 fn is_unaware_of_keyless(cluster: &Cluster, node: NodeId) -> bool {
-    node != cluster.context.me && !cluster.view.has_ability(node, Abilities::WITHHOLDS_KEYS)
+    node != cluster.context.me
+        && !cluster
+            .view
+            .has_ability(node, MemberAbilities::WITHHOLDS_KEYS)
 }

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::CacheId;
 use attic_store::{NarHash, PathInfo, PublicKey, StorePathHash};
 use parking_lot::Mutex;
@@ -127,7 +127,7 @@ impl RaceFinder {
             cache: Arc::clone(cache),
             path: *path.info.path.hash(),
             nar: path.info.nar_hash,
-            spares_members: nearest == Tier::Paused,
+            spares_members: nearest == SourceTier::Paused,
             delegation: match distance {
                 // The delegate might be the very neighbour that is too slow.
                 HolderDistance::Near => DelegationPolicy::Forbidden,
@@ -138,16 +138,16 @@ impl RaceFinder {
     }
 
     /// Returns the nearest holder's tier, or `Paused` if all are absent. The bucket is far, even through a neighbour.
-    fn nearest_tier(&self, path: &RemotePath) -> Tier {
+    fn nearest_tier(&self, path: &RemotePath) -> SourceTier {
         if path.origin == Origin::S3 {
-            return Tier::Origin;
+            return SourceTier::Origin;
         }
         let tiers = self.finder.context.source_tiers(&path.nar.members());
         tiers
             .into_iter()
             .map(|(_, tier)| tier)
             .min()
-            .unwrap_or(Tier::Paused)
+            .unwrap_or(SourceTier::Paused)
     }
 
     fn is_from_upstream(&self, cache: &Cache, info: &PathInfo) -> bool {

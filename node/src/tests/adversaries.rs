@@ -6,7 +6,7 @@ use std::time::Duration;
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::fetch::NO_SOURCE_AFTER;
 use attic_p2p::provider::RETRY;
-use attic_p2p::wire::{Frame, Have, NarObject, WireDecoder};
+use attic_p2p::wire::{Frame, NarObject, SectionAvailability, WireDecoder};
 use attic_store::Store;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -110,7 +110,7 @@ pub(super) fn reply_late(stream: BulkStream, store: Store) -> BoxFuture<'static,
                         requester.send(Frame::Credit { bytes: 1 }).await;
                         sleep(RETRY).await;
                     }
-                    let have = Have::Complete;
+                    let have = SectionAvailability::Complete;
                     requester.send(Frame::Have { req: query, have }).await;
                 }
                 Frame::Get { req, object, .. } => {
@@ -132,7 +132,7 @@ pub(super) fn send_wrong_manifest(stream: BulkStream, _: Store) -> BoxFuture<'st
             let reply = match frame {
                 Frame::HaveQuery { req, .. } => Frame::Have {
                     req,
-                    have: Have::Complete,
+                    have: SectionAvailability::Complete,
                 },
                 Frame::ManifestQuery { req, .. } => Frame::Manifest {
                     req,
@@ -243,7 +243,7 @@ async fn serve(
     while let Some(frame) = requester.next().await {
         match frame {
             Frame::HaveQuery { req, .. } => {
-                let have = Have::Complete;
+                let have = SectionAvailability::Complete;
                 requester.send(Frame::Have { req, have }).await;
             }
             Frame::ManifestQuery { req, object } => {

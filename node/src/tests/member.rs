@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::KeepReply;
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::Record;
 use attic_p2p::request_queue::SlotPolicy;
@@ -328,12 +328,12 @@ impl TestMember {
 struct SingleHolder(NodeId);
 
 impl HolderLookup for SingleHolder {
-    fn holders_of(&self, _: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
-        vec![(self.0, Tier::Lan)]
+    fn holders_of(&self, _: &AnnouncedNar) -> Vec<(NodeId, SourceTier)> {
+        vec![(self.0, SourceTier::Lan)]
     }
 
-    fn tier(&self, node: &NodeId) -> Option<Tier> {
-        (*node == self.0).then_some(Tier::Lan)
+    fn tier(&self, node: &NodeId) -> Option<SourceTier> {
+        (*node == self.0).then_some(SourceTier::Lan)
     }
 
     fn changes(&self) -> EventSubscription {

@@ -1,7 +1,7 @@
 //! Tests that every writer of a cache enforces `--require-signed-by`. Uses full nodes on loopback.
 
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, CopyPolicy, MemberPresence, Record};
+use attic_p2p::record::{CopyPolicy, MemberAbilities, MemberPresence, Record};
 use attic_store::{SecretKey, StoreDir};
 use hyper::Method;
 use serde_json::json;
@@ -145,14 +145,14 @@ async fn setting_the_limit_names_the_writers_that_cannot_enforce_it() {
         admin
             .cluster()
             .view
-            .has_ability(writer.id(), Abilities::REQUIRED_KEYS)
+            .has_ability(writer.id(), MemberAbilities::REQUIRED_KEYS)
     };
     until("the writer is known", is_able).await;
     let id = writer.id();
     let older = MemberPresence {
         at: UnixTime(unix_now() + 1),
         is_temporary: false,
-        abilities: Abilities::ATTACHMENTS,
+        abilities: MemberAbilities::ATTACHMENTS,
         policy: CopyPolicy::default(),
         is_paused: false,
         is_spared_as_relay: false,

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use attic_p2p::bulk::BulkStream;
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::link_speed::TransferSample;
-use attic_p2p::network::{Network, NetworkOptions};
+use attic_p2p::network::{NetworkHandle, NetworkOptions};
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use attic_p2p::wire::{DeltaBaseId, NarObject};
 pub(super) use attic_store::seed::noise;
@@ -54,7 +54,7 @@ pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 /// A node that fetches and provides chunks.
 pub(super) struct TestPeer {
     pub(super) node: NodeId,
-    pub(super) network: Network,
+    pub(super) network: NetworkHandle,
     pub(super) store: Store,
     pub(super) exchange: ChunkExchange,
     pub(super) fetcher: TestFetcher,
@@ -88,7 +88,8 @@ impl TestPeer {
             seed: seed.into(),
             ..NetworkOptions::default()
         };
-        let (network, inbox) = Network::start(options, Arc::new(AdmitAllGate), identity).unwrap();
+        let (network, inbox) =
+            NetworkHandle::start(options, Arc::new(AdmitAllGate), identity).unwrap();
         let rate = match serving {
             ServingMode::Slowly(rate) => NonZeroU64::new(rate),
             ServingMode::Honestly | ServingMode::By(_) => None,
@@ -338,7 +339,7 @@ impl AdmissionGate for AdmitAllGate {
 /// A manually populated directory.
 #[derive(Default)]
 pub(super) struct ListedHolders {
-    nodes: Mutex<BTreeMap<NarHash, Vec<(NodeId, Tier)>>>,
+    nodes: Mutex<BTreeMap<NarHash, Vec<(NodeId, SourceTier)>>>,
     events: ClusterEvents,
     near: Mutex<BTreeSet<NodeId>>,
     /// The base of the next download.
@@ -351,19 +352,19 @@ impl ListedHolders {
     pub(super) fn add(&self, announced: &AnnouncedNar, peer: &TestPeer) {
         let mut nodes = self.nodes.lock();
         let of = nodes.entry(announced.nar).or_default();
-        of.push((peer.node, Tier::Lan));
+        of.push((peer.node, SourceTier::Lan));
         drop(nodes);
         self.events.send(ClusterEvent::HoldersChanged);
     }
 }
 
 impl HolderLookup for ListedHolders {
-    fn tier(&self, node: &NodeId) -> Option<Tier> {
+    fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         let near = self.near.lock();
-        near.contains(node).then_some(Tier::Lan)
+        near.contains(node).then_some(SourceTier::Lan)
     }
 
-    fn holders_of(&self, announced: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+    fn holders_of(&self, announced: &AnnouncedNar) -> Vec<(NodeId, SourceTier)> {
         let nodes = self.nodes.lock();
         nodes.get(&announced.nar).cloned().unwrap_or_default()
     }

@@ -9,7 +9,7 @@ use attic_store::PackId;
 use thiserror::Error;
 
 use crate::collector::references::{NeededPack, ReferenceIndex};
-use crate::directory::Liveness;
+use crate::directory::RecordLiveness;
 use crate::ids::RecordId;
 use crate::membership::time::UnixTime;
 
@@ -188,7 +188,10 @@ pub struct PlanTotals {
 
 impl CollectionPlan {
     /// Builds a plan. Calls `liveness` once per referenced record.
-    pub fn new(input: PlanInput<'_>, mut liveness: impl FnMut(&RecordId) -> Liveness) -> Self {
+    pub fn new(
+        input: PlanInput<'_>,
+        mut liveness: impl FnMut(&RecordId) -> RecordLiveness,
+    ) -> Self {
         let mut listed = input.listed.to_vec();
         listed.sort_unstable_by_key(|listed| listed.pack);
         listed.dedup_by_key(|listed| listed.pack);
@@ -206,10 +209,11 @@ impl CollectionPlan {
             let liveness = liveness(&dot);
             livenesses.push(liveness);
             let is_intact = |needs: &&[NeededPack]| listing.is_intact(needs, &unreliable);
-            if matches!(liveness, Liveness::Live | Liveness::Durable) && !all.iter().any(is_intact)
+            if matches!(liveness, RecordLiveness::Live | RecordLiveness::Durable)
+                && !all.iter().any(is_intact)
             {
                 broken.push(dot);
-                lost += usize::from(liveness == Liveness::Durable);
+                lost += usize::from(liveness == RecordLiveness::Durable);
             }
             if !liveness.is_dead() {
                 listing.add_needs(&mut usage, all.concat(), liveness);
@@ -326,19 +330,24 @@ impl PackListing {
     }
 
     /// Adds the needs of one record. Each pack counts once, with its largest need.
-    fn add_needs(&self, tallies: &mut [PackTally], mut needs: Vec<NeededPack>, liveness: Liveness) {
+    fn add_needs(
+        &self,
+        tallies: &mut [PackTally],
+        mut needs: Vec<NeededPack>,
+        liveness: RecordLiveness,
+    ) {
         needs.sort_unstable_by_key(|need| (need.pack, Reverse(need.len)));
         needs.dedup_by_key(|need| need.pack);
         for (need, index) in self.find(&needs) {
             let tally = &mut tallies[index];
             match liveness {
-                Liveness::Live | Liveness::Durable => {
+                RecordLiveness::Live | RecordLiveness::Durable => {
                     tally.is_live = true;
                     tally.live_len += u64::from(need.len);
                 }
-                Liveness::Lingering => tally.is_lingering = true,
-                Liveness::Unknown => tally.is_unknown = true,
-                Liveness::Dead => {}
+                RecordLiveness::Lingering => tally.is_lingering = true,
+                RecordLiveness::Unknown => tally.is_unknown = true,
+                RecordLiveness::Dead => {}
             }
         }
     }

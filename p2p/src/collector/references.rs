@@ -7,7 +7,7 @@ use attic_store::PackId;
 use thiserror::Error;
 
 use crate::collector::dependencies::{PackDependencies, RecordDependency};
-use crate::directory::Liveness;
+use crate::directory::RecordLiveness;
 use crate::ids::{NodeId, RecordId};
 use crate::journal::{Condemnations, PackReference};
 
@@ -88,7 +88,7 @@ impl ReferenceIndex {
     pub(super) fn dependencies(
         &self,
         sets: &Condemnations,
-        mut liveness: impl FnMut(&RecordId) -> Liveness,
+        mut liveness: impl FnMut(&RecordId) -> RecordLiveness,
     ) -> PackDependencies {
         let condemned = self.pack_numbers(&sets.condemned);
         let doomed = self.pack_numbers(&sets.doomed);

@@ -96,10 +96,10 @@ fn journalled(all: &[PackReference]) -> ReferenceIndex {
 }
 
 /// Only the first record may be live.
-fn one_lives(dot: &RecordId) -> Liveness {
+fn one_lives(dot: &RecordId) -> RecordLiveness {
     match dot.seq {
-        1 => Liveness::Unknown,
-        _ => Liveness::Dead,
+        1 => RecordLiveness::Unknown,
+        _ => RecordLiveness::Dead,
     }
 }
 
@@ -113,25 +113,25 @@ fn released(
     let mut collector = looking(own).read(&journalled(content), one_lives);
     let keys = (0..others.len()).map(|n| condemnations_key(&keeper(n as u8 + 1), 1, 7));
     let keys: Vec<String> = keys.collect();
-    let mut asked = [0; 3];
+    let mut counts = [0; 3];
     loop {
         collector = match collector {
             Collector::List(list) => {
-                asked[0] += 1;
+                counts[0] += 1;
                 list.listed(keys.iter().map(String::as_str))
             }
             Collector::Read(read) => {
-                asked[1] += 1;
+                counts[1] += 1;
                 let at = keys.iter().position(|key| key == read.next().1).unwrap();
                 assert_eq!(read.next().0, &keeper(at as u8 + 1));
                 read.read(&others[at])
             }
             Collector::CheckPacks(seek) => {
-                asked[2] += seek.packs().len();
+                counts[2] += seek.packs().len();
                 let found = there.intersection(seek.packs()).copied().collect();
                 seek.checked(&found)
             }
-            Collector::Write(write) => return (write.condemnations().doomed.clone(), asked),
+            Collector::Write(write) => return (write.condemnations().doomed.clone(), counts),
             other => panic!("{other:?}"),
         };
     }
@@ -311,12 +311,12 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
         "gc/".to_owned(),
     ];
     let mut writer = list.listed(keys.iter().map(String::as_str)).unwrap();
-    let mut asked = Vec::new();
+    let mut reads = Vec::new();
     let seek = loop {
         writer = match writer {
             DurabilityWriter::Read(read) => {
                 let (keeper, key) = read.next();
-                asked.push((*keeper, key.to_owned()));
+                reads.push((*keeper, key.to_owned()));
                 let sets = if key == keys[3] {
                     sets([], [3])
                 } else {
@@ -334,8 +334,8 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
         (two, keys[3].clone()),
     ];
     newest.sort();
-    asked.sort();
-    assert_eq!(asked, newest, "all of the highest number");
+    reads.sort();
+    assert_eq!(reads, newest, "all of the highest number");
     assert_eq!(seek.packs(), &packs([1, 2, 4, 5]), "3 is doomed");
     let DurabilityWriter::Done(done) = seek.checked(&packs([1, 2, 4])) else {
         panic!("nothing is left to do");

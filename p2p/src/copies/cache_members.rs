@@ -7,10 +7,10 @@ use std::time::Duration;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
-use crate::fetch::Tier;
+use crate::fetch::SourceTier;
 use crate::ids::{CacheId, NodeId};
 use crate::membership::time::UnixTime;
-use crate::record::{Abilities, CopyPolicy, MemberPresence, NarTag, VersionTag};
+use crate::record::{CopyPolicy, MemberAbilities, MemberPresence, NarTag, VersionTag};
 
 /// A running member writes a heartbeat into its log this often.
 pub const PRESENCE_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -25,7 +25,7 @@ pub struct LocalNodeState {
     /// The members that this node is connected to.
     pub connected: Vec<NodeId>,
     /// How far away those members are. A member without an entry counts as near.
-    pub tiers: BTreeMap<NodeId, Tier>,
+    pub tiers: BTreeMap<NodeId, SourceTier>,
     /// The configured number of copies of each path.
     pub replicas: usize,
     /// The setting `copies`: whether this node keeps all paths, those that members request, or only its own pushes.
@@ -49,7 +49,7 @@ pub struct CacheMembers {
     pub(super) members: BTreeMap<NodeId, CacheMember>,
     servers: Vec<NodeId>,
     connected: Vec<NodeId>,
-    tiers: BTreeMap<NodeId, Tier>,
+    tiers: BTreeMap<NodeId, SourceTier>,
     pub(super) now: UnixTime,
     own_policy: CopyPolicy,
     has_bucket: bool,
@@ -171,7 +171,7 @@ impl CacheMembers {
     /// Returns whether `node` keeps build logs and realisations with their paths.
     pub fn supports_attachments(&self, node: NodeId) -> bool {
         self.presence(node)
-            .is_some_and(|presence| presence.abilities.contains(Abilities::ATTACHMENTS))
+            .is_some_and(|presence| presence.abilities.contains(MemberAbilities::ATTACHMENTS))
     }
 
     pub(super) fn policy(&self, node: NodeId) -> CopyPolicy {
@@ -183,8 +183,8 @@ impl CacheMembers {
             .unwrap_or_default()
     }
 
-    pub(super) fn tier(&self, node: NodeId) -> Tier {
-        self.tiers.get(&node).copied().unwrap_or(Tier::Lan)
+    pub(super) fn tier(&self, node: NodeId) -> SourceTier {
+        self.tiers.get(&node).copied().unwrap_or(SourceTier::Lan)
     }
 
     pub(super) fn is_paused(&self, node: NodeId) -> bool {

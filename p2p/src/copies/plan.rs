@@ -22,7 +22,7 @@ use attic_store::PathInfo;
 
 use crate::copies::shortfall::CopyShortfall;
 use crate::copies::state::{
-    IndexMismatch, LogSyncState, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
+    LogSyncState, PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
 };
 use crate::directory::PathStatus;
 use crate::ids::RecordId;
@@ -91,19 +91,19 @@ pub fn plan(path: &PathState) -> Vec<PathAction> {
 fn resolve_mismatch(
     path: &PathState,
     stored: &StoredPath,
-    mismatch: &IndexMismatch,
+    mismatch: &PathMismatch,
 ) -> Vec<PathAction> {
     let is_bound = stored.is_intact && (stored.is_promised || path.has_own_record);
     match *mismatch {
-        IndexMismatch::Signatures(ref info) => vec![PathAction::TakeSignatures(info.clone())],
+        PathMismatch::Signatures(ref info) => vec![PathAction::TakeSignatures(info.clone())],
         // The key or the certificate for its record may still arrive.
-        IndexMismatch::Unverified => vec![],
+        PathMismatch::Unverified => vec![],
         // The path is planned again when its record arrives.
-        IndexMismatch::AwaitsRecord => vec![],
-        IndexMismatch::Rejoined { is_signed, .. } if path.may_write && is_signed => {
+        PathMismatch::AwaitsRecord => vec![],
+        PathMismatch::Rejoined { is_signed, .. } if path.may_write && is_signed => {
             vec![PathAction::Announce]
         }
-        IndexMismatch::Rejoined { origin, .. } => {
+        PathMismatch::Rejoined { origin, .. } => {
             if stored.is_promised || origin == RejoinOrigin::PushedWhileAway {
                 vec![PathAction::Promise, PathAction::Wait]
             } else {
@@ -113,18 +113,18 @@ fn resolve_mismatch(
         // The next segment may bring a later push, which would overrule a removal.
         _ if is_bound && path.sync_state == LogSyncState::CatchingUp => vec![PathAction::Wait],
         // Neither a use nor a pin undoes `rm` or `quarantine`.
-        IndexMismatch::Removed => vec![PathAction::Delete(PathStatus::Removed)],
+        PathMismatch::Removed => vec![PathAction::Delete(PathStatus::Removed)],
         // The member that let it expire had not seen this use or pin.
-        IndexMismatch::Expired { is_needed } if path.may_write && is_needed => {
+        PathMismatch::Expired { is_needed } if path.may_write && is_needed => {
             vec![PathAction::Announce]
         }
-        IndexMismatch::Expired { .. } => vec![PathAction::Delete(PathStatus::Expired)],
-        IndexMismatch::Unrecorded {
+        PathMismatch::Expired { .. } => vec![PathAction::Delete(PathStatus::Expired)],
+        PathMismatch::Unrecorded {
             is_used,
             is_pinned,
             is_doubtful,
         } => plan_unrecorded(path, is_pinned || (is_bound && is_used && !is_doubtful)),
-        IndexMismatch::Replaced(ref replacement) => {
+        PathMismatch::Replaced(ref replacement) => {
             vec![plan_replaced(path, replacement, is_bound)]
         }
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::copies::cache_members::{CacheMembers, PromisedCopies};
 use crate::directory::Directory;
-use crate::fetch::Tier;
+use crate::fetch::SourceTier;
 use crate::ids::NodeId;
 use crate::log::LogStore;
 use crate::membership::time::UnixTime;
@@ -116,7 +116,7 @@ impl CacheMembers {
     fn is_new_and_near(&self, push: FirstPush) -> bool {
         self.now.0.abs_diff(push.at.0) < NEW_FOR_SECONDS
             && self.is_connected(push.by)
-            && self.tier(push.by) == Tier::Lan
+            && self.tier(push.by) == SourceTier::Lan
     }
 }
 

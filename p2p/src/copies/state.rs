@@ -78,14 +78,14 @@ pub struct StoredPath {
     /// Whether other members could keep all its copies, and one that could take over is connected.
     pub has_successors: bool,
     /// This is `None` if the path agrees with the directory, as nearly all paths do.
-    pub mismatch: Option<IndexMismatch>,
+    pub mismatch: Option<PathMismatch>,
 }
 
 /// How a stored path differs from the directory.
 ///
 /// Some inputs are costly to compute, so each variant has only those that its rules use.
 #[derive(Clone, Debug)]
-pub enum IndexMismatch {
+pub enum PathMismatch {
     /// Its record has other signatures.
     Signatures(Box<PathInfo>),
     /// Its record cannot be verified yet.

@@ -4,7 +4,7 @@
 use attic_store::StorePathHash;
 
 use crate::directory::changes::ViewChange;
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::directory::{AttachmentRow, Directory};
 use crate::ids::{CacheId, RecordId};
 use crate::log::{LogError, LogStore};
@@ -70,7 +70,7 @@ impl Directory {
     pub(super) fn fold_attachment(
         &mut self,
         author: u32,
-        position: RecordPos,
+        position: RecordPosition,
         attachment: &Attachment,
     ) -> Option<()> {
         let row = AttachmentRow {
@@ -99,7 +99,7 @@ impl Directory {
     pub(super) fn is_live_attachment(
         &self,
         author: u32,
-        position: RecordPos,
+        position: RecordPosition,
         attachment: &Attachment,
     ) -> bool {
         let Some((number, _)) = self.live_cache(attachment.cache) else {

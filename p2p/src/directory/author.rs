@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_store::references::ReferrerIndex;
 
 use crate::directory::path_parts::PathPartIndex;
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::time::UnixTime;
 use crate::record::{MemberContact, MemberPresence, Record, RemovalRecord, kind};
@@ -54,8 +54,8 @@ pub(crate) struct CheckpointParts {
     pub(crate) start: u64,
     parts: u32,
     /// The first position of each received part. Positions ascend across all parts.
-    firsts: Vec<RecordPos>,
-    last: Option<RecordPos>,
+    firsts: Vec<RecordPosition>,
+    last: Option<RecordPosition>,
     /// The newest part.
     tip: Option<LogTip>,
     /// Whether this node never received the segments before the first part.
@@ -98,7 +98,7 @@ impl CheckpointParts {
         let mut first = None;
         let mut last = self.last;
         for entry in segment.entries() {
-            let position = RecordPos::of(&entry.dot(segment.head().node))?;
+            let position = RecordPosition::of(&entry.dot(segment.head().node))?;
             if last >= Some(position) || entry.seq >= self.start {
                 return None;
             }
@@ -123,7 +123,7 @@ impl CheckpointParts {
     }
 
     /// The segment that restates `position` if any does.
-    fn segment_of(&self, position: RecordPos) -> Option<u64> {
+    fn segment_of(&self, position: RecordPosition) -> Option<u64> {
         let part = self.firsts.partition_point(|first| *first <= position);
         Some(self.start + part.checked_sub(1)? as u64)
     }
@@ -131,8 +131,8 @@ impl CheckpointParts {
 
 /// A segment's contribution to a checkpoint.
 struct ValidatedPart {
-    first: RecordPos,
-    last: RecordPos,
+    first: RecordPosition,
+    last: RecordPosition,
     needs: BTreeMap<NodeId, LogDependency>,
 }
 
@@ -178,7 +178,7 @@ pub(crate) struct DerivedState {
     pub(crate) revoked_tokens: usize,
     pub(crate) parts: PathPartIndex,
     /// Indexes the references in the author's path records. A record's key is its cache's number and its position.
-    pub(crate) referrers: ReferrerIndex<(u16, RecordPos)>,
+    pub(crate) referrers: ReferrerIndex<(u16, RecordPosition)>,
     /// The number and total size of the author's path records, live or not.
     pub(crate) path_records: u64,
     pub(crate) path_bytes: u64,
@@ -266,7 +266,7 @@ impl AuthorLog {
     }
 
     /// The segment that contains the record at `position`, if the record still counts.
-    pub(crate) fn segment_of(&self, position: RecordPos) -> Option<u64> {
+    pub(crate) fn segment_of(&self, position: RecordPosition) -> Option<u64> {
         let seq = u64::from(position.seq);
         match &self.base {
             Some(base) if seq < base.start => base.segment_of(position),

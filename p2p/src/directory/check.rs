@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::directory::Directory;
 use crate::directory::author::{AuthorLog, LogDependency, log_dependencies};
-use crate::directory::rejection::Rejection;
+use crate::directory::rejection::SegmentRejection;
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
 use crate::record::{LogFrontier, Record, RemovalRecord, kind};
@@ -12,24 +12,28 @@ use crate::segment::{ForkProof, Segment, SegmentEntry, SegmentKind};
 
 impl Directory {
     /// Whether `segment`, whose signature was verified, can be folded now.
-    pub(crate) fn check(&self, segment: &Segment, log: &dyn LogStore) -> Result<(), Rejection> {
+    pub(crate) fn check(
+        &self,
+        segment: &Segment,
+        log: &dyn LogStore,
+    ) -> Result<(), SegmentRejection> {
         let head = segment.head();
         if head.cluster != self.cluster {
-            return Err(Rejection::WrongCluster);
+            return Err(SegmentRejection::WrongCluster);
         }
         if self.forks.contains(&head.node) {
-            return Err(Rejection::ForkedEarlier);
+            return Err(SegmentRejection::ForkedEarlier);
         }
         if self.cut(head.node).is_some_and(|cut| head.seq > cut) {
-            return Err(Rejection::Revoked);
+            return Err(SegmentRejection::Revoked);
         }
         self.check_position(segment, log)?;
         // Only the first accepted segment of a log must contain its author's certificate.
         if self.next_missing_seq(head.node) == 1 && !self.has_author_certificate(segment) {
-            return Err(Rejection::NotMember);
+            return Err(SegmentRejection::NotMember);
         }
         if self.nodes.is_full() && self.nodes.number(&head.node).is_none() {
-            return Err(Rejection::TooManyAuthors);
+            return Err(SegmentRejection::TooManyAuthors);
         }
         self.check_dependencies(segment)
     }
@@ -46,36 +50,42 @@ impl Directory {
         }
     }
 
-    fn check_position(&self, segment: &Segment, log: &dyn LogStore) -> Result<(), Rejection> {
+    fn check_position(
+        &self,
+        segment: &Segment,
+        log: &dyn LogStore,
+    ) -> Result<(), SegmentRejection> {
         let head = segment.head();
         let newcomer = AuthorLog::new(head.node, &self.cluster);
         let author = self.author(head.node).unwrap_or(&newcomer);
         let received = author.received();
         if head.seq <= received.seq {
-            return Err(detect_fork(segment, head.seq, log)?.unwrap_or(Rejection::Duplicate));
+            return Err(detect_fork(segment, head.seq, log)?.unwrap_or(SegmentRejection::Duplicate));
         }
         let next = received.seq + 1;
         if head.seq > next && !head.kind.begins_checkpoint() {
-            return Err(Rejection::Gap { next });
+            return Err(SegmentRejection::Gap { next });
         }
         if head.seq == next && head.prev != received.id {
-            return Err(detect_fork(segment, received.seq, log)?.unwrap_or(Rejection::Misplaced));
+            return Err(
+                detect_fork(segment, received.seq, log)?.unwrap_or(SegmentRejection::Misplaced)
+            );
         }
         // The parts of a checkpoint without predecessors must be consecutive and all valid.
         if (head.seq > next || author.is_jumping()) && !author.may_jump(segment) {
-            return Err(Rejection::Misplaced);
+            return Err(SegmentRejection::Misplaced);
         }
         Ok(())
     }
 
     /// Checks that the records named by `segment` have been written. A checkpoint is checked only
     /// when complete, because two checkpoints may depend on each other.
-    fn check_dependencies(&self, segment: &Segment) -> Result<(), Rejection> {
+    fn check_dependencies(&self, segment: &Segment) -> Result<(), SegmentRejection> {
         if !matches!(segment.head().kind, SegmentKind::Append) {
             return Ok(());
         }
         for (node, dependency) in log_dependencies(segment) {
-            let waiting = |seq| Err(Rejection::Waiting(LogFrontier { node, seq }));
+            let waiting = |seq| Err(SegmentRejection::Waiting(LogFrontier { node, seq }));
             if !self.has_received(node, dependency.received) {
                 return waiting(dependency.received);
             }
@@ -138,8 +148,8 @@ fn detect_fork(
     segment: &Segment,
     seq: u64,
     log: &dyn LogStore,
-) -> Result<Option<Rejection>, LogError> {
+) -> Result<Option<SegmentRejection>, LogError> {
     let kept = log.segment(segment.head().node, seq)?;
     let proof = kept.and_then(|kept| ForkProof::between(&kept, segment));
-    Ok(proof.map(|proof| Rejection::Fork(Box::new(proof))))
+    Ok(proof.map(|proof| SegmentRejection::Fork(Box::new(proof))))
 }

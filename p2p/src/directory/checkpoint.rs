@@ -136,17 +136,17 @@ impl LiveRecords {
             }
         }
         let certificates = needed.into_iter().cloned().map(Record::Member);
-        let after: Vec<LogFrontier> = self
+        let logs: Vec<LogFrontier> = self
             .dependencies
             .iter()
             .map(|(&node, &seq)| LogFrontier { node, seq })
             .collect();
-        let dependencies = after
-            .chunks(AFTER_PER_RECORD)
+        let dependencies = logs
+            .chunks(LOGS_PER_RECORD)
             .map(|chunk| Record::DependsOn(chunk.to_vec()));
         certificates.chain(dependencies).collect()
     }
 }
 
 /// The most dependencies in one record. Each takes 36 to 42 bytes.
-const AFTER_PER_RECORD: usize = 256;
+const LOGS_PER_RECORD: usize = 256;

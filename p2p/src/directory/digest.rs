@@ -39,20 +39,20 @@ impl Directory {
                 .take_while(|row| row.cache == cache && row.hash[0] == shard);
             for row in rows.filter(|row| !self.is_sealed(row.author, name)) {
                 let dot = self.dot(row.author, row.position);
-                sum = sum.wrapping_add(of("path", (name, row.hash, dot, row.tag)));
+                sum = sum.wrapping_add(hash("path", (name, row.hash, dot, row.tag)));
             }
         }
         for (cache, promises) in &self.promises {
             for (tag, numbers) in promises.with_first_byte(shard) {
                 for number in numbers.filter(|number| !self.is_sealed(*number, cache)) {
-                    sum = sum.wrapping_add(of("promise", (cache, tag, self.nodes.name(number))));
+                    sum = sum.wrapping_add(hash("promise", (cache, tag, self.nodes.name(number))));
                 }
             }
         }
         for (tag, numbers) in self.holders.with_first_byte(shard) {
             for number in numbers {
                 let node = self.nodes.name(number);
-                sum = sum.wrapping_add(of("holder", (tag, node)));
+                sum = sum.wrapping_add(hash("holder", (tag, node)));
             }
         }
         sum
@@ -70,73 +70,73 @@ impl Directory {
         let mut add = |hash: u128| sum = sum.wrapping_add(hash);
         for removal in self.removals.iter() {
             let dot = self.dot(removal.author, removal.position);
-            add(of("removal", (dot, name(&removal.by), removal.reason)));
+            add(hash("removal", (dot, name(&removal.by), removal.reason)));
         }
         for row in self.tombstones.iter() {
             let cache = self.cache_numbers.name(row.cache);
             if !self.is_sealed(row.by, &cache) {
                 let by = name(&row.by);
-                add(of("tombstone", (cache, row.hash, by, row.at, row.reason)));
+                add(hash("tombstone", (cache, row.hash, by, row.at, row.reason)));
             }
         }
         for row in self.notes.iter() {
             let cache = self.cache_numbers.name(row.cache);
             if !self.is_sealed(row.author, &cache) {
                 let dot = self.dot(row.author, row.position);
-                add(of("note", (cache, row.hash, dot)));
+                add(hash("note", (cache, row.hash, dot)));
             }
         }
         for row in self.attachments.iter() {
             let cache = self.cache_numbers.name(row.cache);
             if !self.is_sealed(row.author, &cache) {
                 let dot = self.dot(row.author, row.position);
-                add(of("attachment", (cache, row.hash, row.key, dot)));
+                add(hash("attachment", (cache, row.hash, row.key, dot)));
             }
         }
         for durable in self.durable.iter() {
             let dot = self.dot(durable.author, durable.position);
-            add(of("durable", (dot, name(&durable.by))));
+            add(hash("durable", (dot, name(&durable.by))));
         }
         for touch in self.touches.iter() {
             let cache = self.cache_numbers.name(touch.cache);
             if !self.is_sealed(touch.author, &cache) {
                 let author = name(&touch.author);
-                add(of("touch", (cache, touch.tag, author, touch.hour)));
+                add(hash("touch", (cache, touch.tag, author, touch.hour)));
             }
         }
         for ((mark, author), at) in &self.revoked_tokens {
-            add(of("revoked token", (mark, name(author), at)));
+            add(hash("revoked token", (mark, name(author), at)));
         }
         for (node, rank, _) in self.members.iter() {
-            add(of("member", (node, rank)));
+            add(hash("member", (node, rank)));
         }
         for (node, rank, _) in self.rights.iter() {
-            add(of("rights", (node, rank)));
+            add(hash("rights", (node, rank)));
         }
         for (cache, rank, carried) in self.caches.iter() {
             for carrier in &carried.carriers {
                 if !self.is_sealed(*carrier, cache) {
-                    add(of("cache", (cache, rank, name(carrier))));
+                    add(hash("cache", (cache, rank, name(carrier))));
                 }
             }
         }
         for (subject, rank, _) in self.grants.iter() {
-            add(of("grant", (subject, rank)));
+            add(hash("grant", (subject, rank)));
         }
         for ((author, position), pin) in &self.pins {
             if !self.is_sealed(*author, &pin.cache) {
-                add(of("pin", (self.dot(*author, *position), pin)));
+                add(hash("pin", (self.dot(*author, *position), pin)));
             }
         }
         // Nodes may have different proofs against the same node.
         for (node, _) in self.forks.iter() {
-            add(of("fork", node));
+            add(hash("fork", node));
         }
         for node in self.forgotten.nodes() {
-            add(of("forgotten", node));
+            add(hash("forgotten", node));
         }
         for ((_, id), _) in self.revocations.iter() {
-            add(of("revocation", id));
+            add(hash("revocation", id));
         }
         sum
     }
@@ -151,7 +151,7 @@ impl Directory {
     }
 }
 
-fn of(kind: &str, row: impl serde::Serialize) -> u128 {
+fn hash(kind: &str, row: impl serde::Serialize) -> u128 {
     let encoded = postcard::to_stdvec(&(kind, row)).expect("plain data");
     let hash = blake3::hash(&encoded);
     let first = hash.as_bytes().first_chunk().expect("16 of 32 bytes");

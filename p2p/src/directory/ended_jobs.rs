@@ -8,7 +8,7 @@ use std::time::Duration;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::directory::removals::unix_seconds;
 use crate::directory::repeats::RecordsToRepeat;
 use crate::ids::{CacheId, NodeId, RecordId};
@@ -19,8 +19,8 @@ use crate::membership::gate::RENEWAL_GRACE;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::record::{
-    Abilities, Attachment, PathOrigin, PathReads, PathRecord, Record, RemovalReason, RemovalRecord,
-    TombstoneRecord,
+    Attachment, MemberAbilities, PathOrigin, PathReads, PathRecord, Record, RemovalReason,
+    RemovalRecord, TombstoneRecord,
 };
 
 impl Directory {
@@ -69,7 +69,7 @@ impl Directory {
                     && (member.issuer == CertIssuer::Cluster
                         || now <= member.not_after.plus(RENEWAL_GRACE))
             };
-            may_return && !self.has_ability(member.node, Abilities::FORGETS_JOBS)
+            may_return && !self.has_ability(member.node, MemberAbilities::FORGETS_JOBS)
         });
         older.map(|member| member.node)
     }
@@ -110,7 +110,7 @@ impl Directory {
                 .ok_or_else(|| LogError::damaged(job, seq))?;
             for entry in segment.entries() {
                 let opened = self.decode_record(number, &entry.record);
-                has_all &= match (opened.record, RecordPos::of(&entry.dot(job))) {
+                has_all &= match (opened.record, RecordPosition::of(&entry.dot(job))) {
                     (Some(record), Some(position)) => review.may_drop(position, record)?,
                     _ => opened.seal.is_some_and(|cache| self.is_ended(cache)),
                 };
@@ -170,7 +170,7 @@ struct JobLogReview<'a, L> {
 }
 
 impl<L: LogStore> JobLogReview<'_, L> {
-    fn may_drop(&mut self, position: RecordPos, record: Record) -> Result<bool, LogError> {
+    fn may_drop(&mut self, position: RecordPosition, record: Record) -> Result<bool, LogError> {
         let directory = self.directory;
         if let Some(cache) = written_cache(&record) {
             match self.counts_in(cache) {
@@ -226,7 +226,7 @@ impl<L: LogStore> JobLogReview<'_, L> {
         Some(directory.live_cache(cache).is_some() && directory.records_count(job, name))
     }
 
-    fn path(&mut self, position: RecordPos, path: &PathRecord) -> Result<bool, LogError> {
+    fn path(&mut self, position: RecordPosition, path: &PathRecord) -> Result<bool, LogError> {
         let directory = self.directory;
         let hash = *path.info.path.hash();
         let Some((cache, config)) = directory.live_cache(path.cache) else {
@@ -274,7 +274,7 @@ impl<L: LogStore> JobLogReview<'_, L> {
 
     fn attachment(
         &mut self,
-        position: RecordPos,
+        position: RecordPosition,
         attachment: Attachment,
     ) -> Result<bool, LogError> {
         let directory = self.directory;

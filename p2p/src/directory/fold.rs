@@ -11,9 +11,9 @@ use attic_store::StorePathHash;
 
 use crate::directory::author::{AuthorLog, CacheSeal, DerivedState, FoldStep};
 use crate::directory::changes::{FoldResult, ViewChange};
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::directory::{
-    Directory, DurableRow, PathRow, RecordUnsealer, Rejection, RemovalRow, reversed,
+    Directory, DurableRow, PathRow, RecordUnsealer, RemovalRow, SegmentRejection, reversed,
 };
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
@@ -30,12 +30,12 @@ mod pending;
 impl Directory {
     /// Stores `segment`, whose signature was verified, in `log` and folds it.
     ///
-    /// **Errors**: after [`Rejection::Log`] the directory may be stale and must be reloaded.
+    /// **Errors**: after [`SegmentRejection::Log`] the directory may be stale and must be reloaded.
     pub fn add_segment<L: LogStore>(
         &mut self,
         segment: &Segment,
         log: &mut L,
-    ) -> Result<FoldResult, Rejection> {
+    ) -> Result<FoldResult, SegmentRejection> {
         self.check(segment, log)?;
         self.add_checked_segment(segment, log)
     }
@@ -45,10 +45,13 @@ impl Directory {
         &mut self,
         segment: &Segment,
         log: &mut L,
-    ) -> Result<FoldResult, Rejection> {
+    ) -> Result<FoldResult, SegmentRejection> {
         self.put(segment, log)?;
         let node = segment.head().node;
-        let number = self.nodes.intern(node).ok_or(Rejection::TooManyAuthors)?;
+        let number = self
+            .nodes
+            .intern(node)
+            .ok_or(SegmentRejection::TooManyAuthors)?;
         self.advance(number, segment, log)?;
         Ok(self.finish_fold(log)?)
     }
@@ -190,7 +193,7 @@ impl Directory {
             }
             match self.check(&segment, log) {
                 Ok(()) => {}
-                Err(Rejection::Log(error)) => return Err(error),
+                Err(SegmentRejection::Log(error)) => return Err(error),
                 Err(_) => return Ok(()),
             }
             let Some(number) = self.nodes.intern(node) else {
@@ -245,7 +248,7 @@ impl Directory {
 
     fn fold_segment(&mut self, by: u32, segment: &Segment, log: &dyn LogStore) {
         for entry in segment.entries() {
-            let Some(position) = RecordPos::of(&entry.dot(segment.head().node)) else {
+            let Some(position) = RecordPosition::of(&entry.dot(segment.head().node)) else {
                 continue;
             };
             let opened = self.decode_record(by, &entry.record);
@@ -307,7 +310,7 @@ impl Directory {
     fn fold(
         &mut self,
         author: u32,
-        position: RecordPos,
+        position: RecordPosition,
         seal: CacheSeal,
         record: Record,
     ) -> Option<()> {
@@ -381,7 +384,7 @@ impl Directory {
     fn fold_grant(
         &mut self,
         author: u32,
-        position: RecordPos,
+        position: RecordPosition,
         signed: Signed<KeyGrant>,
     ) -> Option<()> {
         self.derived(author)?.grants.take(None, GRANTS_MAX)?;
@@ -396,7 +399,12 @@ impl Directory {
         Some(())
     }
 
-    fn fold_path(&mut self, author: u32, position: RecordPos, path: &PathRecord) -> Option<()> {
+    fn fold_path(
+        &mut self,
+        author: u32,
+        position: RecordPosition,
+        path: &PathRecord,
+    ) -> Option<()> {
         let cache = self.intern_cache(author, path.cache)?;
         let hash = *path.info.path.hash();
         let row = PathRow {
@@ -481,7 +489,7 @@ impl Directory {
                 self.mark_names_dropped_log(by);
                 continue;
             }
-            let location = match RecordPos::of(dot) {
+            let location = match RecordPosition::of(dot) {
                 Some(position) if !self.is_void(dot.node, dot.seq) => {
                     self.nodes.intern(dot.node).map(|author| (author, position))
                 }
@@ -518,7 +526,7 @@ impl Directory {
             if self.is_forgotten(dot.node) {
                 continue;
             }
-            match (RecordPos::of(dot), self.nodes.intern(dot.node)) {
+            match (RecordPosition::of(dot), self.nodes.intern(dot.node)) {
                 (Some(position), Some(author)) => {
                     _ = self.durable.insert(DurableRow {
                         author,

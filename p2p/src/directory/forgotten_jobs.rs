@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::directory::sorted_set::SortedSet;
 use crate::ids::NodeId;
 use crate::membership::ended_jobs::EndedJobs;
@@ -25,12 +25,16 @@ pub(super) struct ForgottenJobs {
 pub(super) struct CiJobList {
     signed: Signed<EndedJobs>,
     /// The list's position in the log of each author that carries it.
-    pub(super) carriers: BTreeMap<u32, RecordPos>,
+    pub(super) carriers: BTreeMap<u32, RecordPosition>,
 }
 
 impl ForgottenJobs {
     /// Adds a verified list.
-    pub(super) fn insert(&mut self, signed: Signed<EndedJobs>, carrier: Option<(u32, RecordPos)>) {
+    pub(super) fn insert(
+        &mut self,
+        signed: Signed<EndedJobs>,
+        carrier: Option<(u32, RecordPosition)>,
+    ) {
         if let Some(known) = self.lists.iter_mut().find(|list| list.signed == signed) {
             known.carriers.extend(carrier);
             return;

@@ -6,7 +6,7 @@
 use attic_store::{CacheName, StorePathHash};
 
 use crate::directory::author::CacheSeal;
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::directory::views::PathUsage;
 use crate::directory::{Directory, LastReadRow, RemovalRow};
 use crate::ids::CacheId;
@@ -164,7 +164,7 @@ impl Directory {
     pub(super) fn removals_of(
         &self,
         author: u32,
-        position: RecordPos,
+        position: RecordPosition,
         name: &CacheName,
     ) -> impl Iterator<Item = &RemovalRow> {
         self.all_removals((author, position))
@@ -176,7 +176,7 @@ impl Directory {
     /// The removals of a record, authorised or not.
     pub(super) fn all_removals(
         &self,
-        location: (u32, RecordPos),
+        location: (u32, RecordPosition),
     ) -> impl Iterator<Item = &RemovalRow> {
         self.removals
             .with_prefix(location, |row| (row.author, row.position))

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::directory::Directory;
 use crate::directory::checkpoint::LiveRecords;
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::directory::trust::is_unmerged;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
@@ -112,7 +112,7 @@ impl Directory {
             scan.live.log_bytes += segment.bytes().len();
             for (number, entry) in (0..=u16::MAX).zip(segment.entries()) {
                 // Ignore parts of an unfinished checkpoint.
-                if let Some(position) = RecordPos::of(&entry.dot(node))
+                if let Some(position) = RecordPosition::of(&entry.dot(node))
                     && author.segment_of(position) == Some(seq)
                     && let Some(encoded) = scan.restate(position, entry.record)?
                 {
@@ -124,7 +124,7 @@ impl Directory {
     }
 
     /// Whether a record that cannot be shortened is live.
-    fn is_live_record(&self, author: u32, position: RecordPos, record: &Record) -> bool {
+    fn is_live_record(&self, author: u32, position: RecordPosition, record: &Record) -> bool {
         let is_removed = |position, cache| {
             let config = self.cache(cache);
             config.is_some_and(|config| self.is_removed(author, position, &config.genesis.name))
@@ -170,7 +170,7 @@ impl LiveRecordScan<'_> {
     /// The live part of a record, in wire form.
     fn restate(
         &mut self,
-        position: RecordPos,
+        position: RecordPosition,
         raw: RawRecord<'_>,
     ) -> Result<Option<Vec<u8>>, LogError> {
         let directory = self.directory;
@@ -235,7 +235,7 @@ impl LiveRecordScan<'_> {
     }
 
     /// Whether the content of a record sealed for `cache` is live.
-    fn is_live(&mut self, cache: CacheId, position: RecordPos, inside: Record) -> bool {
+    fn is_live(&mut self, cache: CacheId, position: RecordPosition, inside: Record) -> bool {
         let stored_tags = self.sealed.entry(cache).or_default();
         let promised = self.promised.entry(cache).or_default();
         let tags =

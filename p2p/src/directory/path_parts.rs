@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::ids::CacheId;
 use crate::record::{PathPart, PathRecord};
 
@@ -11,14 +11,14 @@ use crate::record::{PathPart, PathRecord};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PathPartIndex {
     /// Parts whose head has not followed yet.
-    pending: Vec<RecordPos>,
+    pending: Vec<RecordPosition>,
     /// The cache and the parts of each head that is not superseded.
-    pub(super) by_head: BTreeMap<RecordPos, (CacheId, Vec<RecordPos>)>,
+    pub(super) by_head: BTreeMap<RecordPosition, (CacheId, Vec<RecordPosition>)>,
 }
 
 impl PathPartIndex {
     /// Adds a part. `None` if it is out of order or over the limit.
-    pub(super) fn add(&mut self, position: RecordPos, part: &PathPart) -> Option<()> {
+    pub(super) fn add(&mut self, position: RecordPosition, part: &PathPart) -> Option<()> {
         let index = usize::from(part.index);
         if index == 0 {
             // The author may have crashed before it wrote the previous head.
@@ -31,9 +31,9 @@ impl PathPartIndex {
     /// Assigns the pending parts to a path if it is a head, and drops the parts of the record that it supersedes.
     pub(super) fn add_path(
         &mut self,
-        position: RecordPos,
+        position: RecordPosition,
         path: &PathRecord,
-        supersedes: Option<RecordPos>,
+        supersedes: Option<RecordPosition>,
     ) {
         if let Some(older) = supersedes {
             self.by_head.remove(&older);
@@ -45,7 +45,7 @@ impl PathPartIndex {
     }
 
     /// The heads of a cache's long paths. Their references are missing from the index of referrers.
-    pub(super) fn heads(&self, cache: CacheId) -> impl Iterator<Item = RecordPos> {
+    pub(super) fn heads(&self, cache: CacheId) -> impl Iterator<Item = RecordPosition> {
         let of_cache = self.by_head.iter().filter(move |(_, (of, _))| *of == cache);
         of_cache.map(|(head, _)| *head)
     }
@@ -53,8 +53,8 @@ impl PathPartIndex {
     /// Whether a checkpoint (log compaction) must keep a part. A checkpoint may come between a part and its head.
     pub(super) fn is_live(
         &self,
-        part: RecordPos,
-        is_removed: impl Fn(RecordPos, CacheId) -> bool,
+        part: RecordPosition,
+        is_removed: impl Fn(RecordPosition, CacheId) -> bool,
     ) -> bool {
         let next_head = self.by_head.range(part..).next();
         self.pending.contains(&part)

@@ -5,13 +5,13 @@ use crate::ids::RecordId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 // Padding would add four bytes to the row of every path.
 #[repr(C, packed(2))]
-pub(crate) struct RecordPos {
+pub(crate) struct RecordPosition {
     /// The number of its segment. 0 for a record that a checkpoint adds, such as the certificate at its start.
     pub(crate) seq: u32,
     pub(crate) index: u16,
 }
 
-impl RecordPos {
+impl RecordPosition {
     /// The position in a record id (a *dot*). `None` if its segment number is too large to exist.
     pub(crate) fn of(dot: &RecordId) -> Option<Self> {
         let seq = u32::try_from(dot.seq).ok()?;

@@ -9,7 +9,7 @@ use crate::directory::{Directory, PathRow};
 use crate::ids::{CacheId, NodeId};
 use crate::membership::certificate::CertIssuer;
 use crate::membership::scopes::{CachePattern, Scopes};
-use crate::record::{CacheConfig, Right};
+use crate::record::{CacheConfig, CacheRight};
 
 impl Directory {
     /// The private caches whose records this node can read, destroyed ones included.
@@ -83,8 +83,11 @@ impl Directory {
             .is_some_and(|certificate| certificate.issuer == CertIssuer::Cluster);
         is_certified
             || self.caches.subjects().any(|cache| {
-                self.epoch_from_admin(*cache, node, Right::Sign).is_some()
-                    || self.epoch_from_admin(*cache, node, Right::Read).is_some()
+                self.epoch_from_admin(*cache, node, CacheRight::Sign)
+                    .is_some()
+                    || self
+                        .epoch_from_admin(*cache, node, CacheRight::Read)
+                        .is_some()
             })
     }
 
@@ -101,8 +104,8 @@ impl Directory {
             theirs.may_decrypt(name) || !scopes.may_decrypt(name)
         });
         let has_newest_key = |cache: CacheId| {
-            let granted = self.epoch_from_admin(cache, other, Right::Read);
-            let newest = self.grantees(cache, Right::Read).first().copied();
+            let granted = self.epoch_from_admin(cache, other, CacheRight::Read);
+            let newest = self.grantees(cache, CacheRight::Read).first().copied();
             granted.is_some() && granted == newest.map(|(epoch, _)| epoch)
         };
         reads_decrypted && self.undecrypted_caches().into_iter().all(has_newest_key)
@@ -110,7 +113,7 @@ impl Directory {
 
     /// The highest epoch that an administrator has granted. The signature of a grant cannot be checked while its cache
     /// is undecrypted, so this trusts the author of the log that contains the grant.
-    fn epoch_from_admin(&self, cache: CacheId, node: NodeId, right: Right) -> Option<u32> {
+    fn epoch_from_admin(&self, cache: CacheId, node: NodeId, right: CacheRight) -> Option<u32> {
         let (grant, _) = self
             .grants
             .of(&(cache, node, right))

@@ -9,7 +9,7 @@ use crate::directory::Directory;
 use crate::directory::changes::ViewChange;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::record::{
-    Abilities, LogFrontier, MemberContact, MemberPresence, NarTag, PromiseRecord, VersionTag,
+    LogFrontier, MemberAbilities, MemberContact, MemberPresence, NarTag, PromiseRecord, VersionTag,
 };
 
 impl Directory {
@@ -46,7 +46,7 @@ impl Directory {
     }
 
     /// Whether a member's program has an ability.
-    pub fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
+    pub fn has_ability(&self, node: NodeId, ability: MemberAbilities) -> bool {
         self.presence(node)
             .is_some_and(|presence| presence.abilities.contains(ability))
     }

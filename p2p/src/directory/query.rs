@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_store::{CacheName, NarHash, PublicKey, StorePathHash};
 
 use crate::directory::fold::DecodedRecord;
-use crate::directory::position::RecordPos;
-use crate::directory::views::{CacheView, Liveness, PinView, fallback_names};
+use crate::directory::position::RecordPosition;
+use crate::directory::views::{CacheView, PinView, RecordLiveness, fallback_names};
 use crate::directory::{Directory, NarRow, PathRow};
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
-use crate::record::{CacheConfig, KeyGrant, NarTag, PathRecord, Record, Right};
+use crate::record::{CacheConfig, CacheRight, KeyGrant, NarTag, PathRecord, Record};
 use crate::signed::Signed;
 
 impl Directory {
@@ -214,7 +214,7 @@ impl Directory {
         found
     }
 
-    fn is_durable_at(&self, author: u32, position: RecordPos) -> bool {
+    fn is_durable_at(&self, author: u32, position: RecordPosition) -> bool {
         self.durable
             .with_prefix((author, position), |row| (row.author, row.position))
             .any(|durable| self.is_keeper(self.nodes.name(durable.by)))
@@ -247,7 +247,7 @@ impl Directory {
         &self,
         cache: CacheId,
         first: &str,
-    ) -> impl Iterator<Item = (&str, (u32, RecordPos))> {
+    ) -> impl Iterator<Item = (&str, (u32, RecordPosition))> {
         self.pin_names
             .range((cache, first.to_owned())..)
             .take_while(move |((other, _), _)| *other == cache)
@@ -257,7 +257,7 @@ impl Directory {
     fn valid_pins(
         &self,
         cache: CacheId,
-        keys: impl Iterator<Item = (u32, RecordPos)>,
+        keys: impl Iterator<Item = (u32, RecordPosition)>,
     ) -> Vec<PinView<'_>> {
         let Some(config) = self.cache(cache) else {
             return Vec::new();
@@ -275,7 +275,12 @@ impl Directory {
     }
 
     /// Grants of a right to `node` that the cache's owner signed, highest epoch first.
-    pub fn grants(&self, cache: CacheId, node: NodeId, right: Right) -> Vec<&Signed<KeyGrant>> {
+    pub fn grants(
+        &self,
+        cache: CacheId,
+        node: NodeId,
+        right: CacheRight,
+    ) -> Vec<&Signed<KeyGrant>> {
         let found = self.signed_grants((cache, node, right));
         found.map(|(grant, _)| grant).collect()
     }
@@ -283,7 +288,7 @@ impl Directory {
     /// The *escrows* of a cache: its owner's grants to the cluster key. Each comes with the last epoch (generation of
     /// the read key) that it makes readable, highest first.
     pub fn escrows(&self, cache: CacheId) -> Vec<(RecordId, u32)> {
-        let found = self.signed_grants((cache, self.genesis.cluster_key, Right::Own));
+        let found = self.signed_grants((cache, self.genesis.cluster_key, CacheRight::Own));
         found
             .map(|(grant, dot)| (*dot, grant.value().epoch))
             .collect()
@@ -292,7 +297,7 @@ impl Directory {
     /// Grants that the cache's owner signed, highest epoch first.
     fn signed_grants(
         &self,
-        subject: (CacheId, NodeId, Right),
+        subject: (CacheId, NodeId, CacheRight),
     ) -> impl Iterator<Item = &(Signed<KeyGrant>, RecordId)> {
         let owner = self.cache(subject.0).map(|config| config.genesis.owner);
         let versions = self.grants.of(&subject).map(|carried| &carried.value);
@@ -301,7 +306,7 @@ impl Directory {
 
     /// The epochs and recipients of the grants of a right, highest epoch first. Signatures are not
     /// checked: use [`Directory::grants`].
-    pub fn grantees(&self, cache: CacheId, right: Right) -> Vec<(u32, NodeId)> {
+    pub fn grantees(&self, cache: CacheId, right: CacheRight) -> Vec<(u32, NodeId)> {
         let mut grantees: Vec<_> = self
             .grants
             .iter()
@@ -321,7 +326,7 @@ impl Directory {
     pub fn grants_to(
         &self,
         node: NodeId,
-        expected: Right,
+        expected: CacheRight,
     ) -> impl Iterator<Item = &Signed<KeyGrant>> {
         let subjects = self.grants.subjects();
         let of_node = subjects.filter(move |(_, to, right)| (*to, *right) == (node, expected));
@@ -329,50 +334,54 @@ impl Directory {
     }
 
     /// The liveness of a path record.
-    pub fn liveness<L: LogStore>(&self, log: &L, dot: RecordId) -> Result<Liveness, LogError> {
+    pub fn liveness<L: LogStore>(
+        &self,
+        log: &L,
+        dot: RecordId,
+    ) -> Result<RecordLiveness, LogError> {
         // A record never counts if it lies past the point where a revocation ends its log.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
-            return Ok(Liveness::Dead);
+            return Ok(RecordLiveness::Dead);
         }
         let (Some((author, position)), Some(known)) = (self.locate(&dot), self.author(dot.node))
         else {
-            return Ok(Liveness::Unknown);
+            return Ok(RecordLiveness::Unknown);
         };
         if dot.seq > known.head.seq || self.has_forked(dot.node) {
-            return Ok(Liveness::Unknown);
+            return Ok(RecordLiveness::Unknown);
         }
         let Some(seq) = known.segment_of(position) else {
-            return Ok(Liveness::Dead);
+            return Ok(RecordLiveness::Dead);
         };
         // A damaged record may still be live.
         let Some(segment) = log.segment(dot.node, seq)? else {
-            return Ok(Liveness::Unknown);
+            return Ok(RecordLiveness::Unknown);
         };
         let Some(raw) = segment.record(&dot) else {
             // A checkpoint replaced the segment and dropped the record.
-            return Ok(Liveness::Dead);
+            return Ok(RecordLiveness::Dead);
         };
         // An unreadable record may still be live.
         let Some(Record::Path(path)) = self.decode_record(author, &raw).record else {
-            return Ok(Liveness::Unknown);
+            return Ok(RecordLiveness::Unknown);
         };
         if self.cache(path.cache).is_none() {
-            return Ok(Liveness::Unknown);
+            return Ok(RecordLiveness::Unknown);
         }
         let Some((number, config)) = self.live_cache(path.cache) else {
-            return Ok(Liveness::Dead);
+            return Ok(RecordLiveness::Dead);
         };
         if self.member(dot.node).is_none() && !self.is_revoked(dot.node) {
-            return Ok(Liveness::Unknown);
+            return Ok(RecordLiveness::Unknown);
         }
         let hash = *path.info.path.hash();
         let mut rows = self.path_rows(number, hash);
         let row = rows.find(|row| (row.author, row.position) == (author, position));
         let is_published = row.is_some_and(|row| self.is_published(row, &config.genesis.name));
         Ok(match (is_published, self.is_durable_at(author, position)) {
-            (true, true) => Liveness::Durable,
-            (true, false) => Liveness::Live,
-            (false, _) => Liveness::Dead,
+            (true, true) => RecordLiveness::Durable,
+            (true, false) => RecordLiveness::Live,
+            (false, _) => RecordLiveness::Dead,
         })
     }
 
@@ -436,7 +445,12 @@ impl Directory {
     }
 
     /// Whether the record was removed by its author or by a writer of the cache `name`.
-    pub(super) fn is_removed(&self, author: u32, position: RecordPos, name: &CacheName) -> bool {
+    pub(super) fn is_removed(
+        &self,
+        author: u32,
+        position: RecordPosition,
+        name: &CacheName,
+    ) -> bool {
         self.removals_of(author, position, name).next().is_some()
     }
 

@@ -8,7 +8,7 @@ use crate::segment::{ForkProof, SegmentError};
 
 /// Why a segment is not folded.
 #[derive(Debug, Error)]
-pub enum Rejection {
+pub enum SegmentRejection {
     /// The segment is already stored.
     #[error("segment is known")]
     Duplicate,
@@ -53,7 +53,7 @@ pub enum Rejection {
     Log(#[from] LogError),
 }
 
-impl Rejection {
+impl SegmentRejection {
     /// Whether an honest node would have refused the segment instead of forwarding it.
     pub(crate) fn is_misbehaviour(&self) -> bool {
         matches!(

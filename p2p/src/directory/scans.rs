@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::record::Record;
@@ -59,7 +59,7 @@ impl Directory {
         for (&by, author) in
             writers.filter(|(by, _)| self.records_count(self.nodes.name(**by), name))
         {
-            let look_up = |&(record_cache, position): &(u16, RecordPos)| {
+            let look_up = |&(record_cache, position): &(u16, RecordPosition)| {
                 if record_cache != number || self.is_removed(by, position, name) {
                     return Ok(None);
                 }

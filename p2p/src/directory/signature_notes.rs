@@ -3,7 +3,7 @@
 use attic_store::{Signature, StorePathHash};
 
 use crate::directory::changes::ViewChange;
-use crate::directory::position::RecordPos;
+use crate::directory::position::RecordPosition;
 use crate::directory::{Directory, NoteRow};
 use crate::ids::CacheId;
 use crate::log::{LogError, LogStore};
@@ -66,7 +66,7 @@ impl Directory {
     pub(super) fn fold_notes(
         &mut self,
         author: u32,
-        position: RecordPos,
+        position: RecordPosition,
         notes: SignatureNotes,
     ) -> Option<()> {
         let cache = self.intern_cache(author, notes.cache)?;
@@ -102,7 +102,7 @@ impl Directory {
     pub(super) fn retain_live_notes(
         &self,
         author: u32,
-        position: RecordPos,
+        position: RecordPosition,
         notes: &mut SignatureNotes,
     ) -> bool {
         let id = notes.cache;

@@ -23,7 +23,7 @@ pub enum PushInvolvement {
 
 /// Whether a path record still counts, and so needs its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Liveness {
+pub enum RecordLiveness {
     /// Live, and a member has verified that its data is in the bucket.
     Durable,
     /// Live, and not declared durable yet.
@@ -36,7 +36,7 @@ pub enum Liveness {
     Dead,
 }
 
-impl Liveness {
+impl RecordLiveness {
     /// Whether the record's data is certainly no longer needed.
     pub fn is_dead(self) -> bool {
         self == Self::Dead

@@ -6,11 +6,11 @@ use thiserror::Error;
 
 use crate::ids::NodeId;
 use crate::peer_stats::DownloadUrgency;
-use crate::wire::{ChunkRange, Have};
+use crate::wire::{ChunkRange, SectionAvailability};
 
 /// Network distance of a source. Nearer sources are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Tier {
+pub enum SourceTier {
     /// On the same local network.
     Lan,
     /// On the same local network, but many nodes there fetch from it and share its bandwidth.
@@ -27,7 +27,7 @@ pub enum Tier {
     Paused,
 }
 
-impl Tier {
+impl SourceTier {
     /// Whether this is a member on the same local network, by cable or by Wi-Fi.
     pub fn is_local(self) -> bool {
         self <= Self::Wireless
@@ -59,15 +59,15 @@ impl RequestId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchEvent {
     /// A peer announced its sections, replacing its earlier announcement. A peer that is still
-    /// fetching sends [`Have::Partial`], even if empty. A bitmap of the wrong length disqualifies
+    /// fetching sends [`SectionAvailability::Partial`], even if empty. A bitmap of the wrong length disqualifies
     /// the peer.
     SourceAnnounced {
         /// The source.
         node: NodeId,
         /// Its distance.
-        tier: Tier,
+        tier: SourceTier,
         /// Its sections.
-        have: Have,
+        have: SectionAvailability,
     },
     /// A source gained sections.
     SectionsGained {

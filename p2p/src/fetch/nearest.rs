@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::requests::SentRequest;
 use super::sources::ChunkSource;
-use super::{FetchAction, FetchScheduler, STALLED_AFTER, Tier};
+use super::{FetchAction, FetchScheduler, STALLED_AFTER, SourceTier};
 use crate::ids::NodeId;
 use crate::link_speed::OUTRUN_FACTOR;
 use crate::peer_stats::{DownloadUrgency, PeerSnapshot, PeerTable};
@@ -18,18 +18,18 @@ impl FetchScheduler {
         node: &NodeId,
         peers: &PeerTable,
     ) -> Vec<NodeId> {
-        let tier = self.sources.tier(node).unwrap_or(Tier::Lan);
+        let tier = self.sources.tier(node).unwrap_or(SourceTier::Lan);
         let goodput = self.expected_goodput(now, node, peers);
         let is_fast_enough = |near: &NodeId| !is_much_slower(&peers.snapshot(now, near), goodput);
         let is_preferred = |near: &NodeId, source: &ChunkSource| match tier {
-            Tier::Lan | Tier::Origin => source.is_ready(now),
-            Tier::Crowded | Tier::Site | Tier::Wan => {
+            SourceTier::Lan | SourceTier::Origin => source.is_ready(now),
+            SourceTier::Crowded | SourceTier::Site | SourceTier::Wan => {
                 source.is_worth_waiting_for(now, BUSY_BEFORE_FAR) && is_fast_enough(near)
             }
-            Tier::Wireless => {
+            SourceTier::Wireless => {
                 source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT) && is_fast_enough(near)
             }
-            Tier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT),
+            SourceTier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT),
         };
         self.sources
             .iter()
@@ -41,12 +41,12 @@ impl FetchScheduler {
     /// A source's rate, or zero if unknown. Wireless sources share the air, so an untried one gets their best rate.
     fn expected_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> u64 {
         let measured = peers.snapshot(now, node).goodput;
-        if measured > 0 || self.sources.tier(node) != Some(Tier::Wireless) {
+        if measured > 0 || self.sources.tier(node) != Some(SourceTier::Wireless) {
             return measured;
         }
         self.sources
             .iter()
-            .filter(|(_, source)| source.tier == Tier::Wireless)
+            .filter(|(_, source)| source.tier == SourceTier::Wireless)
             .map(|(other, _)| peers.snapshot(now, other).goodput)
             .max()
             .unwrap_or(0)
@@ -58,7 +58,7 @@ impl FetchScheduler {
         &self,
         now: Duration,
         request: &SentRequest,
-        tier: Tier,
+        tier: SourceTier,
         peers: &PeerTable,
     ) -> bool {
         let is_farther = tier.is_far() && self.sources.tier(&request.node) < Some(tier);
@@ -66,7 +66,7 @@ impl FetchScheduler {
             return true;
         }
         // On a full access point all requests take seconds, and would take longer from a laptop.
-        let delay = if matches!(tier, Tier::Wireless | Tier::Paused) {
+        let delay = if matches!(tier, SourceTier::Wireless | SourceTier::Paused) {
             BUSY_BEFORE_LAST_RESORT
         } else {
             BUSY_BEFORE_FAR
@@ -75,8 +75,11 @@ impl FetchScheduler {
     }
 
     /// Whether a wired neighbour that now has `tier` is no longer local, and a nearer source has the complete NAR.
-    pub(super) fn is_overtaken(&self, node: &NodeId, tier: Tier) -> bool {
-        let was_wired = matches!(self.sources.tier(node), Some(Tier::Lan | Tier::Crowded));
+    pub(super) fn is_overtaken(&self, node: &NodeId, tier: SourceTier) -> bool {
+        let was_wired = matches!(
+            self.sources.tier(node),
+            Some(SourceTier::Lan | SourceTier::Crowded)
+        );
         was_wired
             && !tier.is_local()
             && self
@@ -96,7 +99,7 @@ impl FetchScheduler {
 
     /// Records a neighbour's intent. If two nodes announce the same section, the one with the lower id fetches it.
     pub(super) fn on_intent(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
-        if self.sources.tier(&node) != Some(Tier::Lan) {
+        if self.sources.tier(&node) != Some(SourceTier::Lan) {
             return;
         }
         if node < self.me {

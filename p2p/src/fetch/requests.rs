@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::{RequestId, Tier};
+use super::{RequestId, SourceTier};
 use crate::ids::NodeId;
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(super) enum RequestProgress {
 pub(super) struct RequestTable {
     pub(super) in_flight: BTreeMap<RequestId, SentRequest>,
     next_id: u32,
-    latencies: [LatencyWindow; Tier::Paused as usize + 1],
+    latencies: [LatencyWindow; SourceTier::Paused as usize + 1],
 }
 
 impl RequestTable {
@@ -93,7 +93,7 @@ impl RequestTable {
         self.in_flight.remove(&id).map(|request| request.chunks)
     }
 
-    pub(super) fn record_latency(&mut self, tier: Tier, time: Duration) {
+    pub(super) fn record_latency(&mut self, tier: SourceTier, time: Duration) {
         let latencies = &mut self.latencies[tier as usize];
         if latencies.samples.len() == LATENCY_SAMPLES {
             latencies.samples.pop_front();
@@ -105,7 +105,7 @@ impl RequestTable {
     }
 
     /// The 90th percentile of a tier's request latency.
-    pub(super) fn usual(&self, tier: Tier) -> Duration {
+    pub(super) fn usual(&self, tier: SourceTier) -> Duration {
         self.latencies[tier as usize].percentile_90
     }
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::chunks::to_ranges;
 use super::requests::SentRequest;
 use super::sources::ChunkSource;
-use super::{ACTIVE_SOURCES_MAX, FetchAction, FetchScheduler, Tier, WAIT_MAX, WINDOW_SECTIONS};
+use super::{
+    ACTIVE_SOURCES_MAX, FetchAction, FetchScheduler, SourceTier, WAIT_MAX, WINDOW_SECTIONS,
+};
 use crate::ids::NodeId;
 use crate::peer_stats::{DownloadUrgency, PeerSnapshot, PeerTable};
 
@@ -35,7 +37,11 @@ impl FetchScheduler {
                 return;
             };
             let chunks = self.chunks.next_block(section, chosen.block_len);
-            if self.sources.tier(&chosen.node).is_some_and(Tier::is_far) {
+            if self
+                .sources
+                .tier(&chosen.node)
+                .is_some_and(SourceTier::is_far)
+            {
                 self.intents.add_own(section);
             }
             self.send_request(now, chosen.node, chunks, false, peers);
@@ -169,7 +175,7 @@ impl FetchScheduler {
     /// The time after which a request is lost. For a peer this is a last resort, as its link shows a failure sooner.
     pub(super) fn request_timeout(&self, node: &NodeId) -> Duration {
         match self.sources.get(node) {
-            Some(source) if source.tier == Tier::Origin => ORIGIN_DEADLINE,
+            Some(source) if source.tier == SourceTier::Origin => ORIGIN_DEADLINE,
             _ => WAIT_MAX,
         }
     }

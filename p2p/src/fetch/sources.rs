@@ -7,7 +7,7 @@ use std::time::Duration;
 use attic_store::NarHash;
 use attic_store::split_mix::mix;
 
-use crate::fetch::Tier;
+use crate::fetch::SourceTier;
 use crate::ids::NodeId;
 use crate::placement;
 use crate::wire::SectionSet;
@@ -18,7 +18,7 @@ pub const SOURCES_MAX: usize = 64;
 /// A peer or the bucket, as a source that has or will have some of the NAR.
 #[derive(Debug)]
 pub(super) struct ChunkSource {
-    pub(super) tier: Tier,
+    pub(super) tier: SourceTier,
     pub(super) have: SectionSet,
     /// Whether the source has the complete NAR, and so is not fetching it.
     pub(super) is_complete: bool,
@@ -82,7 +82,7 @@ impl SourceTable {
         }
     }
 
-    pub(super) fn set(&mut self, node: NodeId, tier: Tier, have: SectionSet) {
+    pub(super) fn set(&mut self, node: NodeId, tier: SourceTier, have: SectionSet) {
         if self.map.len() >= SOURCES_MAX && !self.map.contains_key(&node) {
             return;
         }
@@ -151,7 +151,7 @@ impl SourceTable {
         self.map.get(node)
     }
 
-    pub(super) fn tier(&self, node: &NodeId) -> Option<Tier> {
+    pub(super) fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         Some(self.map.get(node)?.tier)
     }
 
@@ -168,7 +168,7 @@ impl SourceTable {
     }
 
     /// Records a chunk from `node` and returns its tier.
-    pub(super) fn record_delivery(&mut self, now: Duration, node: NodeId) -> Option<Tier> {
+    pub(super) fn record_delivery(&mut self, now: Duration, node: NodeId) -> Option<SourceTier> {
         let source = self.map.get_mut(&node)?;
         source.active_at = now;
         source.errors = 0;
@@ -233,12 +233,15 @@ impl SourceTable {
     }
 
     pub(super) fn has_crowded_holder(&self) -> bool {
-        self.map.values().any(|source| source.tier == Tier::Crowded)
+        self.map
+            .values()
+            .any(|source| source.tier == SourceTier::Crowded)
     }
 
     /// Whether a neighbour is fetching too, and the nearest complete source is far.
     pub(super) fn shares_line(&self) -> bool {
-        self.crowd_tier() == Tier::Lan && self.nearest_complete().is_some_and(Tier::is_far)
+        self.crowd_tier() == SourceTier::Lan
+            && self.nearest_complete().is_some_and(SourceTier::is_far)
     }
 
     fn complete_sources(&self) -> impl Iterator<Item = &ChunkSource> {
@@ -249,7 +252,7 @@ impl SourceTable {
             .filter(move |source| source.is_complete && !(source.demoted && has_usable))
     }
 
-    fn nearest_complete(&self) -> Option<Tier> {
+    fn nearest_complete(&self) -> Option<SourceTier> {
         self.complete_sources().map(|source| source.tier).min()
     }
 
@@ -260,12 +263,12 @@ impl SourceTable {
     }
 
     /// The farthest tier in the crowd: that of the nearest complete source, or `Lan` if neighbours share a line to it.
-    fn crowd_tier(&self) -> Tier {
-        let nearest = self.nearest_complete().unwrap_or(Tier::Origin);
+    fn crowd_tier(&self) -> SourceTier {
+        let nearest = self.nearest_complete().unwrap_or(SourceTier::Origin);
         if nearest.is_far()
-            && usable(&self.map).any(|source| !source.is_complete && source.tier == Tier::Lan)
+            && usable(&self.map).any(|source| !source.is_complete && source.tier == SourceTier::Lan)
         {
-            return Tier::Lan;
+            return SourceTier::Lan;
         }
         nearest
     }

@@ -1,5 +1,5 @@
 //! Takes requests away from stalled sources, and hedges late ones: repeats them at a second source.
-//! `Tier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown.
+//! `SourceTier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown.
 //! For 30 s, a *demoted* source gets requests only for sections (runs of chunks) that no other has.
 
 use std::cmp::Reverse;
@@ -8,7 +8,8 @@ use std::time::Duration;
 use super::requests::SentRequest;
 use super::sources::ChunkSource;
 use super::{
-    FetchAction, FetchScheduler, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, Tier, WINDOW_SECTIONS,
+    FetchAction, FetchScheduler, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, SourceTier,
+    WINDOW_SECTIONS,
 };
 use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
@@ -84,7 +85,7 @@ impl FetchScheduler {
             let usual = self.requests.usual(source.tier) * LATE_FACTOR;
             let chunk = chunk_time(peers.snapshot(now, node).goodput);
             // The bucket gets requests only for sections that no peer can send instead.
-            source.tier != Tier::Origin
+            source.tier != SourceTier::Origin
                 && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
         };
         let silent = self.sources.iter().filter(silent);
@@ -97,7 +98,7 @@ impl FetchScheduler {
     /// Whether to cancel the requests at `node`. A peer's stream loses nothing, so another source must be quicker. The
     /// bucket is always worth a new request, as each has a connection of its own.
     fn is_worth_cancelling(&self, now: Duration, node: NodeId, peers: &PeerTable) -> bool {
-        if self.sources.tier(&node) == Some(Tier::Origin) {
+        if self.sources.tier(&node) == Some(SourceTier::Origin) {
             return true;
         }
         let mut requests = self

@@ -28,11 +28,11 @@ fn fetch(chunks: usize, read_ahead: u64) -> (FetchScheduler, PeerTable) {
     (FetchScheduler::new(at(0), options), PeerTable::new())
 }
 
-fn source(number: u8, tier: Tier) -> FetchEvent {
+fn source(number: u8, tier: SourceTier) -> FetchEvent {
     FetchEvent::SourceAnnounced {
         node: node(number),
         tier,
-        have: Have::Complete,
+        have: SectionAvailability::Complete,
     }
 }
 
@@ -93,7 +93,7 @@ fn answer(
 #[test]
 fn one_source_delivers_everything_once_and_the_window_first() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
-    let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+    let actions = fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
     let mut order = answer_all(&mut fetch, &mut peers, actions);
     assert_eq!(order[..20], (0..20).collect::<Vec<_>>());
     order.sort_unstable();
@@ -114,7 +114,7 @@ fn a_new_download_may_begin_while_another_keeps_the_peer_busy() {
     peers.record_arrival(at(1), node(1), 100_000);
     let limit = peers.snapshot(at(1), &node(1)).in_flight_max;
     peers.record_request(at(1), node(1), limit);
-    assert!(requested(&small.handle(at(1), source(1, Tier::Lan), &mut peers)).is_empty());
+    assert!(requested(&small.handle(at(1), source(1, SourceTier::Lan), &mut peers)).is_empty());
     peers.record_abandoned(node(1), 1);
     let actions = small.handle(at(2), FetchEvent::ReaderMoved { chunk: 0 }, &mut peers);
     assert_eq!(requested(&actions).len(), 1);
@@ -123,7 +123,7 @@ fn a_new_download_may_begin_while_another_keeps_the_peer_busy() {
 #[test]
 fn nothing_beyond_the_read_ahead_is_requested() {
     let (mut fetch, mut peers) = fetch(200, 0);
-    let mut actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+    let mut actions = fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
     let section = fetch.layout.chunks_of(0);
     let got = answer(&mut fetch, &mut peers, &mut actions);
     assert_eq!(got, section.clone().collect::<Vec<_>>());
@@ -134,15 +134,15 @@ fn nothing_beyond_the_read_ahead_is_requested() {
 #[test]
 fn the_nearest_source_is_used() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
-    let have = Have::Partial(SectionSet::empty(fetch.layout.sections()));
+    let have = SectionAvailability::Partial(SectionSet::empty(fetch.layout.sections()));
     let nothing_yet = FetchEvent::SourceAnnounced {
         node: node(3),
-        tier: Tier::Origin,
+        tier: SourceTier::Origin,
         have,
     };
     fetch.handle(at(0), nothing_yet, &mut peers);
-    fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
-    let later = fetch.handle(at(1), source(2, Tier::Wan), &mut peers);
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    let later = fetch.handle(at(1), source(2, SourceTier::Wan), &mut peers);
     assert!(requested(&later).is_empty());
     // When the nearest source leaves, the next takes over.
     let gone = fetch.handle(at(2), FetchEvent::SourceGone { node: node(1) }, &mut peers);
@@ -155,10 +155,10 @@ fn behind_an_intent() -> (FetchScheduler, PeerTable) {
     let (mut fetch, mut peers) = fetch(3, u64::MAX);
     let neighbour = FetchEvent::SourceAnnounced {
         node: node(1),
-        tier: Tier::Lan,
-        have: Have::Partial(SectionSet::empty(1)),
+        tier: SourceTier::Lan,
+        have: SectionAvailability::Partial(SectionSet::empty(1)),
     };
-    for event in [neighbour, intent(), source(2, Tier::Site)] {
+    for event in [neighbour, intent(), source(2, SourceTier::Site)] {
         assert!(requested(&fetch.handle(at(0), event, &mut peers)).is_empty());
     }
     (fetch, peers)
@@ -197,7 +197,7 @@ fn the_intent_of_a_neighbour_that_is_gone_is_taken_over_at_once() {
 #[test]
 fn an_intent_is_not_repeated_once_its_source_is_silent() {
     let (mut fetch, mut peers) = fetch(3, u64::MAX);
-    fetch.handle(at(0), source(2, Tier::Site), &mut peers);
+    fetch.handle(at(0), source(2, SourceTier::Site), &mut peers);
     assert_eq!(
         fetch.handle(at(500), FetchEvent::Tick, &mut peers),
         [FetchAction::Intent { sections: vec![0] }]
@@ -212,18 +212,23 @@ fn an_intent_is_not_repeated_once_its_source_is_silent() {
 fn a_request_becomes_an_intent_when_its_source_turns_out_to_be_crowded() {
     let (mut fetch, mut peers) = fetch(1, u64::MAX);
     assert_eq!(
-        fetch.handle(at(0), source(2, Tier::Lan), &mut peers).len(),
+        fetch
+            .handle(at(0), source(2, SourceTier::Lan), &mut peers)
+            .len(),
         1
     );
     assert_eq!(
-        fetch.handle(at(1), source(2, Tier::Crowded), &mut peers),
+        fetch.handle(at(1), source(2, SourceTier::Crowded), &mut peers),
         [FetchAction::Intent { sections: vec![0] }]
     );
 }
 
 #[test]
 fn a_paused_or_wireless_source_is_used_when_the_other_has_stalled_and_not_when_it_is_late() {
-    for (first, spared) in [(Tier::Wan, Tier::Paused), (Tier::Lan, Tier::Wireless)] {
+    for (first, spared) in [
+        (SourceTier::Wan, SourceTier::Paused),
+        (SourceTier::Lan, SourceTier::Wireless),
+    ] {
         let (mut fetch, mut peers) = fetch(20, u64::MAX);
         fetch.handle(at(0), source(1, first), &mut peers);
         assert_eq!(fetch.handle(at(0), source(2, spared), &mut peers), []);
@@ -236,9 +241,12 @@ fn a_paused_or_wireless_source_is_used_when_the_other_has_stalled_and_not_when_i
 #[test]
 fn a_source_that_falls_behind_another_loses_its_requests() {
     let (mut fetch, mut peers) = fetch(1, u64::MAX);
-    fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
-    assert_eq!(fetch.handle(at(1), source(2, Tier::Lan), &mut peers), []);
-    let actions = fetch.handle(at(2), source(1, Tier::Site), &mut peers);
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    assert_eq!(
+        fetch.handle(at(1), source(2, SourceTier::Lan), &mut peers),
+        []
+    );
+    let actions = fetch.handle(at(2), source(1, SourceTier::Site), &mut peers);
     assert_eq!(requested(&actions)[0].0, node(2));
 }
 
@@ -247,15 +255,15 @@ fn a_far_source_helps_a_near_one_that_is_slow() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
     peers.record_request(at(0), node(1), 100_000);
     peers.record_arrival(at(1000), node(1), 100_000);
-    fetch.handle(at(1000), source(1, Tier::Lan), &mut peers);
-    let actions = fetch.handle(at(1000), source(2, Tier::Site), &mut peers);
+    fetch.handle(at(1000), source(1, SourceTier::Lan), &mut peers);
+    let actions = fetch.handle(at(1000), source(2, SourceTier::Site), &mut peers);
     assert_eq!(requested(&actions)[0].0, node(2));
 }
 
 #[test]
 fn a_bad_source_is_banned_once_and_never_used_again() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
-    fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
     let bad = || FetchEvent::BadChunk { node: node(1) };
     let why = BanReason::WrongBytes;
     let ban = FetchAction::Ban {
@@ -265,7 +273,7 @@ fn a_bad_source_is_banned_once_and_never_used_again() {
     };
     assert!(fetch.handle(at(1), bad(), &mut peers).contains(&ban));
     assert!(!fetch.handle(at(2), bad(), &mut peers).contains(&ban));
-    let again = fetch.handle(at(3), source(1, Tier::Lan), &mut peers);
+    let again = fetch.handle(at(3), source(1, SourceTier::Lan), &mut peers);
     assert!(requested(&again).is_empty());
     assert_eq!(peers.snapshot(at(3), &node(1)).outstanding, 0);
 }
@@ -273,7 +281,7 @@ fn a_bad_source_is_banned_once_and_never_used_again() {
 #[test]
 fn a_busy_source_is_retried_after_its_delay() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
-    let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+    let actions = fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
     let (node, request, _) = requested(&actions).remove(0);
     let busy = FetchEvent::Busy {
         node,
@@ -304,7 +312,7 @@ fn without_sources_more_are_looked_for_and_then_it_fails() {
 #[test]
 fn the_only_source_gets_one_request_and_is_given_up_when_silent() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
-    fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
     let mut requests = 0;
     for now in (0..60_000).step_by(20) {
         let actions = fetch.handle(at(now), FetchEvent::Tick, &mut peers);
@@ -323,8 +331,8 @@ fn the_only_source_gets_one_request_and_is_given_up_when_silent() {
 fn a_queued_request_is_not_repeated_and_waits_while_its_link_keeps_the_lowest_rate() {
     for (rate, end) in [(RATE_MIN, WAIT_MAX), (RATE_MIN / 2, RATE_SPAN)] {
         let (mut fetch, mut peers) = fetch(20, u64::MAX);
-        fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
-        fetch.handle(at(0), source(2, Tier::Lan), &mut peers);
+        fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+        fetch.handle(at(0), source(2, SourceTier::Lan), &mut peers);
         let mut link = LinkProgress::default();
         for now in (100..).step_by(100).map(at).take_while(|now| *now < end) {
             link.record_reply_bytes(now, rate / 10 + 1);
@@ -340,8 +348,8 @@ fn a_queued_request_is_not_repeated_and_waits_while_its_link_keeps_the_lowest_ra
 #[test]
 fn a_slow_source_that_is_alive_is_left_for_a_fast_one() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
-    fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
-    let mut actions = fetch.handle(at(0), source(2, Tier::Lan), &mut peers);
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    let mut actions = fetch.handle(at(0), source(2, SourceTier::Lan), &mut peers);
     answer(&mut fetch, &mut peers, &mut actions);
     let mut link = LinkProgress::default();
     link.record_reply_bytes(at(200), 10_000);
@@ -365,7 +373,7 @@ fn capacity_at_a_peer_goes_to_clients_then_to_fetching_ahead_then_to_copies() {
         .map(|urgency| {
             let (mut fetch, _) = fetch(200, u64::MAX);
             fetch.handle(at(10), FetchEvent::Urgency(urgency), &mut peers);
-            fetch.handle(at(10), source(1, Tier::Lan), &mut peers);
+            fetch.handle(at(10), source(1, SourceTier::Lan), &mut peers);
             fetch
         }),
     );
@@ -385,7 +393,7 @@ fn capacity_at_a_peer_goes_to_clients_then_to_fetching_ahead_then_to_copies() {
 fn stored_chunks_are_not_requested() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     fetch.mark_stored(0..19);
-    let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+    let actions = fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
     assert_eq!(requested(&actions)[0].2, [19]);
     let actions = fetch.handle(at(1), FetchEvent::ChunkStored { chunk: 19 }, &mut peers);
     let cancels = |action: &FetchAction| matches!(action, FetchAction::Cancel { .. });
@@ -398,16 +406,16 @@ fn event() -> impl Strategy<Value = FetchEvent> {
     let request = || (0u32..40).prop_map(RequestId);
     let chunk = || 0u32..210;
     let have = prop_oneof![
-        Just(Have::Nothing),
-        Just(Have::Complete),
-        (0u32..45).prop_map(|len| Have::Partial(SectionSet::empty(len))),
-        (0u32..45).prop_map(|len| Have::Partial(SectionSet::full(len))),
+        Just(SectionAvailability::Nothing),
+        Just(SectionAvailability::Complete),
+        (0u32..45).prop_map(|len| SectionAvailability::Partial(SectionSet::empty(len))),
+        (0u32..45).prop_map(|len| SectionAvailability::Partial(SectionSet::full(len))),
     ];
     let tier = prop_oneof![
-        Just(Tier::Lan),
-        Just(Tier::Wan),
-        Just(Tier::Origin),
-        Just(Tier::Paused)
+        Just(SourceTier::Lan),
+        Just(SourceTier::Wan),
+        Just(SourceTier::Origin),
+        Just(SourceTier::Paused)
     ];
     prop_oneof![
         2 => (who(), tier, have).prop_map(|(node, tier, have)| FetchEvent::SourceAnnounced { node, tier, have }),
@@ -460,7 +468,7 @@ proptest! {
             fetch.handle(at(now), FetchEvent::SourceGone { node: node(other) }, &mut peers);
         }
         prop_assert!(fetch.requests.is_empty());
-        let actions = fetch.handle(at(now), source(9, Tier::Lan), &mut peers);
+        let actions = fetch.handle(at(now), source(9, SourceTier::Lan), &mut peers);
         if !fetch.is_finished {
             answer_all(&mut fetch, &mut peers, actions);
         }

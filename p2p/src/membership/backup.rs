@@ -183,9 +183,9 @@ mod tests {
         ) {
             let text = backup.to_text();
             let mut mail = "See https://example.org/ip4/ first.\n".to_owned();
-            for piece in text.lines().flat_map(|line| line.as_bytes().chunks(width)) {
-                let piece = String::from_utf8_lossy(piece);
-                mail += &if line_break.starts_with('=') { piece.replace('=', "=3D") } else { piece.into() };
+            for part in text.lines().flat_map(|line| line.as_bytes().chunks(width)) {
+                let part = String::from_utf8_lossy(part);
+                mail += &if line_break.starts_with('=') { part.replace('=', "=3D") } else { part.into() };
                 mail += line_break;
             }
             mail += "Bye\n";

@@ -33,7 +33,7 @@ use crate::membership::hello::{
 };
 use crate::membership::invite::InviteKey;
 use crate::membership::legacy_nodes::LegacyNodePolicy;
-use crate::membership::refusal::Refusal;
+use crate::membership::refusal::AdmissionRefusal;
 use crate::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
 use crate::membership::rights::MemberRights;
 use crate::membership::sealing::SealingKey;
@@ -129,7 +129,7 @@ pub enum GateDecision {
     /// Admit the dialer.
     Admit,
     /// Renew the dialer's certificate. If that fails, the result for its old one applies.
-    Renew(CertificateSubject, Result<(), Refusal>),
+    Renew(CertificateSubject, Result<(), AdmissionRefusal>),
     /// Admit the dialer, with this sealing key, if the ticket with this public key has a use left.
     Redeem(NodeId, SealingKey),
 }
@@ -140,7 +140,7 @@ pub fn check_hello(
     now: UnixTime,
     remote: NodeId,
     hello: &Hello,
-) -> Result<GateDecision, Refusal> {
+) -> Result<GateDecision, AdmissionRefusal> {
     match &hello.credential {
         Credential::Member(certificate) => check_member(view, now, remote, certificate),
         Credential::Join(join) => check_join(view, remote, join),
@@ -152,20 +152,20 @@ fn check_member(
     now: UnixTime,
     remote: NodeId,
     certificate: &Signed<Certificate>,
-) -> Result<GateDecision, Refusal> {
+) -> Result<GateDecision, AdmissionRefusal> {
     let certificate = certificate.verify_chain(&view.genesis)?;
     if certificate.node != remote {
-        return Err(Refusal::NotAMember);
+        return Err(AdmissionRefusal::NotAMember);
     }
     if view.revocations.for_certificate(certificate).is_some() {
-        return Err(Refusal::Revoked);
+        return Err(AdmissionRefusal::Revoked);
     }
     if view.is_of_withdrawn_ticket(certificate) {
-        return Err(Refusal::TicketRevoked);
+        return Err(AdmissionRefusal::TicketRevoked);
     }
     let not_after = certificate.not_after;
     let fallback = if view.has_lapsed(certificate, now) {
-        Err(Refusal::Expired { not_after })
+        Err(AdmissionRefusal::Expired { not_after })
     } else {
         Ok(())
     };
@@ -183,7 +183,7 @@ pub fn check_renewal(
     now: UnixTime,
     remote: NodeId,
     certificate: &Signed<Certificate>,
-) -> Result<Option<CertificateSubject>, Refusal> {
+) -> Result<Option<CertificateSubject>, AdmissionRefusal> {
     match check_member(view, now, remote, certificate)? {
         GateDecision::Renew(subject, ..) => Ok(Some(subject)),
         GateDecision::Admit | GateDecision::Redeem(..) => Ok(None),
@@ -195,10 +195,10 @@ pub fn check_renewed<'a>(
     view: &GateSnapshot,
     now: UnixTime,
     renewed: &'a Signed<Certificate>,
-) -> Result<&'a Certificate, Refusal> {
+) -> Result<&'a Certificate, AdmissionRefusal> {
     let certificate = check_granted_certificate(view, now, renewed)?;
     match view.revocations.for_certificate(certificate) {
-        Some(_) => Err(Refusal::Revoked),
+        Some(_) => Err(AdmissionRefusal::Revoked),
         None => Ok(certificate),
     }
 }
@@ -207,27 +207,27 @@ fn check_join(
     view: &GateSnapshot,
     remote: NodeId,
     join: &JoinCredential,
-) -> Result<GateDecision, Refusal> {
+) -> Result<GateDecision, AdmissionRefusal> {
     let proof = join
         .proof
         .verify(&join.invite)
-        .map_err(|_| Refusal::BadProof)?;
+        .map_err(|_| AdmissionRefusal::BadProof)?;
     if proof.cluster != view.genesis.cluster_id() {
-        return Err(Refusal::OtherCluster);
+        return Err(AdmissionRefusal::OtherCluster);
     }
     if proof.joiner != remote || proof.listener != view.node {
-        return Err(Refusal::BadProof);
+        return Err(AdmissionRefusal::BadProof);
     }
     if view.revocations.get(RevokeTarget::Node(remote)).is_some() {
-        return Err(Refusal::Revoked);
+        return Err(AdmissionRefusal::Revoked);
     }
     if view.revocations.is_withdrawn(join.invite) {
-        return Err(Refusal::TicketRevoked);
+        return Err(AdmissionRefusal::TicketRevoked);
     }
     if !view.is_issuer {
         let mut issuers = view.issuers.clone();
-        issuers.truncate(Refusal::ISSUERS_MAX);
-        return Err(Refusal::NotAnIssuer { issuers });
+        issuers.truncate(AdmissionRefusal::ISSUERS_MAX);
+        return Err(AdmissionRefusal::NotAnIssuer { issuers });
     }
     Ok(GateDecision::Redeem(join.invite, proof.sealing_key))
 }
@@ -238,41 +238,43 @@ pub fn check_reply(
     now: UnixTime,
     remote: NodeId,
     reply: HelloReply,
-) -> Result<Admission, Refusal> {
+) -> Result<Admission, AdmissionRefusal> {
     let admission = match reply {
         HelloReply::Admitted(admission) => *admission,
         HelloReply::Refused(refusal) => return Err(refusal),
     };
     let certificate = admission.certificate.verify_chain(&view.genesis)?;
     if certificate.node != remote {
-        return Err(Refusal::NotAMember);
+        return Err(AdmissionRefusal::NotAMember);
     }
     let not_after = certificate.not_after;
     // The listener will request a renewal.
     let renewable = view.is_issuer && view.renewal(certificate, now).is_some();
     if view.has_lapsed(certificate, now) && !renewable {
-        return Err(Refusal::Expired { not_after });
+        return Err(AdmissionRefusal::Expired { not_after });
     }
     let mut received = RevocationSet::default();
     for revocation in &admission.revocations {
         let inserted = received.insert(revocation.clone(), &view.genesis);
-        inserted.map_err(|_| Refusal::Malformed)?;
+        inserted.map_err(|_| AdmissionRefusal::Malformed)?;
     }
     let revoked = |certificate: &Certificate| {
         let known = view.revocations.for_certificate(certificate);
         known.or(received.for_certificate(certificate)).is_some()
     };
     if revoked(certificate) {
-        return Err(Refusal::Revoked);
+        return Err(AdmissionRefusal::Revoked);
     }
     if view.is_of_withdrawn_ticket(certificate) {
-        return Err(Refusal::TicketRevoked);
+        return Err(AdmissionRefusal::TicketRevoked);
     }
     match &admission.granted {
         Some(granted) if revoked(check_granted_certificate(view, now, granted)?) => {
-            Err(Refusal::Revoked)
+            Err(AdmissionRefusal::Revoked)
         }
-        None if matches!(view.membership, LocalMembership::Joining(_)) => Err(Refusal::Malformed),
+        None if matches!(view.membership, LocalMembership::Joining(_)) => {
+            Err(AdmissionRefusal::Malformed)
+        }
         _ => Ok(admission),
     }
 }
@@ -282,14 +284,14 @@ fn check_granted_certificate<'a>(
     view: &GateSnapshot,
     now: UnixTime,
     granted: &'a Signed<Certificate>,
-) -> Result<&'a Certificate, Refusal> {
+) -> Result<&'a Certificate, AdmissionRefusal> {
     let granted = granted.check(&view.genesis, now)?;
     let by_issuer = match &granted.issuer {
         CertIssuer::Cluster => true,
         CertIssuer::Delegate(delegation) => delegation.value().usage == DelegationUse::Issuer,
     };
     if !by_issuer || granted.node != view.node || granted.sealing_key != view.sealing_key {
-        return Err(Refusal::Malformed);
+        return Err(AdmissionRefusal::Malformed);
     }
     Ok(granted)
 }
@@ -307,13 +309,13 @@ pub trait GateState: Send + Sync + 'static {
     /// **Order**: the use is durable before the future completes. **Cancellation**: dropped when
     /// the joiner disconnects. The use may then be counted, and a retry succeeds.
     ///
-    /// **Errors**: as [`super::invite::InviteTable::redeem`], and [`Refusal::Unavailable`] if the use cannot be saved.
+    /// **Errors**: as [`super::invite::InviteTable::redeem`], and [`AdmissionRefusal::Unavailable`] if the use cannot be saved.
     fn redeem(
         &self,
         invite: NodeId,
         joiner: NodeId,
         sealing_key: SealingKey,
-    ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>>;
+    ) -> BoxFuture<'_, Result<Signed<Certificate>, AdmissionRefusal>>;
 
     /// Issues a renewed certificate, or `None` on failure. Counts no ticket use.
     fn renew(&self, subject: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>>;
@@ -328,7 +330,7 @@ pub trait GateState: Send + Sync + 'static {
     fn record_peer(&self, certificate: &Certificate);
 
     /// Reports why a dial to `remote` was refused, for `join` and `peers` to display.
-    fn record_refusal(&self, remote: NodeId, refusal: &Refusal, by: RefusingSide);
+    fn record_refusal(&self, remote: NodeId, refusal: &AdmissionRefusal, by: RefusingSide);
 }
 
 /// The side that refused a connection.
@@ -365,10 +367,10 @@ impl<S: GateState> MemberGate<S> {
         remote: NodeId,
         hello: &Hello,
         policy: LegacyNodePolicy,
-    ) -> Result<Admission, Refusal> {
+    ) -> Result<Admission, AdmissionRefusal> {
         let view = self.state.view();
         let LocalMembership::Member(certificate) = &view.membership else {
-            return Err(Refusal::NotJoined);
+            return Err(AdmissionRefusal::NotJoined);
         };
         let shown = match &hello.credential {
             Credential::Member(shown) => Some(shown),
@@ -415,7 +417,7 @@ impl<S: GateState> MemberGate<S> {
         remote: NodeId,
         reply: HelloReply,
         policy: LegacyNodePolicy,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AdmissionRefusal> {
         let accepted = check_reply(&self.state.view(), self.state.now(), remote, reply)?;
         policy.check(accepted.certificate.value().role)?;
         self.state.record_peer(accepted.certificate.value());
@@ -457,7 +459,9 @@ impl<S: GateState> AdmissionGate for MemberGate<S> {
                 Err(refusal) => Err(refusal.clone()),
             };
             let proof = match (&admitted, &hello) {
-                (Err(Refusal::Revoked), Ok(hello)) => self.revocation_of(remote, &hello.credential),
+                (Err(AdmissionRefusal::Revoked), Ok(hello)) => {
+                    self.revocation_of(remote, &hello.credential)
+                }
                 _ => None,
             };
             let admit = admitted.is_ok();
@@ -493,6 +497,6 @@ impl<S: GateState> AdmissionGate for MemberGate<S> {
     }
 
     fn is_from_newcomer(&self, reply: &[u8]) -> bool {
-        HelloReply::decode(reply) == Ok(HelloReply::Refused(Refusal::NotJoined))
+        HelloReply::decode(reply) == Ok(HelloReply::Refused(AdmissionRefusal::NotJoined))
     }
 }

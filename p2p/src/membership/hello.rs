@@ -20,7 +20,7 @@ use crate::membership::{VERSION, bounded};
 use crate::signed::{Signed, Statement};
 use crate::transport::gate::GATE_MESSAGE_LEN_MAX;
 
-pub use crate::membership::refusal::Refusal;
+pub use crate::membership::refusal::AdmissionRefusal;
 
 /// The dialer's message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +93,7 @@ impl Hello {
     }
 
     /// Reads what [`Hello::encode`] wrote. No signature is verified.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, AdmissionRefusal> {
         decode(bytes)
     }
 }
@@ -104,7 +104,7 @@ pub enum HelloReply {
     /// The dialer is admitted.
     Admitted(Box<Admission>),
     /// The dialer is refused.
-    Refused(Refusal),
+    Refused(AdmissionRefusal),
 }
 
 /// The reply to an admitted dialer.
@@ -130,20 +130,20 @@ impl HelloReply {
         encode(self)
     }
 
-    /// Encodes [`Refusal::Revoked`] followed by the revocation, so that the dialer can verify it.
+    /// Encodes [`AdmissionRefusal::Revoked`] followed by the revocation, so that the dialer can verify it.
     /// Older versions ignore the trailing bytes.
     pub fn encode_revoked(revocation: &Signed<Revocation>) -> Vec<u8> {
-        encode(&(Self::Refused(Refusal::Revoked), revocation))
+        encode(&(Self::Refused(AdmissionRefusal::Revoked), revocation))
     }
 
     /// The revocation appended by [`HelloReply::encode_revoked`], if any. The signature is not verified.
     pub fn appended_revocation(bytes: &[u8]) -> Option<Signed<Revocation>> {
         let (reply, revocation) = decode::<(Self, Signed<Revocation>)>(bytes).ok()?;
-        (reply == Self::Refused(Refusal::Revoked)).then_some(revocation)
+        (reply == Self::Refused(AdmissionRefusal::Revoked)).then_some(revocation)
     }
 
     /// Reads what [`HelloReply::encode`] wrote. No signature is verified.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, AdmissionRefusal> {
         decode(bytes)
     }
 }
@@ -165,15 +165,16 @@ fn encode<T: Serialize>(message: &T) -> Vec<u8> {
 }
 
 /// Decodes a message. Trailing bytes are ignored, since they are fields of a newer program.
-fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, Refusal> {
-    let (version, message) = bytes.split_first().ok_or(Refusal::Malformed)?;
+fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, AdmissionRefusal> {
+    let (version, message) = bytes.split_first().ok_or(AdmissionRefusal::Malformed)?;
     if bytes.len() > GATE_MESSAGE_LEN_MAX || *version == 0 {
-        return Err(Refusal::Malformed);
+        return Err(AdmissionRefusal::Malformed);
     }
     if *version > VERSION {
-        return Err(Refusal::VersionTooNew { known: VERSION });
+        return Err(AdmissionRefusal::VersionTooNew { known: VERSION });
     }
-    let (message, _) = postcard::take_from_bytes(message).map_err(|_| Refusal::Malformed)?;
+    let (message, _) =
+        postcard::take_from_bytes(message).map_err(|_| AdmissionRefusal::Malformed)?;
     Ok(message)
 }
 

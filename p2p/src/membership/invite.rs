@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use crate::ids::NodeId;
 use crate::membership::certificate::Delegation;
-use crate::membership::refusal::Refusal;
+use crate::membership::refusal::AdmissionRefusal;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::membership::{Role, bounded};
@@ -168,15 +168,18 @@ impl InviteTable {
         key: NodeId,
         node: NodeId,
         now: UnixTime,
-    ) -> Result<&InviteTerms, Refusal> {
-        let invite = self.by_key.get_mut(&key).ok_or(Refusal::TicketUnknown)?;
+    ) -> Result<&InviteTerms, AdmissionRefusal> {
+        let invite = self
+            .by_key
+            .get_mut(&key)
+            .ok_or(AdmissionRefusal::TicketUnknown)?;
         let not_after = invite.terms.not_after;
         if now > not_after {
-            return Err(Refusal::TicketExpired { not_after });
+            return Err(AdmissionRefusal::TicketExpired { not_after });
         }
         if !invite.redeemed.contains(&node) {
             if invite.uses_left() == 0 {
-                return Err(Refusal::TicketUsedUp);
+                return Err(AdmissionRefusal::TicketUsedUp);
             }
             invite.redeemed.insert(node);
         }
@@ -267,7 +270,7 @@ mod tests {
             (node(10), Ok(())),
             (node(10), Ok(())),
             (node(11), Ok(())),
-            (node(12), Err(Refusal::TicketUsedUp)),
+            (node(12), Err(AdmissionRefusal::TicketUsedUp)),
             (node(10), Ok(())),
         ] {
             let outcome = invites.redeem(KEY, joiner, DAY).map(|_| ());
@@ -281,9 +284,12 @@ mod tests {
         let mut invites = table(1);
         let after = UnixTime(DAY.0 + 1);
         let unknown = invites.redeem(node(9), node(10), after);
-        assert_eq!(unknown, Err(Refusal::TicketUnknown));
+        assert_eq!(unknown, Err(AdmissionRefusal::TicketUnknown));
         let expired = invites.redeem(KEY, node(10), after);
-        assert_eq!(expired, Err(Refusal::TicketExpired { not_after: DAY }));
+        assert_eq!(
+            expired,
+            Err(AdmissionRefusal::TicketExpired { not_after: DAY })
+        );
         assert_eq!(invites, table(1), "a refusal counts nothing");
     }
 
@@ -293,7 +299,7 @@ mod tests {
         assert!(invites.revoke(KEY));
         assert!(!invites.revoke(KEY));
         let outcome = invites.redeem(KEY, node(10), UnixTime(0));
-        assert_eq!(outcome, Err(Refusal::TicketUnknown));
+        assert_eq!(outcome, Err(AdmissionRefusal::TicketUnknown));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Decides whether to admit nodes whose program is too old to drop the logs of ended CI jobs.
 
-use crate::membership::refusal::Refusal;
+use crate::membership::refusal::AdmissionRefusal;
 use crate::membership::{Role, VERSION};
 
 /// Whether a node that cannot drop logs can still follow the cluster.
@@ -16,12 +16,14 @@ pub enum LegacyNodePolicy {
 }
 
 impl LegacyNodePolicy {
-    pub(super) fn check(self, role: Role) -> Result<(), Refusal> {
+    pub(super) fn check(self, role: Role) -> Result<(), AdmissionRefusal> {
         match self {
             Self::Admitted => Ok(()),
             Self::NotAsKeepers if role != Role::Keeper => Ok(()),
             // Of the refusals that an older program can read, only this one asks for an update.
-            Self::NotAsKeepers | Self::Refused => Err(Refusal::VersionTooNew { known: VERSION }),
+            Self::NotAsKeepers | Self::Refused => {
+                Err(AdmissionRefusal::VersionTooNew { known: VERSION })
+            }
         }
     }
 }

@@ -1,14 +1,14 @@
 //! The connection gate of a *newcomer*: a node that has a ticket, and that no member has admitted yet.
 //!
 //! A newcomer dials as a member does. If it is dialed, it checks the dialer's certificate against the ticket's cluster,
-//! and replies [`Refusal::NotJoined`]. The two then swap roles, so the ticket goes through the usual checks,
+//! and replies [`AdmissionRefusal::NotJoined`]. The two then swap roles, so the ticket goes through the usual checks,
 //! and only a member sees its proof. An older member treats the reply as a refusal.
 
 use futures::future::{BoxFuture, ready};
 
 use crate::ids::NodeId;
 use crate::membership::gate::{GateState, MemberGate, check_hello};
-use crate::membership::hello::{Credential, Hello, HelloReply, Refusal};
+use crate::membership::hello::{AdmissionRefusal, Credential, Hello, HelloReply};
 use crate::transport::gate::{self, AdmissionGate, GateResponse};
 
 /// Requests admission, whichever side has dialed. Never admits another newcomer.
@@ -20,10 +20,10 @@ impl<S: GateState> NewcomerGate<S> {
         NewcomerGate(MemberGate::new(state))
     }
 
-    fn require_member(&self, remote: NodeId, hello: &[u8]) -> Result<(), Refusal> {
+    fn require_member(&self, remote: NodeId, hello: &[u8]) -> Result<(), AdmissionRefusal> {
         let hello = Hello::decode(hello)?;
         if !matches!(hello.credential, Credential::Member(_)) {
-            return Err(Refusal::NotAMember);
+            return Err(AdmissionRefusal::NotAMember);
         }
         let state = &self.0.state;
         check_hello(&state.view(), state.now(), remote, &hello).map(drop)
@@ -38,7 +38,8 @@ impl<S: GateState> AdmissionGate for NewcomerGate<S> {
     fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
         let checked = self.require_member(remote, hello);
         let admit = checked.is_ok();
-        let reply = HelloReply::Refused(checked.err().unwrap_or(Refusal::NotJoined)).encode();
+        let reply =
+            HelloReply::Refused(checked.err().unwrap_or(AdmissionRefusal::NotJoined)).encode();
         Box::pin(ready(GateResponse { reply, admit }))
     }
 

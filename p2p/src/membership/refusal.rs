@@ -12,7 +12,7 @@ use crate::membership::{VERSION, bounded};
 ///
 /// The text does not name the node. Callers prefix it with "… refused us:" or "we refused …:".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
-pub enum Refusal {
+pub enum AdmissionRefusal {
     /// The certificate does not lead back to the cluster's key, or is another node's.
     #[error("not a member: the certificate is not valid for this node and cluster")]
     NotAMember,
@@ -49,8 +49,8 @@ pub enum Refusal {
     /// The listener cannot redeem tickets. The joining node must try one of the issuers, which can.
     #[error("not an issuer, so cannot redeem this ticket{}", issuer_hint(issuers))]
     NotAnIssuer {
-        /// Known issuer addresses, at most [`Refusal::ISSUERS_MAX`].
-        #[serde(deserialize_with = "bounded::list::<_, _, { Refusal::ISSUERS_MAX }>")]
+        /// Known issuer addresses, at most [`AdmissionRefusal::ISSUERS_MAX`].
+        #[serde(deserialize_with = "bounded::list::<_, _, { AdmissionRefusal::ISSUERS_MAX }>")]
         issuers: Vec<NodeAddress>,
     },
     /// The listener has no certificate itself yet.
@@ -70,12 +70,12 @@ pub enum Refusal {
     Malformed,
 }
 
-impl Refusal {
+impl AdmissionRefusal {
     /// Most issuers that are named.
     pub const ISSUERS_MAX: usize = 4;
 }
 
-impl From<CertificateError> for Refusal {
+impl From<CertificateError> for AdmissionRefusal {
     fn from(error: CertificateError) -> Self {
         match error {
             CertificateError::Version(found) if found > VERSION => {

@@ -20,7 +20,7 @@ pub(crate) type ReplySender<T, E> = oneshot::Sender<Result<T, E>>;
 
 /// A command for the network task. If it is dropped without a reply, the caller gets `Unavailable`.
 #[derive(Debug)]
-pub(crate) enum NetCommand {
+pub(crate) enum NetworkCommand {
     Publish(GossipTopic, Bytes, ReplySender<(), GossipPublishError>),
     ReportValidation(GossipToken, GossipDecision),
     Request(OutboundControlRequest),

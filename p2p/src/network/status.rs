@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use libp2p::Multiaddr;
 
-use crate::fetch::Tier;
+use crate::fetch::SourceTier;
 use crate::ids::NodeId;
 use crate::network::event::ConnectionDirection;
 
@@ -67,7 +67,7 @@ pub struct PeerInfo {
     /// Whether a dial to the first of `addresses` has succeeded without a relay or hole punching.
     pub is_dialable: bool,
     /// How far away the peer is.
-    pub tier: Tier,
+    pub tier: SourceTier,
     /// False for an older member over a circuit, which resets bulk streams.
     pub supports_bulk: bool,
 }

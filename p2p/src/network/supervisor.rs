@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::identity::Identity;
 use crate::network::behaviour::Behaviour;
-use crate::network::command::NetCommand;
+use crate::network::command::NetworkCommand;
 use crate::network::error::NetworkStartError;
 use crate::network::swarm::listening::listen;
 use crate::network::swarm::state::NetworkState;
@@ -54,7 +54,7 @@ pub(crate) struct SwarmSupervisor {
     pub(crate) gate: Arc<dyn AdmissionGate>,
     pub(crate) identity: Identity,
     pub(crate) state: NetworkState,
-    pub(crate) commands: mpsc::Receiver<NetCommand>,
+    pub(crate) commands: mpsc::Receiver<NetworkCommand>,
 }
 
 /// A swarm and the tasks that libp2p started for it.
@@ -68,7 +68,7 @@ struct SwarmInstance {
 }
 
 impl SwarmSupervisor {
-    /// Spawns the supervisor. It ends on [`NetCommand::Shutdown`] or when all handles are dropped.
+    /// Spawns the supervisor. It ends on [`NetworkCommand::Shutdown`] or when all handles are dropped.
     pub(crate) fn start(mut self) -> Result<(), NetworkStartError> {
         let first = self.build()?;
         // `Network::shutdown` awaits this task by waiting for it to drop the command receiver.
@@ -127,7 +127,7 @@ impl SwarmSupervisor {
         loop {
             match timeout_at(until, self.commands.recv()).await {
                 Err(_) => return ControlFlow::Continue(()),
-                Ok(None | Some(NetCommand::Shutdown)) => return ControlFlow::Break(()),
+                Ok(None | Some(NetworkCommand::Shutdown)) => return ControlFlow::Break(()),
                 Ok(Some(command)) => self.state.handle_while_down(command),
             }
         }

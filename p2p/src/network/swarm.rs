@@ -22,7 +22,7 @@ use crate::dialer::{AddressSource, DialTarget};
 use crate::ids::NodeId;
 use crate::multiaddr::{is_circuit, without_peer_id};
 use crate::network::behaviour::{Behaviour, BehaviourEvent};
-use crate::network::command::{NetCommand, OutboundControlRequest, ReplySender};
+use crate::network::command::{NetworkCommand, OutboundControlRequest, ReplySender};
 use crate::network::error::{DialError, GossipPublishError};
 use crate::network::event::{GossipToken, NetworkEvent};
 use crate::network::mdns::MdnsDiscovery;
@@ -134,7 +134,7 @@ impl<'a> SwarmTask<'a> {
         }
     }
 
-    pub(crate) async fn run(mut self, commands: &mut mpsc::Receiver<NetCommand>) -> SwarmExit {
+    pub(crate) async fn run(mut self, commands: &mut mpsc::Receiver<NetworkCommand>) -> SwarmExit {
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut address_changes = self.state.local_addresses.changes();
@@ -148,7 +148,7 @@ impl<'a> SwarmTask<'a> {
                     }
                 }
                 command = commands.recv() => match command {
-                    None | Some(NetCommand::Shutdown) => return SwarmExit::Shutdown,
+                    None | Some(NetworkCommand::Shutdown) => return SwarmExit::Shutdown,
                     Some(command) => self.on_command(command),
                 },
                 Some((channel, body)) = self.replies.next() => {
@@ -171,53 +171,53 @@ impl<'a> SwarmTask<'a> {
         }
     }
 
-    fn on_command(&mut self, command: NetCommand) {
-        if let NetCommand::Request(OutboundControlRequest { node, .. })
-        | NetCommand::OpenBulk(node, _) = &command
+    fn on_command(&mut self, command: NetworkCommand) {
+        if let NetworkCommand::Request(OutboundControlRequest { node, .. })
+        | NetworkCommand::OpenBulk(node, _) = &command
             && let Some(peer) = self.peers.get_mut(node)
             && let Some(rerouting) = &mut peer.rerouting
         {
             return rerouting.waiting.push(command);
         }
         match command {
-            NetCommand::Publish(topic, bytes, reply) => {
+            NetworkCommand::Publish(topic, bytes, reply) => {
                 let _ = reply.send(self.publish(&topic, bytes));
             }
-            NetCommand::ReportValidation(token, decision) => {
+            NetworkCommand::ReportValidation(token, decision) => {
                 self.report_validation(&token, decision)
             }
-            NetCommand::Request(request) => self.request(request),
-            NetCommand::OpenBulk(node, reply) => self.open_bulk(node, reply),
-            NetCommand::Dial(address, reply) => self.dial_for(&address, reply),
-            NetCommand::SuggestAddresses(addresses) => {
+            NetworkCommand::Request(request) => self.request(request),
+            NetworkCommand::OpenBulk(node, reply) => self.open_bulk(node, reply),
+            NetworkCommand::Dial(address, reply) => self.dial_for(&address, reply),
+            NetworkCommand::SuggestAddresses(addresses) => {
                 self.state.suggest_addresses(&addresses);
                 self.dial_due();
             }
-            NetCommand::Seek(nodes, reply) => {
+            NetworkCommand::Seek(nodes, reply) => {
                 for node in nodes {
                     self.seek(node);
                 }
                 self.dial_due();
                 let _ = reply.send(());
             }
-            NetCommand::SpareRelays(nodes) => {
+            NetworkCommand::SpareRelays(nodes) => {
                 self.state.last_resort_relays = nodes;
                 self.leave_last_resort_relays();
             }
-            NetCommand::SetMembers(list) => {
+            NetworkCommand::SetMembers(list) => {
                 self.state.dialer.set_members(list);
                 self.dial_due();
                 self.publish_status();
             }
-            NetCommand::RequestConnection(nodes, reply) => {
+            NetworkCommand::RequestConnection(nodes, reply) => {
                 let _ = reply.send(self.request_connection(&nodes));
             }
-            NetCommand::RedialAll => self.on_network_change(),
-            NetCommand::Ban(node, time, why) => self.ban(node, time, why),
+            NetworkCommand::RedialAll => self.on_network_change(),
+            NetworkCommand::Ban(node, time, why) => self.ban(node, time, why),
             // The loop ends before it gets here.
-            NetCommand::Shutdown => {}
+            NetworkCommand::Shutdown => {}
             #[cfg(test)]
-            NetCommand::Panic => panic!("asked to"),
+            NetworkCommand::Panic => panic!("asked to"),
         }
     }
 

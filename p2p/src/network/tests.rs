@@ -25,7 +25,7 @@ fn negotiated(protocol: &str, then: &[u8]) -> Vec<u8> {
 struct TestNode {
     id: NodeId,
     address: Multiaddr,
-    network: Network,
+    network: NetworkHandle,
     inbox: NetworkInbox,
 }
 
@@ -37,7 +37,7 @@ async fn start(seed: u8, peers: Vec<Multiaddr>) -> TestNode {
         peers,
         ..NetworkOptions::default()
     };
-    let (network, mut inbox) = Network::start(options, Arc::new(OpenGate), identity).unwrap();
+    let (network, mut inbox) = NetworkHandle::start(options, Arc::new(OpenGate), identity).unwrap();
     let address = match inbox.events.recv().await {
         Some(NetworkEvent::Listening(address)) => address,
         event => panic!("{event:?}"),
@@ -219,7 +219,11 @@ async fn network_restarts_after_a_panic() {
     wait(&mut a, up).await;
     wait(&mut b, up).await;
     for restarts in 1..=2 {
-        a.network.commands.send(NetCommand::Panic).await.unwrap();
+        a.network
+            .commands
+            .send(NetworkCommand::Panic)
+            .await
+            .unwrap();
         wait(&mut a, down).await;
         wait(&mut b, down).await;
         // At the same port, so that the peer finds it.

@@ -8,7 +8,7 @@ use crate::membership::genesis::{ClusterGenesis, ClusterKey};
 use crate::membership::sealing::{OpeningKey, SealError, SealingKey, SecretContext};
 use crate::private::EpochKey;
 use crate::private::read_grant::GrantSecret;
-use crate::record::{CacheGenesis, KeyGrant, Right};
+use crate::record::{CacheGenesis, CacheRight, KeyGrant};
 use crate::signed::Signed;
 
 /// A cache's escrowed owner key.
@@ -52,7 +52,7 @@ pub fn put_into_escrow(
     let grant = KeyGrant {
         cache: context.cache,
         node: context.recipient,
-        right: Right::Own,
+        right: CacheRight::Own,
         epoch,
         sealed: secret.seal(&context, &sealing_key, random)?,
     };
@@ -65,7 +65,12 @@ pub fn open_escrow(
     key: &ClusterKey,
     cluster: ClusterId,
 ) -> Option<EscrowedKey> {
-    let secret = GrantSecret::open(grant, Right::Own, &OpeningKey::of_cluster(key), cluster)?;
+    let secret = GrantSecret::open(
+        grant,
+        CacheRight::Own,
+        &OpeningKey::of_cluster(key),
+        cluster,
+    )?;
     let owner_seed = Zeroizing::new(secret.key);
     let owner = Identity::from_seed(*owner_seed).node_id();
     (owner == secret.genesis.owner).then(|| EscrowedKey {
@@ -134,7 +139,7 @@ mod tests {
         let passed_off = Signed::new(passed_off, &Identity::from_seed(thief));
         assert!(!opens(&passed_off), "the id of another's cache");
         let mut right = own.value().clone();
-        right.right = Right::Read;
+        right.right = CacheRight::Read;
         let right = Signed::new(right, &Identity::from_seed(thief));
         assert!(!opens(&right), "another right");
     }

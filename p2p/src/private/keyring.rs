@@ -115,8 +115,8 @@ mod tests {
     }
 
     fn sealed(keyring: &Keyring) -> SealedRecord {
-        let hold = Record::Have(vec![NarTag::from_bytes(*b"theirtag")]);
-        match keyring.seal(AUTHOR, CACHE, &hold, [5; 24]) {
+        let have = Record::Have(vec![NarTag::from_bytes(*b"theirtag")]);
+        match keyring.seal(AUTHOR, CACHE, &have, [5; 24]) {
             Ok(Record::Sealed(sealed)) => sealed,
             other => panic!("{other:?}"),
         }
@@ -168,8 +168,8 @@ mod tests {
     #[test]
     fn sealing_fails_without_a_key() {
         let keyring = Keyring::new(CLUSTER);
-        let hold = Record::Have(Vec::new());
-        let outcome = keyring.seal(AUTHOR, CACHE, &hold, [5; 24]);
+        let have = Record::Have(Vec::new());
+        let outcome = keyring.seal(AUTHOR, CACHE, &have, [5; 24]);
         assert!(matches!(outcome, Err(SealRecordError::NoKey(CACHE))));
     }
 }

@@ -8,7 +8,7 @@ use crate::ids::ClusterId;
 use crate::membership::certificate::Certificate;
 use crate::membership::sealing::{OpeningKey, ScopeKey, SealError, SealingKey, SecretContext};
 use crate::private::EpochKey;
-use crate::record::{CacheGenesis, KeyGrant, Right};
+use crate::record::{CacheGenesis, CacheRight, KeyGrant};
 use crate::signed::Signed;
 
 /// The plaintext of a grant.
@@ -35,7 +35,7 @@ impl GrantSecret {
     /// Opens a grant of the `expected` right. `None` unless the cache's owner made it for `opening_key`.
     pub(super) fn open(
         grant: &Signed<KeyGrant>,
-        expected: Right,
+        expected: CacheRight,
         opening_key: &OpeningKey,
         cluster: ClusterId,
     ) -> Option<Self> {
@@ -79,7 +79,7 @@ pub fn grant_read(
     let grant = KeyGrant {
         cache,
         node: reader.node,
-        right: Right::Read,
+        right: CacheRight::Read,
         epoch: key.epoch(),
         sealed: secret.seal(&context, &reader.sealing_key, random)?,
     };
@@ -92,7 +92,7 @@ pub fn open_read_grant(
     opening_key: &OpeningKey,
     cluster: ClusterId,
 ) -> Option<(CacheGenesis, EpochKey)> {
-    let secret = GrantSecret::open(grant, Right::Read, opening_key, cluster)?;
+    let secret = GrantSecret::open(grant, CacheRight::Read, opening_key, cluster)?;
     let key = EpochKey::new(grant.value().epoch, ScopeKey::from_bytes(secret.key))?;
     Some((secret.genesis, key))
 }
@@ -154,7 +154,7 @@ mod tests {
         // A right of another kind.
         let good = grant_read(&owner, &genesis(&owner), &key, &reader, [6; 32]).unwrap();
         let mut grant = good.value().clone();
-        grant.right = Right::Sign;
+        grant.right = CacheRight::Sign;
         let other_right = Signed::new(grant, &owner);
         assert!(open_read_grant(&other_right, &reader_key, CLUSTER).is_none());
     }

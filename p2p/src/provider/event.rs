@@ -7,7 +7,7 @@ use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
-use crate::wire::{DeltaBaseId, Frame, Have, NarLayout, NarObject};
+use crate::wire::{DeltaBaseId, Frame, NarLayout, NarObject, SectionAvailability};
 
 /// Identifies one lookup or read, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,7 +19,7 @@ pub struct LocalCopy {
     /// The object's chunk layout.
     pub layout: Arc<NarLayout>,
     /// The stored sections. If there are none, send [`ProviderEvent::Absent`] instead.
-    pub have: Have,
+    pub have: SectionAvailability,
     /// The encoded manifest.
     pub manifest: Bytes,
     /// Whether its chunks are read over the network, from a bucket. Such reads take long, and may hang.

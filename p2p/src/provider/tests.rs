@@ -9,7 +9,7 @@ use super::requester::{PART_LEN, READING_REMOTE_MAX};
 use super::*;
 use crate::ids::ManifestId;
 use crate::wire::DeltaBaseId;
-use crate::wire::{CREDIT_WINDOW, Have, NarLayout, OTHERS_MAX, SectionSet};
+use crate::wire::{CREDIT_WINDOW, NarLayout, OTHERS_MAX, SectionAvailability, SectionSet};
 
 const CHUNK_LEN: u32 = 100_000;
 const BUSY: Frame = Frame::Busy {
@@ -34,7 +34,7 @@ fn query(req: u32) -> Frame {
     Frame::HaveQuery { req, object }
 }
 
-fn have(req: u32, have: Have) -> Frame {
+fn have(req: u32, have: SectionAvailability) -> Frame {
     Frame::Have { req, have }
 }
 
@@ -77,7 +77,9 @@ impl ProviderWithStore {
                         let copy = LocalCopy {
                             is_remote: false,
                             layout: self.layout.clone(),
-                            have: Have::Partial(SectionSet::empty(self.layout.sections())),
+                            have: SectionAvailability::Partial(SectionSet::empty(
+                                self.layout.sections(),
+                            )),
                             manifest: Bytes::from(vec![7; 600_000]),
                         };
                         events.push_back(ProviderEvent::Found { task, copy });
@@ -186,7 +188,7 @@ fn reads_from_a_bucket_run_ahead_and_delay_no_read_from_the_disk() {
     };
     let copy = LocalCopy {
         layout: Arc::clone(&served.layout),
-        have: Have::Complete,
+        have: SectionAvailability::Complete,
         manifest: Bytes::new(),
         is_remote: true,
     };
@@ -308,7 +310,10 @@ fn gains_before_the_reply_follow_it() {
     assert!(manual.feed(gained(4)).is_empty());
     let req = 9;
     let sections = vec![4];
-    let expected = [have(req, Have::Nothing), Frame::HaveDelta { req, sections }];
+    let expected = [
+        have(req, SectionAvailability::Nothing),
+        Frame::HaveDelta { req, sections },
+    ];
     assert_eq!(sent(manual.feed(ProviderEvent::Absent { task })), expected);
 }
 
@@ -357,7 +362,7 @@ impl HandDrivenProvider {
     }
 
     /// Completes a lookup and returns the sent frames.
-    fn find(&mut self, task: ProviderTaskId, have: Have) -> Vec<Frame> {
+    fn find(&mut self, task: ProviderTaskId, have: SectionAvailability) -> Vec<Frame> {
         let copy = LocalCopy {
             is_remote: false,
             layout: Arc::new(NarLayout::new(vec![CHUNK_LEN; 3]).unwrap()),
@@ -379,22 +384,22 @@ fn sent(actions: Vec<ProviderAction>) -> Vec<Frame> {
 #[test]
 fn query_response_lists_other_fetchers() {
     let mut manual = HandDrivenProvider::default();
-    let have = || have(1, Have::Complete);
+    let have = || have(1, SectionAvailability::Complete);
     let others = |nodes: &[u8]| Frame::Others {
         req: 1,
         nodes: nodes.iter().copied().map(node).collect(),
     };
     let first = manual.request(5, 1);
     let second = manual.request(2, 1);
-    assert_eq!(manual.find(second, Have::Complete), [have()]);
-    let frames = manual.find(first, Have::Complete);
+    assert_eq!(manual.find(second, SectionAvailability::Complete), [have()]);
+    let frames = manual.find(first, SectionAvailability::Complete);
     assert_eq!(frames, [have(), others(&[2])]);
     // Peers are listed once each, in ring order after the requester.
     let again = manual.request(2, 7);
-    manual.find(again, Have::Complete);
+    manual.find(again, SectionAvailability::Complete);
     let third = manual.request(3, 1);
     assert_eq!(
-        manual.find(third, Have::Complete),
+        manual.find(third, SectionAvailability::Complete),
         [have(), others(&[5, 2])]
     );
     // Peers that finished or left are no longer listed.
@@ -403,7 +408,10 @@ fn query_response_lists_other_fetchers() {
     manual.feed(ProviderEvent::Frame { peer, frame });
     manual.feed(ProviderEvent::PeerGone { peer: node(3) });
     let fourth = manual.request(4, 1);
-    assert_eq!(manual.find(fourth, Have::Complete), [have(), others(&[2])]);
+    assert_eq!(
+        manual.find(fourth, SectionAvailability::Complete),
+        [have(), others(&[2])]
+    );
 }
 
 #[test]
@@ -411,10 +419,10 @@ fn fetcher_list_fits_one_frame() {
     let mut manual = HandDrivenProvider::default();
     for peer in 0..=OTHERS_MAX as u8 {
         let task = manual.request(peer, 1);
-        manual.find(task, Have::Complete);
+        manual.find(task, SectionAvailability::Complete);
     }
     let task = manual.request(200, 1);
-    let frames = manual.find(task, Have::Complete);
+    let frames = manual.find(task, SectionAvailability::Complete);
     let [_, Frame::Others { nodes, .. }] = &frames[..] else {
         panic!("{frames:?}");
     };
@@ -430,20 +438,20 @@ fn forbidden_peer_gets_no_updates_and_is_not_listed() {
     assert_eq!(frames, [Frame::NotFound { req: 9, chunk }]);
     assert!(manual.feed(gained(1)).is_empty());
     let task = manual.request(2, 1);
-    assert_eq!(manual.find(task, Have::Complete).len(), 1);
+    assert_eq!(manual.find(task, SectionAvailability::Complete).len(), 1);
 }
 
 #[test]
 fn watchers_are_notified_when_a_fetch_starts() {
     let mut manual = HandDrivenProvider::default();
     let task = manual.request(1, 9);
-    let nothing = have(9, Have::Nothing);
+    let nothing = have(9, SectionAvailability::Nothing);
     assert_eq!(sent(manual.feed(ProviderEvent::Absent { task })), [nothing]);
     let begun = || ProviderEvent::FetchStarted { object: object() };
     let [ProviderAction::LookUp { task, .. }] = manual.feed(begun())[..] else {
         panic!("it is looked up again");
     };
-    let partial = Have::Partial(SectionSet::empty(1));
+    let partial = SectionAvailability::Partial(SectionSet::empty(1));
     let frames = manual.find(task, partial.clone());
     let have = have(9, partial.clone());
     assert_eq!(frames, std::slice::from_ref(&have));

@@ -7,7 +7,7 @@ use super::requester::SectionWatch;
 use super::{PendingLookup, ProviderScheduler, ServeTarget, WATCHES_MAX};
 use crate::fetch::INTENT_LIFETIME;
 use crate::ids::NodeId;
-use crate::wire::{DELTA_MAX, Frame, Have, NarObject, OTHERS_MAX, RequestNumber};
+use crate::wire::{DELTA_MAX, Frame, NarObject, OTHERS_MAX, RequestNumber, SectionAvailability};
 
 impl ProviderScheduler {
     /// Replies to a query and subscribes the peer to the object's new sections.
@@ -41,7 +41,12 @@ impl ProviderScheduler {
     }
 
     /// Sends the stored sections, then the sections gained during the lookup, then the other watchers.
-    pub(super) fn respond_to_watch(&mut self, peer: NodeId, req: RequestNumber, have: Have) {
+    pub(super) fn respond_to_watch(
+        &mut self,
+        peer: NodeId,
+        req: RequestNumber,
+        have: SectionAvailability,
+    ) {
         let Some(watch) = self.requester(peer).watches.get_mut(&req) else {
             return;
         };
@@ -94,7 +99,7 @@ impl ProviderScheduler {
     }
 
     /// Announces an object's new sections to its watchers.
-    pub(super) fn gained(&mut self, object: NarObject, sections: &[u32]) {
+    pub(super) fn on_gain(&mut self, object: NarObject, sections: &[u32]) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
             let watch = self.requester(peer).watches.get_mut(&req);
             match watch.and_then(|watch| watch.queued_sections.as_mut()) {

@@ -193,7 +193,7 @@ pub struct KeyGrant {
     /// The recipient.
     pub node: NodeId,
     /// The granted right.
-    pub right: Right,
+    pub right: CacheRight,
     /// Grows when the key changes.
     pub epoch: u32,
     /// The key that the right needs, sealed to the node.
@@ -202,7 +202,7 @@ pub struct KeyGrant {
 
 /// The right given by a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Right {
+pub enum CacheRight {
     /// To read a private cache.
     Read,
     /// To sign for a cache.

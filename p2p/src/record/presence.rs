@@ -12,7 +12,7 @@ pub struct MemberPresence {
     /// Whether the member is short-lived, like a CI job's node, and so does not promise to keep any path.
     pub is_temporary: bool,
     /// What its program can do.
-    pub abilities: Abilities,
+    pub abilities: MemberAbilities,
     /// Which copies it takes.
     pub policy: CopyPolicy,
     /// Whether it works for others only if no other member can.
@@ -45,7 +45,7 @@ impl MemberPresence {
             }
             return encoded;
         }
-        if self.abilities == Abilities::default() && self.policy == CopyPolicy::default() {
+        if self.abilities == MemberAbilities::default() && self.policy == CopyPolicy::default() {
             return encoded;
         }
         postcard::to_extend(&(self.abilities, self.policy), encoded).expect("plain data")
@@ -76,41 +76,41 @@ impl MemberPresence {
 ///
 /// **Shape**: one bit for each ability, never reused. Unknown bits are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Abilities(u64);
+pub struct MemberAbilities(u64);
 
-impl Abilities {
+impl MemberAbilities {
     /// It keeps the build logs and realisations of the paths that it promises.
-    pub const ATTACHMENTS: Abilities = Abilities(1);
+    pub const ATTACHMENTS: MemberAbilities = MemberAbilities(1);
 
     /// Its shared Nix store replies to queries for many paths at once, and sends a piece however long that takes.
-    pub const STORE_PATHS: Abilities = Abilities(1 << 1);
+    pub const STORE_PATHS: MemberAbilities = MemberAbilities(1 << 1);
 
     /// It drops the logs of ended CI jobs, and does not wait for those that others have dropped.
-    pub const FORGETS_JOBS: Abilities = Abilities(1 << 4);
+    pub const FORGETS_JOBS: MemberAbilities = MemberAbilities(1 << 4);
 
     /// It signs no push without a signature that the cache's configuration requires.
-    pub const REQUIRED_KEYS: Abilities = Abilities(1 << 5);
+    pub const REQUIRED_KEYS: MemberAbilities = MemberAbilities(1 << 5);
 
     /// It tells members which of their paths are private.
-    pub const TELLS_PRIVATE: Abilities = Abilities(1 << 6);
+    pub const TELLS_PRIVATE: MemberAbilities = MemberAbilities(1 << 6);
 
     /// It has no bucket, whatever its role. This bit follows its configuration.
-    pub const NO_BUCKET: Abilities = Abilities(1 << 7);
+    pub const NO_BUCKET: MemberAbilities = MemberAbilities(1 << 7);
 
     /// It grants no signing key to a member that is to have none.
-    pub const WITHHOLDS_KEYS: Abilities = Abilities(1 << 8);
+    pub const WITHHOLDS_KEYS: MemberAbilities = MemberAbilities(1 << 8);
 
     /// It reads its bucket for other members. This bit follows its configuration too.
-    pub const SHARES_BUCKET: Abilities = Abilities(1 << 9);
+    pub const SHARES_BUCKET: MemberAbilities = MemberAbilities(1 << 9);
 
     /// The abilities of this program.
-    pub const CURRENT: Abilities = Abilities(
-        Abilities::ATTACHMENTS.0
-            | Abilities::STORE_PATHS.0
-            | Abilities::FORGETS_JOBS.0
-            | Abilities::REQUIRED_KEYS.0
-            | Abilities::TELLS_PRIVATE.0
-            | Abilities::WITHHOLDS_KEYS.0,
+    pub const CURRENT: MemberAbilities = MemberAbilities(
+        MemberAbilities::ATTACHMENTS.0
+            | MemberAbilities::STORE_PATHS.0
+            | MemberAbilities::FORGETS_JOBS.0
+            | MemberAbilities::REQUIRED_KEYS.0
+            | MemberAbilities::TELLS_PRIVATE.0
+            | MemberAbilities::WITHHOLDS_KEYS.0,
     );
 
     /// The union of these abilities and `more`.

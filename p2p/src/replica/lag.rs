@@ -15,7 +15,7 @@ impl<L: LogStore> Replica<L> {
         let known = self.lags.get(&peer)?;
         // The parts of a checkpoint count as they arrive, though they are folded only with the last.
         let behind = known
-            .ends
+            .tips
             .iter()
             .filter(|(author, seq)| {
                 **seq > self.directory.seq(**author) && !self.directory.is_forgotten(**author)
@@ -89,15 +89,15 @@ impl<L: LogStore> Replica<L> {
     /// Records that a peer has this segment, or one after it.
     pub(super) fn record_peer_tip(&mut self, peer: NodeId, author: NodeId, seq: u64) {
         if let Some(known) = self.lags.get_mut(&peer)
-            && (known.ends.len() < ENDS_MAX || known.ends.contains_key(&author))
+            && (known.tips.len() < TIPS_MAX || known.tips.contains_key(&author))
         {
-            let end = known.ends.entry(author).or_default();
+            let end = known.tips.entry(author).or_default();
             *end = seq.max(*end);
         }
     }
 
     /// Records a peer's tips. They must be complete for `groups`, which has a bit for each group of logs.
-    pub(super) fn note_tips(&mut self, peer: NodeId, theirs: &[AbbreviatedTip], groups: u64) {
+    pub(super) fn record_tips(&mut self, peer: NodeId, theirs: &[AbbreviatedTip], groups: u64) {
         let theirs: BTreeMap<NodeId, u64> = theirs.iter().map(|tip| (tip.node, tip.seq)).collect();
         let (mine, _) = tips_in_groups(&self.directory.tips(), groups);
         let peer_missing = mine.iter().map(|tip| {
@@ -116,4 +116,4 @@ impl<L: LogStore> Replica<L> {
 }
 
 /// The most log tips that are remembered for one peer. They take 40 KiB.
-const ENDS_MAX: usize = 1024;
+const TIPS_MAX: usize = 1024;

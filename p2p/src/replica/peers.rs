@@ -349,7 +349,7 @@ pub(super) type PeerTipsMap = BTreeMap<NodeId, PeerTips>;
 #[derive(Debug, Default)]
 pub(super) struct PeerTips {
     /// The peer's tips of the logs in which it was ahead of this node. Their number is bounded.
-    pub(super) ends: BTreeMap<NodeId, u64>,
+    pub(super) tips: BTreeMap<NodeId, u64>,
     pub(super) peer_missing: u64,
 }
 

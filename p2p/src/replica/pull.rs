@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::directory::Rejection;
+use crate::directory::SegmentRejection;
 use crate::ids::NodeId;
 use crate::log::LogStore;
 use crate::reconcile::{AbbreviatedTip, SegmentRange, SyncRequest};
@@ -190,7 +190,7 @@ impl<L: LogStore> Replica<L> {
                 }
                 Err(refused) if refused.is_misbehaviour() => return,
                 // A new member has not caught up while it cannot store the logs.
-                Err(Rejection::Log(_)) => session.is_partial |= self.is_joining(),
+                Err(SegmentRejection::Log(_)) => session.is_partial |= self.is_joining(),
                 Err(_) => {}
             }
         }

@@ -112,7 +112,7 @@ impl RepairState {
         count < RESPONSES_MAX
     }
 
-    pub(super) fn contradict(&mut self, now: UnixMillis, mismatch: DigestMismatch) {
+    pub(super) fn blame_peer(&mut self, now: UnixMillis, mismatch: DigestMismatch) {
         let DigestMismatch { peer, shard } = mismatch;
         self.stats.contradicted += 1;
         if self.divergent.len() >= DIVERGENT_MAX {

@@ -216,7 +216,7 @@ impl<L: LogStore> Replica<L> {
                 // Only groups that were requested and not deferred are complete.
                 let complete = groups & !left;
                 let deferred = (groups & left) | later;
-                self.note_tips(from, &tips, complete);
+                self.record_tips(from, &tips, complete);
                 let targets = tips.iter().filter_map(|tip| self.fetch_target_for(tip));
                 session.targets.extend(targets);
                 // A peer that defers every group would keep the session open for ever.

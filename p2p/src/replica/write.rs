@@ -8,7 +8,7 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::directory::{Rejection, log_dependencies};
+use crate::directory::{SegmentRejection, log_dependencies};
 use crate::log::LogStore;
 use crate::record::Record;
 use crate::replica::record_queue::{StagedContent, StagedSegment};
@@ -21,7 +21,7 @@ impl<L: LogStore> Replica<L> {
     pub(super) fn flush(&mut self, now: UnixMillis) {
         match self.write_due(now) {
             Ok(()) => return,
-            Err(Rejection::Log(error)) => self.actions.push(ReplicaAction::LogFailed(error)),
+            Err(SegmentRejection::Log(error)) => self.actions.push(ReplicaAction::LogFailed(error)),
             Err(refused) => self.report(self.me, format!("own segment: {refused}")),
         }
         self.abandon_write();
@@ -34,7 +34,7 @@ impl<L: LogStore> Replica<L> {
         self.checkpoint = None;
     }
 
-    fn write_due(&mut self, now: UnixMillis) -> Result<(), Rejection> {
+    fn write_due(&mut self, now: UnixMillis) -> Result<(), SegmentRejection> {
         while let Some(staged) = self.next_segment(now)? {
             match self.log.stage(&staged.segment, staged.relies_on_others) {
                 Poll::Ready(outcome) => outcome?,
@@ -49,7 +49,7 @@ impl<L: LogStore> Replica<L> {
     }
 
     /// The segment that waits for the disk, or else a new one if any is due.
-    fn next_segment(&mut self, now: UnixMillis) -> Result<Option<StagedSegment>, Rejection> {
+    fn next_segment(&mut self, now: UnixMillis) -> Result<Option<StagedSegment>, SegmentRejection> {
         if self.staged.is_some() {
             return Ok(self.staged.take());
         }
@@ -124,7 +124,7 @@ impl<L: LogStore> Replica<L> {
         &mut self,
         now: UnixMillis,
         staged: &StagedSegment,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), SegmentRejection> {
         self.add_segment(&staged.segment)?;
         if !std::mem::replace(&mut self.has_written, true) {
             // Gossip may not reach the peers yet.

@@ -61,7 +61,7 @@ pub(crate) const STREAMS_MAX: usize = 64 + CIRCUITS_PER_PEER_MAX;
 /// The dialer's acceptance byte.
 const ACCEPTED: u8 = 1;
 
-/// A transport over TCP alone, for a test peer that runs no [`Network`](crate::network::Network).
+/// A transport over TCP alone, for a test peer that runs no [`Network`](crate::network::NetworkHandle).
 #[cfg(feature = "testing")]
 pub fn test_transport(
     identity: &Identity,

@@ -6,8 +6,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::ids::CacheId;
 use crate::wire::frame::{
-    BASE_NAME_LEN, BaseRegions, CACHE_LEN, FLAG_LAST, Frame, FrameHeader, HEADER_LEN, Have,
-    NarObject, REGION_LEN, kind,
+    BASE_NAME_LEN, BaseRegions, CACHE_LEN, FLAG_LAST, Frame, FrameHeader, HEADER_LEN, NarObject,
+    REGION_LEN, SectionAvailability, kind,
 };
 
 /// A frame as it is sent: first `head`, then `body`, which is shared and not copied.
@@ -213,11 +213,11 @@ fn put_object(out: &mut BytesMut, object: &NarObject) {
     out.put_slice(object.manifest.as_bytes());
 }
 
-fn put_have(out: &mut BytesMut, have: &Have) {
+fn put_have(out: &mut BytesMut, have: &SectionAvailability) {
     match have {
-        Have::Nothing => out.put_slice(&[0, 0, 0, 0, 0]),
-        Have::Complete => out.put_slice(&[1, 0, 0, 0, 0]),
-        Have::Partial(sections) => {
+        SectionAvailability::Nothing => out.put_slice(&[0, 0, 0, 0, 0]),
+        SectionAvailability::Complete => out.put_slice(&[1, 0, 0, 0, 0]),
+        SectionAvailability::Partial(sections) => {
             out.put_u8(2);
             out.put_u32(sections.len());
             out.put_slice(&sections.to_bytes());

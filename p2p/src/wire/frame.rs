@@ -78,7 +78,7 @@ pub struct StreamHello {
 
 /// Which sections of an object a node has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Have {
+pub enum SectionAvailability {
     /// No sections, and the node is not fetching.
     Nothing,
     /// All sections.
@@ -138,7 +138,7 @@ pub enum Frame {
         /// Number of the request.
         req: RequestNumber,
         /// The stored sections.
-        have: Have,
+        have: SectionAvailability,
     },
     /// Announces further stored sections.
     HaveDelta {

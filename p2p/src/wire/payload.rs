@@ -13,9 +13,9 @@ use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use crate::wire::SectionSet;
 use crate::wire::frame::{
     BASE_NAME_LEN, BaseRegions, CACHE_LEN, ChunkRange, DELTA_MAX, DeltaBaseId, FLAG_LAST, Frame,
-    FrameHeader, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, Have, MANIFEST_LEN_MAX,
-    MANIFEST_PART_LEN_MAX, NODE_LEN, NarObject, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, RANGE_LEN,
-    RANGES_MAX, REGION_LEN, REGIONS_MAX, RequestErrorCode, RequestPriority, StreamHello, kind,
+    FrameHeader, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX,
+    NODE_LEN, NarObject, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, RANGE_LEN, RANGES_MAX, REGION_LEN,
+    REGIONS_MAX, RequestErrorCode, RequestPriority, SectionAvailability, StreamHello, kind,
 };
 use crate::wire::sections::bitmap_len;
 
@@ -167,15 +167,15 @@ fn read_manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {
     })
 }
 
-fn read_have(payload: &mut Bytes) -> Option<Have> {
+fn read_have(payload: &mut Bytes) -> Option<SectionAvailability> {
     let state = payload.try_get_u8().ok()?;
     let len = payload.try_get_u32().ok()?;
     match (state, len) {
-        (0, 0) => Some(Have::Nothing),
-        (1, 0) => Some(Have::Complete),
+        (0, 0) => Some(SectionAvailability::Nothing),
+        (1, 0) => Some(SectionAvailability::Complete),
         (2, _) if len as usize <= CHUNKS_MAX => {
             let bitmap = payload.split_to(payload.len());
-            SectionSet::from_bytes(len, &bitmap).map(Have::Partial)
+            SectionSet::from_bytes(len, &bitmap).map(SectionAvailability::Partial)
         }
         (_, _) => None,
     }

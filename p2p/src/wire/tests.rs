@@ -23,15 +23,19 @@ fn millis() -> impl Strategy<Value = Duration> {
     any::<u32>().prop_map(|millis| Duration::from_millis(millis.into()))
 }
 
-fn have() -> impl Strategy<Value = Have> {
+fn have() -> impl Strategy<Value = SectionAvailability> {
     let partial = prop::collection::vec(any::<bool>(), 0..300).prop_map(|members| {
         let mut set = SectionSet::empty(members.len() as u32);
         for (section, _) in (0u32..).zip(members).filter(|(_, member)| *member) {
             set.insert(section);
         }
-        Have::Partial(set)
+        SectionAvailability::Partial(set)
     });
-    prop_oneof![Just(Have::Nothing), Just(Have::Complete), partial]
+    prop_oneof![
+        Just(SectionAvailability::Nothing),
+        Just(SectionAvailability::Complete),
+        partial
+    ]
 }
 
 fn short_frame() -> impl Strategy<Value = Frame> {

@@ -5,9 +5,9 @@ use std::slice;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use attic_p2p::collector::Liveness;
+use attic_p2p::collector::RecordLiveness;
 use attic_p2p::directory::{
-    Directory, LiveRecord, Rejection, StaleRenewal, ViewChange, fallback_names,
+    Directory, LiveRecord, SegmentRejection, StaleRenewal, ViewChange, fallback_names,
 };
 use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::log::{LogStore, MemoryLog};
@@ -41,7 +41,7 @@ struct DirectoryFixture {
 }
 
 impl DirectoryFixture {
-    fn apply(&mut self, segment: &Segment) -> Result<Vec<ViewChange>, Rejection> {
+    fn apply(&mut self, segment: &Segment) -> Result<Vec<ViewChange>, SegmentRejection> {
         let folded = self.directory.add_segment(segment, &mut self.log)?;
         for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
@@ -60,7 +60,7 @@ impl DirectoryFixture {
             for segment in segments.clone() {
                 match self.apply(segment) {
                     Ok(_) => progress = true,
-                    Err(Rejection::Fork(proof)) => {
+                    Err(SegmentRejection::Fork(proof)) => {
                         self.directory
                             .add_fork_proof(*proof, &mut self.log)
                             .unwrap();
@@ -507,17 +507,17 @@ fn a_record_is_dead_only_when_that_is_certain() {
     let unreceived = one.next_dot();
     let mut fold = fold(&[&one, &two]);
     let life = |fold: &DirectoryFixture, dot| fold.directory.liveness(&fold.log, dot).unwrap();
-    assert_eq!(life(&fold, first), Liveness::Live);
-    assert_eq!(life(&fold, second), Liveness::Live);
-    assert_eq!(life(&fold, unreceived), Liveness::Unknown);
+    assert_eq!(life(&fold, first), RecordLiveness::Live);
+    assert_eq!(life(&fold, second), RecordLiveness::Live);
+    assert_eq!(life(&fold, unreceived), RecordLiveness::Unknown);
     let stranger = RecordId {
         node: node(9),
         ..first
     };
-    assert_eq!(life(&fold, stranger), Liveness::Unknown);
+    assert_eq!(life(&fold, stranger), RecordLiveness::Unknown);
     fold.append(&mut two, del(vec![second]));
-    assert_eq!(life(&fold, first), Liveness::Live);
-    assert_eq!(life(&fold, second), Liveness::Dead);
+    assert_eq!(life(&fold, first), RecordLiveness::Live);
+    assert_eq!(life(&fold, second), RecordLiveness::Dead);
     let mut living = Vec::new();
     fold.directory
         .for_each_live_path(|dot, is_durable| living.push((dot, is_durable)));
@@ -526,12 +526,12 @@ fn a_record_is_dead_only_when_that_is_certain() {
     let damaged = MemoryLog::default();
     assert_eq!(
         fold.directory.liveness(&damaged, first).unwrap(),
-        Liveness::Unknown
+        RecordLiveness::Unknown
     );
     // After the revocation, the unreceived rest of the log never counts.
     fold.append(&mut two, CLUSTER.revocation(one.node(), first.seq));
-    assert_eq!(life(&fold, first), Liveness::Live);
-    assert_eq!(life(&fold, unreceived), Liveness::Dead);
+    assert_eq!(life(&fold, first), RecordLiveness::Live);
+    assert_eq!(life(&fold, unreceived), RecordLiveness::Dead);
 }
 
 /// A record dropped by a checkpoint is dead, whether or not the node had received it.
@@ -554,10 +554,10 @@ fn records_dropped_by_a_checkpoint_are_dead() {
         assert_eq!(
             lives,
             [
-                Liveness::Dead,
-                Liveness::Live,
-                Liveness::Dead,
-                Liveness::Dead
+                RecordLiveness::Dead,
+                RecordLiveness::Live,
+                RecordLiveness::Dead,
+                RecordLiveness::Dead
             ]
         );
     }
@@ -573,7 +573,9 @@ fn a_removal_waits_for_its_target() {
     let mut early = fold(&[]);
     early.apply(&two.segments[0]).unwrap();
     let outcome = early.apply(&removal);
-    assert!(matches!(outcome, Err(Rejection::Waiting(f)) if f.node == one.node() && f.seq == 2));
+    assert!(
+        matches!(outcome, Err(SegmentRejection::Waiting(f)) if f.node == one.node() && f.seq == 2)
+    );
     early.apply_all(one.segments.iter());
     assert!(early.apply(&removal).is_ok());
 }
@@ -606,15 +608,24 @@ fn strangers_and_other_clusters_are_refused() {
     let mut stranger = CLUSTER.newcomer(9);
     let segment = stranger.append(&[Record::Have(vec![tag(1)])]);
     let mut fold = fold(&[]);
-    assert!(matches!(fold.apply(&segment), Err(Rejection::NotMember)));
+    assert!(matches!(
+        fold.apply(&segment),
+        Err(SegmentRejection::NotMember)
+    ));
     // A certificate counts in its node's own log only.
     let mut thief = CLUSTER.newcomer(9);
     let segment = thief.append(&[CLUSTER.member(1)]);
-    assert!(matches!(fold.apply(&segment), Err(Rejection::NotMember)));
+    assert!(matches!(
+        fold.apply(&segment),
+        Err(SegmentRejection::NotMember)
+    ));
     let mut foreign = CLUSTER.newcomer(1);
     foreign.position.cluster = attic_p2p::ids::ClusterId::from_bytes([9; 16]);
     let segment = foreign.append(&[CLUSTER.member(1)]);
-    assert!(matches!(fold.apply(&segment), Err(Rejection::WrongCluster)));
+    assert!(matches!(
+        fold.apply(&segment),
+        Err(SegmentRejection::WrongCluster)
+    ));
 }
 
 #[test]
@@ -626,10 +637,10 @@ fn gaps_are_refused_and_named() {
     fold.apply(&writer.segments[0]).unwrap();
     assert!(matches!(
         fold.apply(&third),
-        Err(Rejection::Gap { next: 2 })
+        Err(SegmentRejection::Gap { next: 2 })
     ));
     let again = fold.apply(&writer.segments[0]);
-    assert!(matches!(again, Err(Rejection::Duplicate)));
+    assert!(matches!(again, Err(SegmentRejection::Duplicate)));
 }
 
 #[test]
@@ -662,7 +673,7 @@ fn a_fork_takes_the_whole_log_out_whichever_branch_came_first() {
     assert!(remote.directory.has_forked(left.node()));
     assert!(remote.directory.uncarried_records().is_empty());
     let outcome = remote.apply(&right.segments[0]);
-    assert!(matches!(outcome, Err(Rejection::ForkedEarlier)));
+    assert!(matches!(outcome, Err(SegmentRejection::ForkedEarlier)));
 }
 
 #[test]

@@ -22,7 +22,7 @@ use attic_p2p::membership::certificate::{
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::{
-    Admission, Credential, Hello, HelloReply, JoinCredential, Refusal,
+    Admission, AdmissionRefusal, Credential, Hello, HelloReply, JoinCredential,
 };
 use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
 use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
@@ -36,16 +36,16 @@ use attic_p2p::reconcile::{
     AbbreviatedTip, GROUPS, SHARDS_PER_REQUEST, SegmentRange, SyncRequest, SyncResponse,
 };
 use attic_p2p::record::{
-    Abilities, Attachment, CacheConfig, CacheGenesis, CopyPolicy, DepartureRecord, HubKind,
-    KeyGrant, LogFrontier, MemberContact, MemberPresence, NarTag, PathOrigin, PathReads,
-    PathRecord, PathTag, Pin, PromiseRecord, Record, RemovalReason, Right, SealedRecord,
+    Attachment, CacheConfig, CacheGenesis, CacheRight, CopyPolicy, DepartureRecord, HubKind,
+    KeyGrant, LogFrontier, MemberAbilities, MemberContact, MemberPresence, NarTag, PathOrigin,
+    PathReads, PathRecord, PathTag, Pin, PromiseRecord, Record, RemovalReason, SealedRecord,
     SignatureNote, SignatureNotes, TombstoneRecord, VersionTag,
 };
 use attic_p2p::segment::{ForkProof, Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::{
-    ChunkRange, Frame, Have, NarObject, RequestErrorCode, RequestPriority, SectionSet, StreamHello,
-    WireDecoder,
+    ChunkRange, Frame, NarObject, RequestErrorCode, RequestPriority, SectionAvailability,
+    SectionSet, StreamHello, WireDecoder,
 };
 use attic_store::{NarHash, SecretKey, StoreDir};
 use bytes::Bytes;
@@ -311,20 +311,26 @@ fn golden_handshake() {
     check("admitted", admission(None, Vec::new()));
     check("admitted-granted", admission(Some(certificate(3)), revoked));
     for (name, refusal) in [
-        ("not-a-member", Refusal::NotAMember),
-        ("other-cluster", Refusal::OtherCluster),
-        ("expired", Refusal::Expired { not_after }),
-        ("revoked", Refusal::Revoked),
-        ("ticket-expired", Refusal::TicketExpired { not_after }),
-        ("ticket-used-up", Refusal::TicketUsedUp),
-        ("ticket-unknown", Refusal::TicketUnknown),
-        ("ticket-revoked", Refusal::TicketRevoked),
-        ("bad-proof", Refusal::BadProof),
-        ("not-an-issuer", Refusal::NotAnIssuer { issuers }),
-        ("not-joined", Refusal::NotJoined),
-        ("unavailable", Refusal::Unavailable),
-        ("version-too-new", Refusal::VersionTooNew { known: 1 }),
-        ("malformed", Refusal::Malformed),
+        ("not-a-member", AdmissionRefusal::NotAMember),
+        ("other-cluster", AdmissionRefusal::OtherCluster),
+        ("expired", AdmissionRefusal::Expired { not_after }),
+        ("revoked", AdmissionRefusal::Revoked),
+        (
+            "ticket-expired",
+            AdmissionRefusal::TicketExpired { not_after },
+        ),
+        ("ticket-used-up", AdmissionRefusal::TicketUsedUp),
+        ("ticket-unknown", AdmissionRefusal::TicketUnknown),
+        ("ticket-revoked", AdmissionRefusal::TicketRevoked),
+        ("bad-proof", AdmissionRefusal::BadProof),
+        ("not-an-issuer", AdmissionRefusal::NotAnIssuer { issuers }),
+        ("not-joined", AdmissionRefusal::NotJoined),
+        ("unavailable", AdmissionRefusal::Unavailable),
+        (
+            "version-too-new",
+            AdmissionRefusal::VersionTooNew { known: 1 },
+        ),
+        ("malformed", AdmissionRefusal::Malformed),
     ] {
         check(name, HelloReply::Refused(refusal));
     }
@@ -340,7 +346,7 @@ fn golden_handshake() {
     // A decoder that ignores the trailing revocation sees a plain refusal.
     assert_eq!(
         HelloReply::decode(&bytes),
-        Ok(HelloReply::Refused(Refusal::Revoked))
+        Ok(HelloReply::Refused(AdmissionRefusal::Revoked))
     );
     golden.finish("handshake");
 }
@@ -425,9 +431,9 @@ fn golden_records() {
             Record::Cache(Signed::new(rotated, &owner)),
         ),
         ("rights", Record::Rights(Signed::new(rights, &owner))),
-        ("grant-read", grant(Right::Read)),
-        ("grant-sign", grant(Right::Sign)),
-        ("grant-own", grant(Right::Own)),
+        ("grant-read", grant(CacheRight::Read)),
+        ("grant-sign", grant(CacheRight::Sign)),
+        ("grant-own", grant(CacheRight::Own)),
         ("path", Record::Path(test.path(1))),
         ("path-used", Record::Path(used)),
         ("path-renewed", Record::Path(renewed)),
@@ -540,7 +546,7 @@ fn golden_records_of_policies_quarantines_and_attachments() {
         Record::Presence(MemberPresence {
             at: NOW,
             is_temporary: false,
-            abilities: Abilities::ATTACHMENTS,
+            abilities: MemberAbilities::ATTACHMENTS,
             policy,
             is_paused: false,
             is_spared_as_relay: false,
@@ -603,7 +609,7 @@ fn a_presence_with_unknown_abilities_and_policy_is_read() {
     let Ok(Record::Presence(presence)) = Record::decode(&bytes) else {
         panic!("no presence");
     };
-    assert!(presence.abilities.contains(Abilities::ATTACHMENTS));
+    assert!(presence.abilities.contains(MemberAbilities::ATTACHMENTS));
     assert_eq!(presence.policy, CopyPolicy::Some);
 }
 
@@ -773,9 +779,9 @@ fn golden_frames() {
         ("hello", Frame::Hello(hello)),
         ("have-query", query(object)),
         ("have-query-of-cache", query(of_cache)),
-        ("have-nothing", have(Have::Nothing)),
-        ("have-complete", have(Have::Complete)),
-        ("have-partial", have(Have::Partial(some))),
+        ("have-nothing", have(SectionAvailability::Nothing)),
+        ("have-complete", have(SectionAvailability::Complete)),
+        ("have-partial", have(SectionAvailability::Partial(some))),
         (
             "claim",
             Frame::Intent {

@@ -1,8 +1,8 @@
 //! Tests the pure decisions on when a member takes a copy of a path, and when it deletes or hands over one.
 
 use attic_p2p::copies::{
-    CopyShortfall, EvaluatedKeepRequest, IndexMismatch, KeepReply, KeepStep, LocalCopyState,
-    LogSyncState, PathAction, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion,
+    CopyShortfall, EvaluatedKeepRequest, KeepReply, KeepStep, LocalCopyState, LogSyncState,
+    PathAction, PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion,
     RivalAvailability, StoredPath, plan,
 };
 use attic_p2p::directory::PathStatus;
@@ -446,26 +446,26 @@ fn state(status: Option<&PathStatus>, conditions: &[PathCondition]) -> PathState
     path
 }
 
-fn difference(status: &PathStatus, conditions: &[PathCondition]) -> IndexMismatch {
+fn difference(status: &PathStatus, conditions: &[PathCondition]) -> PathMismatch {
     let is = |condition| conditions.contains(&condition);
     let is_signed = !is(PathCondition::Unsigned);
     match (status.clone(), conditions.first()) {
-        (PathStatus::Alive(record), _) => IndexMismatch::Signatures(Box::new(record.info)),
-        (PathStatus::Unverified, _) => IndexMismatch::Unverified,
+        (PathStatus::Alive(record), _) => PathMismatch::Signatures(Box::new(record.info)),
+        (PathStatus::Unverified, _) => PathMismatch::Unverified,
         (PathStatus::Unrecorded, Some(&PathCondition::Rejoined(origin))) => {
-            IndexMismatch::Rejoined { origin, is_signed }
+            PathMismatch::Rejoined { origin, is_signed }
         }
-        _ if is(PathCondition::AwaitsRecord) => IndexMismatch::AwaitsRecord,
-        (PathStatus::Removed, _) => IndexMismatch::Removed,
-        (PathStatus::Expired, _) => IndexMismatch::Expired {
+        _ if is(PathCondition::AwaitsRecord) => PathMismatch::AwaitsRecord,
+        (PathStatus::Removed, _) => PathMismatch::Removed,
+        (PathStatus::Expired, _) => PathMismatch::Expired {
             is_needed: !is(PathCondition::Unused) || is(PathCondition::Pinned),
         },
-        (PathStatus::Unrecorded, _) => IndexMismatch::Unrecorded {
+        (PathStatus::Unrecorded, _) => PathMismatch::Unrecorded {
             is_used: !is(PathCondition::Unused),
             is_pinned: is(PathCondition::Pinned),
             is_doubtful: is(PathCondition::Doubtful),
         },
-        (PathStatus::Replaced(dot, record), _) => IndexMismatch::Replaced(ReplacedVersion {
+        (PathStatus::Replaced(dot, record), _) => PathMismatch::Replaced(ReplacedVersion {
             rival: RivalAvailability {
                 is_kept: !is(PathCondition::RivalLost),
                 is_in_reach: !is(PathCondition::RivalLost) && !is(PathCondition::RivalOff),

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use attic_p2p::collector::Liveness;
+use attic_p2p::collector::RecordLiveness;
 use attic_p2p::directory::Directory;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::record::{PathRecord, RECORD_LEN_MAX, Record, RecordError};
@@ -116,7 +116,7 @@ fn a_version_without_parts_agrees_on_the_state_and_serves_nothing() {
     let (old, log) = old;
     assert!((0..=u8::MAX).all(|shard| old.shard_digest(shard) == new.shard_digest(shard)));
     let dot = new.live_dots(CLUSTER.cache(), path_hash(7))[0];
-    assert_eq!(old.liveness(&log, dot).unwrap(), Liveness::Live);
+    assert_eq!(old.liveness(&log, dot).unwrap(), RecordLiveness::Live);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use attic_p2p::membership::gate::{
 };
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::{
-    Admission, Credential, Hello, HelloReply, JoinCredential, Refusal,
+    Admission, AdmissionRefusal, Credential, Hello, HelloReply, JoinCredential,
 };
 use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
 use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
@@ -45,7 +45,7 @@ struct NodeState {
     invites: InviteTable,
     disk_full: bool,
     met: Vec<Certificate>,
-    refusals: Vec<Refusal>,
+    refusals: Vec<AdmissionRefusal>,
     refused_by: Vec<RefusingSide>,
 }
 
@@ -66,9 +66,9 @@ impl GateState for SharedNode {
         invite: NodeId,
         joiner: NodeId,
         sealing_key: SealingKey,
-    ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>> {
+    ) -> BoxFuture<'_, Result<Signed<Certificate>, AdmissionRefusal>> {
         if self.lock().disk_full {
-            return ready(Err(Refusal::Unavailable)).boxed();
+            return ready(Err(AdmissionRefusal::Unavailable)).boxed();
         }
         let now = self.now();
         let terms = self.lock().invites.redeem(invite, joiner, now).cloned();
@@ -104,7 +104,7 @@ impl GateState for SharedNode {
         self.lock().met.push(certificate.clone());
     }
 
-    fn record_refusal(&self, _: NodeId, refusal: &Refusal, by: RefusingSide) {
+    fn record_refusal(&self, _: NodeId, refusal: &AdmissionRefusal, by: RefusingSide) {
         self.lock().refusals.push(refusal.clone());
         self.lock().refused_by.push(by);
     }
@@ -249,7 +249,7 @@ fn gate_response(listener: &SharedNode, remote: NodeId, hello: &[u8]) -> GateRes
 }
 
 /// Runs the upgrade on both sides. Returns the dialer's error.
-fn handshake(dialer: &SharedNode, listener: &SharedNode) -> Result<(), Refusal> {
+fn handshake(dialer: &SharedNode, listener: &SharedNode) -> Result<(), AdmissionRefusal> {
     let from = dialer.view().node;
     let to = listener.view().node;
     let gate = MemberGate::new(dialer.clone());
@@ -264,7 +264,7 @@ fn handshake(dialer: &SharedNode, listener: &SharedNode) -> Result<(), Refusal> 
 }
 
 /// The response of `listener` to this hello from `remote`.
-fn reply_of(listener: &SharedNode, remote: u8, hello: &Hello) -> Result<(), Refusal> {
+fn reply_of(listener: &SharedNode, remote: u8, hello: &Hello) -> Result<(), AdmissionRefusal> {
     let response = gate_response(listener, node(remote), &hello.encode());
     let reply = HelloReply::decode(&response.reply).unwrap();
     assert_eq!(response.admit, matches!(reply, HelloReply::Admitted(_)));
@@ -342,7 +342,7 @@ fn used_up_ticket_is_refused() {
     let issuer = SharedNode::issuer(1);
     assert_eq!(handshake(&SharedNode::newcomer(NEWCOMER), &issuer), Ok(()));
     let second = handshake(&SharedNode::newcomer(NEWCOMER + 1), &issuer);
-    assert_eq!(second, Err(Refusal::TicketUsedUp));
+    assert_eq!(second, Err(AdmissionRefusal::TicketUsedUp));
 }
 
 #[test]
@@ -362,13 +362,13 @@ fn an_expired_ticket_is_named() {
         &SharedNode::newcomer(NEWCOMER),
         &SharedNode::issuer(1).at(late),
     );
-    assert_eq!(outcome, Err(Refusal::TicketExpired { not_after }));
+    assert_eq!(outcome, Err(AdmissionRefusal::TicketExpired { not_after }));
 }
 
 #[test]
 fn an_unknown_ticket_is_named() {
     let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &SharedNode::member(ISSUER));
-    assert_eq!(outcome, Err(Refusal::TicketUnknown));
+    assert_eq!(outcome, Err(AdmissionRefusal::TicketUnknown));
 }
 
 #[test]
@@ -376,7 +376,10 @@ fn an_issuer_that_cannot_write_promises_nothing() {
     let issuer = SharedNode::issuer(1);
     issuer.lock().disk_full = true;
     let newcomer = SharedNode::newcomer(NEWCOMER);
-    assert_eq!(handshake(&newcomer, &issuer), Err(Refusal::Unavailable));
+    assert_eq!(
+        handshake(&newcomer, &issuer),
+        Err(AdmissionRefusal::Unavailable)
+    );
     assert_eq!(newcomer.certificate(), None);
 }
 
@@ -386,8 +389,8 @@ fn a_member_sends_a_counted_ticket_to_the_issuers() {
     let issuer = NodeAddress::new("/ip4/192.0.2.1/tcp/4001", node(ISSUER)).unwrap();
     member.lock().view.issuers = vec![issuer.clone(); 9];
     let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &member);
-    let issuers = vec![issuer; Refusal::ISSUERS_MAX];
-    assert_eq!(outcome, Err(Refusal::NotAnIssuer { issuers }));
+    let issuers = vec![issuer; AdmissionRefusal::ISSUERS_MAX];
+    assert_eq!(outcome, Err(AdmissionRefusal::NotAnIssuer { issuers }));
 }
 
 #[test]
@@ -400,7 +403,7 @@ fn an_open_ticket_is_valid_at_every_member() {
 #[test]
 fn joining_node_admits_no_peers() {
     let outcome = handshake(&SharedNode::member(MEMBER), &SharedNode::newcomer(NEWCOMER));
-    assert_eq!(outcome, Err(Refusal::NotJoined));
+    assert_eq!(outcome, Err(AdmissionRefusal::NotJoined));
 }
 
 #[test]
@@ -412,7 +415,7 @@ fn borrowed_and_self_signed_certificates_are_refused() {
     let own_word = Signed::new(own_word, &Identity::from_seed([NEWCOMER; 32]));
     for wrong in [by_cluster(certificate_subject(ISSUER), NOW), own_word] {
         let outcome = reply_of(&member, NEWCOMER, &hello_with_certificate(wrong));
-        assert_eq!(outcome, Err(Refusal::NotAMember));
+        assert_eq!(outcome, Err(AdmissionRefusal::NotAMember));
     }
 }
 
@@ -435,12 +438,18 @@ fn members_of_another_cluster_are_named() {
         NEWCOMER,
         &hello_with_certificate(certificate.clone()),
     );
-    assert_eq!(outcome, Err(Refusal::OtherCluster));
+    assert_eq!(outcome, Err(AdmissionRefusal::OtherCluster));
     // The refusal applies in both directions.
     let stranger = SharedNode::new(NEWCOMER, LocalMembership::Member(certificate));
     stranger.lock().view.genesis = foreign;
-    assert_eq!(handshake(&stranger, &member), Err(Refusal::OtherCluster));
-    assert_eq!(handshake(&member, &stranger), Err(Refusal::OtherCluster));
+    assert_eq!(
+        handshake(&stranger, &member),
+        Err(AdmissionRefusal::OtherCluster)
+    );
+    assert_eq!(
+        handshake(&member, &stranger),
+        Err(AdmissionRefusal::OtherCluster)
+    );
 }
 
 #[test]
@@ -450,7 +459,7 @@ fn a_ticket_of_another_cluster_is_named() {
         ClusterKey::from_seed([99; 32]).create_genesis("office".parse().unwrap(), [0; 16]);
     newcomer.lock().view.genesis = foreign;
     let outcome = handshake(&newcomer, &SharedNode::issuer(1));
-    assert_eq!(outcome, Err(Refusal::OtherCluster));
+    assert_eq!(outcome, Err(AdmissionRefusal::OtherCluster));
 }
 
 #[test]
@@ -460,19 +469,22 @@ fn a_proof_is_valid_only_for_its_two_ends() {
     assert_eq!(reply_of(&issuer, NEWCOMER, &good), Ok(()));
     // Replayed by an eavesdropper, or forwarded by its recipient.
     let replayed = reply_of(&issuer, MEMBER, &good);
-    assert_eq!(replayed, Err(Refusal::BadProof));
+    assert_eq!(replayed, Err(AdmissionRefusal::BadProof));
     let sent_on = reply_of(
         &issuer,
         NEWCOMER,
         &hello_with_proof(&invite_key(), NEWCOMER, MEMBER),
     );
-    assert_eq!(sent_on, Err(Refusal::BadProof));
+    assert_eq!(sent_on, Err(AdmissionRefusal::BadProof));
     // Under the name of a ticket whose key is not known.
     let mut forged = hello_with_proof(&InviteKey::from_seed([98; 32]), NEWCOMER, ISSUER);
     if let Credential::Join(join) = &mut forged.credential {
         join.invite = invite_key().id();
     }
-    assert_eq!(reply_of(&issuer, NEWCOMER, &forged), Err(Refusal::BadProof));
+    assert_eq!(
+        reply_of(&issuer, NEWCOMER, &forged),
+        Err(AdmissionRefusal::BadProof)
+    );
 }
 
 #[test]
@@ -480,8 +492,8 @@ fn the_revoked_stay_out_on_both_sides() {
     let member = SharedNode::member(MEMBER);
     let revoked = SharedNode::member(NEWCOMER);
     member.add_revocations(vec![revocation(RevokeTarget::Node(node(NEWCOMER)))]);
-    assert_eq!(handshake(&revoked, &member), Err(Refusal::Revoked));
-    assert_eq!(handshake(&member, &revoked), Err(Refusal::Revoked));
+    assert_eq!(handshake(&revoked, &member), Err(AdmissionRefusal::Revoked));
+    assert_eq!(handshake(&member, &revoked), Err(AdmissionRefusal::Revoked));
     assert_eq!(revoked.lock().refused_by, [RefusingSide::Listener]);
     assert_eq!(member.lock().refused_by, [RefusingSide::Us]);
 }
@@ -493,10 +505,10 @@ fn revoked_node_receives_the_proof() {
     let member = SharedNode::member(MEMBER);
     member.add_revocations(vec![revocation(subject)]);
     let revoked = SharedNode::member(NEWCOMER);
-    assert_eq!(handshake(&revoked, &member), Err(Refusal::Revoked));
+    assert_eq!(handshake(&revoked, &member), Err(AdmissionRefusal::Revoked));
     assert!(revoked.knows(subject));
     let joining = SharedNode::newcomer(NEWCOMER);
-    assert_eq!(handshake(&joining, &member), Err(Refusal::Revoked));
+    assert_eq!(handshake(&joining, &member), Err(AdmissionRefusal::Revoked));
     assert!(joining.knows(subject));
 
     let lied_to = SharedNode::member(NEWCOMER);
@@ -504,7 +516,7 @@ fn revoked_node_receives_the_proof() {
     let of_cluster = Revocation::new(genesis().cluster_id(), subject, NOW);
     let forged = Signed::new(of_cluster, &InviteKey::from_seed([98; 32]));
     for reply in [
-        HelloReply::Refused(Refusal::Revoked).encode(),
+        HelloReply::Refused(AdmissionRefusal::Revoked).encode(),
         HelloReply::encode_revoked(&forged),
     ] {
         assert!(gate.accept(node(MEMBER), &reply).is_err());
@@ -518,7 +530,7 @@ fn a_revoked_node_does_not_come_back_with_a_ticket() {
     let issuer = SharedNode::issuer(5);
     issuer.add_revocations(vec![revocation(RevokeTarget::Node(node(NEWCOMER)))]);
     let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &issuer);
-    assert_eq!(outcome, Err(Refusal::Revoked));
+    assert_eq!(outcome, Err(AdmissionRefusal::Revoked));
 }
 
 #[test]
@@ -527,9 +539,9 @@ fn revoked_ticket_blocks_joiners_and_its_members() {
     let issuer = SharedNode::issuer(5);
     issuer.add_revocations(revoked.clone());
     let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &issuer);
-    assert_eq!(outcome, Err(Refusal::TicketRevoked));
+    assert_eq!(outcome, Err(AdmissionRefusal::TicketRevoked));
     let outcome = handshake(&with_open_ticket(NEWCOMER), &issuer);
-    assert_eq!(outcome, Err(Refusal::Revoked));
+    assert_eq!(outcome, Err(AdmissionRefusal::Revoked));
 }
 
 #[test]
@@ -558,11 +570,11 @@ fn members_go_on_without_an_issuer_unless_they_have_left() {
     member.lock().view.departed.insert(node(NEWCOMER));
     assert_eq!(
         handshake(&laptop, &member),
-        Err(Refusal::Expired { not_after })
+        Err(AdmissionRefusal::Expired { not_after })
     );
     assert_eq!(
         handshake(&member, &laptop),
-        Err(Refusal::Expired { not_after })
+        Err(AdmissionRefusal::Expired { not_after })
     );
     assert_eq!(handshake(&laptop, &SharedNode::issuer(1).at(late)), Ok(()));
     assert_eq!(laptop.certificate().unwrap().issued_at, late);
@@ -605,17 +617,17 @@ fn an_expired_open_ticket_is_refused_by_members_and_renewed_by_issuers() {
     let issuer = fresh(ISSUER);
     assert_eq!(
         handshake(&laptop, &member),
-        Err(Refusal::Expired { not_after })
+        Err(AdmissionRefusal::Expired { not_after })
     );
     assert_eq!(
         handshake(&member, &laptop),
-        Err(Refusal::Expired { not_after })
+        Err(AdmissionRefusal::Expired { not_after })
     );
     // An issuer that cannot make one refuses too.
     issuer.lock().disk_full = true;
     assert_eq!(
         handshake(&laptop, &issuer),
-        Err(Refusal::Expired { not_after })
+        Err(AdmissionRefusal::Expired { not_after })
     );
     issuer.lock().disk_full = false;
     // The issuer that dials connects, so that it can be asked.
@@ -638,12 +650,12 @@ fn renewal_is_refused_after_the_grace_period() {
     let laptop = with_open_ticket(NEWCOMER).at(late);
     assert_eq!(
         handshake(&laptop, &issuer),
-        Err(Refusal::Expired { not_after })
+        Err(AdmissionRefusal::Expired { not_after })
     );
     issuer.adopt(by_cluster(certificate_subject(ISSUER), late));
     assert_eq!(
         handshake(&issuer, &laptop),
-        Err(Refusal::Expired { not_after })
+        Err(AdmissionRefusal::Expired { not_after })
     );
 }
 
@@ -683,11 +695,17 @@ fn a_connected_member_is_renewed_by_the_rules_of_the_gate() {
     assert_eq!(renew_with(&issuer, NOW, MEMBER), Ok(None));
     let member = view(&SharedNode::member(NEWCOMER));
     assert_eq!(renew_with(&member, due, MEMBER), Ok(None));
-    assert_eq!(renew_with(&issuer, due, NEWCOMER), Err(Refusal::NotAMember));
+    assert_eq!(
+        renew_with(&issuer, due, NEWCOMER),
+        Err(AdmissionRefusal::NotAMember)
+    );
     let mut revoking = issuer.clone();
     let revocation = revocation(RevokeTarget::Node(node(MEMBER)));
     revoking.revocations.insert(revocation, &genesis()).unwrap();
-    assert_eq!(renew_with(&revoking, due, MEMBER), Err(Refusal::Revoked));
+    assert_eq!(
+        renew_with(&revoking, due, MEMBER),
+        Err(AdmissionRefusal::Revoked)
+    );
 }
 
 #[test]
@@ -826,15 +844,15 @@ fn an_older_program_is_refused_only_if_it_cannot_follow_the_logs() {
 #[test]
 fn garbage_and_newer_versions_get_a_reply() {
     let member = SharedNode::member(MEMBER);
-    let too_new = Refusal::VersionTooNew { known: VERSION };
+    let too_new = AdmissionRefusal::VersionTooNew { known: VERSION };
     let mut longest = vec![0; 64 * 1024];
     longest[0] = VERSION;
     for (hello, expected) in [
-        (&b""[..], Refusal::Malformed),
-        (b"\x01", Refusal::Malformed),
+        (&b""[..], AdmissionRefusal::Malformed),
+        (b"\x01", AdmissionRefusal::Malformed),
         (b"GET / HTTP/1.1", too_new.clone()),
         (b"\x02", too_new),
-        (&longest, Refusal::Malformed),
+        (&longest, AdmissionRefusal::Malformed),
     ] {
         let response = gate_response(&member, node(NEWCOMER), hello);
         assert_eq!(

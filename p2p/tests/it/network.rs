@@ -13,7 +13,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{
     DialError, GOSSIP_LEN_MAX, GossipDecision, GossipPublishError, GossipToken, GossipTopic,
-    Network, NetworkEvent, NetworkOptions, NetworkStartError, RequestError,
+    NetworkEvent, NetworkHandle, NetworkOptions, NetworkStartError, RequestError,
 };
 use attic_p2p::request_queue::SlotPolicy;
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
@@ -77,7 +77,7 @@ impl AdmissionGate for PanickingGate {
 pub(crate) struct NetworkNode {
     pub(crate) id: NodeId,
     pub(crate) address: Multiaddr,
-    pub(crate) network: Network,
+    pub(crate) network: NetworkHandle,
     pub(crate) events: mpsc::Receiver<NetworkEvent>,
     streams: mpsc::Receiver<BulkStream>,
 }
@@ -106,7 +106,7 @@ impl NetworkNode {
     ) -> NetworkNode {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
-        let (network, mut inbox) = Network::start(options, gate, identity).unwrap();
+        let (network, mut inbox) = NetworkHandle::start(options, gate, identity).unwrap();
         let address = loop {
             if let NetworkEvent::Listening(address) = next(&mut inbox.events).await {
                 break address;
@@ -520,7 +520,7 @@ async fn an_address_in_use_fails_startup() {
         ..options()
     };
     let identity = Identity::from_seed([2; 32]);
-    let started = Network::start(taken, Arc::new(PasswordGate("word")), identity);
+    let started = NetworkHandle::start(taken, Arc::new(PasswordGate("word")), identity);
     assert!(matches!(started, Err(NetworkStartError::Listen { .. })));
 }
 
@@ -547,7 +547,8 @@ async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
             == Ok(question.clone())
     };
     eventually(&echoes).await;
-    let one = |network: &Network| matches!(&network.peers()[..], [peer] if peer.connections == 1);
+    let one =
+        |network: &NetworkHandle| matches!(&network.peers()[..], [peer] if peer.connections == 1);
     eventually(async || one(&a_network) && one(&b_network)).await;
     assert!(echoes().await);
 }

@@ -10,7 +10,7 @@ use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::private::{EpochKey, Keyring, open_read_grant};
-use attic_p2p::record::{NarTag, PathRecord, Pin, Record, Right};
+use attic_p2p::record::{CacheRight, NarTag, PathRecord, Pin, Record};
 use attic_p2p::segment::Segment;
 use attic_store::StorePathHash;
 use proptest::prelude::*;
@@ -286,7 +286,10 @@ fn sealed_record_must_concern_its_private_cache() {
     let reader = DirectoryFixture::with_keys(&cluster, 1).apply_all(&[&writer]);
     assert!(reader.directory.caches().is_empty(), "a public one");
     let node = ClusterFixture::identity(2).node_id();
-    assert_eq!(reader.directory.grants_to(node, Right::Read).count(), 0);
+    assert_eq!(
+        reader.directory.grants_to(node, CacheRight::Read).count(),
+        0
+    );
     assert_eq!(reader.directory.stats().ignored, 3);
 }
 
@@ -302,7 +305,9 @@ fn reader_ignores_forged_grants() {
     let identity = ClusterFixture::identity(2);
     let opening = OpeningKey::from_identity(&identity);
     let id = cluster.genesis.cluster_id();
-    let grants = node.directory.grants_to(identity.node_id(), Right::Read);
+    let grants = node
+        .directory
+        .grants_to(identity.node_id(), CacheRight::Read);
     let opened: Vec<_> = grants
         .filter_map(|grant| open_read_grant(grant, &opening, id))
         .collect();
@@ -317,7 +322,7 @@ fn reader_ignores_forged_grants() {
     // Once the cache is known the directory distinguishes them as well.
     let granted = node
         .directory
-        .grants(cluster.cache(), identity.node_id(), Right::Read);
+        .grants(cluster.cache(), identity.node_id(), CacheRight::Read);
     assert_eq!(granted.len(), 1);
     assert_eq!(granted[0].value().epoch, 1);
     // And a checkpoint of the owner's log keeps the good one.

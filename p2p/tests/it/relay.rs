@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{DialError, NetworkEvent, NetworkOptions, PeerInfo};
@@ -99,7 +99,10 @@ async fn a_circuit_carries_requests_and_bulk_streams() {
         Ok("hi".into())
     );
     b.network.open_bulk(a.id).await.unwrap();
-    assert_eq!(b.network.status().peer(&a.id).unwrap().tier, Tier::Wan);
+    assert_eq!(
+        b.network.status().peer(&a.id).unwrap().tier,
+        SourceTier::Wan
+    );
     eventually(async || relay.network.status().counters.circuits_carried == 1).await;
     assert_eq!(b.network.status().counters.punched, 0);
 }

@@ -12,7 +12,7 @@ use attic_p2p::membership::gate::{
     GateSnapshot, GateState, LocalMembership, MemberGate, RefusingSide,
 };
 use attic_p2p::membership::genesis::ClusterGenesis;
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::time::UnixTime;
@@ -121,8 +121,8 @@ impl GateState for SharedGateState {
         _invite: NodeId,
         _joiner: NodeId,
         _sealing_key: SealingKey,
-    ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>> {
-        Box::pin(ready(Err(Refusal::TicketUnknown)))
+    ) -> BoxFuture<'_, Result<Signed<Certificate>, AdmissionRefusal>> {
+        Box::pin(ready(Err(AdmissionRefusal::TicketUnknown)))
     }
 
     fn renew(&self, _holder: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
@@ -137,5 +137,5 @@ impl GateState for SharedGateState {
 
     fn record_peer(&self, _remote: &Certificate) {}
 
-    fn record_refusal(&self, _remote: NodeId, _refusal: &Refusal, _by: RefusingSide) {}
+    fn record_refusal(&self, _remote: NodeId, _refusal: &AdmissionRefusal, _by: RefusingSide) {}
 }

@@ -14,8 +14,8 @@ use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    DepartureRecord, KeyGrant, NarTag, PathOrigin, PathReads, PathTag, PromiseRecord, Record,
-    RemovalReason, RemovalRecord, Right, TombstoneRecord, VersionTag,
+    CacheRight, DepartureRecord, KeyGrant, NarTag, PathOrigin, PathReads, PathTag, PromiseRecord,
+    Record, RemovalReason, RemovalRecord, TombstoneRecord, VersionTag,
 };
 use attic_p2p::signed::Signed;
 use attic_p2p::time::UnixMillis;
@@ -143,7 +143,7 @@ impl YearSimulation {
             let grant = KeyGrant {
                 cache,
                 node: identity.node_id(),
-                right: Right::Sign,
+                right: CacheRight::Sign,
                 epoch: 1,
                 sealed: vec![0; SEALED_KEY_LEN],
             };

@@ -6,7 +6,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::{Certificate, CertificateSubject};
 use attic_p2p::membership::gate::{GateSnapshot, GateState, LocalMembership, RefusingSide};
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::revocation::{Revocation, RevocationSet};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::ticket::Ticket;
@@ -65,8 +65,8 @@ impl GateState for AdversaryGateState {
         _: NodeId,
         _: NodeId,
         _: SealingKey,
-    ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>> {
-        Box::pin(ready(Err(Refusal::TicketUnknown)))
+    ) -> BoxFuture<'_, Result<Signed<Certificate>, AdmissionRefusal>> {
+        Box::pin(ready(Err(AdmissionRefusal::TicketUnknown)))
     }
 
     fn renew(&self, _: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
@@ -83,7 +83,7 @@ impl GateState for AdversaryGateState {
 
     fn record_peer(&self, _: &Certificate) {}
 
-    fn record_refusal(&self, remote: NodeId, refusal: &Refusal, _: RefusingSide) {
+    fn record_refusal(&self, remote: NodeId, refusal: &AdmissionRefusal, _: RefusingSide) {
         eprintln!("{remote}: {refusal}");
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
-use attic_p2p::network::Network;
+use attic_p2p::network::NetworkHandle;
 use attic_p2p::wire::{
-    CREDIT_WINDOW, ChunkRange, Frame, Have, NarLayout, NarObject, PROTOCOL, StreamHello,
-    WireDecoder,
+    CREDIT_WINDOW, ChunkRange, Frame, NarLayout, NarObject, PROTOCOL, SectionAvailability,
+    StreamHello, WireDecoder,
 };
 use attic_store::manifest::Manifest;
 use bytes::{Bytes, BytesMut};
@@ -19,7 +19,7 @@ use super::mode::AdversaryMode;
 
 /// Serves the bulk streams that peers open, and misbehaves as the mode requires.
 pub(super) struct MaliciousBulkServer {
-    network: Network,
+    network: NetworkHandle,
     cluster: ClusterId,
     mode: AdversaryMode,
     /// Manifests from honest nodes. Peers need the manifest before they request chunks.
@@ -28,7 +28,7 @@ pub(super) struct MaliciousBulkServer {
 
 impl MaliciousBulkServer {
     pub(super) fn new(
-        network: Network,
+        network: NetworkHandle,
         cluster: ClusterId,
         mode: AdversaryMode,
     ) -> MaliciousBulkServer {
@@ -54,8 +54,8 @@ impl MaliciousBulkServer {
                 Frame::HaveQuery { req, .. } => {
                     // Wrong chunks would get it banned, which wrong pulls must not.
                     let have = match self.mode {
-                        AdversaryMode::WrongPulls => Have::Nothing,
-                        _ => Have::Complete,
+                        AdversaryMode::WrongPulls => SectionAvailability::Nothing,
+                        _ => SectionAvailability::Complete,
                     };
                     frames.send(Frame::Have { req, have }).await?;
                 }

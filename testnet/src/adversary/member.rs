@@ -11,7 +11,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{GossipDecision, GossipTopic, Network, NetworkEvent, NetworkInbox};
+use attic_p2p::network::{GossipDecision, GossipTopic, NetworkEvent, NetworkHandle, NetworkInbox};
 use attic_p2p::record::{NarTag, Record};
 use attic_p2p::replica::{Replica, ReplicaAction, ReplicaEvent, ReplicaSetup};
 use attic_p2p::request_queue::SlotPolicy;
@@ -31,7 +31,7 @@ pub(super) struct AdversaryMember {
     mode: AdversaryMode,
     identity: Identity,
     certificate: Signed<Certificate>,
-    pub(super) network: Network,
+    pub(super) network: NetworkHandle,
     inbox: NetworkInbox,
     topic: GossipTopic,
     replica: Replica<MemoryLog>,
@@ -51,7 +51,7 @@ impl AdversaryMember {
         identity: &Identity,
         ticket: &Ticket,
         certificate: Signed<Certificate>,
-        (network, inbox): (Network, NetworkInbox),
+        (network, inbox): (NetworkHandle, NetworkInbox),
         topic: GossipTopic,
         mode: AdversaryMode,
     ) -> Result<AdversaryMember, Box<dyn Error>> {

@@ -1,7 +1,7 @@
 //! The adversary offers another member's Nix store as its own: it relays the queries and corrupts the replies.
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::Network;
+use attic_p2p::network::NetworkHandle;
 use attic_p2p::request_queue::SlotPolicy;
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ pub(super) const CHANGED: [u8; 2] = [STORE, 0];
 
 /// Works in a cluster with two other members: the one that did not send the query is taken for the sharer.
 pub(super) async fn relay(
-    network: Network,
+    network: NetworkHandle,
     mode: AdversaryMode,
     from: NodeId,
     query: Bytes,

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::collector::{
-    ClockReadings, CollectionPlan, ListedPack, Liveness, PlanInput, ReferenceIndex, SafetyLimits,
+    ClockReadings, CollectionPlan, ListedPack, PlanInput, RecordLiveness, ReferenceIndex,
+    SafetyLimits,
 };
 use attic_p2p::directory::{Directory, KeylessUnsealer};
 use attic_p2p::ids::RecordId;
@@ -140,9 +141,9 @@ pub(super) fn plan() -> Vec<ResultRow> {
         },
         |dot| {
             if living.contains_key(dot) {
-                Liveness::Live
+                RecordLiveness::Live
             } else {
-                Liveness::Dead
+                RecordLiveness::Dead
             }
         },
     );

@@ -11,7 +11,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::clone_detection::StartTracker;
-use attic_p2p::network::{Network, NetworkStatus};
+use attic_p2p::network::{NetworkHandle, NetworkStatus};
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -83,14 +83,14 @@ impl CloneTracker {
 /// The background worker that dials this node's former addresses to find a clone, and notices when it is gone.
 pub(crate) struct CloneWatcher {
     clones: Arc<CloneTracker>,
-    network: Network,
+    network: NetworkHandle,
     known: Vec<Multiaddr>,
     is_saved: bool,
     is_marked: bool,
 }
 
 impl CloneWatcher {
-    pub(crate) fn new(clones: &Arc<CloneTracker>, network: &Network) -> Self {
+    pub(crate) fn new(clones: &Arc<CloneTracker>, network: &NetworkHandle) -> Self {
         let saved = clones.files.list(OWN_ADDRESSES);
         Self {
             clones: Arc::clone(clones),

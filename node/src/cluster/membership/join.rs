@@ -12,11 +12,11 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::gate::LocalMembership;
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::newcomer::NewcomerGate;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::ticket::{Ticket, TicketError};
-use attic_p2p::network::{DialError, Network, NetworkOptions, NetworkStartError};
+use attic_p2p::network::{DialError, NetworkHandle, NetworkOptions, NetworkStartError};
 use attic_store::Backoff;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -59,7 +59,7 @@ pub(crate) async fn request_admission(
         ..NetworkOptions::default()
     };
     // The inbox is never read, because this network serves no requests.
-    let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
+    let (network, _inbox) = NetworkHandle::start(options, Arc::new(gate), identity.clone())?;
     let dialed_member = dial_all(&network, &members, addresses).await;
     network.shutdown().await;
     admission_grant(&members, ticket, dialed_member?)
@@ -81,7 +81,7 @@ pub(crate) async fn await_admission(
         seed: u64::from_le_bytes(random()),
         ..NetworkOptions::default()
     };
-    let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
+    let (network, _inbox) = NetworkHandle::start(options, Arc::new(gate), identity.clone())?;
     let redial = async {
         loop {
             sleep(REDIAL_AFTER).await;
@@ -101,7 +101,7 @@ pub(crate) async fn await_admission(
     outcome
 }
 
-async fn await_member(network: &Network, members: &Members) -> Result<NodeId, JoinError> {
+async fn await_member(network: &NetworkHandle, members: &Members) -> Result<NodeId, JoinError> {
     let deadline = Instant::now() + LISTEN_FOR;
     let mut error = JoinError::NotDialed;
     while Instant::now() < deadline {
@@ -112,8 +112,10 @@ async fn await_member(network: &Network, members: &Members) -> Result<NodeId, Jo
         for (_, refusal) in members.refusals() {
             error = match refusal {
                 // The node that printed the ticket may still dial.
-                Refusal::NotAnIssuer { .. } => JoinError::DialedByOther,
-                Refusal::TicketUnknown | Refusal::Unavailable => JoinError::Refused(refusal),
+                AdmissionRefusal::NotAnIssuer { .. } => JoinError::DialedByOther,
+                AdmissionRefusal::TicketUnknown | AdmissionRefusal::Unavailable => {
+                    JoinError::Refused(refusal)
+                }
                 _ => return Err(JoinError::Refused(refusal)),
             };
         }
@@ -143,7 +145,7 @@ fn admission_grant(
     ticket: &Ticket,
     admitted_by: NodeId,
 ) -> Result<AdmissionGrant, JoinError> {
-    let malformed = JoinError::Refused(Refusal::Malformed);
+    let malformed = JoinError::Refused(AdmissionRefusal::Malformed);
     Ok(AdmissionGrant {
         credentials: Credentials {
             genesis: members.genesis(),
@@ -158,7 +160,7 @@ fn admission_grant(
 /// Dials until a member admits this node. Each address gets a head start on the next, so that a
 /// silent one delays the others only a little. Issuers named in refusals are tried last.
 async fn dial_all(
-    network: &Network,
+    network: &NetworkHandle,
     members: &Members,
     addresses: &[NodeAddress],
 ) -> Result<NodeId, JoinError> {
@@ -187,7 +189,7 @@ async fn dial_all(
         let refusals = members.refusals();
         match refusals.iter().find(|(node, _)| *node == address.node()) {
             Some((_, why)) => {
-                if let Refusal::NotAnIssuer { issuers } = why {
+                if let AdmissionRefusal::NotAnIssuer { issuers } = why {
                     queue.extend(issuers.iter().cloned());
                 }
                 refusal = Some(JoinError::Refused(why.clone()));
@@ -207,7 +209,10 @@ async fn dial_all(
 }
 
 /// Dials again for a while if the member is too busy for the handshake.
-async fn dial(network: &Network, address: NodeAddress) -> (NodeAddress, Result<NodeId, DialError>) {
+async fn dial(
+    network: &NetworkHandle,
+    address: NodeAddress,
+) -> (NodeAddress, Result<NodeId, DialError>) {
     let deadline = Instant::now() + RETRY_FOR;
     let mut failures = 0;
     loop {
@@ -223,7 +228,7 @@ async fn dial(network: &Network, address: NodeAddress) -> (NodeAddress, Result<N
     }
 }
 
-async fn dial_once(network: &Network, address: &NodeAddress) -> Result<NodeId, DialError> {
+async fn dial_once(network: &NetworkHandle, address: &NodeAddress) -> Result<NodeId, DialError> {
     let unreachable = |why: &str| DialError::Unreachable(why.to_owned());
     let target = dial_address(address).ok_or_else(|| unreachable("not an address of a node"))?;
     timeout(DIAL_TIMEOUT, network.dial(target))
@@ -279,7 +284,7 @@ pub(crate) enum JoinError {
     #[error(transparent)]
     Ticket(#[from] TicketError),
     #[error("refused: {0}")]
-    Refused(Refusal),
+    Refused(AdmissionRefusal),
     /// A node refused with an unrecognized reason.
     #[error("refused: {0}")]
     UnknownRefusal(String),

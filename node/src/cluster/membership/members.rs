@@ -16,7 +16,7 @@ use attic_p2p::membership::gate::{
     GateSnapshot, GateState, LocalMembership, RefusingSide, check_renewal, check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::invite::{Invite, InviteError, InviteKey, InviteTable, InviteTerms};
 use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
 use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
@@ -54,7 +54,7 @@ pub(crate) struct Members {
     /// The records that arose in handshakes and are not in the log yet.
     unlogged: Mutex<Vec<Record>>,
     /// The refusals of outgoing dials, each with the side that refused, newest last.
-    refusals: Mutex<VecDeque<(NodeId, Refusal, RefusingSide)>>,
+    refusals: Mutex<VecDeque<(NodeId, AdmissionRefusal, RefusingSide)>>,
     presented: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
     /// Wakes the renewal job when this member's certificate is replaced.
     pub(crate) renewed: Notify,
@@ -265,7 +265,7 @@ impl Members {
     }
 
     /// Returns the refusals of outgoing dials, newest last.
-    pub(crate) fn refusals(&self) -> Vec<(NodeId, Refusal)> {
+    pub(crate) fn refusals(&self) -> Vec<(NodeId, AdmissionRefusal)> {
         let refusals = self.refusals.lock().clone().into_iter();
         refusals.map(|(node, why, _)| (node, why)).collect()
     }
@@ -273,7 +273,9 @@ impl Members {
     /// Returns the nodes whose latest refusal claimed that this node is revoked. They are not checked to be members.
     pub(crate) fn revocation_reporters(&self) -> Vec<NodeId> {
         let mut refusals = self.refusals.lock().clone();
-        refusals.retain(|(_, why, by)| *by == RefusingSide::Listener && *why == Refusal::Revoked);
+        refusals.retain(|(_, why, by)| {
+            *by == RefusingSide::Listener && *why == AdmissionRefusal::Revoked
+        });
         let nodes = refusals.into_iter().map(|(node, ..)| node);
         nodes.collect::<BTreeSet<_>>().into_iter().collect()
     }
@@ -310,7 +312,10 @@ impl Members {
     }
 
     /// Installs a requested renewal, if it is valid for this node, and tries to persist it.
-    pub(crate) fn install_renewed(&self, renewed: Signed<Certificate>) -> Result<(), Refusal> {
+    pub(crate) fn install_renewed(
+        &self,
+        renewed: Signed<Certificate>,
+    ) -> Result<(), AdmissionRefusal> {
         check_renewed(&self.view(), now(), &renewed)?;
         self.save_certificate(&renewed);
         self.set_certificate(renewed);
@@ -439,7 +444,7 @@ impl Members {
         &self,
         invite: NodeId,
         node: NodeId,
-    ) -> Result<(InviteTerms, bool), Refusal> {
+    ) -> Result<(InviteTerms, bool), AdmissionRefusal> {
         let counted = self.change_invites(|invites| {
             let is_first_use = !invites
                 .list()
@@ -448,7 +453,7 @@ impl Members {
         });
         counted.map_err(|error| {
             tracing::error!(cause = chain(&error), "an invitation cannot be redeemed");
-            Refusal::Unavailable
+            AdmissionRefusal::Unavailable
         })?
     }
 
@@ -457,14 +462,17 @@ impl Members {
         invite: NodeId,
         joiner: NodeId,
         sealing_key: SealingKey,
-    ) -> Result<Signed<Certificate>, Refusal> {
+    ) -> Result<Signed<Certificate>, AdmissionRefusal> {
         let (mut terms, is_first_use) = self.count_ticket_use(invite, joiner)?;
         if self
             .view()
             .rights_of(&joiner)
             .is_some_and(|rights| rights.scopes.is_keyless())
         {
-            terms.scopes = terms.scopes.keyless().map_err(|_| Refusal::Malformed)?;
+            terms.scopes = terms
+                .scopes
+                .keyless()
+                .map_err(|_| AdmissionRefusal::Malformed)?;
         }
         // A node that comes back must not keep the rights of its earlier membership.
         if is_first_use
@@ -485,7 +493,7 @@ impl Members {
             role: terms.role,
             scopes: terms.scopes,
         };
-        self.certify(subject).ok_or(Refusal::TicketUnknown)
+        self.certify(subject).ok_or(AdmissionRefusal::TicketUnknown)
     }
 
     fn certify(&self, subject: CertificateSubject) -> Option<Signed<Certificate>> {
@@ -550,10 +558,10 @@ impl GateState for MemberGateState {
         invite: NodeId,
         joiner: NodeId,
         sealing_key: SealingKey,
-    ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>> {
+    ) -> BoxFuture<'_, Result<Signed<Certificate>, AdmissionRefusal>> {
         let members = Arc::clone(&self.0);
         let redeemed = spawn_blocking(move || members.redeem_ticket(invite, joiner, sealing_key));
-        Box::pin(async move { redeemed.await.unwrap_or(Err(Refusal::Unavailable)) })
+        Box::pin(async move { redeemed.await.unwrap_or(Err(AdmissionRefusal::Unavailable)) })
     }
 
     fn renew(&self, subject: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
@@ -590,7 +598,7 @@ impl GateState for MemberGateState {
         refusals.retain(|(node, ..)| *node != certificate.node);
     }
 
-    fn record_refusal(&self, remote: NodeId, refusal: &Refusal, by: RefusingSide) {
+    fn record_refusal(&self, remote: NodeId, refusal: &AdmissionRefusal, by: RefusingSide) {
         let mut refusals = self.0.refusals.lock();
         refusals.retain(|(node, ..)| *node != remote);
         if refusals.len() == REFUSALS_MAX {
@@ -703,16 +711,20 @@ mod tests {
     fn a_refusal_does_not_prove_revocation_and_clears_on_admission() {
         let (_dir, door, key) = founded();
         let members = &door.0;
-        door.record_refusal(node(7), &Refusal::Revoked, RefusingSide::Listener);
-        door.record_refusal(node(8), &Refusal::Revoked, RefusingSide::Listener);
+        door.record_refusal(node(7), &AdmissionRefusal::Revoked, RefusingSide::Listener);
+        door.record_refusal(node(8), &AdmissionRefusal::Revoked, RefusingSide::Listener);
         // Here the remote node is the revoked one.
-        door.record_refusal(node(9), &Refusal::Revoked, RefusingSide::Us);
+        door.record_refusal(node(9), &AdmissionRefusal::Revoked, RefusingSide::Us);
         let mut wanted = [node(7), node(8)];
         wanted.sort();
         assert_eq!(members.revocation_reporters(), wanted);
         assert_eq!(members.own_revocation(), None);
 
-        door.record_refusal(node(7), &Refusal::NotJoined, RefusingSide::Listener);
+        door.record_refusal(
+            node(7),
+            &AdmissionRefusal::NotJoined,
+            RefusingSide::Listener,
+        );
         let identity = Identity::from_seed([8; 32]);
         let other = founder(&identity, members.genesis(), key.clone());
         door.record_peer(other.certificate.value());
@@ -727,7 +739,11 @@ mod tests {
     fn stored_refusals_are_bounded() {
         let (_dir, door, _) = founded();
         for seed in 10..200 {
-            door.record_refusal(node(seed), &Refusal::Revoked, RefusingSide::Listener);
+            door.record_refusal(
+                node(seed),
+                &AdmissionRefusal::Revoked,
+                RefusingSide::Listener,
+            );
         }
         assert_eq!(door.0.revocation_reporters().len(), REFUSALS_MAX);
     }
@@ -760,7 +776,7 @@ mod tests {
         assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 1);
         assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 0);
         let refused = members.redeem_ticket(shared, node(9), key);
-        assert_eq!(refused.unwrap_err(), Refusal::TicketUnknown);
+        assert_eq!(refused.unwrap_err(), AdmissionRefusal::TicketUnknown);
         members.redeem_ticket(other, node(9), key).unwrap();
         assert_eq!(members.files.invites().unwrap().list().count(), 2);
     }

@@ -18,7 +18,7 @@ use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::private::{
     EpochKey, Keyring, SealRecordError, grant_read, open_escrow, open_read_grant,
 };
-use attic_p2p::record::{CacheGenesis, KeyGrant, Record, Right};
+use attic_p2p::record::{CacheGenesis, CacheRight, KeyGrant, Record};
 use attic_p2p::signed::{Signed, StatementSigner};
 use attic_store::CacheName;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
@@ -95,7 +95,7 @@ impl PrivateCacheKeys {
         let cluster = self.members.cluster();
         let mut has_unsealed = false;
         if let Ok(cluster_key) = self.members.admin_key() {
-            for grant in &self.newer_grants(cluster_key.public(), Right::Own) {
+            for grant in &self.newer_grants(cluster_key.public(), CacheRight::Own) {
                 if let Some(key) =
                     open_escrow(grant, &cluster_key, cluster).and_then(|secret| secret.epoch_key())
                 {
@@ -103,7 +103,7 @@ impl PrivateCacheKeys {
                 }
             }
         }
-        for grant in &self.newer_grants(self.view.me, Right::Read) {
+        for grant in &self.newer_grants(self.view.me, CacheRight::Read) {
             if let Some((genesis, key)) = open_read_grant(grant, &self.opening_key, cluster)
                 && let Some(own) = self.members.effective_certificate()
                 && own.scopes.may_decrypt(&genesis.name)
@@ -116,7 +116,7 @@ impl PrivateCacheKeys {
     }
 
     /// Returns the grants to the recipient `to` whose epoch is newer than this node's key.
-    fn newer_grants(&self, to: NodeId, right: Right) -> Vec<Signed<KeyGrant>> {
+    fn newer_grants(&self, to: NodeId, right: CacheRight) -> Vec<Signed<KeyGrant>> {
         let mut grants: Vec<_> = self
             .view
             .directory()
@@ -144,7 +144,9 @@ impl PrivateCacheKeys {
             let name = &genesis.name;
             let has_key = node == self.view.me
                 || given.contains(&node)
-                || self.view.has_grant(cache, node, Right::Read, key.epoch());
+                || self
+                    .view
+                    .has_grant(cache, node, CacheRight::Read, key.epoch());
             if has_key || !reader.scopes.may_decrypt(name) || self.is_excluded(node, name) {
                 continue;
             }
@@ -169,8 +171,8 @@ impl PrivateCacheKeys {
     ) -> Result<EpochKey, ReaderKeyError> {
         let cache = genesis.cache_id();
         // Every CI job has a grant, so a grant's signature is verified only if it affects the result.
-        let grantees = self.view.directory().grantees(cache, Right::Read);
-        let is_signed = |epoch, node| self.view.has_grant(cache, node, Right::Read, epoch);
+        let grantees = self.view.directory().grantees(cache, CacheRight::Read);
+        let is_signed = |epoch, node| self.view.has_grant(cache, node, CacheRight::Read, epoch);
         let is_excluded = |node| self.is_excluded(node, &genesis.name);
         let logged = grantees
             .iter()

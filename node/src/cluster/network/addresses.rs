@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use attic_p2p::Multiaddr;
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{PeerInfo, is_circuit, is_named, is_public};
@@ -233,7 +233,7 @@ enum Reachability {
 impl Reachability {
     fn of(peer: &PeerInfo, address: &Multiaddr) -> Self {
         let is_dialed = peer.is_dialable && peer.addresses.first() == Some(address);
-        let is_remote = is_dialed && peer.tier != Tier::Lan;
+        let is_remote = is_dialed && peer.tier != SourceTier::Lan;
         if peer.relay.is_some() {
             Self::Failed
         } else if is_remote && is_public(address) {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::network::Network;
+use attic_p2p::network::NetworkHandle;
 use parking_lot::Mutex;
 
 use crate::caches::audience::{Audience, PrivateCache, UnknownCause};
@@ -20,7 +20,7 @@ use crate::local::Local;
 #[derive(Clone)]
 pub(crate) struct ClusterContext {
     pub(crate) me: NodeId,
-    pub(crate) network: Network,
+    pub(crate) network: NetworkHandle,
     pub(crate) view: DirectoryView,
     pub(crate) events: ClusterEvents,
     pub(crate) local: Arc<Local>,
@@ -59,7 +59,7 @@ impl ClusterContext {
     }
 
     /// Returns the network distance of a connected member.
-    pub(crate) fn tier(&self, node: &NodeId) -> Option<Tier> {
+    pub(crate) fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         let status = self.network.status();
         status
             .peer(node)
@@ -85,7 +85,7 @@ impl ClusterContext {
 
     /// Returns those of `nodes` that are connected, each with its rank as a source of NARs. The rank is the member's
     /// network distance, made worse if it is paused or on Wi-Fi.
-    pub(crate) fn source_tiers(&self, nodes: &[NodeId]) -> Vec<(NodeId, Tier)> {
+    pub(crate) fn source_tiers(&self, nodes: &[NodeId]) -> Vec<(NodeId, SourceTier)> {
         let mut tiers: Vec<_> = nodes
             .iter()
             .filter_map(|node| Some((*node, self.tier(node)?)))
@@ -93,20 +93,20 @@ impl ClusterContext {
         let directory = self.view.directory();
         for (node, tier) in &mut tiers {
             match directory.presence(*node) {
-                Some(presence) if presence.is_paused => *tier = Tier::Paused,
-                Some(presence) if presence.is_wireless => *tier = Tier::Wireless.max(*tier),
+                Some(presence) if presence.is_paused => *tier = SourceTier::Paused,
+                Some(presence) if presence.is_wireless => *tier = SourceTier::Wireless.max(*tier),
                 Some(_) | None => {}
             }
         }
         tiers
     }
 
-    pub(crate) fn source_tier(&self, node: &NodeId) -> Option<Tier> {
+    pub(crate) fn source_tier(&self, node: &NodeId) -> Option<SourceTier> {
         self.source_tiers(&[*node]).pop().map(|(_, tier)| tier)
     }
 
     /// Returns the connected members whose rank as a source is `farthest` or better.
-    pub(crate) fn sources_within(&self, farthest: Tier) -> Vec<NodeId> {
+    pub(crate) fn sources_within(&self, farthest: SourceTier) -> Vec<NodeId> {
         self.source_tiers(&self.connected())
             .into_iter()
             .filter(|(_, tier)| *tier <= farthest)

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::{Network, PeerInfo};
+use attic_p2p::network::{NetworkHandle, PeerInfo};
 use parking_lot::Mutex;
 
 use crate::api::cluster::is_first_version;
@@ -108,13 +108,13 @@ impl NodeNames {
     }
 
     /// Returns the name that a node has reported, or else its id.
-    pub(crate) fn display_name(&self, network: &Network, node: NodeId) -> String {
+    pub(crate) fn display_name(&self, network: &NetworkHandle, node: NodeId) -> String {
         self.current_label(network, node)
             .name
             .unwrap_or_else(|| node.to_string())
     }
 
-    pub(crate) fn current_label(&self, network: &Network, node: NodeId) -> NodeLabel {
+    pub(crate) fn current_label(&self, network: &NetworkHandle, node: NodeId) -> NodeLabel {
         let status = network.status();
         self.label(&node, status.peer(&node))
     }

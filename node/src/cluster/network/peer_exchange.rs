@@ -264,7 +264,7 @@ const PER_PEER_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
 
 #[cfg(test)]
 mod tests {
-    use attic_p2p::fetch::Tier;
+    use attic_p2p::fetch::SourceTier;
     use attic_p2p::identity::Identity;
     use attic_p2p::network::ConnectionDirection;
 
@@ -286,7 +286,7 @@ mod tests {
             connections: 1,
             relay: None,
             is_dialable: direction == ConnectionDirection::Outbound,
-            tier: Tier::Lan,
+            tier: SourceTier::Lan,
             supports_bulk: true,
         }
     }

@@ -10,7 +10,7 @@ use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::network::is_node_address;
 use attic_p2p::record::{LogFrontier, PathRecord};
 use attic_store::{NarHash, PackId, PublicKey, StorePathHash};
@@ -169,7 +169,7 @@ pub(crate) enum PeerReply {
     ClusterKey(Option<SecretText>),
     IsAdmin(bool),
     /// Whether the rights were changed. A ticket that the sender has used before does not change them.
-    Redeem(Result<bool, Refusal>),
+    Redeem(Result<bool, AdmissionRefusal>),
     IsLeaving(bool),
     Claims(ClaimReport),
     /// The peer's decision for each path.

@@ -5,7 +5,7 @@
 use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::CacheId;
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::record::PathRecord;
 use attic_p2p::request_queue::SlotPolicy;
 use attic_store::{PackId, StorePathHash};
@@ -160,7 +160,7 @@ request! {
 /// Carries a ticket whose rights the sender requests. The response tells whether the sender's rights have changed.
 pub(crate) struct RedeemTicket(pub(crate) SecretText);
 request! {
-    RedeemTicket => Result<bool, Refusal>, DIALING;
+    RedeemTicket => Result<bool, AdmissionRefusal>, DIALING;
     send RedeemTicket(ticket) => PeerQuery::Redeem(ticket);
     receive PeerReply::Redeem(outcome) => outcome;
 }

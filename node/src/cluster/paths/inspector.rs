@@ -1,7 +1,7 @@
 //! Gathers a path's state from the store and the directory, as the input of [`attic_p2p::copies::plan()`].
 
 use attic_p2p::copies::{
-    IndexMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
+    PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
 };
 use attic_p2p::directory::{Directory, PathStatus};
 use attic_p2p::membership::time::UnixTime;
@@ -94,32 +94,32 @@ impl PathInspector<'_> {
         })
     }
 
-    fn mismatch(&self, row: &PathRow, status: PathStatus) -> Result<IndexMismatch, StoreError> {
+    fn mismatch(&self, row: &PathRow, status: PathStatus) -> Result<PathMismatch, StoreError> {
         let cache = self.cache;
         let PathVersion { hash, nar } = PathVersion::of(&row.info);
         let is_needed = |reason| self.retention.is_needed_here(cache, &hash, reason);
         let is_awaiting_record =
             is_awaiting_record(self.announcer, self.expected_records, (cache.id, hash));
         Ok(match (status, self.rejoin_origin(row)) {
-            (PathStatus::Alive(record), _) => IndexMismatch::Signatures(Box::new(record.info)),
-            (PathStatus::Unverified, _) => IndexMismatch::Unverified,
-            (PathStatus::Unrecorded, Some(origin)) => IndexMismatch::Rejoined {
+            (PathStatus::Alive(record), _) => PathMismatch::Signatures(Box::new(record.info)),
+            (PathStatus::Unverified, _) => PathMismatch::Unverified,
+            (PathStatus::Unrecorded, Some(origin)) => PathMismatch::Rejoined {
                 origin,
                 is_signed: is_signed(cache, &row.info),
             },
-            _ if is_awaiting_record => IndexMismatch::AwaitsRecord,
-            (PathStatus::Removed, _) => IndexMismatch::Removed,
+            _ if is_awaiting_record => PathMismatch::AwaitsRecord,
+            (PathStatus::Removed, _) => PathMismatch::Removed,
             // A pin counts as a use here.
-            (PathStatus::Expired, _) => IndexMismatch::Expired {
+            (PathStatus::Expired, _) => PathMismatch::Expired {
                 is_needed: is_needed(RetentionReason::Use)?,
             },
-            (PathStatus::Unrecorded, None) => IndexMismatch::Unrecorded {
+            (PathStatus::Unrecorded, None) => PathMismatch::Unrecorded {
                 is_used: self.retention.is_read_elsewhere(cache, &hash)
                     || is_needed(RetentionReason::Use)?,
                 is_pinned: is_needed(RetentionReason::Pin)?,
                 is_doubtful: self.announcer.was_absent_since(row.pushed_at),
             },
-            (PathStatus::Replaced(dot, record), _) => IndexMismatch::Replaced(ReplacedVersion {
+            (PathStatus::Replaced(dot, record), _) => PathMismatch::Replaced(ReplacedVersion {
                 rival: self.announcer.promises.rival(&record),
                 is_announced: self.context().view.version(cache.id, &hash, nar).is_some(),
                 is_signed: is_signed(cache, &row.info),

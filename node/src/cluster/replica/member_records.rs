@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use attic_p2p::copies::PRESENCE_EVERY;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, DepartureRecord, MemberPresence, Record, RevokedToken};
+use attic_p2p::record::{DepartureRecord, MemberAbilities, MemberPresence, Record, RevokedToken};
 
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
@@ -69,8 +69,8 @@ impl MemberRecords {
         let is_paused = self.local.nix_store.switch.is_paused();
         let is_limited = is_paused || config.upload_rate_max.is_some();
         let abilities = match self.local.bucket.get() {
-            Some(_) => Abilities::CURRENT.with(Abilities::SHARES_BUCKET),
-            None => Abilities::CURRENT.with(Abilities::NO_BUCKET),
+            Some(_) => MemberAbilities::CURRENT.with(MemberAbilities::SHARES_BUCKET),
+            None => MemberAbilities::CURRENT.with(MemberAbilities::NO_BUCKET),
         };
         let presence = MemberPresence {
             at: now(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
-use attic_p2p::record::Abilities;
+use attic_p2p::record::MemberAbilities;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
@@ -45,7 +45,7 @@ impl ClusterContext {
             .current_members()
             .map(|member| member.node)
             .filter(|node| {
-                *node != self.me && directory.has_ability(*node, Abilities::SHARES_BUCKET)
+                *node != self.me && directory.has_ability(*node, MemberAbilities::SHARES_BUCKET)
             })
             .collect();
         drop(directory);

@@ -6,7 +6,7 @@
 
 use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::NodeId;
-use attic_p2p::record::Abilities;
+use attic_p2p::record::MemberAbilities;
 use attic_store::StorePathHash;
 use futures::future::join_all;
 
@@ -39,7 +39,9 @@ impl ClusterContext {
     fn members_to_query(&self) -> Vec<NodeId> {
         let view = &self.view;
         let mut nodes: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();
-        nodes.retain(|node| *node != self.me && view.has_ability(*node, Abilities::TELLS_PRIVATE));
+        nodes.retain(|node| {
+            *node != self.me && view.has_ability(*node, MemberAbilities::TELLS_PRIVATE)
+        });
         self.retain_trusted(&mut nodes);
         let admins = view.admins();
         nodes.sort_by_cached_key(|node| (!admins.contains(node), view.is_temporary(*node)));

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::collector::{
-    AbortReason, ClockReadings, CollectionPlan, Collector, KeepReason, Liveness, PackState,
-    PlanInput, ReferenceOverflow, RepackReason, SafetyLimits, outdated_keys,
+    AbortReason, ClockReadings, CollectionPlan, Collector, KeepReason, PackState, PlanInput,
+    RecordLiveness, ReferenceOverflow, RepackReason, SafetyLimits, outdated_keys,
 };
 use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::journal::{
@@ -131,7 +131,7 @@ pub(super) async fn find_broken_paths(
     };
     run.read_journals(journals).await?;
     let plan = run.plan(journals, &[]).await?;
-    let paths = run.paths(plan.broken, &[Liveness::Durable], usize::MAX);
+    let paths = run.paths(plan.broken, &[RecordLiveness::Durable], usize::MAX);
     Ok(paths.await.into_keys().collect())
 }
 
@@ -277,7 +277,7 @@ impl CollectionRun<'_> {
     async fn liveness(
         &self,
         journals: &JournalCache,
-    ) -> Result<impl Fn(&RecordId) -> Liveness, CollectError> {
+    ) -> Result<impl Fn(&RecordId) -> RecordLiveness, CollectError> {
         let view = &self.writer.context.view;
         let mut journaled = journals.journaled.iter();
         if let Some((node, _)) = journaled.find(|(node, seq)| view.is_missing(**node, **seq)) {
@@ -289,12 +289,14 @@ impl CollectionRun<'_> {
             .await;
         let are_durable = live_records.values().all(|is_durable| *is_durable);
         Ok(move |dot: &RecordId| match live_records.get(dot) {
-            _ if self.gone.contains(dot) => Liveness::Dead,
-            Some(true) => Liveness::Durable,
-            Some(false) => Liveness::Live,
+            _ if self.gone.contains(dot) => RecordLiveness::Dead,
+            Some(true) => RecordLiveness::Durable,
+            Some(false) => RecordLiveness::Live,
             None => match view.liveness(*dot) {
                 // The superseding record is about to reference the same packs.
-                Liveness::Dead if !are_durable && view.is_reannounced(*dot) => Liveness::Lingering,
+                RecordLiveness::Dead if !are_durable && view.is_reannounced(*dot) => {
+                    RecordLiveness::Lingering
+                }
                 liveness => liveness,
             },
         })
@@ -439,7 +441,11 @@ impl CollectionRun<'_> {
             return Ok(0);
         }
         let dots = Vec::from_iter(journals.references.records_of(&without));
-        let paths = self.paths(dots, &[Liveness::Live, Liveness::Durable], usize::MAX);
+        let paths = self.paths(
+            dots,
+            &[RecordLiveness::Live, RecordLiveness::Durable],
+            usize::MAX,
+        );
         let keys = paths.await.into_keys().collect();
         let written = self.writer.rewrite(&keys, &without).await?;
         if written == keys {
@@ -458,7 +464,9 @@ impl CollectionRun<'_> {
     /// lost.
     async fn repair(&self, plan: &CollectionPlan) -> Result<(u64, Vec<StorePath>), CollectError> {
         let broken = Vec::from_iter(plan.broken.clone());
-        let mut left = self.paths(broken, &[Liveness::Durable], REPAIRED_MAX).await;
+        let mut left = self
+            .paths(broken, &[RecordLiveness::Durable], REPAIRED_MAX)
+            .await;
         let mut written = 0;
         // Each round avoids the packs found missing in the previous one.
         for _ in 0..REPAIR_ROUNDS {
@@ -482,7 +490,7 @@ impl CollectionRun<'_> {
     async fn paths(
         &self,
         dots: Vec<RecordId>,
-        liveness: &'static [Liveness],
+        liveness: &'static [RecordLiveness],
         count_max: usize,
     ) -> BTreeMap<PathKey, StorePath> {
         let find = move |writer: &BucketUploader| {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::ManifestId;
 use attic_p2p::provider::{LocalCopy, ProviderEvent, ProviderTaskId};
-use attic_p2p::wire::{Have, NarLayout, NarObject};
+use attic_p2p::wire::{NarLayout, NarObject, SectionAvailability};
 use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
@@ -68,7 +68,7 @@ pub(super) fn look_up(
     let local_copy = LocalCopy {
         is_remote: false,
         layout: Arc::new(NarLayout::from_manifest(reader.manifest()).ok()?),
-        have: Have::Complete,
+        have: SectionAvailability::Complete,
         manifest: reader.manifest().encode().into(),
     };
     let location = NarLocation::Store(Arc::new(reader));
@@ -97,7 +97,7 @@ impl OpenNar {
     ) -> Option<Self> {
         if let Some(known) = known
             && matches!(known.location, NarLocation::Bucket(_))
-            && known.local_copy.have == Have::Complete
+            && known.local_copy.have == SectionAvailability::Complete
         {
             return Some(known);
         }

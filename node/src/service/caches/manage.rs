@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, CacheConfig};
+use attic_p2p::record::{CacheConfig, MemberAbilities};
 use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::api::failure::Failure;
@@ -147,7 +147,7 @@ pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String
     view.members()
         .iter()
         .filter(|member| member.node != view.me && member.scopes.may_sign(founded))
-        .filter(|member| !view.has_ability(member.node, Abilities::REQUIRED_KEYS))
+        .filter(|member| !view.has_ability(member.node, MemberAbilities::REQUIRED_KEYS))
         .map(|member| cluster.name_of(member.node))
         .collect()
 }

@@ -7,7 +7,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::{CachePattern, Scopes};
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
@@ -144,18 +144,24 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
 }
 
 /// Gives a member the rights of a ticket, unless it has used that ticket before. Blocks on the disk.
-pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Result<bool, Refusal> {
+pub(crate) fn redeem_for(
+    cluster: &Cluster,
+    member: NodeId,
+    text: &str,
+) -> Result<bool, AdmissionRefusal> {
     let members = &cluster.members;
     let known = cluster.members.view();
-    let key = members.admin_key().map_err(|_| Refusal::TicketUnknown)?;
-    let ticket: Ticket = text.parse().map_err(|_| Refusal::Malformed)?;
+    let key = members
+        .admin_key()
+        .map_err(|_| AdmissionRefusal::TicketUnknown)?;
+    let ticket: Ticket = text.parse().map_err(|_| AdmissionRefusal::Malformed)?;
     let invite = ticket.key().id();
     let rights = known.rights_of(&member);
     if ticket.genesis() != &known.genesis {
-        return Err(Refusal::OtherCluster);
+        return Err(AdmissionRefusal::OtherCluster);
     }
     if known.revocations.is_withdrawn(invite) {
-        return Err(Refusal::TicketRevoked);
+        return Err(AdmissionRefusal::TicketRevoked);
     }
     if known.is_admin(&member) {
         return Ok(false);
@@ -164,14 +170,17 @@ pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
     let (mut terms, is_due) = match ticket.kind() {
         TicketKind::Counted(_) => members.count_ticket_use(invite, member)?,
         TicketKind::Open(_) if now() > not_after => {
-            return Err(Refusal::TicketExpired { not_after });
+            return Err(AdmissionRefusal::TicketExpired { not_after });
         }
         // An open ticket's uses are not recorded. So that it cannot undo `member set`, it never replaces set rights.
         TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
     };
     if is_due {
         if cluster.is_keyless(member) {
-            terms.scopes = terms.scopes.keyless().map_err(|_| Refusal::Malformed)?;
+            terms.scopes = terms
+                .scopes
+                .keyless()
+                .map_err(|_| AdmissionRefusal::Malformed)?;
         }
         let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
         // There is no need to wait for the log: the member waits until its own directory has the rights.

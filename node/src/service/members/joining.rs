@@ -5,7 +5,7 @@ use std::sync::Arc;
 use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
@@ -152,7 +152,10 @@ pub(crate) async fn enter(
     let files = ClusterFiles::new(&services.local.data);
     let mut identity = services.local.identity();
     let mut admitted = get_admitted(services, &identity, ticket, wait).await;
-    let is_revoked = matches!(&admitted, Err(JoinError::Refused(Refusal::Revoked)));
+    let is_revoked = matches!(
+        &admitted,
+        Err(JoinError::Refused(AdmissionRefusal::Revoked))
+    );
     if is_revoked {
         // A key is revoked permanently, but the ticket can admit this node under a new one.
         identity = Identity::generate();
@@ -227,13 +230,15 @@ fn joined_caches(services: &Services, cluster: &Cluster) -> Vec<JoinedCache> {
 fn join_failure(error: JoinError) -> Failure {
     match error {
         JoinError::Ticket(error) => ticket_failure(error),
-        JoinError::Refused(why @ Refusal::TicketExpired { .. }) => {
+        JoinError::Refused(why @ AdmissionRefusal::TicketExpired { .. }) => {
             Failure::new(ErrorKind::TicketExpired, why)
         }
-        JoinError::Refused(why @ Refusal::TicketUsedUp) => {
+        JoinError::Refused(why @ AdmissionRefusal::TicketUsedUp) => {
             Failure::new(ErrorKind::TicketUsedUp, why)
         }
-        JoinError::Refused(refusal @ Refusal::Revoked) => Failure::new(ErrorKind::Revoked, refusal),
+        JoinError::Refused(refusal @ AdmissionRefusal::Revoked) => {
+            Failure::new(ErrorKind::Revoked, refusal)
+        }
         JoinError::Refused(_) | JoinError::UnknownRefusal(_) | JoinError::DialedByOther => {
             Failure::new(ErrorKind::NotAdmitted, error)
         }

@@ -6,7 +6,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::revocation::RevokeTarget;
-use attic_p2p::record::{CopyPolicy, Record, Right};
+use attic_p2p::record::{CacheRight, CopyPolicy, Record};
 
 use crate::api::ErrorKind;
 use crate::api::cluster::{ClusterInitReply, LeaveReply, LeaveRequest, RevokeReply};
@@ -210,7 +210,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         let was_entitled = certified
             .as_ref()
             .is_some_and(|certificate| certificate.scopes.may_sign(&config.genesis.name));
-        (was_entitled || cluster.view.has_grant(*id, node, Right::Sign, 0))
+        (was_entitled || cluster.view.has_grant(*id, node, CacheRight::Sign, 0))
             && orphaned.iter().all(|(other, _)| other != id)
     });
     let open_tickets = {

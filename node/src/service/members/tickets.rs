@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::Multiaddr;
 use attic_p2p::membership::address::NodeAddress;
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::invite::InviteTerms;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{ConnectionDirection as NetworkDirection, PeerInfo};
@@ -118,7 +118,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         match context.call(admin, request).await {
             Ok(Ok(true)) => reply.changed = true,
             Ok(Ok(false)) => why = Some("an administrator has changed them since".to_owned()),
-            Ok(Err(Refusal::TicketUnknown)) | Err(_) => continue,
+            Ok(Err(AdmissionRefusal::TicketUnknown)) | Err(_) => continue,
             Ok(Err(refusal)) => why = Some(refusal.to_string()),
         }
         break;

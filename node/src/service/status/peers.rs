@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
-use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::scopes::CachePattern;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::{ConnectionDirection as NetworkDirection, PeerBan, PeerInfo};
@@ -206,9 +206,11 @@ fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) ->
     let own_end = UnixTime(cluster.members.certificate_expires());
     let mut refusals = cluster.members.refusals().into_iter();
     let end = match refusals.find(|(by, _)| *by == node) {
-        Some((_, Refusal::Expired { not_after })) => not_after,
+        Some((_, AdmissionRefusal::Expired { not_after })) => not_after,
         // Revoked peers are not listed, so this refusal is about this node.
-        Some((_, Refusal::Revoked)) => return Some("it reports that this node is revoked".into()),
+        Some((_, AdmissionRefusal::Revoked)) => {
+            return Some("it reports that this node is revoked".into());
+        }
         Some((_, refusal)) => return Some(refusal.to_string()),
         None if cluster
             .members

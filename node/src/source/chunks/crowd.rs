@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use parking_lot::Mutex;
 
@@ -27,15 +27,15 @@ impl CrowdedHolders {
     }
 
     /// Gives these holders the tier `Crowded`, if they are near and wired and the NAR is small.
-    pub(super) fn adjust_tiers(&self, nar: &AnnouncedNar, holders: &mut [(NodeId, Tier)]) {
+    pub(super) fn adjust_tiers(&self, nar: &AnnouncedNar, holders: &mut [(NodeId, SourceTier)]) {
         let (_, len) = nar.file;
         if !SMALL_LEN.contains(&len) {
             return;
         }
         let crowded = self.0.lock();
         for (node, tier) in holders {
-            if *tier == Tier::Lan && crowded.find(node, Instant::now()).is_some() {
-                *tier = Tier::Crowded;
+            if *tier == SourceTier::Lan && crowded.find(node, Instant::now()).is_some() {
+                *tier = SourceTier::Crowded;
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::placement::rank;
 use attic_store::{ChunkId, Lease, PathInfo, StorePath};
@@ -27,10 +27,10 @@ use crate::sys::task::blocking;
 /// A chunk transfer's view of the cluster. Its methods are called often, and do not block unless they say so.
 pub(crate) trait HolderLookup: Send + Sync + 'static {
     /// Returns the connected holders of the NAR, and the bucket. A large cluster dials more holders until it has two.
-    fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)>;
+    fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, SourceTier)>;
 
     /// Returns the peers that may be downloading the NAR or have just done so, and that `holders_of` may not name.
-    fn readers(&self, _nar: &AnnouncedNar, _holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
+    fn readers(&self, _nar: &AnnouncedNar, _holders: &[(NodeId, SourceTier)]) -> Vec<NodeId> {
         Vec::new()
     }
 
@@ -40,7 +40,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
     }
 
     /// Returns how near a node is, or `None` if it is not connected.
-    fn tier(&self, node: &NodeId) -> Option<Tier>;
+    fn tier(&self, node: &NodeId) -> Option<SourceTier>;
 
     /// Returns whether the NAR may use local chunks and those of the bucket. This blocks the thread.
     fn may_reuse(&self, _nar: &AnnouncedNar) -> bool {
@@ -88,8 +88,11 @@ impl ClusterHolders {
 
     /// Ranks a wired holder below 16 Mbit/s after the wireless ones, if those are four times as fast or untried.
     /// Wireless members share one radio channel, so the speed of any of them represents that of the wireless holders.
-    fn rank_by_speed(&self, holders: &mut [(NodeId, Tier)]) {
-        if holders.iter().all(|(_, tier)| *tier != Tier::Wireless) {
+    fn rank_by_speed(&self, holders: &mut [(NodeId, SourceTier)]) {
+        if holders
+            .iter()
+            .all(|(_, tier)| *tier != SourceTier::Wireless)
+        {
             return;
         }
         let speed = |node: &NodeId| self.exchange.speed(node).unwrap_or_default();
@@ -97,13 +100,13 @@ impl ClusterHolders {
             let members = self.context.source_tiers(&self.context.connected());
             members
                 .iter()
-                .filter(|(_, tier)| *tier == Tier::Wireless)
+                .filter(|(_, tier)| *tier == SourceTier::Wireless)
                 .map(|(node, _)| speed(node))
                 .collect()
         };
         for (node, tier) in holders {
-            if *tier == Tier::Lan && speed(node).is_outrun(wireless, Instant::now()) {
-                *tier = Tier::Site;
+            if *tier == SourceTier::Lan && speed(node).is_outrun(wireless, Instant::now()) {
+                *tier = SourceTier::Site;
             }
         }
     }
@@ -139,7 +142,7 @@ impl ClusterHolders {
 }
 
 impl HolderLookup for ClusterHolders {
-    fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+    fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, SourceTier)> {
         if self.context.network.is_dialing_on_demand() {
             // A second holder takes over if the first falls asleep.
             let (connected, others) = self
@@ -153,18 +156,18 @@ impl HolderLookup for ClusterHolders {
         let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
         self.rank_by_speed(&mut sources);
         if self.is_bucket_reachable() {
-            sources.push((BUCKET, Tier::Origin));
+            sources.push((BUCKET, SourceTier::Origin));
         }
         sources
     }
 
     /// The bucket cannot name the other nodes that read from it, and a far holder names them too late. So the nodes
     /// find each other by a ranking that all of them share.
-    fn readers(&self, nar: &AnnouncedNar, holders: &[(NodeId, Tier)]) -> Vec<NodeId> {
+    fn readers(&self, nar: &AnnouncedNar, holders: &[(NodeId, SourceTier)]) -> Vec<NodeId> {
         let farthest = match holders.iter().map(|(_, tier)| *tier).min() {
-            _ if self.bucket.is_some() => Tier::Wan,
-            Some(Tier::Crowded) => Tier::Lan,
-            Some(nearest) if nearest.is_far() => Tier::Wireless,
+            _ if self.bucket.is_some() => SourceTier::Wan,
+            Some(SourceTier::Crowded) => SourceTier::Lan,
+            Some(nearest) if nearest.is_far() => SourceTier::Wireless,
             Some(_) | None => return Vec::new(),
         };
         let mut nodes = self.context.sources_within(farthest);
@@ -184,9 +187,9 @@ impl HolderLookup for ClusterHolders {
         })
     }
 
-    fn tier(&self, node: &NodeId) -> Option<Tier> {
+    fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         if *node == BUCKET {
-            return self.bucket.as_ref().map(|_| Tier::Origin);
+            return self.bucket.as_ref().map(|_| SourceTier::Origin);
         }
         self.context.source_tier(node)
     }

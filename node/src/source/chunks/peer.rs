@@ -9,17 +9,17 @@
 
 use std::time::Duration;
 
-use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, Tier, WAIT_MAX};
+use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, SourceTier, WAIT_MAX};
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::PeerLink;
-use attic_p2p::wire::{Have, SectionSet};
+use attic_p2p::wire::{SectionAvailability, SectionSet};
 use tokio::time::Instant;
 
 use crate::exchange::link::PendingCall;
 
 pub(super) struct TransferPeer {
-    /// The peer's distance, where less is nearer. [`Tier::Origin`] is the bucket.
-    pub(super) tier: Tier,
+    /// The peer's distance, where less is nearer. [`SourceTier::Origin`] is the bucket.
+    pub(super) tier: SourceTier,
     /// Whether the peer is known to have the complete NAR.
     pub(super) is_holder: bool,
     /// Whether the peer is known to download the NAR.
@@ -28,7 +28,7 @@ pub(super) struct TransferPeer {
     /// Whether any reply to `query` has arrived, if only the names of other downloaders.
     pub(super) has_replied: bool,
     /// The sections that the peer has, or `None` until it reports them.
-    pub(super) have: Option<Have>,
+    pub(super) have: Option<SectionAvailability>,
     /// Whether the peer could not send a chunk of those sections.
     pub(super) has_lost_chunk: bool,
     scheduler_sync: SchedulerSyncState,
@@ -46,7 +46,7 @@ enum SchedulerSyncState {
 }
 
 impl TransferPeer {
-    pub(super) fn new(tier: Tier, query: PendingCall, link: PeerLink) -> Self {
+    pub(super) fn new(tier: SourceTier, query: PendingCall, link: PeerLink) -> Self {
         Self {
             tier,
             is_holder: false,
@@ -62,13 +62,13 @@ impl TransferPeer {
         }
     }
 
-    pub(super) fn set_tier(&mut self, tier: Tier) {
+    pub(super) fn set_tier(&mut self, tier: SourceTier) {
         if std::mem::replace(&mut self.tier, tier) != tier {
             self.scheduler_sync = SchedulerSyncState::Stale;
         }
     }
 
-    pub(super) fn set_have(&mut self, have: Have) {
+    pub(super) fn set_have(&mut self, have: SectionAvailability) {
         self.have = Some(have);
         self.scheduler_sync = SchedulerSyncState::Stale;
     }
@@ -86,7 +86,7 @@ impl TransferPeer {
 
     /// Schedules another update for a peer that has nothing yet, because the scheduler forgets such a peer.
     fn expect_chunks(&mut self) {
-        if self.have == Some(Have::Nothing) {
+        if self.have == Some(SectionAvailability::Nothing) {
             self.scheduler_sync = SchedulerSyncState::Stale;
         }
     }
@@ -108,8 +108,8 @@ impl TransferPeer {
         if self.scheduler_sync == SchedulerSyncState::Stale
             && let Some(mut have) = self.have.clone()
         {
-            if have == Have::Nothing && (shares_work || self.intent.is_some()) {
-                have = Have::Partial(SectionSet::empty(len));
+            if have == SectionAvailability::Nothing && (shares_work || self.intent.is_some()) {
+                have = SectionAvailability::Partial(SectionSet::empty(len));
             }
             let tier = self.tier;
             events.push(FetchEvent::SourceAnnounced { node, tier, have });
@@ -122,7 +122,7 @@ impl TransferPeer {
     }
 
     /// Returns whether this peer's reply is worth waiting for before a source of `tier` is used.
-    pub(super) fn is_blocking(&self, tier: Tier) -> bool {
+    pub(super) fn is_blocking(&self, tier: SourceTier) -> bool {
         if self.have.is_some() || self.tier >= tier || !tier.is_far() {
             return false;
         }
@@ -138,17 +138,21 @@ impl TransferPeer {
     pub(super) fn is_awaited(&self) -> bool {
         self.is_holder
             && self.have.is_none()
-            && self.tier != Tier::Origin
+            && self.tier != SourceTier::Origin
             && self.queried_at.elapsed() < WAIT_MAX
             && !self.is_silent()
     }
 
     pub(super) fn may_deliver(&self) -> bool {
-        self.have != Some(Have::Nothing) && !self.is_silent()
+        self.have != Some(SectionAvailability::Nothing) && !self.is_silent()
     }
 
     pub(super) fn is_missing_chunks(&self) -> bool {
-        self.has_lost_chunk || matches!(self.have, Some(Have::Nothing | Have::Partial(_)))
+        self.has_lost_chunk
+            || matches!(
+                self.have,
+                Some(SectionAvailability::Nothing | SectionAvailability::Partial(_))
+            )
     }
 
     fn is_silent(&self) -> bool {
@@ -158,18 +162,26 @@ impl TransferPeer {
     /// Returns whether the peer has chunks, and its link carries more than short replies, to any download.
     pub(super) fn is_delivering(&self) -> bool {
         let is_alive = self.link.has_delivered_since(self.queried_at) && !self.is_silent();
-        self.has_chunks() && (is_alive || self.tier == Tier::Origin)
+        self.has_chunks() && (is_alive || self.tier == SourceTier::Origin)
     }
 
     fn has_chunks(&self) -> bool {
-        matches!(self.have, Some(Have::Complete | Have::Partial(_)))
+        matches!(
+            self.have,
+            Some(SectionAvailability::Complete | SectionAvailability::Partial(_))
+        )
     }
 
     /// Returns a sort key. The manifest is first requested from the peer with the lowest key.
     pub(super) fn manifest_rank(&self) -> impl Ord + use<> {
         let has_chunks = self.has_chunks();
         let is_guess = !has_chunks && !self.is_holder;
-        (!has_chunks, self.tier == Tier::Origin, is_guess, self.tier)
+        (
+            !has_chunks,
+            self.tier == SourceTier::Origin,
+            is_guess,
+            self.tier,
+        )
     }
 }
 

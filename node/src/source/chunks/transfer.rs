@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{FetchError, FetchEvent, Tier};
+use attic_p2p::fetch::{FetchError, FetchEvent, SourceTier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
-use attic_p2p::wire::{Have, SectionSet};
+use attic_p2p::wire::{SectionAvailability, SectionSet};
 use attic_store::StoreError;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -95,7 +95,7 @@ struct RunningChunkTransfer {
     stream_broke_at: BTreeMap<NodeId, Instant>,
     has_searched: bool,
     /// The tier of the nearest holder that may deliver.
-    nearest: Option<Tier>,
+    nearest: Option<SourceTier>,
     /// At most one task, which looks for a *delegate*: a peer that reads the NAR from the bucket for this node.
     delegate_search: JoinSet<Option<NodeId>>,
     /// The peers that these searches have found.
@@ -197,7 +197,7 @@ impl RunningChunkTransfer {
         let ranked = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.is_holder || peer.have != Some(Have::Nothing))
+            .filter(|(_, peer)| peer.is_holder || peer.have != Some(SectionAvailability::Nothing))
             .filter(|(node, peer)| {
                 !is_queued || (peer.has_replied && is_idle(*node) && !self.is_blocked(peer))
             })
@@ -373,7 +373,7 @@ impl RunningChunkTransfer {
 
     /// Passes the peers' replies to the scheduler, nearest first, because it uses a source at once.
     fn schedule_peers(&mut self, scheduler: &mut ChunkScheduler) {
-        let mut due: Vec<(Tier, NodeId)> = self
+        let mut due: Vec<(SourceTier, NodeId)> = self
             .peers
             .iter()
             .filter(|(_, peer)| peer.has_updates())
@@ -382,8 +382,9 @@ impl RunningChunkTransfer {
             .collect();
         due.sort_unstable();
         for (tier, node) in due {
-            let shares_work =
-                tier == Tier::Lan && self.downloaders.contains(&node) && self.are_holders_far();
+            let shares_work = tier == SourceTier::Lan
+                && self.downloaders.contains(&node)
+                && self.are_holders_far();
             if let Some(peer) = self.peers.get_mut(&node) {
                 for event in peer.take_updates(node, scheduler.map.layout.sections(), shares_work) {
                     scheduler.step(event);
@@ -411,7 +412,7 @@ impl RunningChunkTransfer {
         holders
             .map(|peer| peer.tier)
             .min()
-            .is_some_and(Tier::is_far)
+            .is_some_and(SourceTier::is_far)
     }
 
     /// Tells the provider which sections come from a far source. If its queue is full, the next renewal tells it.
@@ -447,9 +448,9 @@ impl RunningChunkTransfer {
         let mut covered = scheduler.fetch.stored().clone();
         for peer in self.peers.values() {
             match &peer.have {
-                Some(Have::Complete) => covered = SectionSet::full(covered.len()),
-                Some(Have::Partial(have)) => insert_all(&mut covered, have.iter()),
-                Some(Have::Nothing) | None => {}
+                Some(SectionAvailability::Complete) => covered = SectionSet::full(covered.len()),
+                Some(SectionAvailability::Partial(have)) => insert_all(&mut covered, have.iter()),
+                Some(SectionAvailability::Nothing) | None => {}
             }
         }
         if covered.is_full() {
@@ -503,12 +504,12 @@ impl RunningChunkTransfer {
             (ReplyBody::Have(have), Some(known)) if have == *known => return,
             (ReplyBody::Have(have), _) => return peer.set_have(have),
             (ReplyBody::Intent(sections), _) => return peer.set_intent(sections),
-            (ReplyBody::Gained(sections), Some(Have::Partial(have))) => {
+            (ReplyBody::Gained(sections), Some(SectionAvailability::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
                 FetchEvent::SectionsGained { node, sections }
             }
             // The peer has started fetching.
-            (ReplyBody::Gained(sections), Some(Have::Nothing)) => {
+            (ReplyBody::Gained(sections), Some(SectionAvailability::Nothing)) => {
                 let Some(map) = self.download.chunk_map() else {
                     // The section count is still unknown, so query the peer again later.
                     self.peers.remove(&node);
@@ -516,7 +517,7 @@ impl RunningChunkTransfer {
                 };
                 let mut have = SectionSet::empty(map.layout.sections());
                 insert_all(&mut have, sections);
-                return peer.set_have(Have::Partial(have));
+                return peer.set_have(SectionAvailability::Partial(have));
             }
             (ReplyBody::Downloaders(nodes), _) => return self.add_downloaders(nodes),
             // The next search for sources queries this peer again.

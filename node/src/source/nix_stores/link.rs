@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::PeerLink;
 use attic_p2p::link_speed::TransferSample;
-use attic_p2p::record::Abilities;
+use attic_p2p::record::MemberAbilities;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
@@ -53,7 +53,7 @@ impl MemberStoreLink {
     /// Returns whether the member runs a version that takes one path per request, and cuts a reply off after 5 s.
     pub(super) fn is_older_version(&self) -> bool {
         let view = &self.context.view;
-        !view.has_ability(self.node, Abilities::STORE_PATHS)
+        !view.has_ability(self.node, MemberAbilities::STORE_PATHS)
     }
 
     pub(super) fn is_banned(&self) -> bool {
@@ -66,8 +66,10 @@ impl MemberStoreLink {
         self.exchange.ban(self.node, BanCause::WrongBytes, why);
     }
 
-    pub(super) fn tier(&self) -> Tier {
-        self.context.source_tier(&self.node).unwrap_or(Tier::Wan)
+    pub(super) fn tier(&self) -> SourceTier {
+        self.context
+            .source_tier(&self.node)
+            .unwrap_or(SourceTier::Wan)
     }
 
     pub(super) fn round_trip(&self) -> Duration {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
 use attic_p2p::record::CopyPolicy;
@@ -77,7 +77,7 @@ impl DelegateFinder {
     ) -> VecDeque<DownloadDelegate> {
         let context = &self.context;
         let key = (cache, *info.path.hash());
-        let mut nodes = context.audience(key, context.sources_within(Tier::Wireless));
+        let mut nodes = context.audience(key, context.sources_within(SourceTier::Wireless));
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let mut ranked = rank(info.nar_hash.as_bytes(), nodes);

@@ -65,13 +65,13 @@ fn input<'a>(listed: &'a [ListedPack], references: &'a ReferenceIndex) -> PlanIn
 }
 
 /// Records 1 to 9 are durable, 11 to 19 live, 21 to 29 linger, 31 to 39 are not known, others are dead.
-fn liveness(dot: &RecordId) -> Liveness {
+fn liveness(dot: &RecordId) -> RecordLiveness {
     match dot.seq {
-        1..=9 => Liveness::Durable,
-        11..=19 => Liveness::Live,
-        21..=29 => Liveness::Lingering,
-        31..=39 => Liveness::Unknown,
-        _ => Liveness::Dead,
+        1..=9 => RecordLiveness::Durable,
+        11..=19 => RecordLiveness::Live,
+        21..=29 => RecordLiveness::Lingering,
+        31..=39 => RecordLiveness::Unknown,
+        _ => RecordLiveness::Dead,
     }
 }
 
@@ -298,7 +298,7 @@ fn share_limit_exempts_replaced_and_allowed_packs() {
     );
 
     let dead = |allowed: &[PackId]| {
-        CollectionPlan::new(PlanInput { allowed, ..input }, |_| Liveness::Dead).abort_reasons
+        CollectionPlan::new(PlanInput { allowed, ..input }, |_| RecordLiveness::Dead).abort_reasons
     };
     let too_many = |garbage| AbortReason::TooMany {
         garbage,
@@ -317,7 +317,7 @@ fn safety_checks_stop_collection() {
     let packs: Vec<ListedPack> = (0..10).map(|n| listed(n, MIB, 3 * DAY)).collect();
     let few = input(&packs, &entries);
     let check = |input: PlanInput<'_>, expected: Option<AbortReason>| {
-        let plan = CollectionPlan::new(input, |_| Liveness::Dead);
+        let plan = CollectionPlan::new(input, |_| RecordLiveness::Dead);
         assert_eq!(plan.abort_reasons.first(), expected.as_ref());
         assert_eq!(plan.to_delete().is_err(), expected.is_some());
         assert_eq!(plan.garbage().count(), 10, "a dry run shows them");
@@ -360,21 +360,21 @@ fn safety_checks_stop_collection() {
             limits: SafetyLimits::default(),
             ..input(&packs, &entries)
         };
-        CollectionPlan::new(input, |_| Liveness::Dead)
+        CollectionPlan::new(input, |_| RecordLiveness::Dead)
             .abort_reasons
             .len()
     };
     assert_eq!((fifth(2), fifth(3)), (0, 1), "a fifth may go");
 }
 
-fn any_life() -> impl Strategy<Value = Liveness> {
+fn any_life() -> impl Strategy<Value = RecordLiveness> {
     prop_oneof![
-        Just(Liveness::Durable),
-        Just(Liveness::Live),
-        Just(Liveness::Lingering),
-        Just(Liveness::Unknown),
-        Just(Liveness::Dead),
-        Just(Liveness::Dead),
+        Just(RecordLiveness::Durable),
+        Just(RecordLiveness::Live),
+        Just(RecordLiveness::Lingering),
+        Just(RecordLiveness::Unknown),
+        Just(RecordLiveness::Dead),
+        Just(RecordLiveness::Dead),
     ]
 }
 
@@ -445,7 +445,7 @@ proptest! {
 fn doomed(
     condemned: &BTreeSet<PackId>,
     references: &ReferenceIndex,
-    liveness: impl Fn(&RecordId) -> Liveness,
+    liveness: impl Fn(&RecordId) -> RecordLiveness,
     others: &Condemnations,
     there: &BTreeSet<PackId>,
 ) -> BTreeSet<PackId> {

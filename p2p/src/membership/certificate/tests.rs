@@ -147,18 +147,18 @@ fn a_certificate_is_not_a_delegation() {
 #[test]
 fn every_cut_and_every_flipped_bit_is_noticed() {
     let bytes = by_ticket(|_| ()).encode();
-    let holds = |bytes: &[u8]| match Signed::<Certificate>::decode(bytes) {
+    let is_valid = |bytes: &[u8]| match Signed::<Certificate>::decode(bytes) {
         Ok(certificate) => certificate.verify_chain(&genesis()).is_ok(),
         Err(_) => false,
     };
-    assert!(holds(&bytes));
+    assert!(is_valid(&bytes));
     for len in 0..bytes.len() {
-        assert!(!holds(&bytes[..len]), "{len} bytes");
+        assert!(!is_valid(&bytes[..len]), "{len} bytes");
     }
     for bit in 0..bytes.len() * 8 {
         let mut bent = bytes.clone();
         bent[bit / 8] ^= 1 << (bit % 8);
-        assert!(!holds(&bent), "bit {bit}");
+        assert!(!is_valid(&bent), "bit {bit}");
     }
 }
 

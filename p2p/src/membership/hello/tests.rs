@@ -47,29 +47,29 @@ fn admission(revocation_count: usize) -> HelloReply {
     }))
 }
 
-fn refusals() -> Vec<Refusal> {
+fn refusals() -> Vec<AdmissionRefusal> {
     let not_after = NOW;
     let address = NodeAddress::new("/ip4/192.0.2.1/tcp/4001", node(20)).unwrap();
     vec![
-        Refusal::NotAMember,
-        Refusal::OtherCluster,
-        Refusal::Expired { not_after },
-        Refusal::Revoked,
-        Refusal::TicketExpired { not_after },
-        Refusal::TicketUsedUp,
-        Refusal::TicketUnknown,
-        Refusal::TicketRevoked,
-        Refusal::BadProof,
-        Refusal::NotAnIssuer {
+        AdmissionRefusal::NotAMember,
+        AdmissionRefusal::OtherCluster,
+        AdmissionRefusal::Expired { not_after },
+        AdmissionRefusal::Revoked,
+        AdmissionRefusal::TicketExpired { not_after },
+        AdmissionRefusal::TicketUsedUp,
+        AdmissionRefusal::TicketUnknown,
+        AdmissionRefusal::TicketRevoked,
+        AdmissionRefusal::BadProof,
+        AdmissionRefusal::NotAnIssuer {
             issuers: Vec::new(),
         },
-        Refusal::NotAnIssuer {
+        AdmissionRefusal::NotAnIssuer {
             issuers: vec![address; 2],
         },
-        Refusal::NotJoined,
-        Refusal::Unavailable,
-        Refusal::VersionTooNew { known: 1 },
-        Refusal::Malformed,
+        AdmissionRefusal::NotJoined,
+        AdmissionRefusal::Unavailable,
+        AdmissionRefusal::VersionTooNew { known: 1 },
+        AdmissionRefusal::Malformed,
     ]
 }
 
@@ -90,17 +90,20 @@ fn the_longest_messages_fit() {
     assert!(bytes.len() <= GATE_MESSAGE_LEN_MAX, "{} bytes", bytes.len());
     assert_eq!(HelloReply::decode(&bytes), Ok(reply));
     let too_many = admission(Admission::REVOCATIONS_MAX + 1).encode();
-    assert_eq!(HelloReply::decode(&too_many), Err(Refusal::Malformed));
+    assert_eq!(
+        HelloReply::decode(&too_many),
+        Err(AdmissionRefusal::Malformed)
+    );
 }
 
 #[test]
 fn version_is_checked_first() {
     let newer = [2, 0xff, 0xff];
-    let expected = Refusal::VersionTooNew { known: VERSION };
+    let expected = AdmissionRefusal::VersionTooNew { known: VERSION };
     assert_eq!(Hello::decode(&newer), Err(expected.clone()));
     assert_eq!(HelloReply::decode(&newer), Err(expected));
-    assert_eq!(Hello::decode(&[0]), Err(Refusal::Malformed));
-    assert_eq!(Hello::decode(&[]), Err(Refusal::Malformed));
+    assert_eq!(Hello::decode(&[0]), Err(AdmissionRefusal::Malformed));
+    assert_eq!(Hello::decode(&[]), Err(AdmissionRefusal::Malformed));
 }
 
 #[test]
@@ -108,12 +111,12 @@ fn fields_of_a_newer_program_are_skipped() {
     let longer = [join_hello().encode(), vec![7; 40]].concat();
     assert_eq!(Hello::decode(&longer), Ok(join_hello()));
     let endless = [join_hello().encode(), vec![7; GATE_MESSAGE_LEN_MAX]].concat();
-    assert_eq!(Hello::decode(&endless), Err(Refusal::Malformed));
+    assert_eq!(Hello::decode(&endless), Err(AdmissionRefusal::Malformed));
 }
 
 #[test]
 fn every_refusal_has_one_line_of_its_own() {
-    let texts: Vec<_> = refusals().iter().map(Refusal::to_string).collect();
+    let texts: Vec<_> = refusals().iter().map(AdmissionRefusal::to_string).collect();
     let distinct: BTreeSet<_> = texts.iter().collect();
     assert_eq!(distinct.len(), texts.len(), "{texts:?}");
     for text in texts {
@@ -126,7 +129,7 @@ fn every_cut_of_a_hello_is_refused() {
     let bytes = join_hello().encode();
     for len in 0..bytes.len() {
         let read = Hello::decode(&bytes[..len]);
-        assert_eq!(read, Err(Refusal::Malformed), "{len}");
+        assert_eq!(read, Err(AdmissionRefusal::Malformed), "{len}");
     }
 }
 

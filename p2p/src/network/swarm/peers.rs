@@ -8,11 +8,11 @@ use libp2p::ping::Failure;
 use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, PeerId};
 
-use crate::fetch::Tier;
+use crate::fetch::SourceTier;
 use crate::ids::NodeId;
 use crate::multiaddr::{is_loopback, relay_of, without_peer_id};
 use crate::network::behaviour::OLDER_PROTOCOL_VERSION;
-use crate::network::command::NetCommand;
+use crate::network::command::NetworkCommand;
 use crate::network::event::ConnectionDirection;
 use crate::network::status::PeerInfo;
 use crate::progress::FAR_ROUND_TRIP;
@@ -93,14 +93,14 @@ impl PeerConnection {
     }
 
     /// The peer's distance. One that mDNS has found is near even if it is so busy that it replies late.
-    fn tier(&self, is_neighbour: bool) -> Tier {
+    fn tier(&self, is_neighbour: bool) -> SourceTier {
         if self.relay.is_some() {
-            Tier::Wan
+            SourceTier::Wan
         } else if is_neighbour || is_loopback(&self.address) || self.min_rtt < Some(FAR_ROUND_TRIP)
         {
-            Tier::Lan
+            SourceTier::Lan
         } else {
-            Tier::Site
+            SourceTier::Site
         }
     }
 }
@@ -126,7 +126,7 @@ pub(super) struct PeerConnections {
 pub(super) struct PendingReroute {
     pub(super) until: Instant,
     /// Commands for the peer. They are bounded by its request slots, and by the callers that open streams.
-    pub(super) waiting: Vec<NetCommand>,
+    pub(super) waiting: Vec<NetworkCommand>,
 }
 
 impl PeerConnections {

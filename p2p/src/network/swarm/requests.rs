@@ -11,7 +11,7 @@ use crate::bulk::behaviour::OpenStreamRequest;
 use crate::bulk::{BulkStream, OpenStreamError};
 use crate::control::{self, REQUEST_DEADLINE};
 use crate::ids::NodeId;
-use crate::network::command::{NetCommand, OutboundControlRequest, ReplySender};
+use crate::network::command::{NetworkCommand, OutboundControlRequest, ReplySender};
 use crate::network::error::RequestError;
 use crate::network::event::NetworkEvent;
 use crate::network::swarm::SwarmTask;
@@ -94,7 +94,7 @@ impl SwarmTask<'_> {
         let may_repeat = self.peers.contains_key(&request.node) && !request.reply.is_closed();
         let error = match failure {
             OutboundFailure::ConnectionClosed if may_repeat => {
-                return self.on_command(NetCommand::Request(request));
+                return self.on_command(NetworkCommand::Request(request));
             }
             OutboundFailure::Timeout => RequestError::Deadline,
             OutboundFailure::DialFailure => RequestError::NotConnected,

@@ -15,7 +15,7 @@ use crate::dialer::{AddressSource, Dialer};
 use crate::ids::NodeId;
 use crate::link::LinkTable;
 use crate::multiaddr::{split, through};
-use crate::network::command::NetCommand;
+use crate::network::command::NetworkCommand;
 use crate::network::event::NetworkEvent;
 use crate::network::options::NetworkOptions;
 use crate::network::status::{NetworkCounters, NetworkStatus, PeerBan, PeerInfo};
@@ -123,12 +123,12 @@ impl NetworkState {
     }
 
     /// Handles a command while there is no swarm: stores its effect if possible, or refuses it.
-    pub(crate) fn handle_while_down(&mut self, command: NetCommand) {
+    pub(crate) fn handle_while_down(&mut self, command: NetworkCommand) {
         match command {
-            NetCommand::SuggestAddresses(addresses) => self.suggest_addresses(&addresses),
-            NetCommand::SetMembers(list) => self.dialer.set_members(list),
-            NetCommand::SpareRelays(nodes) => self.last_resort_relays = nodes,
-            NetCommand::Ban(node, time, why) => {
+            NetworkCommand::SuggestAddresses(addresses) => self.suggest_addresses(&addresses),
+            NetworkCommand::SetMembers(list) => self.dialer.set_members(list),
+            NetworkCommand::SpareRelays(nodes) => self.last_resort_relays = nodes,
+            NetworkCommand::Ban(node, time, why) => {
                 self.ban(node, time, why);
             }
             // The other commands are dropped with their reply channels, which refuses them.

@@ -109,7 +109,7 @@ impl<L: LogStore> Replica<L> {
         }
         self.repair.stats.refolded += 1;
         if self.digest(shard) == before {
-            self.repair.contradict(now, DigestMismatch { peer, shard });
+            self.repair.blame_peer(now, DigestMismatch { peer, shard });
         } else {
             self.repair.stats.corrected += 1;
             self.actions

@@ -257,9 +257,9 @@ fn equal_nodes_compare_cheaply_and_never_refold() {
         fold_version: u64::MAX,
         first: 248,
     };
-    let answer = SyncResponse::Shards(Some(vec![u64::MAX; SHARDS_PER_REQUEST.into()]));
+    let reply = SyncResponse::Shards(Some(vec![u64::MAX; SHARDS_PER_REQUEST.into()]));
     let bytes =
-        (request.encode().len() + answer.encode().len()) * SHARDS / usize::from(SHARDS_PER_REQUEST);
+        (request.encode().len() + reply.encode().len()) * SHARDS / usize::from(SHARDS_PER_REQUEST);
     assert!(bytes <= 4096, "{bytes} bytes an hour");
 }
 
@@ -461,10 +461,11 @@ fn digest_requests_are_rate_limited() {
     let mut world = TestCluster::filled(2);
     let now = world.now;
     let summary = world.nodes[0].summary().all;
-    let mut answered = |now: UnixMillis| {
-        let asks = (0..10_000).filter(|_| world.nodes[0].may_compare(now, summary, FOLD_VERSION));
-        asks.count()
+    let mut allowed = |now: UnixMillis| {
+        let granted =
+            (0..10_000).filter(|_| world.nodes[0].may_compare(now, summary, FOLD_VERSION));
+        granted.count()
     };
-    assert_eq!(answered(now), RESPONSES_MAX as usize);
-    assert_eq!(answered(now.plus(RATE_WINDOW)), RESPONSES_MAX as usize);
+    assert_eq!(allowed(now), RESPONSES_MAX as usize);
+    assert_eq!(allowed(now.plus(RATE_WINDOW)), RESPONSES_MAX as usize);
 }

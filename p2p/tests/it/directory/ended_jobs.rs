@@ -1,6 +1,6 @@
 //! The log of a CI job is dropped only when nothing is lost with it.
 
-use attic_p2p::directory::{Liveness, RecordsToRepeat, Rejection};
+use attic_p2p::directory::{RecordLiveness, RecordsToRepeat, SegmentRejection};
 use attic_p2p::ids::RecordId;
 use attic_p2p::log::LogStore;
 use attic_p2p::membership::Role;
@@ -49,7 +49,7 @@ fn live_records_outlast_their_job_with_their_times() {
     assert_eq!(fold.log.range(job.node()), None);
     assert!(matches!(
         fold.apply(&job.segments[0]),
-        Err(Rejection::Revoked)
+        Err(SegmentRejection::Revoked)
     ));
     let DirectoryFixture { directory, log } = &fold;
     let (_, path) = directory.path(log, cache, path_hash(7)).unwrap().unwrap();
@@ -152,7 +152,7 @@ fn a_durable_path_keeps_its_job_until_the_repeat_is_durable() {
     let liveness = |dot| fold.directory.liveness(&fold.log, dot).unwrap();
     assert_eq!(
         [first_of_job(), repeat].map(liveness),
-        [Liveness::Dead, Liveness::Durable]
+        [RecordLiveness::Dead, RecordLiveness::Durable]
     );
 }
 

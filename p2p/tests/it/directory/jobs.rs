@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, MemberPresence, Record, Right};
+use attic_p2p::record::{CacheRight, MemberAbilities, MemberPresence, Record};
 
 use super::{CLUSTER, fold};
 use crate::cluster::{node, tag};
@@ -54,7 +54,7 @@ fn grants_to_many_jobs_displace_no_other_record() {
     let directory = fold(&[&owner]).directory;
     assert_eq!(
         directory
-            .grants(CLUSTER.cache(), node(3), Right::Read)
+            .grants(CLUSTER.cache(), node(3), CacheRight::Read)
             .len(),
         1
     );
@@ -69,7 +69,7 @@ pub(super) fn presence(on: u64, is_temporary: bool) -> Record {
     Record::Presence(MemberPresence {
         at: day(on),
         is_temporary,
-        abilities: Abilities::CURRENT,
+        abilities: MemberAbilities::CURRENT,
         policy: Default::default(),
         is_paused: false,
         is_spared_as_relay: false,

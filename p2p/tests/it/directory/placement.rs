@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_p2p::copies::{
     CacheMembers, CopyStatus, KeepReply, LocalNodeState, PromiseSearch, SearchGoal,
 };
-use attic_p2p::fetch::Tier;
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    Abilities, CopyPolicy, MemberPresence, PathOrigin, PromiseRecord, Record, VersionTag,
+    CopyPolicy, MemberAbilities, MemberPresence, PathOrigin, PromiseRecord, Record, VersionTag,
 };
 
 use super::{CLUSTER, DirectoryFixture, fold};
@@ -88,8 +88,8 @@ fn a_writer_does_not_evict_on_the_word_of_a_reader_that_keeps_all() {
 fn a_pusher_prefers_near_members_after_those_that_keep_all() {
     let mut office = PlacementFixture::new();
     office.admit(9, Scopes::all(), CopyPolicy::All);
-    office.tiers = [2, 3, 9].map(|far| (node(far), Tier::Wan)).into();
-    office.tiers.insert(node(4), Tier::Site);
+    office.tiers = [2, 3, 9].map(|far| (node(far), SourceTier::Wan)).into();
+    office.tiers.insert(node(4), SourceTier::Site);
     for day in 0..10 {
         let requested = request_from_all(
             &mut office.push(24 * day, SearchGoal::Repair),
@@ -103,7 +103,7 @@ fn a_pusher_prefers_near_members_after_those_that_keep_all() {
 fn a_later_repair_ignores_distances() {
     let mut one_site = PlacementFixture::new();
     let mut two_sites = PlacementFixture::new();
-    two_sites.tiers = [2, 3, 4].map(|far| (node(far), Tier::Site)).into();
+    two_sites.tiers = [2, 3, 4].map(|far| (node(far), SourceTier::Site)).into();
     two_sites.delay = 3600;
     for day in 0..10 {
         assert_eq!(
@@ -118,7 +118,7 @@ fn a_paused_member_is_chosen_last_unless_it_keeps_all() {
     let mut office = PlacementFixture::new();
     office.admit_with_pause(8, Scopes::all(), CopyPolicy::All, true);
     office.admit_with_pause(9, Scopes::all(), CopyPolicy::Some, true);
-    office.tiers.insert(node(2), Tier::Wan);
+    office.tiers.insert(node(2), SourceTier::Wan);
     for goal in [SearchGoal::Repair, SearchGoal::Evict, SearchGoal::Leave] {
         let requested = request_from_all(&mut office.push(0, goal), KeepReply::NoCapacity);
         assert_eq!([requested[0], requested[5]], [8, 9].map(node), "{goal:?}");
@@ -193,7 +193,7 @@ struct PlacementFixture {
     fold: DirectoryFixture,
     pusher: TestLogWriter,
     others: Vec<NodeId>,
-    tiers: BTreeMap<NodeId, Tier>,
+    tiers: BTreeMap<NodeId, SourceTier>,
     /// Seconds between a push and its search.
     delay: u64,
     paths: u32,
@@ -231,7 +231,7 @@ impl PlacementFixture {
         let presence = MemberPresence {
             at: MIDNIGHT,
             is_temporary: false,
-            abilities: Abilities::CURRENT,
+            abilities: MemberAbilities::CURRENT,
             policy,
             is_paused,
             is_spared_as_relay: false,

@@ -9,7 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::collector::{Collector, DurabilityWriter, Liveness, ReferenceIndex, outdated_keys};
+use attic_p2p::collector::{
+    Collector, DurabilityWriter, RecordLiveness, ReferenceIndex, outdated_keys,
+};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::journal::{Condemnations, PackReference, condemnations_key, newest_condemnations};
@@ -230,11 +232,11 @@ impl ModelState {
         self.dead >> record & 1 == 1
     }
 
-    fn liveness(&self, dot: &RecordId) -> Liveness {
+    fn liveness(&self, dot: &RecordId) -> RecordLiveness {
         if self.is_dead(dot.seq as u8 - 1) {
-            Liveness::Dead
+            RecordLiveness::Dead
         } else {
-            Liveness::Live
+            RecordLiveness::Live
         }
     }
 
@@ -1203,7 +1205,9 @@ mod walks {
                     },
                 },
                 |dot| match state.liveness(dot) {
-                    Liveness::Live if state.durable >> (dot.seq - 1) & 1 == 1 => Liveness::Durable,
+                    RecordLiveness::Live if state.durable >> (dot.seq - 1) & 1 == 1 => {
+                        RecordLiveness::Durable
+                    }
                     liveness => liveness,
                 },
             );

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::collector::{
-    ClockReadings, CollectionPlan, Collector, Liveness, PlanInput, RepackReason, SafetyLimits,
-    outdated_keys,
+    ClockReadings, CollectionPlan, Collector, PlanInput, RecordLiveness, RepackReason,
+    SafetyLimits, outdated_keys,
 };
 use attic_p2p::ids::RecordId;
 use attic_p2p::journal::{
@@ -150,18 +150,20 @@ impl CollectionSimulation {
         who: MemberIndex,
         live: &BTreeMap<RecordId, bool>,
         dot: &RecordId,
-    ) -> Liveness {
+    ) -> RecordLiveness {
         let member = &self.members[who];
         let liveness = match live.get(dot) {
-            Some(true) => Liveness::Durable,
-            Some(false) => Liveness::Live,
+            Some(true) => RecordLiveness::Durable,
+            Some(false) => RecordLiveness::Live,
             None => {
                 let liveness = member.directory.liveness(&member.log, *dot);
                 liveness.expect("memory does not fail")
             }
         };
         match liveness {
-            Liveness::Unknown if self.has_mutant(Mutant::TakesUnknownForDead) => Liveness::Dead,
+            RecordLiveness::Unknown if self.has_mutant(Mutant::TakesUnknownForDead) => {
+                RecordLiveness::Dead
+            }
             other => other,
         }
     }
@@ -284,7 +286,7 @@ impl CollectionSimulation {
         let items = dots.into_iter().filter_map(|dot| {
             let liveness = self.liveness(who, &live, &dot);
             let nar = self.nar_of(&dot)?;
-            matches!(liveness, Liveness::Live | Liveness::Durable).then_some((dot, nar))
+            matches!(liveness, RecordLiveness::Live | RecordLiveness::Durable).then_some((dot, nar))
         });
         let items: Vec<_> = items
             .filter(|(_, nar)| self.members[who].stored_nars.contains(nar))

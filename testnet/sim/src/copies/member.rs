@@ -9,7 +9,7 @@ use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    Abilities, CacheConfig, CopyPolicy, MemberPresence, NarTag, PathRecord, Record,
+    CacheConfig, CopyPolicy, MemberAbilities, MemberPresence, NarTag, PathRecord, Record,
 };
 use attic_store::{NarHash, PublicKey};
 
@@ -247,7 +247,7 @@ impl SimulatedMember {
             self.append(vec![Record::Presence(MemberPresence {
                 at,
                 is_temporary: false,
-                abilities: Abilities::CURRENT,
+                abilities: MemberAbilities::CURRENT,
                 policy,
                 is_paused: false,
                 is_spared_as_relay: false,

@@ -1,7 +1,7 @@
 //! Runs the node's [`plan`] for changed, queued and swept paths of a simulated member, and applies its actions.
 
 use attic_p2p::copies::{
-    IndexMismatch, KeepReply, LogSyncState, PathAction, PathState, PlanTrigger, RejoinOrigin,
+    KeepReply, LogSyncState, PathAction, PathMismatch, PathState, PlanTrigger, RejoinOrigin,
     ReplacedVersion, SearchGoal, StoredPath, SweepDepth, plan,
 };
 use attic_p2p::directory::PathStatus;
@@ -226,7 +226,7 @@ impl CopySimulation {
         build: SimulatedVersion,
         status: PathStatus,
         trigger: PlanTrigger,
-    ) -> IndexMismatch {
+    ) -> PathMismatch {
         let path = build.path;
         let member = &self.members[at];
         let stored = &member.rows[&path].record;
@@ -234,27 +234,27 @@ impl CopySimulation {
         let is_used = self.is_within_period(path, stored.used_at);
         let is_pinned = member.is_pinned(path) && !self.has_mutant(Mutant::IgnoresPins);
         match status {
-            PathStatus::Alive(record) => IndexMismatch::Signatures(Box::new(record.info)),
-            PathStatus::Unverified => IndexMismatch::Unverified,
+            PathStatus::Alive(record) => PathMismatch::Signatures(Box::new(record.info)),
+            PathStatus::Unverified => PathMismatch::Unverified,
             // Nobody takes pushes while away.
-            PathStatus::Unrecorded if trigger == PlanTrigger::Rejoin => IndexMismatch::Rejoined {
+            PathStatus::Unrecorded if trigger == PlanTrigger::Rejoin => PathMismatch::Rejoined {
                 origin: RejoinOrigin::StoredBefore,
                 is_signed,
             },
-            _ if member.expected.contains(&path) => IndexMismatch::AwaitsRecord,
-            PathStatus::Removed => IndexMismatch::Removed,
-            PathStatus::Expired => IndexMismatch::Expired {
+            _ if member.expected.contains(&path) => PathMismatch::AwaitsRecord,
+            PathStatus::Removed => PathMismatch::Removed,
+            PathStatus::Expired => PathMismatch::Expired {
                 is_needed: is_pinned || (is_used && !self.has_mutant(Mutant::IgnoresReads)),
             },
             // Nobody is away for a year.
-            PathStatus::Unrecorded => IndexMismatch::Unrecorded {
+            PathStatus::Unrecorded => PathMismatch::Unrecorded {
                 is_used,
                 is_pinned,
                 is_doubtful: false,
             },
             PathStatus::Replaced(dot, record) => {
                 let cache_members = self.cache_members(at, path);
-                IndexMismatch::Replaced(ReplacedVersion {
+                PathMismatch::Replaced(ReplacedVersion {
                     rival: cache_members.rival(
                         member.directory(),
                         path.hash,
@@ -286,18 +286,18 @@ impl Mutant {
             return;
         };
         match (self, difference) {
-            (Mutant::DropsLosingBuild, IndexMismatch::Replaced(loser)) => {
+            (Mutant::DropsLosingBuild, PathMismatch::Replaced(loser)) => {
                 state.trigger = PlanTrigger::NoCapacity;
                 loser.rival.has_enough_copies = true;
             }
-            (Mutant::KeepsLosingBuild, IndexMismatch::Replaced(loser)) => {
+            (Mutant::KeepsLosingBuild, PathMismatch::Replaced(loser)) => {
                 loser.rival.is_in_reach = false;
             }
-            (Mutant::WaitsForLostBuild, IndexMismatch::Replaced(loser)) => {
+            (Mutant::WaitsForLostBuild, PathMismatch::Replaced(loser)) => {
                 loser.rival.is_kept = true
             }
-            (Mutant::DropsUnrecorded, IndexMismatch::Unrecorded { .. }) => stored.is_intact = false,
-            (Mutant::UndoesExpiry, IndexMismatch::Expired { is_needed }) => *is_needed = true,
+            (Mutant::DropsUnrecorded, PathMismatch::Unrecorded { .. }) => stored.is_intact = false,
+            (Mutant::UndoesExpiry, PathMismatch::Expired { is_needed }) => *is_needed = true,
             _ => {}
         }
     }

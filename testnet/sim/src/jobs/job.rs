@@ -9,7 +9,7 @@ use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::membership::{Role, VERSION};
-use attic_p2p::record::{Abilities, MemberPresence, Record};
+use attic_p2p::record::{MemberAbilities, MemberPresence, Record};
 use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use bytes::Bytes;
@@ -50,7 +50,7 @@ pub(super) fn presence(at: UnixTime, is_temporary: bool) -> Record {
     Record::Presence(MemberPresence {
         at,
         is_temporary,
-        abilities: Abilities::CURRENT,
+        abilities: MemberAbilities::CURRENT,
         policy: Default::default(),
         is_paused: false,
         is_spared_as_relay: false,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::fetch::{self, FetchOptions, FetchScheduler, RequestId, Tier};
+use attic_p2p::fetch::{self, FetchOptions, FetchScheduler, RequestId, SourceTier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::peer_stats::DownloadUrgency;
 use attic_p2p::provider;
@@ -129,8 +129,8 @@ impl SimulatedWorld {
             }
             Frame::Have { req, have } => {
                 let tier = match self.hosts[from].behaviour {
-                    HostBehaviour::Bucket => Tier::Origin,
-                    _ => Tier::Lan,
+                    HostBehaviour::Bucket => SourceTier::Origin,
+                    _ => SourceTier::Lan,
                 };
                 self.drive_download(
                     at,

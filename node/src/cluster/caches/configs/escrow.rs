@@ -9,7 +9,7 @@
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::private::{open_escrow, put_into_escrow};
-use attic_p2p::record::{CacheGenesis, Record, Right};
+use attic_p2p::record::{CacheGenesis, CacheRight, Record};
 use attic_p2p::signed::{Signed, StatementSigner};
 
 use crate::cluster::caches::configs::CacheConfigWriter;
@@ -24,7 +24,7 @@ impl CacheConfigWriter {
             let grant = Signed::clone(
                 self.view
                     .directory()
-                    .grants(*id, key.public(), Right::Own)
+                    .grants(*id, key.public(), CacheRight::Own)
                     .first()?,
             );
             Some(*open_escrow(&grant, &key, self.members.cluster())?.owner_seed)
@@ -50,7 +50,7 @@ impl CacheConfigWriter {
     pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
         let heir = self.members.view().genesis.cluster_key;
         let epoch = self.writer.keys.epoch(cache);
-        self.view.has_grant(cache, heir, Right::Own, epoch)
+        self.view.has_grant(cache, heir, CacheRight::Own, epoch)
     }
 
     /// Returns whether the bucket has the cache's current escrow record.

@@ -4,7 +4,7 @@
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::sealing::{SealingKey, SecretContext};
-use attic_p2p::record::{CacheConfig, CacheGenesis, KeyGrant, Record, Right};
+use attic_p2p::record::{CacheConfig, CacheGenesis, CacheRight, KeyGrant, Record};
 use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
@@ -71,7 +71,7 @@ impl CacheConfigWriter {
         self.writer.append(grants).detach();
         // The version serves as the epoch because each key change raises it. Other changes only repeat the grant.
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
-        let needs_grant = |node| !self.view.has_grant(id, node, Right::Sign, epoch);
+        let needs_grant = |node| !self.view.has_grant(id, node, CacheRight::Sign, epoch);
         if let Some(secret) = &cache.secret {
             self.writer
                 .append(self.signing_grants(config, secret, seed, needs_grant))
@@ -118,7 +118,7 @@ impl CacheConfigWriter {
             let grant = KeyGrant {
                 cache: id,
                 node,
-                right: Right::Sign,
+                right: CacheRight::Sign,
                 epoch,
                 sealed,
             };

@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
-use attic_p2p::collector::Liveness;
+use attic_p2p::collector::RecordLiveness;
 use attic_p2p::ids::{CacheId, NodeId, RecordId};
 use attic_p2p::log::LogStore;
-use attic_p2p::record::{Abilities, Record};
+use attic_p2p::record::{MemberAbilities, Record};
 use attic_store::StorePathHash;
 
 use crate::cluster::directory::view::{DirectoryView, PAGE_LEN, PathKey, ok_or_log};
@@ -25,7 +25,9 @@ impl DirectoryView {
     /// Returns the other keepers, without those that say that they have no bucket.
     pub(crate) fn other_keepers_with_bucket(&self) -> Vec<NodeId> {
         let mut keepers = self.keepers();
-        keepers.retain(|node| *node != self.me && !self.has_ability(*node, Abilities::NO_BUCKET));
+        keepers.retain(|node| {
+            *node != self.me && !self.has_ability(*node, MemberAbilities::NO_BUCKET)
+        });
         keepers
     }
 
@@ -117,7 +119,9 @@ impl DirectoryView {
                 Record::Durable(dots) => dots,
                 _ => Vec::new(),
             })
-            .find(|dot| self.liveness(*dot) == Liveness::Durable && self.path_at(*dot).is_some())
+            .find(|dot| {
+                self.liveness(*dot) == RecordLiveness::Durable && self.path_at(*dot).is_some()
+            })
     }
 
     /// Returns the paths that a keeper has made durable. This scans all paths.
@@ -197,9 +201,9 @@ impl DirectoryView {
     }
 
     /// Returns the liveness of a path record, or `Unknown` if its log cannot be read.
-    pub(crate) fn liveness(&self, dot: RecordId) -> Liveness {
+    pub(crate) fn liveness(&self, dot: RecordId) -> RecordLiveness {
         let liveness = self.read(|directory, log| directory.liveness(log, dot));
-        ok_or_log(liveness.map(Some)).unwrap_or(Liveness::Unknown)
+        ok_or_log(liveness.map(Some)).unwrap_or(RecordLiveness::Unknown)
     }
 
     /// Returns all live path records and whether each is durable.

@@ -1,7 +1,7 @@
 //! Directory queries about the cluster's caches, and about the keys that members were granted for them.
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::{CacheConfig, Right};
+use attic_p2p::record::{CacheConfig, CacheRight};
 use attic_store::CacheName;
 
 use crate::cluster::directory::view::DirectoryView;
@@ -40,7 +40,13 @@ impl DirectoryView {
     }
 
     /// Returns whether a node was granted a right to a cache, for this key epoch or a later one.
-    pub(crate) fn has_grant(&self, cache: CacheId, node: NodeId, right: Right, epoch: u32) -> bool {
+    pub(crate) fn has_grant(
+        &self,
+        cache: CacheId,
+        node: NodeId,
+        right: CacheRight,
+        epoch: u32,
+    ) -> bool {
         let directory = self.directory();
         let mut grants = directory.grants(cache, node, right).into_iter();
         grants.any(|grant| grant.value().epoch >= epoch)
@@ -49,7 +55,7 @@ impl DirectoryView {
     /// Returns the signing keys of a cache that were sealed to `node`, the latest first.
     pub(crate) fn sealed_keys_for(&self, cache: CacheId, node: NodeId) -> Vec<Vec<u8>> {
         let directory = self.directory();
-        let grants = directory.grants(cache, node, Right::Sign).into_iter();
+        let grants = directory.grants(cache, node, CacheRight::Sign).into_iter();
         grants.map(|grant| grant.value().sealed.clone()).collect()
     }
 }

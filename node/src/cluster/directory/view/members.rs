@@ -3,7 +3,7 @@
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Abilities, CopyPolicy};
+use attic_p2p::record::{CopyPolicy, MemberAbilities};
 
 use crate::cluster::directory::view::DirectoryView;
 use crate::sys::clock::unix_now;
@@ -97,7 +97,7 @@ impl DirectoryView {
     }
 
     /// Returns whether a member has announced that it supports a feature.
-    pub(crate) fn has_ability(&self, node: NodeId, ability: Abilities) -> bool {
+    pub(crate) fn has_ability(&self, node: NodeId, ability: MemberAbilities) -> bool {
         self.directory().has_ability(node, ability)
     }
 

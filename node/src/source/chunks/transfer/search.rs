@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use attic_p2p::fetch::{SOURCES_MAX, Tier};
+use attic_p2p::fetch::{SOURCES_MAX, SourceTier};
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::Have;
+use attic_p2p::wire::SectionAvailability;
 
 use crate::bucket::chunks::BUCKET;
 use crate::exchange::announced::AnnouncedNar;
@@ -77,7 +77,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    fn query_holder(&mut self, node: NodeId, tier: Tier) {
+    fn query_holder(&mut self, node: NodeId, tier: SourceTier) {
         self.query_have(node, tier);
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.is_holder = true;
@@ -88,7 +88,10 @@ impl RunningChunkTransfer {
     fn query_bucket_again(&mut self) {
         let request = DataRequest::Have(self.nar.object());
         if let Some(bucket) = self.peers.get_mut(&BUCKET)
-            && matches!(bucket.have, Some(Have::Nothing | Have::Partial(_)))
+            && matches!(
+                bucket.have,
+                Some(SectionAvailability::Nothing | SectionAvailability::Partial(_))
+            )
             && bucket.has_replied
             && let Some(query) = self.context.send(BUCKET, request, &self.listener)
         {
@@ -107,7 +110,8 @@ impl RunningChunkTransfer {
             self.query_downloader(node);
         }
         let has_grown = self.downloaders.len() > known;
-        if has_grown && self.nearest == Some(Tier::Lan) && !self.crowded_holders().is_empty() {
+        if has_grown && self.nearest == Some(SourceTier::Lan) && !self.crowded_holders().is_empty()
+        {
             self.find_peers();
         }
     }
@@ -134,7 +138,7 @@ impl RunningChunkTransfer {
     ///
     /// A holder names only the downloaders that came before this node, so the peers that query this node count too.
     fn crowded_holders(&self) -> Vec<NodeId> {
-        let is_wired = |node: &NodeId| self.context.holders.tier(node) == Some(Tier::Lan);
+        let is_wired = |node: &NodeId| self.context.holders.tier(node) == Some(SourceTier::Lan);
         let crowd = self.downloaders.iter().copied().filter(is_wired).count();
         let holders: Vec<NodeId> = self
             .peers
@@ -151,13 +155,13 @@ impl RunningChunkTransfer {
     }
 
     /// Sends a `Have` query, unless one is open to this peer.
-    fn query_have(&mut self, node: NodeId, tier: Tier) {
+    fn query_have(&mut self, node: NodeId, tier: SourceTier) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.set_tier(tier);
             return;
         }
         // The bucket has chunks of private caches, so only a transfer with `may_reuse` may read from it.
-        let is_barred = tier == Tier::Origin && !self.may_reuse;
+        let is_barred = tier == SourceTier::Origin && !self.may_reuse;
         if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
             return;
         }
@@ -171,9 +175,11 @@ impl RunningChunkTransfer {
 }
 
 /// Returns the tier to use for a source. Unless the `nearest` holder is near and wired, Wi-Fi counts as wired.
-fn effective_tier(tier: Tier, nearest: Option<Tier>) -> Tier {
-    if tier == Tier::Wireless && !matches!(nearest, Some(Tier::Lan | Tier::Crowded)) {
-        Tier::Lan
+fn effective_tier(tier: SourceTier, nearest: Option<SourceTier>) -> SourceTier {
+    if tier == SourceTier::Wireless
+        && !matches!(nearest, Some(SourceTier::Lan | SourceTier::Crowded))
+    {
+        SourceTier::Lan
     } else {
         tier
     }
@@ -181,11 +187,13 @@ fn effective_tier(tier: Tier, nearest: Option<Tier>) -> Tier {
 
 /// Returns whether a NAR is worth the messages to another node that fetches it. If the `nearest` holder is wired, the
 /// NAR must have 32 KiB, or 4 MiB if the other node is not wired.
-fn is_worth_querying(nar: &AnnouncedNar, other: Tier, nearest: Option<Tier>) -> bool {
+fn is_worth_querying(nar: &AnnouncedNar, other: SourceTier, nearest: Option<SourceTier>) -> bool {
     let (_, len) = nar.file;
     match nearest {
-        Some(Tier::Lan | Tier::Crowded) if other > Tier::Lan => len >= SMALL_LEN.end,
-        Some(Tier::Lan) => len >= SMALL_LEN.start,
+        Some(SourceTier::Lan | SourceTier::Crowded) if other > SourceTier::Lan => {
+            len >= SMALL_LEN.end
+        }
+        Some(SourceTier::Lan) => len >= SMALL_LEN.start,
         Some(_) | None => true,
     }
 }

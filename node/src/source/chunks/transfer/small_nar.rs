@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{FetchEvent, RequestId, STALLED_AFTER, Tier};
+use attic_p2p::fetch::{FetchEvent, RequestId, STALLED_AFTER, SourceTier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::placement::weight;
 use tokio::time::timeout;
@@ -30,7 +30,9 @@ impl RunningChunkTransfer {
         let exchange = &self.context.exchange;
         let holders = self.context.holders.holders_of(&self.nar);
         // Only the scheduler can switch away from a slow holder. So with several holders, it fetches all but tiny NARs.
-        let peers = holders.iter().filter(|(_, tier)| *tier < Tier::Origin);
+        let peers = holders
+            .iter()
+            .filter(|(_, tier)| *tier < SourceTier::Origin);
         if peers.count() > 1 && !self.download.is_tiny() {
             return None;
         }
