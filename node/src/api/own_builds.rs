@@ -189,14 +189,14 @@ mod tests {
     #[test]
     fn a_wait_goes_on_while_any_server_gets_any_path() {
         use ServerCopyState::{Copying, Full, Off};
-        for (answers, goes_on) in [
+        for (replies, goes_on) in [
             ([("a", Off), ("b", Full)], false),
             ([("a", Off), ("b", Copying)], true),
             ([("a", Copying), ("a", Full)], true),
             ([("a", Full), ("a", Copying)], true),
         ] {
             let mut all = UnreplicatedBuilds::default();
-            for (name, state) in answers {
+            for (name, state) in replies {
                 all.merge(UnreplicatedBuilds {
                     not_on_server_paths: 1,
                     servers: [(name.to_owned(), state)].into(),
@@ -204,10 +204,10 @@ mod tests {
                 });
             }
             assert_eq!((all.paths(), all.only_here_paths), (2, 0));
-            assert_eq!(all.is_worth_waiting(), goes_on, "{answers:?}");
+            assert_eq!(all.is_worth_waiting(), goes_on, "{replies:?}");
             all.hide_names();
             assert!(all.servers.keys().eq(["the server"]));
-            assert_eq!(all.is_worth_waiting(), goes_on, "{answers:?}");
+            assert_eq!(all.is_worth_waiting(), goes_on, "{replies:?}");
         }
     }
 

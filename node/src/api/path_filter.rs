@@ -92,12 +92,12 @@ impl PathFilter {
         let mut excluded = BTreeMap::new();
         let mut referrers = BTreeMap::<&StorePath, Vec<(&StorePath, PathAvailability)>>::new();
         let mut todo = Vec::new();
-        for (info, index) in closure {
+        for (info, source) in closure {
             // An upstream has the references of its paths, which the cache need not have.
-            if index == PathAvailability::Upstream {
+            if source == PathAvailability::Upstream {
                 continue;
             }
-            if index != PathAvailability::Node
+            if source != PathAvailability::Node
                 && let Some(cause) = self.find_match(info)
             {
                 let own = PathExclusion {
@@ -105,7 +105,7 @@ impl PathFilter {
                     cause: cause.clone(),
                 };
                 excluded.insert(info.path.clone(), own);
-                if index == PathAvailability::Nowhere {
+                if source == PathAvailability::Nowhere {
                     let needs = Some(info.path.clone());
                     todo.push((&info.path, PathExclusion { needs, cause }));
                     continue;
@@ -115,12 +115,12 @@ impl PathFilter {
                 referrers
                     .entry(reference)
                     .or_default()
-                    .push((&info.path, index));
+                    .push((&info.path, source));
             }
         }
         while let Some((needed, exclusion)) = todo.pop() {
-            for (path, index) in referrers.remove(needed).unwrap_or_default() {
-                if index != PathAvailability::Node {
+            for (path, source) in referrers.remove(needed).unwrap_or_default() {
+                if source != PathAvailability::Node {
                     excluded.insert(path.clone(), exclusion.clone());
                 }
                 todo.push((path, exclusion.clone()));

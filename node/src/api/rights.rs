@@ -237,8 +237,8 @@ mod tests {
             ("tea", r#"{"w":1}"#),
             ("other", r#"{"w":1}"#),
         ];
-        for (cache, wanted) in rows {
-            assert_eq!(for_cache(&claim, cache), wanted, "{cache}");
+        for (cache, expected) in rows {
+            assert_eq!(for_cache(&claim, cache), expected, "{cache}");
         }
         assert_eq!(for_cache(&rights("{}"), "any"), "{}");
         assert_eq!(
@@ -272,7 +272,7 @@ mod tests {
 
     /// `--pull '*' --push 'team-*'` grants both on `team-a`, in either order.
     #[test]
-    fn rights_that_are_asked_for_add_up() {
+    fn requested_rights_add_up() {
         let pull = r#"{"r":1}"#;
         let push = r#"{"w":1}"#;
         let entry = |pattern: &str, rights: &str| {
@@ -281,14 +281,14 @@ mod tests {
                 serde_json::from_str(rights).unwrap(),
             )
         };
-        let asked = [
+        let given = [
             entry("*", pull),
             entry("team-*", push),
             entry("team-a", r#"{"d":1}"#),
         ];
-        let mut reversed = asked.clone();
+        let mut reversed = given.clone();
         reversed.reverse();
-        for entries in [asked, reversed] {
+        for entries in [given, reversed] {
             let claim = CacheRights::cumulative(entries).unwrap();
             assert_eq!(for_cache(&claim, "team-a"), r#"{"r":1,"w":1,"d":1}"#);
             assert_eq!(for_cache(&claim, "team-b"), r#"{"r":1,"w":1}"#);

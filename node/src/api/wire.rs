@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_body_must_hold_exactly_its_ids() {
+    fn a_commit_body_must_have_exactly_its_ids() {
         let request = CommitRequest { paths: Vec::new() };
         let complete = encode_commit(&request, []).unwrap();
         assert_eq!(parse_commit(&complete).unwrap().0, request);
