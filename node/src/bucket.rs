@@ -358,7 +358,7 @@ fn warn_unwritten(error: LocatorError) {
 
 /// Runs a task for each item, [`REQUESTS_MAX`] at a time, and yields the results as they come.
 /// Dropping the stream cancels the tasks.
-pub(crate) fn at_once<T: Clone + Send + 'static, F: Future<Output: Send> + Send + 'static>(
+pub(crate) fn fan_out<T: Clone + Send + 'static, F: Future<Output: Send> + Send + 'static>(
     shared: &Arc<SharedBucket>,
     items: impl IntoIterator<Item = T>,
     request: fn(Arc<SharedBucket>, T) -> F,

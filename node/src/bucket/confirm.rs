@@ -15,7 +15,7 @@ use attic_store::{LocatorError, PackId};
 use futures::StreamExt;
 
 use crate::bucket::runs::group_into_runs;
-use crate::bucket::{ReadError, SharedBucket, at_once};
+use crate::bucket::{ReadError, SharedBucket, fan_out};
 
 /// NARs by the id of their manifest, each with that manifest if this node has it.
 pub(crate) type NarsToConfirm = BTreeMap<ManifestId, Option<Manifest>>;
@@ -71,7 +71,7 @@ impl SharedBucket {
         self: &Arc<Self>,
         packs: &BTreeSet<PackId>,
     ) -> Result<BTreeSet<PackId>, BucketError> {
-        let mut heads = at_once(self, packs.clone(), |shared, pack| async move {
+        let mut heads = fan_out(self, packs.clone(), |shared, pack| async move {
             shared.remote.head(&pack.object_key()).await
         });
         let mut existing = BTreeSet::new();
@@ -93,7 +93,7 @@ impl SharedBucket {
         self: &Arc<Self>,
         packs: &BTreeSet<PackId>,
     ) -> Result<BTreeSet<PackId>, BucketError> {
-        let mut reads = at_once(self, packs.clone(), |shared, pack| async move {
+        let mut reads = fan_out(self, packs.clone(), |shared, pack| async move {
             shared.read(&pack, 0..1).await
         });
         let mut readable = BTreeSet::new();
@@ -164,7 +164,7 @@ impl SharedBucket {
             Ok::<_, LocatorError>(locations)
         });
         let runs = group_into_runs(located.await?);
-        let mut reads = at_once(self, runs, |shared, run| async move {
+        let mut reads = fan_out(self, runs, |shared, run| async move {
             shared.read(&run.pack, run.range).await
         });
         while let Some((run, bytes)) = reads.next().await {

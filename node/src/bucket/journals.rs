@@ -9,7 +9,7 @@ pub(crate) struct JournalEnd {
     /// The key of the last entry, or of one that was written during the search.
     pub(crate) last: Option<String>,
     /// Whether the entry that was given as a hint is gone.
-    pub(crate) needs_hint: bool,
+    pub(crate) is_hint_gone: bool,
 }
 
 /// Finds the end of a journal.
@@ -21,7 +21,7 @@ pub(crate) async fn find_journal_end(
     keeper: &NodeId,
     hint: Option<&str>,
 ) -> Result<JournalEnd, BucketError> {
-    let mut needs_hint = hint.is_some();
+    let mut is_hint_gone = hint.is_some();
     let mut last = None;
     // The last entry's number is in `low..high`.
     let mut low = 0;
@@ -30,11 +30,11 @@ pub(crate) async fn find_journal_end(
     let mut step = FIRST_STEP;
     while high.saturating_sub(low) > 1 {
         let mut page = list_entries_after(remote, keeper, &before_entry(keeper, from), 1).await?;
-        needs_hint &= page.objects.iter().all(|entry| Some(&*entry.key) != hint);
+        is_hint_gone &= page.objects.iter().all(|entry| Some(&*entry.key) != hint);
         match page.objects.pop() {
             Some(entry) if page.is_last => {
                 let last = Some(entry.key);
-                return Ok(JournalEnd { last, needs_hint });
+                return Ok(JournalEnd { last, is_hint_gone });
             }
             Some(entry) => {
                 low = entry_number(&entry.key).max(from);
@@ -42,7 +42,7 @@ pub(crate) async fn find_journal_end(
             }
             None if from == 0 => {
                 let last = None;
-                return Ok(JournalEnd { last, needs_hint });
+                return Ok(JournalEnd { last, is_hint_gone });
             }
             None => high = from,
         }
@@ -53,7 +53,7 @@ pub(crate) async fn find_journal_end(
     let after = last.clone().unwrap_or_else(|| before_entry(keeper, 0));
     let mut rest = list_entries_after(remote, keeper, &after, usize::MAX).await?;
     let last = rest.objects.pop().map(|entry| entry.key).or(last);
-    Ok(JournalEnd { last, needs_hint })
+    Ok(JournalEnd { last, is_hint_gone })
 }
 
 /// Lists the entries after a key, until there are at least `count_min` or the journal ends. Skips other objects.

@@ -139,7 +139,7 @@ impl LossTracker {
     }
 
     /// Records a count of the missing paths that began at `sign_count` signs. An outdated count is ignored.
-    pub(crate) fn note_count(&self, sign_count: u64, missing_paths: u64, named: Vec<String>) {
+    pub(crate) fn record_count(&self, sign_count: u64, missing_paths: u64, named: Vec<String>) {
         let mut state = self.state.lock();
         if state.sign_count != sign_count || state.signs_before_listing != sign_count {
             return;
@@ -181,12 +181,12 @@ mod tests {
         start().record_sign();
         let losses = start();
         assert!(losses.is_suspected() && !losses.is_index_current());
-        losses.note_count(losses.sign_count(), 0, Vec::new());
+        losses.record_count(losses.sign_count(), 0, Vec::new());
         assert!(losses.is_suspected(), "the count came from the old index");
         losses.record_listing(losses.sign_count(), false);
-        losses.note_count(losses.sign_count(), 2, Vec::new());
+        losses.record_count(losses.sign_count(), 2, Vec::new());
         assert!(losses.is_suspected() && losses.is_index_current());
-        losses.note_count(losses.sign_count(), 0, Vec::new());
+        losses.record_count(losses.sign_count(), 0, Vec::new());
         assert!(!losses.is_suspected() && !start().is_suspected());
     }
 

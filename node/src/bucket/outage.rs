@@ -33,7 +33,7 @@ impl OutageLog {
         cause: &(dyn Error + 'static),
     ) {
         let cause = chain(cause);
-        match note(&mut self.0.lock(), access, Instant::now()) {
+        match add_failure(&mut self.0.lock(), access, Instant::now()) {
             Some(1) => tracing::warn!(bucket, cause, "the bucket does not answer"),
             Some(failures) => {
                 tracing::warn!(bucket, failures, cause, "the bucket still does not answer");
@@ -54,7 +54,11 @@ impl OutageLog {
 }
 
 /// Counts a failure. Returns the total if a log line is due.
-fn note(state: &mut Option<OngoingOutage>, access: BucketAccess, now: Instant) -> Option<u64> {
+fn add_failure(
+    state: &mut Option<OngoingOutage>,
+    access: BucketAccess,
+    now: Instant,
+) -> Option<u64> {
     let outage = state.get_or_insert(OngoingOutage {
         started_at: now,
         logged_at: now,
@@ -83,7 +87,7 @@ mod tests {
         let start = Instant::now();
         let logged_at = (0..1500).filter_map(|second| {
             let now = start + Duration::from_secs(second);
-            Some((second, note(&mut state, BucketAccess::Write, now)?))
+            Some((second, add_failure(&mut state, BucketAccess::Write, now)?))
         });
         let logged_at: Vec<(u64, u64)> = logged_at.collect();
         assert_eq!(logged_at, [(0, 1), (600, 601), (1200, 1201)]);
@@ -92,17 +96,17 @@ mod tests {
     #[test]
     fn an_outage_of_writes_ends_with_a_write() {
         let outage = OutageLog::default();
-        for (access, answered, record_success) in [
+        for (access, succeeded, is_ended) in [
             (BucketAccess::Write, BucketAccess::Read, false),
             (BucketAccess::Read, BucketAccess::Write, true),
             (BucketAccess::Read, BucketAccess::Read, true),
         ] {
-            note(&mut outage.0.lock(), access, Instant::now());
-            outage.record_success("memory", answered);
+            add_failure(&mut outage.0.lock(), access, Instant::now());
+            outage.record_success("memory", succeeded);
             assert_eq!(
                 outage.0.lock().is_none(),
-                record_success,
-                "{access:?} {answered:?}"
+                is_ended,
+                "{access:?} {succeeded:?}"
             );
         }
     }

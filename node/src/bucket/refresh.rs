@@ -17,7 +17,7 @@ use futures::StreamExt;
 
 use crate::bucket::clock::unix_time;
 use crate::bucket::journals::{entry_number, find_journal_end, list_entries_after};
-use crate::bucket::{ReadError, SharedBucket, at_once, read_journal_entry, warn_unwritten};
+use crate::bucket::{ReadError, SharedBucket, fan_out, read_journal_entry, warn_unwritten};
 use crate::sys::file::{FileMode, read_list, replace_file};
 use crate::sys::log::chain;
 
@@ -101,14 +101,14 @@ impl SharedBucket {
                 (*keeper, hint.map(str::to_owned))
             })
             .collect::<Vec<_>>();
-        let mut searches = at_once(self, hints, |shared, (keeper, hint)| async move {
+        let mut searches = fan_out(self, hints, |shared, (keeper, hint)| async move {
             find_journal_end(&*shared.remote, &keeper, hint.as_deref()).await
         });
         let mut ends = BTreeMap::new();
         let mut has_lost_entry = false;
         while let Some(((keeper, _), end)) = searches.next().await {
             let end = end?;
-            has_lost_entry |= end.needs_hint;
+            has_lost_entry |= end.is_hint_gone;
             if let Some(key) = end.last {
                 ends.insert(keeper, key);
             }
@@ -221,7 +221,7 @@ impl SharedBucket {
             .map(|entry| (keeper, entry.key.clone()))
             .collect();
         let last = keys.last().map(|(_, key)| key.clone()).unwrap_or_default();
-        let mut reads = at_once(self, keys, |shared, (keeper, key)| async move {
+        let mut reads = fan_out(self, keys, |shared, (keeper, key)| async move {
             shared.read_entry(&keeper, &key).await
         });
         let mut segments = Vec::new();
@@ -252,7 +252,7 @@ impl SharedBucket {
         known: &mut BTreeSet<PackId>,
     ) -> Result<(), ReadError> {
         unknown.retain(|pack| known.insert(*pack));
-        let mut heads = at_once(self, unknown, |shared, pack| async move {
+        let mut heads = fan_out(self, unknown, |shared, pack| async move {
             shared.remote.head(&pack.object_key()).await
         });
         let mut present = Vec::new();
@@ -305,7 +305,7 @@ impl SharedBucket {
 
     /// Indexes packs from their trailers, and returns the packs that cannot be read.
     async fn read_ends(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<UnreadablePack> {
-        let mut ends = at_once(self, packs, |shared, (pack, len)| async move {
+        let mut ends = fan_out(self, packs, |shared, (pack, len)| async move {
             shared.read_trailer(pack, len).await
         });
         let mut unread = Vec::new();

@@ -257,11 +257,11 @@ mod tests {
             assert_eq!(shared.damaged_count(), 0);
             remote.inject_next_fault(BucketOp::Get, InjectedFault::ResponseLost);
             let is_last = round == FAILURES_MAX;
-            let wanted = [
+            let expected = [
                 VerificationOutcome::RetryNeeded,
                 VerificationOutcome::Complete,
             ][usize::from(is_last)];
-            assert_eq!(shared.verify_suspects().await, wanted, "{round}");
+            assert_eq!(shared.verify_suspects().await, expected, "{round}");
         }
         assert_eq!(shared.damaged_packs(), BTreeSet::from([first]));
         assert_eq!(

@@ -91,7 +91,7 @@ impl JournalWriter {
         if end.last.is_none() {
             check_listing_order(local).await?;
         }
-        let is_lost = last_saved.is_some() && (end.needs_hint || !has_genesis);
+        let is_lost = last_saved.is_some() && (end.is_hint_gone || !has_genesis);
         if is_lost {
             bucket.record_loss().await;
         }

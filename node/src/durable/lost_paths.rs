@@ -83,7 +83,7 @@ impl LostPathDetector {
                 .filter_map(|(cache, hash)| view.path(*cache, hash))
                 .map(|record| record.info.path.to_string())
                 .take(NAMED_MAX);
-            losses.note_count(signs, missing.len() as u64, named.collect());
+            losses.record_count(signs, missing.len() as u64, named.collect());
             // After a new sign of a loss, the index is out of date until the next listing.
             if losses.sign_count() == signs && losses.is_index_current() {
                 writer.enqueue_lost(missing);

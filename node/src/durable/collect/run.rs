@@ -31,7 +31,7 @@ use tokio::time::sleep;
 
 use crate::api::bucket::{BucketGcReply, BucketGcRequest, PackTotals};
 use crate::bucket::clock::server_time;
-use crate::bucket::{SharedBucket, at_once, keys};
+use crate::bucket::{SharedBucket, fan_out, keys};
 use crate::cluster::directory::view::{PathKey, key_of};
 use crate::cluster::membership::members::now;
 use crate::durable::backlog::WriteError;
@@ -202,7 +202,7 @@ impl CollectionRun<'_> {
         journals.damaged.clear();
         // Some tools create placeholder objects for directories.
         keys.retain(|key| !journals.read_keys.contains(key) && !key.ends_with('/'));
-        let mut entries = at_once(self.bucket, keys, |bucket, key| async move {
+        let mut entries = fan_out(self.bucket, keys, |bucket, key| async move {
             match parse_entry_key(&key) {
                 Some((keeper, _)) => bucket.read_entry(&keeper, &key).await,
                 None => Ok(None),
@@ -505,7 +505,7 @@ impl CollectionRun<'_> {
     }
 
     async fn delete(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {
-        let mut deleting = at_once(self.bucket, packs.clone(), |bucket, pack| async move {
+        let mut deleting = fan_out(self.bucket, packs.clone(), |bucket, pack| async move {
             bucket.remote.delete(&pack.object_key()).await
         });
         while let Some((_, deleted)) = deleting.next().await {
