@@ -649,16 +649,20 @@ mod tests {
         for key in &keys {
             caches.install_key(&main(), key.clone()).unwrap();
         }
-        let held = |caches: &CacheRegistry| {
+        let keys_of = |caches: &CacheRegistry| {
             let signing = caches.find("main").unwrap().settings.signing.clone();
             signing.map(|signing| signing.held_keys)
         };
-        let wanted = [first.public_key().unwrap(), keys[0].public()];
-        assert_eq!(held(&fixture.caches()).unwrap(), wanted);
+        let expected = [first.public_key().unwrap(), keys[0].public()];
+        assert_eq!(keys_of(&fixture.caches()).unwrap(), expected);
         caches.finish(&main(), &keys[0].public()).unwrap();
-        assert_eq!(held(&caches).unwrap(), wanted, "another key came meanwhile");
+        assert_eq!(
+            keys_of(&caches).unwrap(),
+            expected,
+            "another key came meanwhile"
+        );
         caches.finish(&main(), &keys[1].public()).unwrap();
-        assert_eq!(held(&fixture.caches()), None);
+        assert_eq!(keys_of(&fixture.caches()), None);
     }
 
     #[test]
@@ -735,14 +739,14 @@ mod tests {
             ("main.toml", "colour = 1", "main.toml"),
             ("main.toml", "", "main.toml"),
         ];
-        for (file, text, wanted) in rows {
+        for (file, text, expected) in rows {
             let fixture = RegistryFixture::new();
             fs::write(fixture.dir.caches().join(file), text).unwrap();
             let error = CacheRegistry::load(fixture.dir.clone())
                 .err()
                 .unwrap()
                 .to_string();
-            assert!(error.contains(wanted), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         let fixture = RegistryFixture::new();
         fs::write(fixture.dir.caches().join("main.toml.tmp"), "torn").unwrap();

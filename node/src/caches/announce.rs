@@ -67,16 +67,16 @@ pub(crate) trait ClusterLink: Send + Sync {
         &self,
         id: CacheId,
         hashes: &[StorePathHash],
-        cause: Cause,
+        cause: AnnounceCause,
     ) -> io::Result<Vec<StorePathHash>>;
 
     /// Announces paths that were added to the outbox and then committed.
-    fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: Cause);
+    fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: AnnounceCause);
 }
 
 /// The reason for announcing a path. A push outranks a repeat, since it must survive a concurrent removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Cause {
+pub(crate) enum AnnounceCause {
     /// The path was pushed earlier or elsewhere, and the cluster may lack its record.
     Repeated,
     Pushed,

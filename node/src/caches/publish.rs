@@ -13,7 +13,7 @@ use attic_store::pusher::FirstPushers;
 use attic_store::record::PathRow;
 use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
-use crate::caches::announce::{ANNOUNCE_BATCH_LEN, Cause, ClusterLinkSlot};
+use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause, ClusterLinkSlot};
 use crate::caches::narinfo_memory::NarinfoMemoryCache;
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
@@ -36,13 +36,13 @@ pub(crate) struct Publisher {
 
 /// How a path arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Arrival {
+pub(crate) enum PathArrival {
     /// By a narinfo `PUT`. Never replaces different contents, and only merges signatures into
     /// identical contents. Its references must not have been recently evicted.
     Put,
-    /// From an upstream, on demand. Like [`Arrival::Put`], but references are fetched only when requested.
+    /// From an upstream, on demand. Like [`PathArrival::Put`], but references are fetched only when requested.
     Pulled,
-    /// From a member's Nix store, on demand. Like [`Arrival::Pulled`], but no push: it never brings
+    /// From a member's Nix store, on demand. Like [`PathArrival::Pulled`], but no push: it never brings
     /// a removed path back.
     Offered,
     /// As part of a batch, in a push session or from the cluster. It replaces different contents.
@@ -65,7 +65,7 @@ impl Publisher {
         &self,
         cache: &Cache,
         infos: Vec<PathInfo>,
-        arrival: Arrival,
+        arrival: PathArrival,
     ) -> Vec<PublishResult> {
         self.publish_with_pusher(cache, infos, arrival, None)
     }
@@ -75,7 +75,7 @@ impl Publisher {
         &self,
         cache: &Cache,
         infos: Vec<PathInfo>,
-        arrival: Arrival,
+        arrival: PathArrival,
         push: Option<&PushAttribution>,
     ) -> Vec<PublishResult> {
         let hashes: Vec<_> = infos.iter().map(|info| *info.path.hash()).collect();
@@ -84,7 +84,7 @@ impl Publisher {
             if !seen.insert(*info.path.hash()) {
                 return Err(PublishError::Duplicate);
             }
-            if matches!(arrival, Arrival::Put | Arrival::Pushed) {
+            if matches!(arrival, PathArrival::Put | PathArrival::Pushed) {
                 let latest = self.latest(cache).ok_or(PublishError::CacheGone)?;
                 check_required(&latest, &info)?;
             }
@@ -181,7 +181,7 @@ impl Publisher {
         self.check_not_excluded(cache)?;
         let outcome = cache.lifecycle.while_alive(|| {
             let queued = cluster
-                .add_to_outbox(id, hashes, Cause::Pushed)
+                .add_to_outbox(id, hashes, AnnounceCause::Pushed)
                 .map_err(|error| PublishError::Outbox(Arc::new(error)))?;
             let push_again = |cache: &Cache, row: &mut PathRow| {
                 if cache.secret.is_some() && !is_signed(cache, &row.info) {
@@ -195,7 +195,7 @@ impl Publisher {
             for group in queued.chunks(ANNOUNCE_BATCH_LEN) {
                 // Ensures a path's records are announced in the order of its rows.
                 let _locks = cache.lifecycle.paths.lock(group);
-                cluster.announce(id, group, Cause::Pushed);
+                cluster.announce(id, group, AnnounceCause::Pushed);
             }
             Ok(())
         });
@@ -254,7 +254,7 @@ impl Publisher {
             let CheckedRow {
                 mut row,
                 needs_write,
-            } = self.check_and_sign(cache, info, Arrival::Pushed, times.pushed_at)?;
+            } = self.check_and_sign(cache, info, PathArrival::Pushed, times.pushed_at)?;
             let has_new_pushers = self.update_pushers(cache, &mut row, push, false);
             row.published_at = times.used_at;
             if let Some(old) = old {
@@ -262,7 +262,7 @@ impl Publisher {
                 row.pushed_at = row.pushed_at.max(old.pushed_at);
             }
             if needs_write || has_new_pushers {
-                self.commit(cache, vec![row], Arrival::Pushed)?;
+                self.commit(cache, vec![row], PathArrival::Pushed)?;
             }
             Ok(needs_write)
         });
@@ -409,8 +409,13 @@ impl Publisher {
     }
 
     /// Returns the push timestamp for a path that arrives now. It is 0 for an offered path, which nobody has pushed.
-    pub(crate) fn push_time(&self, cache: &Cache, hash: &StorePathHash, arrival: Arrival) -> u64 {
-        if arrival == Arrival::Offered {
+    pub(crate) fn push_time(
+        &self,
+        cache: &Cache,
+        hash: &StorePathHash,
+        arrival: PathArrival,
+    ) -> u64 {
+        if arrival == PathArrival::Offered {
             return 0;
         }
         self.cluster
@@ -423,7 +428,7 @@ impl Publisher {
         &self,
         cache: &Cache,
         info: PathInfo,
-        arrival: Arrival,
+        arrival: PathArrival,
         pushed_at: u64,
     ) -> Result<CheckedRow, PublishError> {
         let cache = &self.latest(cache).ok_or(PublishError::CacheGone)?;
@@ -485,7 +490,7 @@ impl Publisher {
         &self,
         cache: &Cache,
         batch: &mut PublishBatch,
-        arrival: Arrival,
+        arrival: PathArrival,
     ) -> PublishResult {
         let Some((id, cluster)) = self.cluster.for_cache(cache) else {
             return self.commit(cache, to_write(batch).cloned().collect(), arrival);
@@ -502,8 +507,8 @@ impl Publisher {
         }
         let hashes: Vec<_> = to_write(batch).map(|row| *row.info.path.hash()).collect();
         let cause = match arrival {
-            Arrival::Offered => Cause::Repeated,
-            Arrival::Put | Arrival::Pulled | Arrival::Pushed => Cause::Pushed,
+            PathArrival::Offered => AnnounceCause::Repeated,
+            PathArrival::Put | PathArrival::Pulled | PathArrival::Pushed => AnnounceCause::Pushed,
         };
         let queued = cluster.add_to_outbox(id, &hashes, cause);
         queued.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
@@ -512,7 +517,7 @@ impl Publisher {
         committed
     }
 
-    fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: Arrival) -> PublishResult {
+    fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: PathArrival) -> PublishResult {
         let hashes: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
         if let Some(latest) = self.latest(cache) {
             self.caches
@@ -525,8 +530,10 @@ impl Publisher {
         };
         let committed = match arrival {
             _ if rows.is_empty() => Ok(()),
-            Arrival::Put => self.store.publish_with_references(rows, is_elsewhere),
-            Arrival::Pulled | Arrival::Offered | Arrival::Pushed => self.store.publish(rows),
+            PathArrival::Put => self.store.publish_with_references(rows, is_elsewhere),
+            PathArrival::Pulled | PathArrival::Offered | PathArrival::Pushed => {
+                self.store.publish(rows)
+            }
         };
         for hash in hashes {
             self.narinfos.invalidate(&(cache.serial, hash));
@@ -554,7 +561,7 @@ fn merge(
     cache: &Cache,
     old: &PathInfo,
     new: PathInfo,
-    arrival: Arrival,
+    arrival: PathArrival,
 ) -> Result<PathInfo, PublishError> {
     let store_dir = &cache.settings.store_dir;
     if old.fingerprint(store_dir) == new.fingerprint(store_dir) {
@@ -568,9 +575,11 @@ fn merge(
         return Ok(merged);
     }
     match arrival {
-        Arrival::Put | Arrival::Pulled | Arrival::Offered => Err(PublishError::ContentsDiffer),
+        PathArrival::Put | PathArrival::Pulled | PathArrival::Offered => {
+            Err(PublishError::ContentsDiffer)
+        }
         // The old signatures do not cover the new contents.
-        Arrival::Pushed => Ok(new),
+        PathArrival::Pushed => Ok(new),
     }
 }
 

@@ -177,7 +177,7 @@ impl CacheSettings {
     }
 
     /// Whether using a path retains its closure or only the path.
-    pub(crate) fn reach(&self) -> GcScope {
+    pub(crate) fn scope(&self) -> GcScope {
         if self.keep_references {
             GcScope::Closure
         } else {

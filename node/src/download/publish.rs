@@ -6,7 +6,7 @@ use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{NarTag, PathRecord};
 use attic_store::PathInfo;
 
-use crate::caches::publish::{Arrival, PathTimes, Publisher};
+use crate::caches::publish::{PathArrival, PathTimes, Publisher};
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
@@ -26,7 +26,7 @@ pub(crate) struct PathPublication {
 
 pub(crate) enum PublicationKind {
     /// The path is new to the cache: it is signed and announced.
-    New(Publisher, Arrival),
+    New(Publisher, PathArrival),
     /// The cluster has a record of the path, and this node becomes one more holder (a node that has the NAR).
     Replica {
         record: Arc<PathRecord>,

@@ -26,7 +26,7 @@ use crate::api::rights::Rights;
 use crate::api::{CachePatch, CacheView, ErrorKind, RetentionPeriod};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::caches::settings::CacheSettings;
 use crate::caches::signatures::{drop_invalid_signatures, is_signed};
 use crate::http::ingest::content_length;
@@ -281,7 +281,7 @@ fn store_path(
         let message = "the NAR has another hash or size than nar_hash and nar_size";
         return Err(Failure::bad_request(message));
     }
-    let publication = services.publish(caller, cache, vec![info], Arrival::Pushed);
+    let publication = services.publish(caller, cache, vec![info], PathArrival::Pushed);
     Ok((imported, publication))
 }
 

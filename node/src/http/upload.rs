@@ -21,7 +21,7 @@ use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, unknown_ending};
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
 use crate::download::spec::NarEncoding;
 use crate::http::body::Body;
@@ -180,7 +180,7 @@ async fn put_narinfo(
         services.blocking(move |services| {
             let publisher = &services.local.publisher;
             publisher.check_upload(&cache, &narinfo, fetched)?;
-            Ok(services.publish(&caller, &cache, vec![narinfo.info], Arrival::Put))
+            Ok(services.publish(&caller, &cache, vec![narinfo.info], PathArrival::Put))
         })
     };
     let query = NarQuery {

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_access::{is_barred_from_stores, store_audience};
@@ -409,7 +409,7 @@ impl RemoteNar for NixStoreNar {
             (!is_barred).then(|| PathPublication {
                 cache: Arc::clone(&self.cache),
                 info: self.info.clone(),
-                kind: PublicationKind::New(self.local.publisher.clone(), Arrival::Offered),
+                kind: PublicationKind::New(self.local.publisher.clone(), PathArrival::Offered),
             })
         })
     }

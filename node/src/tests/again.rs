@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::api::PushPlanReply;
-use crate::caches::announce::Cause;
+use crate::caches::announce::AnnounceCause;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::service::Services;
 use crate::tests::member::TestMember;
@@ -177,7 +177,9 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         let hash = pair.hash;
         let note = move || {
             assert_eq!(
-                announcer.add_to_outbox(id, &[hash], Cause::Pushed).unwrap(),
+                announcer
+                    .add_to_outbox(id, &[hash], AnnounceCause::Pushed)
+                    .unwrap(),
                 [hash]
             );
             // The earlier record must not count as the noted push.
@@ -209,7 +211,9 @@ async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
     let push = move || {
         let locks = &cache.lifecycle.paths;
         let _guard = locks.lock(&[hash]);
-        announcer.add_to_outbox(id, &[hash], Cause::Pushed).unwrap();
+        announcer
+            .add_to_outbox(id, &[hash], AnnounceCause::Pushed)
+            .unwrap();
         let retrier = announcer.clone();
         let retry = thread::spawn(move || retrier.announce_pending(&[(id, hash)]).is_ok());
         // A correct retry gets as far as the lock, and a wrong one to its end.
@@ -249,8 +253,8 @@ async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
     let id = pair.id;
     let hash = pair.hash;
     let announcer = pair.one.cluster().owners.announcer.clone();
-    let noted =
-        announcer.blocking(move |announcer| announcer.add_to_outbox(id, &[hash], Cause::Repeated));
+    let noted = announcer
+        .blocking(move |announcer| announcer.add_to_outbox(id, &[hash], AnnounceCause::Repeated));
     noted.await.unwrap();
     pair.remove_first_at_two().await;
     let retried = announcer.blocking(|announcer| announcer.announce_pending(&announcer.backlog()));

@@ -7,7 +7,7 @@ use attic_store::{PathInfo, StorePath, StorePathHash};
 use serde_json::json;
 
 use crate::caches::Cache;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::{LookUpPaths, PeerRequest};
 use crate::exchange::announced::AnnouncedNar;
@@ -33,7 +33,7 @@ impl TestMember {
             let references = references(count);
             let info = PathInfo { references, ..info };
             let publisher = &services.local.publisher;
-            let outcomes = publisher.publish(cache, vec![info], Arrival::Pushed);
+            let outcomes = publisher.publish(cache, vec![info], PathArrival::Pushed);
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         };
         self.publish_by(cache, 2, noise("many", 1000), publish)

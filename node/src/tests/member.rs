@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::Caller;
 use crate::caches::nar_file::NarFile;
-use crate::caches::publish::{Arrival, PathTimes};
+use crate::caches::publish::{PathArrival, PathTimes};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
 use crate::cluster::network::path_version::PathVersion;
@@ -256,7 +256,7 @@ impl TestMember {
             let publisher = &services.local.publisher;
             let push = services.own_push(&Caller::Admin);
             let outcomes =
-                publisher.publish_with_pusher(cache, vec![info], Arrival::Put, Some(&push));
+                publisher.publish_with_pusher(cache, vec![info], PathArrival::Put, Some(&push));
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         })
         .await

@@ -13,7 +13,7 @@ use crate::api::inspect::Severity;
 use crate::api::own_builds::{OnlyHereReason, ServerCopyState, UnreplicatedBuilds};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::service::Services;
 use crate::service::push::own_builds;
 use crate::service::state::probes::ProbeFreshness;
@@ -158,7 +158,8 @@ async fn a_path_is_not_with_the_team_while_a_full_or_paused_server_is_missing_a_
             .insert(StorePath::new(library, "file").unwrap());
         let push = services.own_push(&Caller::Admin);
         let publisher = &services.local.publisher;
-        let outcomes = publisher.publish_with_pusher(cache, vec![info], Arrival::Put, Some(&push));
+        let outcomes =
+            publisher.publish_with_pusher(cache, vec![info], PathArrival::Put, Some(&push));
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     };
     let (app, _) = laptop

@@ -3,7 +3,7 @@
 use attic_store::PathInfo;
 
 use crate::api::CachePatch;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
 use crate::service::caches::manage::patch_cache;
 use crate::tests::lifetimes::{main_cache, pair};
@@ -38,7 +38,7 @@ async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
     let contents = noise("pushed", 1000);
     two.publish_by("main", 2, contents, move |services, cache, info| {
         let publisher = &services.local.publisher;
-        let outcomes = publisher.publish(cache, vec![info.clone()], Arrival::Pushed);
+        let outcomes = publisher.publish(cache, vec![info.clone()], PathArrival::Pushed);
         assert!(
             matches!(outcomes[..], [Err(PublishError::Quota(_, 5000))]),
             "{outcomes:?}"
@@ -49,7 +49,7 @@ async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
             ..record.clone()
         };
         let infos = vec![wrong, record.clone(), record, info];
-        let outcomes = publisher.publish(cache, infos, Arrival::Pushed);
+        let outcomes = publisher.publish(cache, infos, PathArrival::Pushed);
         assert!(outcomes.iter().all(Result::is_err), "{outcomes:?}");
     })
     .await;

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::sync::oneshot;
 
 use crate::api::{CachePatch, CacheView};
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::sys::clock::unix_now;
 use crate::tests::lifetimes::{main_cache, pair};
 use crate::tests::member::TestMember;
@@ -38,7 +38,7 @@ impl TestMember {
         &self,
         number: u8,
         key: Option<SecretKey>,
-        arrival: Arrival,
+        arrival: PathArrival,
     ) -> bool {
         let (sender, receiver) = oneshot::channel();
         self.publish_by(
@@ -78,20 +78,32 @@ async fn every_writer_refuses_pushes_until_the_limit_is_lifted_but_no_copy_or_up
     let (earlier, _) = admin.publish("main", 1, noise("earlier", 1000)).await;
     assert!(admin.require(&[key()]).await.older_writers.is_empty());
     until("the limit has arrived", || writer.has_limit()).await;
-    assert!(!writer.accepts_signed_path(2, None, Arrival::Pushed).await);
-    assert!(!writer.accepts_signed_path(2, None, Arrival::Put).await);
     assert!(
-        writer
-            .accepts_signed_path(2, Some(key()), Arrival::Pushed)
+        !writer
+            .accepts_signed_path(2, None, PathArrival::Pushed)
             .await
     );
-    assert!(writer.accepts_signed_path(3, None, Arrival::Pulled).await);
+    assert!(!writer.accepts_signed_path(2, None, PathArrival::Put).await);
+    assert!(
+        writer
+            .accepts_signed_path(2, Some(key()), PathArrival::Pushed)
+            .await
+    );
+    assert!(
+        writer
+            .accepts_signed_path(3, None, PathArrival::Pulled)
+            .await
+    );
     writer.until_known(id, &earlier).await;
     writer.store_copy("main", 1, noise("earlier", 1000)).await;
 
     admin.require(&[]).await;
     until("the limit is lifted", || !writer.has_limit()).await;
-    assert!(writer.accepts_signed_path(4, None, Arrival::Pushed).await);
+    assert!(
+        writer
+            .accepts_signed_path(4, None, PathArrival::Pushed)
+            .await
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

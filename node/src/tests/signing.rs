@@ -14,7 +14,7 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::SharedCache;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::cluster::network::query::{SignReply, SignRequest};
 use crate::cluster::requests::countersign::with_newest_signature;
 use crate::jobs::keys::resign::{ResignScan, sign_page};
@@ -66,7 +66,7 @@ async fn push_referring(
     let publish = to.publish_by("main", 1, noise("c11", 50_000), move |_, _, mut info| {
         info.references = references(count);
         let cache = services.local.caches.find("main").unwrap();
-        let publication = services.publish(&caller, &cache, vec![info], Arrival::Pushed);
+        let publication = services.publish(&caller, &cache, vec![info], PathArrival::Pushed);
         assert!(sender.send(publication).is_ok());
     });
     let (hash, _) = publish.await;
@@ -86,7 +86,7 @@ async fn a_push_ends_although_its_nars_queue_behind_the_upload_limit() {
         let contents = noise(&number.to_string(), 350_000);
         let publish = reader.publish_by("main", number, contents, move |_, _, info| {
             let cache = services.local.caches.find("main").unwrap();
-            let publication = services.publish(&caller, &cache, vec![info], Arrival::Pushed);
+            let publication = services.publish(&caller, &cache, vec![info], PathArrival::Pushed);
             assert!(sender.send(publication).is_ok());
         });
         publications.push((publish.await.0, receiver.await.unwrap()));
@@ -338,9 +338,10 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
                 .collect();
             assert_eq!(key_names, ["newest"], "after {after}");
         };
-        let mut outcomes = local
-            .publisher
-            .publish(at_start, vec![info.clone()], Arrival::Pushed);
+        let mut outcomes =
+            local
+                .publisher
+                .publish(at_start, vec![info.clone()], PathArrival::Pushed);
         outcomes.remove(0).unwrap();
         assert_newest_alone("the push");
         local.publisher.follow(at_start, &info).unwrap();

@@ -10,7 +10,7 @@
 //! previous one, which the next checkpoint drops. The paths of one push plan share one outbox write, which is synced
 //! before the response, and their records share segments. A client that pushes faster than the log is written waits.
 //!
-//! Any announcement that is not a push is a [repeat](Cause::Repeated). It is written only if the cluster has
+//! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
 //! neither the path nor a removal since its push.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 
 use crate::caches::SharedCache;
-use crate::caches::announce::{ANNOUNCE_BATCH_LEN, Cause};
+use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
@@ -93,9 +93,9 @@ impl PathAnnouncer {
         &self,
         cache: CacheId,
         hashes: &[StorePathHash],
-        cause: Cause,
+        cause: AnnounceCause,
     ) -> io::Result<Vec<StorePathHash>> {
-        if cause == Cause::Repeated {
+        if cause == AnnounceCause::Repeated {
             // A push that the log already has must not be announced as a push again.
             for hash in hashes {
                 self.clear_if_logged(cache, hash);
@@ -104,8 +104,8 @@ impl PathAnnouncer {
         let end = self.view.log_end();
         self.promises.cancel_handover(cache, hashes);
         let quarantines = match cause {
-            Cause::Pushed => self.lifted_quarantines(cache, hashes)?,
-            Cause::Repeated => BTreeMap::new(),
+            AnnounceCause::Pushed => self.lifted_quarantines(cache, hashes)?,
+            AnnounceCause::Repeated => BTreeMap::new(),
         };
         self.outbox
             .lock()
@@ -133,13 +133,18 @@ impl PathAnnouncer {
 
     /// Adds stored paths to the outbox and announces them as repeats, in case the cluster is missing their records.
     pub(crate) fn repeat(&self, cache: &SharedCache, hashes: &[StorePathHash]) -> io::Result<()> {
-        self.add_to_outbox(cache.id, hashes, Cause::Repeated)?;
-        self.announce(cache, hashes, Cause::Repeated);
+        self.add_to_outbox(cache.id, hashes, AnnounceCause::Repeated)?;
+        self.announce(cache, hashes, AnnounceCause::Repeated);
         Ok(())
     }
 
     /// Announces outbox paths after their commit. A path with a pending push is announced as a push.
-    pub(crate) fn announce(&self, cache: &SharedCache, hashes: &[StorePathHash], cause: Cause) {
+    pub(crate) fn announce(
+        &self,
+        cache: &SharedCache,
+        hashes: &[StorePathHash],
+        cause: AnnounceCause,
+    ) {
         if !self.writer.may_append_for(cache) {
             tracing::debug!(cache = %cache.name, "paths wait for the key of their cache");
             return;
@@ -170,14 +175,14 @@ impl PathAnnouncer {
         &self,
         cache: &SharedCache,
         hash: &StorePathHash,
-        cause: Cause,
+        cause: AnnounceCause,
     ) -> Result<Option<PathRecord>, StoreError> {
         let Some(mut record) = self.path_record(cache, hash)? else {
             // The path is already deleted.
             self.clear(cache.id, &[*hash]);
             return Ok(None);
         };
-        if cause == Cause::Pushed {
+        if cause == AnnounceCause::Pushed {
             let at = self.view.push_time(cache.id, hash, now());
             // A `Push` record without pushers is attributed to its author, which is right only for an upstream's path.
             let is_of_unknown_member =
@@ -207,7 +212,7 @@ impl PathAnnouncer {
             PathStatus::Removed | PathStatus::Replaced(..) => {}
         }
         let outbox = self.outbox.lock();
-        if outbox.read().cause(cache.id, hash) == Some(Cause::Repeated) {
+        if outbox.read().cause(cache.id, hash) == Some(AnnounceCause::Repeated) {
             self.clear_locked(outbox, cache.id, &[*hash]);
             // The planner was waiting for this entry's record, so it must look at the path again.
             self.promises.queue.paths.add(key);
@@ -337,7 +342,11 @@ impl PathAnnouncer {
     }
 
     /// Returns why a path is in the outbox, or `None` if it has no entry of its own.
-    pub(crate) fn pending_cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
+    pub(crate) fn pending_cause(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Option<AnnounceCause> {
         self.pending.read().cause(cache, hash)
     }
 

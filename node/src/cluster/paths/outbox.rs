@@ -28,7 +28,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 use parking_lot::{RwLock, RwLockReadGuard};
 
-use crate::caches::announce::Cause;
+use crate::caches::announce::AnnounceCause;
 use crate::cluster::directory::view::PathKey;
 
 /// The durable list of pending announcements. `PathAnnouncer` owns it. Every change blocks on the disk.
@@ -53,7 +53,7 @@ pub(crate) struct OutboxEntries {
 struct OutboxEntry {
     /// The end of the log when the path was added.
     end: u64,
-    cause: Cause,
+    cause: AnnounceCause,
     /// The time of the quarantine that this node knew of at the push, or 0.
     since: u64,
 }
@@ -61,11 +61,11 @@ struct OutboxEntry {
 impl OutboxEntry {
     fn to_line(self, (cache, hash): PathKey) -> String {
         match self.cause {
-            Cause::Pushed if self.since > 0 => {
+            AnnounceCause::Pushed if self.since > 0 => {
                 format!("+{cache} {hash} {} {SEEN}{}\n", self.end, self.since)
             }
-            Cause::Pushed => format!("+{cache} {hash} {}\n", self.end),
-            Cause::Repeated => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
+            AnnounceCause::Pushed => format!("+{cache} {hash} {}\n", self.end),
+            AnnounceCause::Repeated => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
         }
     }
 }
@@ -102,7 +102,7 @@ impl Outbox {
         cache: CacheId,
         hashes: &[StorePathHash],
         end: u64,
-        cause: Cause,
+        cause: AnnounceCause,
         quarantines: &BTreeMap<StorePathHash, u64>,
     ) -> io::Result<Vec<StorePathHash>> {
         let mut changed = Vec::new();
@@ -221,14 +221,14 @@ impl OutboxEntries {
     }
 
     /// Returns the cause of the path's own entry, if it has one.
-    pub(crate) fn cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
+    pub(crate) fn cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<AnnounceCause> {
         self.paths.get(&(cache, *hash)).map(|entry| entry.cause)
     }
 
     /// Returns the time of the quarantine that a pending push lifts, or 0.
     pub(crate) fn seen_quarantine(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         let entry = self.paths.get(&(cache, *hash))?;
-        (entry.cause == Cause::Pushed).then_some(entry.since)
+        (entry.cause == AnnounceCause::Pushed).then_some(entry.since)
     }
 
     /// Returns the number of individual path entries.
@@ -271,8 +271,8 @@ impl OutboxEntries {
             .and_then(|word| word.strip_prefix(SEEN)?.parse().ok())
             .unwrap_or(0);
         let cause = match suffix {
-            Some(RENEWED) => Cause::Repeated,
-            _ => Cause::Pushed,
+            Some(RENEWED) => AnnounceCause::Repeated,
+            _ => AnnounceCause::Pushed,
         };
         match sign {
             "+" => self.paths.insert(key, OutboxEntry { end, cause, since }),
@@ -324,7 +324,7 @@ mod tests {
                 CACHE,
                 &[hash(1), hash(2), hash(3)],
                 3,
-                Cause::Pushed,
+                AnnounceCause::Pushed,
                 &BTreeMap::new(),
             )
             .unwrap();
@@ -344,7 +344,7 @@ mod tests {
         let (_dir, path, mut outbox) = empty();
         let mut add = |hashes: &[StorePathHash], end| {
             outbox
-                .add(CACHE, hashes, end, Cause::Pushed, &BTreeMap::new())
+                .add(CACHE, hashes, end, AnnounceCause::Pushed, &BTreeMap::new())
                 .unwrap()
         };
         assert_eq!(add(&[hash(1), hash(2)], 3), [hash(1), hash(2)]);
@@ -362,21 +362,40 @@ mod tests {
         let (_dir, path, mut outbox) = empty();
         let hashes = [1, 2, 3].map(hash);
         outbox
-            .add(CACHE, &[hash(1)], 3, Cause::Pushed, &BTreeMap::new())
+            .add(
+                CACHE,
+                &[hash(1)],
+                3,
+                AnnounceCause::Pushed,
+                &BTreeMap::new(),
+            )
             .unwrap();
         outbox
-            .add(CACHE, &hashes, 4, Cause::Repeated, &BTreeMap::new())
+            .add(CACHE, &hashes, 4, AnnounceCause::Repeated, &BTreeMap::new())
             .unwrap();
         assert_eq!(
             outbox
-                .add(CACHE, &[hash(2)], 4, Cause::Pushed, &BTreeMap::new())
+                .add(
+                    CACHE,
+                    &[hash(2)],
+                    4,
+                    AnnounceCause::Pushed,
+                    &BTreeMap::new()
+                )
                 .unwrap(),
             [hash(2)]
         );
         for _ in 0..2 {
             outbox = Outbox::open(&path, END).unwrap();
             let causes = hashes.map(|hash| outbox.read().cause(CACHE, &hash).unwrap());
-            assert_eq!(causes, [Cause::Pushed, Cause::Pushed, Cause::Repeated]);
+            assert_eq!(
+                causes,
+                [
+                    AnnounceCause::Pushed,
+                    AnnounceCause::Pushed,
+                    AnnounceCause::Repeated
+                ]
+            );
             assert_eq!(outbox.read().added_at(CACHE, &hash(1)), Some(4));
             outbox.rewrite().unwrap();
         }
@@ -398,7 +417,13 @@ mod tests {
         let (_dir, path, mut outbox) = empty();
         outbox.mark_all_pending(CACHE).unwrap();
         outbox
-            .add(CACHE, &[hash(1)], 3, Cause::Pushed, &BTreeMap::new())
+            .add(
+                CACHE,
+                &[hash(1)],
+                3,
+                AnnounceCause::Pushed,
+                &BTreeMap::new(),
+            )
             .unwrap();
         outbox.clear(CACHE, &[hash(1)]).unwrap();
         let mut outbox = Outbox::open(&path, END).unwrap();
@@ -425,14 +450,20 @@ mod tests {
     fn the_file_stays_small() {
         let (_dir, path, mut outbox) = empty();
         outbox
-            .add(CACHE, &[hash(0)], 3, Cause::Pushed, &BTreeMap::new())
+            .add(
+                CACHE,
+                &[hash(0)],
+                3,
+                AnnounceCause::Pushed,
+                &BTreeMap::new(),
+            )
             .unwrap();
         for round in 0..3000u32 {
             let mut bytes = [1; 20];
             bytes[..4].copy_from_slice(&round.to_le_bytes());
             let other = StorePathHash::from_bytes(bytes);
             outbox
-                .add(CACHE, &[other], 3, Cause::Pushed, &BTreeMap::new())
+                .add(CACHE, &[other], 3, AnnounceCause::Pushed, &BTreeMap::new())
                 .unwrap();
             outbox.clear(CACHE, &[other]).unwrap();
         }

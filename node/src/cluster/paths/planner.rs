@@ -16,7 +16,7 @@ use attic_store::record::PathRow;
 use parking_lot::Mutex;
 
 use crate::caches::SharedCache;
-use crate::caches::announce::Cause;
+use crate::caches::announce::AnnounceCause;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
@@ -75,9 +75,9 @@ impl PathPlanner {
 
     /// Handles the directory's report that the records of these paths have changed.
     pub(crate) fn on_records_changed(&self, id: CacheId, hashes: &[StorePathHash]) {
-        let (pushed, others): (Vec<_>, Vec<_>) = hashes
-            .iter()
-            .partition(|hash| self.announcer.pending_cause(id, hash) == Some(Cause::Pushed));
+        let (pushed, others): (Vec<_>, Vec<_>) = hashes.iter().partition(|hash| {
+            self.announcer.pending_cause(id, hash) == Some(AnnounceCause::Pushed)
+        });
         for hash in hashes {
             self.announcer.complete_legacy_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
@@ -85,14 +85,14 @@ impl PathPlanner {
             self.promises.older.forget((id, *hash));
         }
         let remaining = self.act(id, &pushed, PlanTrigger::Change);
-        self.enqueue(id, remaining, Cause::Pushed);
+        self.enqueue(id, remaining, AnnounceCause::Pushed);
         self.plan_changed_paths(id, &others);
     }
 
     /// Plans paths that may differ from their records, and queues those that need a job.
     pub(crate) fn plan_changed_paths(&self, id: CacheId, hashes: &[StorePathHash]) {
         let remaining = self.act(id, hashes, PlanTrigger::Change);
-        self.enqueue(id, remaining, Cause::Repeated);
+        self.enqueue(id, remaining, AnnounceCause::Repeated);
     }
 
     /// Plans all stored paths that differ from the directory, and queues those whose attachments differ.
@@ -139,7 +139,7 @@ impl PathPlanner {
         })?;
         self.retention.announce_pins(cache)?;
         local.caches.finish_resharing(&cache.name)?;
-        self.enqueue(cache.id, remaining, Cause::Repeated);
+        self.enqueue(cache.id, remaining, AnnounceCause::Repeated);
         self.promises.queue.request_sweep(SweepDepth::Store);
         self.promises.queue.request_sweep(SweepDepth::Copies);
         Ok(())
@@ -333,7 +333,7 @@ impl PathPlanner {
         Ok(())
     }
 
-    fn enqueue(&self, id: CacheId, remaining: Remaining, cause: Cause) {
+    fn enqueue(&self, id: CacheId, remaining: Remaining, cause: AnnounceCause) {
         let queue = &self.promises.queue;
         for (hash, action) in remaining {
             match action {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::caches::announce::Cause;
+use crate::caches::announce::AnnounceCause;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::work_queue::WorkQueue;
 
@@ -35,10 +35,10 @@ impl Default for PathQueue {
 impl PathQueue {
     /// Adds a path that only needs more copies. Paths that were not just pushed come in bulk, so they have a lower
     /// limit and cannot delay a push. Paths above the limit are left to the sweep.
-    pub(crate) fn add_for_copies(&self, path: PathKey, cause: Cause) {
+    pub(crate) fn add_for_copies(&self, path: PathKey, cause: AnnounceCause) {
         let len_max = match cause {
-            Cause::Pushed => PUSHED_MAX,
-            Cause::Repeated => REPEATED_MAX,
+            AnnounceCause::Pushed => PUSHED_MAX,
+            AnnounceCause::Repeated => REPEATED_MAX,
         };
         if self.paths.untried_count() >= len_max {
             self.request_sweep(SweepDepth::Copies);
@@ -46,7 +46,7 @@ impl PathQueue {
         }
         let due = match self.paths.first_due() {
             // The queue is running late, so a push goes ahead of the backlog.
-            Some(first) if cause == Cause::Pushed && first.elapsed() > GOSSIP_DELAY => {
+            Some(first) if cause == AnnounceCause::Pushed && first.elapsed() > GOSSIP_DELAY => {
                 first - Duration::from_nanos(1)
             }
             Some(_) | None => Instant::now() + GOSSIP_DELAY,
@@ -95,11 +95,11 @@ mod tests {
     async fn a_push_goes_ahead_of_a_backlog_whose_overflow_is_left_to_the_sweep() {
         let queue = PathQueue::default();
         for number in 1..100 {
-            queue.add_for_copies(path(number), Cause::Repeated);
+            queue.add_for_copies(path(number), AnnounceCause::Repeated);
         }
         assert!(queue.take_sweep(SweepDepth::Copies));
         tokio::time::advance(3 * GOSSIP_DELAY).await;
-        queue.add_for_copies(path(0), Cause::Pushed);
+        queue.add_for_copies(path(0), AnnounceCause::Pushed);
         assert_eq!(queue.paths.take_due(2), [(path(0), 0), (path(1), 0)]);
     }
 }

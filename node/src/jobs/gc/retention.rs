@@ -55,7 +55,7 @@ pub(crate) fn expire(
             (Some(_), None) => CacheExpiry::blocked(NO_CLUSTER),
             (None, _) => {
                 let before = store.time_before(period);
-                let reach = cache.settings.reach();
+                let reach = cache.settings.scope();
                 CacheExpiry::expired(if options.dry_run {
                     store.unused_since(&cache.name, before, reach)?
                 } else {

@@ -29,7 +29,7 @@ pub(super) fn path_lifetime(
     path: &StorePath,
 ) -> Result<PathLifetime, Failure> {
     let period = retention_period(&services.local, cache);
-    let inherits_uses = period.is_some() && cache.settings.reach() == GcScope::Closure;
+    let inherits_uses = period.is_some() && cache.settings.scope() == GcScope::Closure;
     let mut pins = services.pins(cache, None)?;
     let mut search = ReferrerSearch::new(services, cache, path);
     let mut referrers = search.step()?;
@@ -84,7 +84,7 @@ pub(crate) fn all_lifetimes(
     let pins = services.pins(cache, None)?;
     let pinned = pins.iter().map(|pin| *pin.path.hash());
     let mut lifetimes = Lifetimes::new();
-    for (hash, summary) in all_uses(services, cache)?.summaries(cache.settings.reach(), pinned) {
+    for (hash, summary) in all_uses(services, cache)?.summaries(cache.settings.scope(), pinned) {
         let expiry = match (summary.protected_at, period) {
             (None, _) => PathExpiry::Pinned,
             (Some(_), None) => PathExpiry::Never,

@@ -10,7 +10,7 @@ use crate::api::wire::PossessionHasher;
 use crate::api::{CommitOutcome, CommitPath, CommitResult};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
 use crate::service::Services;
 use crate::service::push::plan::{is_unannounceable, must_prove};
@@ -89,7 +89,7 @@ impl PushCommitter {
         let cache = &self.cache;
         let publication = self
             .services
-            .publish_as(caller, cache, valid, Arrival::Pushed, push);
+            .publish_as(caller, cache, valid, PathArrival::Pushed, push);
         if let PublishProgress::Done(published) = &publication {
             self.record_committed(&checked, published);
         }

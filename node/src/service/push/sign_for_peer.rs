@@ -20,7 +20,7 @@ use crate::auth::Caller;
 use crate::auth::token::TokenError;
 use crate::caches::Cache;
 use crate::caches::audience::{Audience, UnknownCause, decide_audience};
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::caches::signatures::check_required;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{PeerQuery, PullRequest, SignReply, SignRequest};
@@ -134,9 +134,9 @@ fn sign(
         let lease = local.store.lease();
         import_nar(cluster, &lease, from, (id, &info))?;
         let arrival = if request.replaces {
-            Arrival::Pushed
+            PathArrival::Pushed
         } else {
-            Arrival::Put
+            PathArrival::Put
         };
         services.record_pusher(&caller, &cache, from_ref(&info))?;
         let published =

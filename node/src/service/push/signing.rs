@@ -37,7 +37,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::rights::{CacheRights, Rights};
 use crate::auth::Caller;
 use crate::auth::token::{AuthToken, TokenIssuer};
-use crate::caches::publish::{Arrival, PathTimes};
+use crate::caches::publish::{PathArrival, PathTimes};
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
 use crate::caches::signatures::{check_required, is_signed};
@@ -92,7 +92,7 @@ impl Services {
         caller: &Caller,
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,
-        arrival: Arrival,
+        arrival: PathArrival,
     ) -> PublishProgress {
         self.publish_as(caller, cache, infos, arrival, self.own_push(caller))
     }
@@ -103,7 +103,7 @@ impl Services {
         caller: &Caller,
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,
-        arrival: Arrival,
+        arrival: PathArrival,
         push: PushAttribution,
     ) -> PublishProgress {
         // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
@@ -128,7 +128,7 @@ impl Services {
                     token: token_to_show(caller, &shared, &cluster),
                     cluster,
                     cache: shared,
-                    replaces: arrival == Arrival::Pushed,
+                    replaces: arrival == PathArrival::Pushed,
                     lease,
                     push,
                     time_max: TIME_MIN + Duration::from_secs(nar_bytes / RATE_MIN),
@@ -397,7 +397,7 @@ impl RemoteSigningJob {
             let _lease = lease;
             let nar = info.nar_hash;
             let publisher = &cluster.context.local.publisher;
-            let pushed_at = publisher.push_time(&cache, info.path.hash(), Arrival::Pushed);
+            let pushed_at = publisher.push_time(&cache, info.path.hash(), PathArrival::Pushed);
             let times = PathTimes {
                 pushed_at,
                 used_at: unix_now(),

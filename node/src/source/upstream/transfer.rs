@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::caches::Cache;
-use crate::caches::publish::{Arrival, Publisher};
+use crate::caches::publish::{PathArrival, Publisher};
 use crate::cluster::slot::ClusterSlot;
 use crate::download::active::Download;
 use crate::download::block::{Block, ReceivedBlock};
@@ -164,7 +164,7 @@ impl RemoteNar for UpstreamNar {
             Some(PathPublication {
                 cache: Arc::clone(&self.cache),
                 info: self.narinfo.info.clone(),
-                kind: PublicationKind::New(self.context.publisher.clone(), Arrival::Pulled),
+                kind: PublicationKind::New(self.context.publisher.clone(), PathArrival::Pulled),
             })
         })
     }

@@ -17,7 +17,7 @@ use super::builder::{FakeNixStore, LONG_DEADLINE};
 use super::outsider::{PathGroup, UnauthorisedMember};
 use crate::api::PrivatePathsReport;
 use crate::auth::Caller;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
 use crate::service::Services;
 use crate::testing::InProcessNode;
@@ -404,7 +404,7 @@ async fn push(to: &TestMember, cache: &str, info: &PathInfo) -> Result<(), Publi
     let publishing = to.run_blocking(move |_| {
         let lease = services.local.store.lease();
         import(&services.local.store, &lease, &contents(info.path.hash()));
-        services.publish(&Caller::Admin, &cache, vec![info], Arrival::Pushed)
+        services.publish(&Caller::Admin, &cache, vec![info], PathArrival::Pushed)
     });
     publishing.await.results().await.remove(0)
 }

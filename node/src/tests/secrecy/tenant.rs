@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::VAULT;
 use super::builder::{FakeNixStore, LONG_DEADLINE};
 use crate::api::{CacheView, PrivatePathsReport};
-use crate::caches::publish::Arrival;
+use crate::caches::publish::PathArrival;
 use crate::sys::random::random;
 use crate::testing::TestResponse;
 use crate::tests::member::TestMember;
@@ -112,7 +112,7 @@ impl TeamFixture {
             };
             let nar = import(&services.local.store, &lease, contents);
             let info = path_info(hash, nar.nar, nar.nar_size);
-            services.publish(&caller, &cache, vec![info], Arrival::Pushed)
+            services.publish(&caller, &cache, vec![info], PathArrival::Pushed)
         });
         publishing.await.results().await.remove(0).unwrap();
     }

@@ -8,7 +8,7 @@ use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 
 use crate::api::quarantine::{Quarantine, has_quarantined_contents};
-use crate::caches::announce::{Cause, ClusterLink, LoggedCache};
+use crate::caches::announce::{AnnounceCause, ClusterLink, LoggedCache};
 use crate::caches::audience::PrivateCache;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -113,12 +113,12 @@ impl ClusterLink for PathAnnouncer {
         &self,
         id: CacheId,
         hashes: &[StorePathHash],
-        cause: Cause,
+        cause: AnnounceCause,
     ) -> io::Result<Vec<StorePathHash>> {
         Self::add_to_outbox(self, id, hashes, cause)
     }
 
-    fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: Cause) {
+    fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: AnnounceCause) {
         if let Some(cache) = self.local.caches.find_shared(&id) {
             Self::announce(self, &cache, hashes, cause);
         }

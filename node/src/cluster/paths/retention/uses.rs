@@ -43,7 +43,7 @@ impl Retention {
         })?;
         let pins = self.view.pins(cache.id);
         let pins = pins.iter().map(|(_, pin)| *pin.path.hash());
-        let unused = uses.unused_since(before, cache.settings.reach(), pins);
+        let unused = uses.unused_since(before, cache.settings.scope(), pins);
         if dry_run {
             return Ok(unused);
         }
@@ -223,7 +223,7 @@ impl Retention {
             (RetentionReason::Use, None) => 0,
             (RetentionReason::Pin, _) => u64::MAX,
         };
-        let reach = cache.settings.reach();
+        let reach = cache.settings.scope();
         let unused = self.local.store.unused_since(&cache.name, before, reach)?;
         let mut paths: HashSet<StorePathHash> = unused.paths.into_iter().collect();
         if reason == RetentionReason::Pin {
