@@ -25,7 +25,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::clones::{CloneGate, CloneWatcher};
-use crate::cluster::membership::members::{MemberGateState, Members};
+use crate::cluster::membership::members::{MemberGateState, MemberRegistry};
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
 use crate::cluster::network::addresses::{AddressBook, parse_all};
 use crate::cluster::network::context::ClusterContext;
@@ -37,8 +37,8 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::outbox::Outbox;
 use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::retention::Retention;
+use crate::cluster::paths::promises::PromiseLedger;
+use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::driver::{
     PENDING_MAX, ReactorQueues, ReplicaDriver, ReplicationCounters,
 };
@@ -74,10 +74,10 @@ pub(crate) struct StartedCluster {
 pub(crate) struct LogComponents {
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) member_records: Arc<MemberRecords>,
-    pub(crate) promises: Arc<Promises>,
+    pub(crate) promises: Arc<PromiseLedger>,
     pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) attachments: Arc<AttachmentTracker>,
-    pub(crate) retention: Arc<Retention>,
+    pub(crate) retention: Arc<PathRetention>,
     pub(crate) planner: Arc<PathPlanner>,
     pub(crate) configs: Arc<CacheConfigWriter>,
     pub(crate) applier: Arc<DirectoryApplier>,
@@ -100,14 +100,14 @@ impl LogComponents {
             local.clone(),
             is_temporary,
         );
-        let promises = Promises::new(context.clone(), writer.clone(), is_temporary);
+        let promises = PromiseLedger::new(context.clone(), writer.clone(), is_temporary);
         let promises = Arc::new(promises);
         let announcer = Arc::new(PathAnnouncer::new(
             outbox,
             members.clone(),
             promises.clone(),
         ));
-        let retention = Arc::new(Retention::new(
+        let retention = Arc::new(PathRetention::new(
             local.clone(),
             view.clone(),
             announcer.clone(),
@@ -163,7 +163,7 @@ pub(crate) async fn start(
     let identity = local.identity();
     let cluster = credentials.genesis.cluster_id();
     let (records, to_append) = mpsc::channel(RECORDS_MAX);
-    let (segments, to_fold) = mpsc::channel(1);
+    let (segments, to_apply) = mpsc::channel(1);
     let local_for_load = Arc::clone(local);
     let loaded = blocking(move || {
         let (keys, outbox) = load(&local_for_load, credentials)?;
@@ -226,8 +226,8 @@ pub(crate) async fn start(
     let (sender, in_order) = mpsc::channel(REACTOR_EVENTS_MAX);
     let (read_sender, reads) = mpsc::channel(PENDING_MAX);
     let (counted, counters) = watch::channel(ReplicationCounters::default());
-    let runtime = ReplicaDriver::new(&context, exchange.clone(), topic, counted, read_sender);
-    tasks.spawn_once("log", runtime.run(events, to_append, to_fold, sender));
+    let driver = ReplicaDriver::new(&context, exchange.clone(), topic, counted, read_sender);
+    tasks.spawn_once("log", driver.run(events, to_append, to_apply, sender));
     let (synced, has_synced) = watch::channel(false);
     tasks.spawn(run_startup_sync(context.clone(), synced));
     tasks.start_worker(PeerExchange::new(&context));
@@ -298,7 +298,11 @@ fn load(
         seed: u64::from_le_bytes(random()),
     });
     let replica = replica.map_err(|error| ClusterError::Log(error.source))?;
-    let members = Arc::new(Members::of_member(identity, files.clone(), credentials)?);
+    let members = Arc::new(MemberRegistry::of_member(
+        identity,
+        files.clone(),
+        credentials,
+    )?);
     members.apply_directory(replica.directory());
     // Peers would refuse an administrator whose certificate expired while it was offline.
     members.renew_own_if_due()?;

@@ -20,7 +20,7 @@ use crate::bucket::{SharedBucket, keys, listing_order};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::membership::members::Members;
+use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::durable::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
@@ -36,7 +36,7 @@ use crate::sys::task::blocking;
 pub(crate) struct JournalWriter {
     local: Arc<Local>,
     view: DirectoryView,
-    members: Arc<Members>,
+    members: Arc<MemberRegistry>,
     log: Arc<LogWriter>,
     identity: Identity,
     next: u64,
@@ -52,7 +52,7 @@ impl JournalWriter {
     /// Finds the end of the journal. Retries until the bucket responds and this keeper may write to it.
     pub(crate) async fn open_with_retry(
         context: &ClusterContext,
-        members: &Arc<Members>,
+        members: &Arc<MemberRegistry>,
         log: &Arc<LogWriter>,
         bucket: &Arc<SharedBucket>,
         backlog: &UploadBacklog,
@@ -71,7 +71,7 @@ impl JournalWriter {
 
     async fn open(
         context: &ClusterContext,
-        members: &Arc<Members>,
+        members: &Arc<MemberRegistry>,
         log: &Arc<LogWriter>,
         bucket: &Arc<SharedBucket>,
     ) -> Result<Self, WriteError> {
@@ -264,7 +264,7 @@ async fn check_listing_order(local: &Local) -> Result<(), WriteError> {
         })
 }
 
-async fn has_genesis(local: &Local, members: &Members) -> Result<bool, BucketError> {
+async fn has_genesis(local: &Local, members: &MemberRegistry) -> Result<bool, BucketError> {
     let genesis = members.genesis();
     let Some((root, _)) = local.open_bucket("") else {
         return Ok(false);
@@ -279,7 +279,7 @@ pub(crate) async fn write_genesis(configs: &CacheConfigWriter) -> Result<(), Buc
 }
 
 /// Writes the cluster's founding record, by which keepers and a rebuild recognize the bucket. All write the same bytes.
-async fn put_genesis(local: &Local, members: &Members) -> Result<(), BucketError> {
+async fn put_genesis(local: &Local, members: &MemberRegistry) -> Result<(), BucketError> {
     let genesis = members.genesis();
     if let Some((root, _)) = local.open_bucket("") {
         root.put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())

@@ -27,7 +27,7 @@ pub(crate) fn install_eviction_guard(jobs: &Arc<JobContext>) {
             if clearance == EvictPermit::Granted
                 && let Some(cluster) = cluster
             {
-                cluster.parts.retention.note_use(cache, hash);
+                cluster.parts.retention.save_use(cache, hash);
             }
             clearance
         },

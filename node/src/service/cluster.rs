@@ -16,12 +16,12 @@ use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials, NAMES};
-use crate::cluster::membership::members::Members;
+use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::{NodeLabel, NodeNames};
 use crate::cluster::paths::flush;
-use crate::cluster::paths::retention::Retention;
+use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::driver::{ReactorQueues, ReplicationCounters};
 use crate::cluster::replica::writer::HasLogWriter;
@@ -71,7 +71,7 @@ pub(crate) struct Cluster {
     pub(crate) id: ClusterId,
     pub(crate) name: String,
     pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<Members>,
+    pub(crate) members: Arc<MemberRegistry>,
     /// The parts that write this node's log or follow the directory, such as the announcer and the retention.
     pub(crate) owners: LogComponents,
     /// Replies to other members' requests to keep a copy of a path.
@@ -317,7 +317,11 @@ impl Cluster {
         let repair = CopyRepair::new(&self.owners.planner, &self.promiser);
         let _ = timeout(STOP_HANDOVER_MAX, async {
             let retention = &self.owners.retention;
-            log_failure(retention.blocking(Retention::announce_unstored_uses).await);
+            log_failure(
+                retention
+                    .blocking(PathRetention::announce_unstored_uses)
+                    .await,
+            );
             repair.hand_over_pushes().await;
             if self.context.local.config.cluster.replicas > 1
                 && !self.context.connected().is_empty()

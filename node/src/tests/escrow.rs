@@ -103,7 +103,7 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     let cluster = keeper.member.cluster();
     let writer = Arc::clone(&cluster.owners.writer);
     let founded = spawn_blocking(move || {
-        writer.keys.found(id, &seed).unwrap();
+        writer.keys.init(id, &seed).unwrap();
         let config = Record::Cache(Signed::new(config, &owner));
         writer
             .append(writer.keys.seal(id, &[config]).unwrap())

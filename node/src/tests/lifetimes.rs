@@ -164,7 +164,7 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     two.store_copy("main", 1, contents).await;
     two.run_blocking(move |services| {
         // Evict the copy before the read is announced.
-        cluster.owners.retention.note_use(&cache.name, &hash);
+        cluster.owners.retention.save_use(&cache.name, &hash);
         services.local.store.remove(&cache.name, &[hash]).unwrap();
         assert_eq!(cluster.view.touched_at(id, &hash), UnixTime(0));
         cluster

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps};
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::membership::members::Members;
+use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
@@ -33,7 +33,7 @@ pub(crate) mod step_runner;
 pub(crate) struct DirectoryApplier {
     local: Arc<Local>,
     view: DirectoryView,
-    members: Arc<Members>,
+    members: Arc<MemberRegistry>,
     writer: Arc<LogWriter>,
     planner: Arc<PathPlanner>,
     configs: Arc<CacheConfigWriter>,

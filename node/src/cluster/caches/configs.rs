@@ -7,9 +7,9 @@ use attic_p2p::ids::CacheId;
 use parking_lot::{Mutex, ReentrantMutex};
 
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::membership::members::Members;
+use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::retention::Retention;
+use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::Local;
 
@@ -26,10 +26,10 @@ mod sharing;
 pub(crate) struct CacheConfigWriter {
     pub(crate) local: Arc<Local>,
     pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<Members>,
+    pub(crate) members: Arc<MemberRegistry>,
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) announcer: Arc<PathAnnouncer>,
-    pub(crate) retention: Arc<Retention>,
+    pub(crate) retention: Arc<PathRetention>,
     /// The highest version announced for each owned cache since startup. The directory lags, and if
     /// a version were reused the newer record might not win.
     versions: Mutex<BTreeMap<CacheId, u64>>,
@@ -41,9 +41,9 @@ impl CacheConfigWriter {
     pub(crate) fn new(
         local: Arc<Local>,
         view: DirectoryView,
-        members: Arc<Members>,
+        members: Arc<MemberRegistry>,
         announcer: Arc<PathAnnouncer>,
-        retention: Arc<Retention>,
+        retention: Arc<PathRetention>,
     ) -> Self {
         Self {
             writer: Arc::clone(&announcer.writer),

@@ -202,7 +202,7 @@ fn at(node: NodeId, seq: u64) -> impl Fn(io::Error) -> LogError {
 impl LogStore for LogFiles {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         if node != self.own {
-            self.reserve.spare(bytes.len()).map_err(at(node, seq))?;
+            self.reserve.check(bytes.len()).map_err(at(node, seq))?;
         }
         self.append_from_reserve(node, seq, bytes)
     }
@@ -240,7 +240,7 @@ impl LogStore for LogFiles {
         let seq = segment.head().seq;
         // Only ordinary appends may use the disk reserve. A checkpoint can wait until there is free space.
         if segment.head().kind != SegmentKind::Append {
-            self.reserve.spare(bytes.len()).map_err(at(self.own, seq))?;
+            self.reserve.check(bytes.len()).map_err(at(self.own, seq))?;
         }
         self.staged = Some(StagedWrite {
             seq,

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::files::{ClusterFiles, Credentials};
-use crate::cluster::membership::members::{MemberGateState, Members, now};
+use crate::cluster::membership::members::{MemberGateState, MemberRegistry, now};
 use crate::cluster::membership::server_probe::identify_server;
 use crate::cluster::network::query::with_peer_id;
 use crate::sys::random::random;
@@ -101,7 +101,10 @@ pub(crate) async fn await_admission(
     outcome
 }
 
-async fn await_member(network: &NetworkHandle, members: &Members) -> Result<NodeId, JoinError> {
+async fn await_member(
+    network: &NetworkHandle,
+    members: &MemberRegistry,
+) -> Result<NodeId, JoinError> {
     let deadline = Instant::now() + LISTEN_FOR;
     let mut error = JoinError::NotDialed;
     while Instant::now() < deadline {
@@ -127,7 +130,7 @@ fn newcomer_state(
     identity: &Identity,
     files: &ClusterFiles,
     ticket: &Ticket,
-) -> Result<Arc<Members>, JoinError> {
+) -> Result<Arc<MemberRegistry>, JoinError> {
     ticket.check(now())?;
     let sealing_key = OpeningKey::from_identity(identity).sealing_key();
     let certificate = ticket.certify(identity.node_id(), sealing_key, now(), random());
@@ -136,12 +139,12 @@ fn newcomer_state(
         LocalMembership::Member,
     );
     let genesis = ticket.genesis().clone();
-    let members = Members::new(identity, files.clone(), genesis, membership, None);
+    let members = MemberRegistry::new(identity, files.clone(), genesis, membership, None);
     Ok(Arc::new(members))
 }
 
 fn admission_grant(
-    members: &Members,
+    members: &MemberRegistry,
     ticket: &Ticket,
     admitted_by: NodeId,
 ) -> Result<AdmissionGrant, JoinError> {
@@ -161,7 +164,7 @@ fn admission_grant(
 /// silent one delays the others only a little. Issuers named in refusals are tried last.
 async fn dial_all(
     network: &NetworkHandle,
-    members: &Members,
+    members: &MemberRegistry,
     addresses: &[NodeAddress],
 ) -> Result<NodeId, JoinError> {
     let mut queue: Vec<NodeAddress> = addresses.to_vec();

@@ -45,7 +45,7 @@ use crate::sys::random::random;
 /// The gate reads it through [`MemberGateState`]; the jobs in `jobs/member/` and the membership commands change it. A
 /// revocation or a change of rights takes effect here at once, even before a log has it. The node counts as an
 /// administrator only while it has the cluster key and no signed rights say otherwise.
-pub(crate) struct Members {
+pub(crate) struct MemberRegistry {
     pub(crate) files: ClusterFiles,
     pub(crate) clones: Arc<CloneTracker>,
     cluster_key: RwLock<Option<ClusterKey>>,
@@ -58,7 +58,7 @@ pub(crate) struct Members {
     presented: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
     /// Wakes the renewal job when this member's certificate is replaced.
     pub(crate) renewed: Notify,
-    /// Wakes the job that calls [`Members::take_unlogged`] when there are records for it.
+    /// Wakes the job that calls [`MemberRegistry::take_unlogged`] when there are records for it.
     pub(crate) unlogged_added: Notify,
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct PresentedCertificate {
     pub(crate) not_after: UnixTime,
 }
 
-impl Members {
+impl MemberRegistry {
     pub(crate) fn of_member(
         identity: &Identity,
         files: ClusterFiles,
@@ -542,7 +542,7 @@ impl Members {
 }
 
 /// Exposes the membership state to the transport's gate.
-pub(crate) struct MemberGateState(pub(crate) Arc<Members>);
+pub(crate) struct MemberGateState(pub(crate) Arc<MemberRegistry>);
 
 impl GateState for MemberGateState {
     fn now(&self) -> UnixTime {
@@ -703,7 +703,7 @@ mod tests {
         let credentials = founder(&identity, genesis, key.clone());
         let files = ClusterFiles::new(&DataDir::new(dir.path()));
         files.save_as_founder(&credentials).unwrap();
-        let members = Members::of_member(&identity, files, credentials).unwrap();
+        let members = MemberRegistry::of_member(&identity, files, credentials).unwrap();
         (dir, MemberGateState(Arc::new(members)), key)
     }
 

@@ -26,7 +26,7 @@ use thiserror::Error;
 
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::membership::members::Members;
+use crate::cluster::membership::members::MemberRegistry;
 use crate::sys::random::random;
 
 /// The read keys of the private caches that this node may read.
@@ -36,7 +36,7 @@ use crate::sys::random::random;
 pub(crate) struct PrivateCacheKeys {
     pub(crate) opening_key: OpeningKey,
     pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<Members>,
+    pub(crate) members: Arc<MemberRegistry>,
     /// The write lock is held while a key is added, until the replica has the new keyring too.
     pub(crate) keyring: RwLock<Arc<Keyring>>,
     /// The recipients of grants since startup, by cache and epoch. The log may not have these grants yet.
@@ -71,7 +71,7 @@ impl PrivateCacheKeys {
     }
 
     /// Derives and saves the first key of a cache that this node creates.
-    pub(crate) fn found(&self, cache: CacheId, seed: &[u8; 32]) -> Result<(), ReaderKeyError> {
+    pub(crate) fn init(&self, cache: CacheId, seed: &[u8; 32]) -> Result<(), ReaderKeyError> {
         let first = EpochKey::derive(seed, 1).ok_or(ReaderKeyError::EpochsExhausted(cache))?;
         self.install(cache, first)?;
         self.save()

@@ -162,13 +162,13 @@ pub(crate) fn ticket_addresses(
             .iter()
             .min_by_key(|address| Reachability::of(&peer, address));
         if let Some(best) = best {
-            let exposure = Reachability::of(&peer, best);
+            let reach = Reachability::of(&peer, best);
             let mut chosen = vec![best.clone()];
             let public = public_addresses(&[&chosen[..], &direct].concat());
-            if exposure <= Reachability::Public && !public.is_empty() {
+            if reach <= Reachability::Public && !public.is_empty() {
                 chosen = public;
             }
-            others.push((exposure, peer.node, chosen));
+            others.push((reach, peer.node, chosen));
         }
         for circuit in circuits.into_iter().take(1) {
             others.push((Reachability::of(&peer, &circuit), peer.node, vec![circuit]));
@@ -195,7 +195,7 @@ pub(crate) fn ticket_addresses(
         (!chosen.is_empty()).then_some((Reachability::PublicOffline, node, chosen))
     });
     others.extend(offline);
-    others.sort_by_key(|(exposure, ..)| *exposure);
+    others.sort_by_key(|(reach, ..)| *reach);
 
     let mut own = own_addresses(context);
     let first_own_count = public_addresses(&own).len().max(1).min(own.len());

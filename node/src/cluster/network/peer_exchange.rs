@@ -153,13 +153,13 @@ fn peers_to_query(
     peers: &[PeerInfo],
     index: usize,
 ) -> Vec<PeerInfo> {
-    let mut to_ask = peers.to_vec();
-    to_ask.retain(|peer| queried.get(&peer.node) != Some(&peer.since));
-    if to_ask.is_empty() && !peers.is_empty() {
-        to_ask.push(peers[index % peers.len()].clone());
+    let mut chosen = peers.to_vec();
+    chosen.retain(|peer| queried.get(&peer.node) != Some(&peer.since));
+    if chosen.is_empty() && !peers.is_empty() {
+        chosen.push(peers[index % peers.len()].clone());
     }
     *queried = peers.iter().map(|peer| (peer.node, peer.since)).collect();
-    to_ask
+    chosen
 }
 
 /// Builds the reply for `requester`, which lists the other peers with their listen addresses. If there are more than

@@ -31,9 +31,9 @@ use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
-use crate::cluster::membership::members::{Members, now};
+use crate::cluster::membership::members::{MemberRegistry, now};
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::Local;
@@ -51,9 +51,9 @@ mod stored_nars;
 pub(crate) struct PathAnnouncer {
     local: Arc<Local>,
     view: DirectoryView,
-    members: Arc<Members>,
+    members: Arc<MemberRegistry>,
     pub(crate) writer: Arc<LogWriter>,
-    pub(crate) promises: Arc<Promises>,
+    pub(crate) promises: Arc<PromiseLedger>,
     /// This lock is held while the outbox file is synced.
     outbox: Mutex<Outbox>,
     /// The outbox's entries, which can be read without waiting for that lock.
@@ -69,7 +69,11 @@ pub(crate) struct PathAnnouncer {
 }
 
 impl PathAnnouncer {
-    pub(crate) fn new(outbox: Outbox, members: Arc<Members>, promises: Arc<Promises>) -> Self {
+    pub(crate) fn new(
+        outbox: Outbox,
+        members: Arc<MemberRegistry>,
+        promises: Arc<PromiseLedger>,
+    ) -> Self {
         Self {
             local: Arc::clone(&promises.context.local),
             view: promises.context.view.clone(),

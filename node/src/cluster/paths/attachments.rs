@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
@@ -24,13 +24,13 @@ use crate::local::attachments::is_attachment;
 /// `jobs/copies/attachments.rs` call it; the latter does the transfers. The methods block on the disk.
 pub(crate) struct AttachmentTracker {
     pub(crate) context: ClusterContext,
-    pub(crate) promises: Arc<Promises>,
+    pub(crate) promises: Arc<PromiseLedger>,
     /// The paths that recently got an attachment, the oldest first.
     recent_uploads: Mutex<VecDeque<(PathKey, Instant)>>,
 }
 
 impl AttachmentTracker {
-    pub(crate) fn new(promises: Arc<Promises>) -> Self {
+    pub(crate) fn new(promises: Arc<PromiseLedger>) -> Self {
         Self {
             context: promises.context.clone(),
             promises,

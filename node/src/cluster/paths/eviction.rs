@@ -11,7 +11,7 @@ use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::local::Local;
 
 /// The role that this node's copy of a path has in the cluster.
@@ -77,12 +77,16 @@ fn copy_role(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyRole 
 }
 
 /// Returns whether this node could evict a stored path only after another member has promised it.
-pub(crate) fn needs_handover(promises: &Promises, cache: &SharedCache, row: &PathRow) -> bool {
+pub(crate) fn needs_handover(promises: &PromiseLedger, cache: &SharedCache, row: &PathRow) -> bool {
     promises.must_keep(cache.id, row) && !is_safe_elsewhere(promises, cache, &row.info)
 }
 
 /// Returns whether this node could evict a path even if it had promised it.
-pub(crate) fn is_safe_elsewhere(promises: &Promises, cache: &SharedCache, info: &PathInfo) -> bool {
+pub(crate) fn is_safe_elsewhere(
+    promises: &PromiseLedger,
+    cache: &SharedCache,
+    info: &PathInfo,
+) -> bool {
     let path = (cache.id, *info.path.hash());
     let copy = CopyRole::Needed(promises.bucket_copies.clearance(path));
     may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != EvictPermit::Refused

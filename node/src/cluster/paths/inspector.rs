@@ -18,14 +18,14 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::expected_records::ExpectedRecords;
 use crate::cluster::paths::promises::CopyCounter;
-use crate::cluster::paths::retention::{Retention, RetentionReason};
+use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::ShareError;
 
 /// Builds a [`PathState`] for paths of one cache. The planner makes one for each batch. It blocks and changes nothing.
 pub(crate) struct PathInspector<'a> {
     pub(crate) announcer: &'a PathAnnouncer,
     pub(crate) attachments: &'a AttachmentTracker,
-    pub(crate) retention: &'a Retention,
+    pub(crate) retention: &'a PathRetention,
     pub(crate) expected_records: &'a ExpectedRecords,
     pub(crate) cache: &'a SharedCache,
     pub(crate) counter: CopyCounter<'a>,

@@ -55,14 +55,14 @@ struct OutboxEntry {
     end: u64,
     cause: AnnounceCause,
     /// The time of the quarantine that this node knew of at the push, or 0.
-    since: u64,
+    seen: u64,
 }
 
 impl OutboxEntry {
     fn to_line(self, (cache, hash): PathKey) -> String {
         match self.cause {
-            AnnounceCause::Pushed if self.since > 0 => {
-                format!("+{cache} {hash} {} {SEEN}{}\n", self.end, self.since)
+            AnnounceCause::Pushed if self.seen > 0 => {
+                format!("+{cache} {hash} {} {SEEN}{}\n", self.end, self.seen)
             }
             AnnounceCause::Pushed => format!("+{cache} {hash} {}\n", self.end),
             AnnounceCause::Repeated => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
@@ -108,11 +108,11 @@ impl Outbox {
         let mut changed = Vec::new();
         for hash in hashes {
             let old = self.read().paths.get(&(cache, *hash)).copied();
-            let since = quarantines.get(hash).copied().unwrap_or(0);
-            let new = old.map_or(OutboxEntry { end, cause, since }, |old| OutboxEntry {
+            let seen = quarantines.get(hash).copied().unwrap_or(0);
+            let new = old.map_or(OutboxEntry { end, cause, seen }, |old| OutboxEntry {
                 end: old.end.max(end),
                 cause: old.cause.max(cause),
-                since: old.since.max(since),
+                seen: old.seen.max(seen),
             });
             if old != Some(new) {
                 changed.push(((cache, *hash), new));
@@ -228,7 +228,7 @@ impl OutboxEntries {
     /// Returns the time of the quarantine that a pending push lifts, or 0.
     pub(crate) fn seen_quarantine(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         let entry = self.paths.get(&(cache, *hash))?;
-        (entry.cause == AnnounceCause::Pushed).then_some(entry.since)
+        (entry.cause == AnnounceCause::Pushed).then_some(entry.seen)
     }
 
     /// Returns the number of individual path entries.
@@ -267,7 +267,7 @@ impl OutboxEntries {
             .and_then(|end| end.parse().ok())
             .unwrap_or(end_now);
         let suffix = words.next();
-        let since = suffix
+        let seen = suffix
             .and_then(|word| word.strip_prefix(SEEN)?.parse().ok())
             .unwrap_or(0);
         let cause = match suffix {
@@ -275,7 +275,7 @@ impl OutboxEntries {
             _ => AnnounceCause::Pushed,
         };
         match sign {
-            "+" => self.paths.insert(key, OutboxEntry { end, cause, since }),
+            "+" => self.paths.insert(key, OutboxEntry { end, cause, seen }),
             _ => self.paths.remove(&key),
         };
         Some(())

@@ -24,8 +24,8 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::expected_records::ExpectedRecords;
 use crate::cluster::paths::inspector::{PathInspector, is_awaiting_record};
-use crate::cluster::paths::promises::Promises;
-use crate::cluster::paths::retention::{Retention, RetentionReason};
+use crate::cluster::paths::promises::PromiseLedger;
+use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::rows::for_each_page;
@@ -38,17 +38,17 @@ use crate::sys::log::chain;
 /// node's log. The methods block on the disk, so call them on the blocking pool.
 pub(crate) struct PathPlanner {
     pub(crate) context: ClusterContext,
-    pub(crate) promises: Arc<Promises>,
+    pub(crate) promises: Arc<PromiseLedger>,
     pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) expected_records: ExpectedRecords,
     attachments: Arc<AttachmentTracker>,
-    retention: Arc<Retention>,
+    retention: Arc<PathRetention>,
     /// The paths whose last plan was [`PathAction::ReportUnrecorded`]: they have no record, and this node may add none.
     unrecorded: Mutex<BTreeSet<PathKey>>,
 }
 
 /// The planned actions that the planner has not executed, and that a background job must handle.
-pub(crate) type Remaining = Vec<(StorePathHash, PathAction)>;
+pub(crate) type ActionsLeft = Vec<(StorePathHash, PathAction)>;
 
 /// The paths of a batch that could not be planned, and the last error.
 pub(crate) struct PlanFailure {
@@ -60,7 +60,7 @@ impl PathPlanner {
     pub(crate) fn new(
         announcer: Arc<PathAnnouncer>,
         attachments: Arc<AttachmentTracker>,
-        retention: Arc<Retention>,
+        retention: Arc<PathRetention>,
     ) -> Self {
         Self {
             context: attachments.context.clone(),
@@ -126,10 +126,10 @@ impl PathPlanner {
     /// as shared again. After an error, the next attempt starts from the beginning.
     pub(crate) fn rejoin(&self, cache: &SharedCache) -> Result<(), ShareError> {
         let local = &self.context.local;
-        let mut remaining = Remaining::new();
+        let mut remaining = ActionsLeft::new();
         for_each_page(local, cache, |rows| {
             let inspector = self.inspector(cache, PlanTrigger::Rejoin);
-            let mut actions = Remaining::new();
+            let mut actions = ActionsLeft::new();
             for row in rows {
                 actions.extend(self.plan_path(&inspector, *row.info.path.hash())?);
             }
@@ -151,7 +151,7 @@ impl PathPlanner {
         id: CacheId,
         hashes: &[StorePathHash],
         trigger: PlanTrigger,
-    ) -> Remaining {
+    ) -> ActionsLeft {
         let (remaining, failure) = self.try_plan_paths(id, hashes, trigger);
         if let Some(PlanFailure { error, .. }) = failure {
             tracing::error!(cause = chain(&error), "plan a path");
@@ -165,8 +165,8 @@ impl PathPlanner {
         id: CacheId,
         hashes: &[StorePathHash],
         trigger: PlanTrigger,
-    ) -> (Remaining, Option<PlanFailure>) {
-        let mut remaining = Remaining::new();
+    ) -> (ActionsLeft, Option<PlanFailure>) {
+        let mut remaining = ActionsLeft::new();
         if hashes.is_empty() {
             return (remaining, None);
         }
@@ -254,7 +254,7 @@ impl PathPlanner {
         &self,
         inspector: &PathInspector<'_>,
         hash: StorePathHash,
-    ) -> Result<Remaining, ShareError> {
+    ) -> Result<ActionsLeft, ShareError> {
         let cache = inspector.cache;
         let store = &self.context.local.store;
         let row = store.listed_path(&cache.name, &hash)?;
@@ -269,7 +269,7 @@ impl PathPlanner {
         if !actions.contains(&PathAction::ReportUnrecorded) {
             self.unrecorded.lock().remove(&(cache.id, hash));
         }
-        let mut remaining = Remaining::new();
+        let mut remaining = ActionsLeft::new();
         for action in actions {
             if let Some(action) = self.execute(cache, hash, row.as_ref(), action)? {
                 remaining.push((hash, action));
@@ -324,7 +324,7 @@ impl PathPlanner {
     }
 
     /// Executes all `Announce` actions in one batch, because each write to the outbox costs an fsync.
-    fn announce(&self, cache: &SharedCache, actions: &mut Remaining) -> Result<(), ShareError> {
+    fn announce(&self, cache: &SharedCache, actions: &mut ActionsLeft) -> Result<(), ShareError> {
         let hashes = paths_to_announce(actions);
         if !hashes.is_empty() {
             self.announcer.repeat(cache, &hashes)?;
@@ -333,7 +333,7 @@ impl PathPlanner {
         Ok(())
     }
 
-    fn enqueue(&self, id: CacheId, remaining: Remaining, cause: AnnounceCause) {
+    fn enqueue(&self, id: CacheId, remaining: ActionsLeft, cause: AnnounceCause) {
         let queue = &self.promises.queue;
         for (hash, action) in remaining {
             match action {
@@ -344,7 +344,7 @@ impl PathPlanner {
     }
 }
 
-fn paths_to_announce(actions: &Remaining) -> Vec<StorePathHash> {
+fn paths_to_announce(actions: &ActionsLeft) -> Vec<StorePathHash> {
     actions
         .iter()
         .filter(|(_, action)| *action == PathAction::Announce)

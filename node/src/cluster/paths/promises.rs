@@ -56,7 +56,7 @@ pub(crate) mod shortage;
 ///   or withdrawn, or while this node is leaving.
 /// - A promise is withdrawn only if a successor has confirmed its own, or the version is no longer stored intact. The
 ///   next [`withdraw_broken`](Self::withdraw_broken) finds evicted and damaged paths.
-pub(crate) struct Promises {
+pub(crate) struct PromiseLedger {
     pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
     /// Recent checks of the bucket. `jobs/eviction_guard.rs`, `handover.rs` and `leave.rs` use them.
@@ -116,7 +116,7 @@ impl CopyCounter<'_> {
     }
 }
 
-impl Promises {
+impl PromiseLedger {
     pub(crate) fn new(context: ClusterContext, writer: Arc<LogWriter>, is_temporary: bool) -> Self {
         Self {
             capacity: CapacityTracker::new(context.local.store.clone()),
@@ -427,7 +427,7 @@ impl UnloggedChanges {
     }
 }
 
-impl HasLogWriter for Promises {
+impl HasLogWriter for PromiseLedger {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

@@ -20,7 +20,7 @@ pub(crate) mod uses;
 
 /// Sets pins, announces uses and expires paths for the shared caches. `jobs/gc/retention.rs` runs the expiry, and the
 /// planner checks here whether a path is still needed. The methods block, unless they say otherwise.
-pub(crate) struct Retention {
+pub(crate) struct PathRetention {
     local: Arc<Local>,
     view: DirectoryView,
     writer: Arc<LogWriter>,
@@ -37,7 +37,7 @@ pub(crate) struct Retention {
     pub(crate) unstored_read: Notify,
 }
 
-impl Retention {
+impl PathRetention {
     pub(crate) fn new(
         local: Arc<Local>,
         view: DirectoryView,
@@ -57,7 +57,7 @@ impl Retention {
     }
 }
 
-impl HasLogWriter for Retention {
+impl HasLogWriter for PathRetention {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

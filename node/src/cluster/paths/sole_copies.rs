@@ -9,11 +9,11 @@ use crate::api::path_filter::UpstreamKeys;
 use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 
 /// Checks how well the paths of one cache are replicated, for `status`, pushes and leaving. The methods block.
 pub(crate) struct SoleCopyFinder<'a> {
-    promises: &'a Promises,
+    promises: &'a PromiseLedger,
     pub(crate) cache: SharedCache,
     pub(crate) members: CacheMembers,
     upstream_keys: UpstreamKeys,
@@ -28,7 +28,7 @@ pub(crate) struct PathSample {
 }
 
 impl SoleCopyFinder<'_> {
-    pub(crate) fn new(promises: &Promises, cache: SharedCache) -> SoleCopyFinder<'_> {
+    pub(crate) fn new(promises: &PromiseLedger, cache: SharedCache) -> SoleCopyFinder<'_> {
         SoleCopyFinder {
             promises,
             members: promises.copy_counter(cache.id).members,

@@ -70,7 +70,7 @@ pub(crate) struct RecordBatch {
 pub(crate) struct BucketSegments {
     pub(crate) segments: Vec<Bytes>,
     /// The driver signals this once the replica has applied the segments that fit its logs.
-    pub(crate) folded: oneshot::Sender<()>,
+    pub(crate) applied: oneshot::Sender<()>,
 }
 
 /// The task that connects the replica to the network, the log writer and the reactor.
@@ -185,10 +185,10 @@ impl ReplicaDriver {
                     Some(batch) => self.commit(batch, &mut records).await,
                     None => return,
                 },
-                Some(BucketSegments { segments, folded }) = found.recv() => {
+                Some(BucketSegments { segments, applied }) = found.recv() => {
                     self.handle(ReplicaEvent::FromBucket(segments)).await;
                     // The caller may be gone.
-                    let _ = folded.send(());
+                    let _ = applied.send(());
                 }
                 Some(response) = self.requests.join_next() => self.handle(joined(response)).await,
                 Some(synced) = self.syncing.join_next() => {
@@ -366,12 +366,15 @@ impl ReplicaDriver {
                     Err(error) => tracing::debug!(%error, "gossip not sent"),
                 }
             }
-            ReplicaAction::Report(verdict) => {
-                if verdict == GossipDecision::Reject {
+            ReplicaAction::Report(decision) => {
+                if decision == GossipDecision::Reject {
                     self.update_counters(|counters| counters.gossip_rejected += 1);
                 }
                 if let Some(token) = token.take() {
-                    self.context.network.report_validation(token, verdict).await;
+                    self.context
+                        .network
+                        .report_validation(token, decision)
+                        .await;
                 }
             }
             ReplicaAction::Request { to, id, bytes } => self.send_request(to, id, bytes),

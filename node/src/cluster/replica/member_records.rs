@@ -11,7 +11,7 @@ use attic_p2p::record::{DepartureRecord, MemberAbilities, MemberPresence, Record
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::membership::members::{Members, now};
+use crate::cluster::membership::members::{MemberRegistry, now};
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::local::Local;
 use crate::sys::interfaces;
@@ -22,7 +22,7 @@ use crate::sys::interfaces;
 /// announces no more presence. The methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct MemberRecords {
     pub(crate) writer: Arc<LogWriter>,
-    pub(crate) members: Arc<Members>,
+    pub(crate) members: Arc<MemberRegistry>,
     pub(crate) view: DirectoryView,
     pub(crate) is_temporary: bool,
     local: Arc<Local>,
@@ -33,7 +33,7 @@ pub(crate) struct MemberRecords {
 impl MemberRecords {
     pub(crate) fn new(
         writer: Arc<LogWriter>,
-        members: Arc<Members>,
+        members: Arc<MemberRegistry>,
         view: DirectoryView,
         local: Arc<Local>,
         is_temporary: bool,

@@ -104,8 +104,8 @@ impl LogWriter {
 
     /// Passes log segments from the bucket to the replica, and waits until it has applied those that fit.
     pub(crate) async fn apply_segments(&self, segments: Vec<Bytes>) {
-        let (folded, done) = oneshot::channel();
-        let found = BucketSegments { segments, folded };
+        let (applied, done) = oneshot::channel();
+        let found = BucketSegments { segments, applied };
         if self.segments.send(found).await.is_ok() {
             let _ = done.await;
         }

@@ -93,8 +93,8 @@ impl PathFinder {
         // Most lookups are misses. Those read no log, and so need no blocking thread.
         if self.context.view.is_announced(cache, &hash) {
             let view = self.context.view.clone();
-            let builds = blocking(move || view.versions(cache, &hash)).await;
-            announced.extend(builds.into_iter().map(Arc::new));
+            let versions = blocking(move || view.versions(cache, &hash)).await;
+            announced.extend(versions.into_iter().map(Arc::new));
         }
         let mut known = announced
             .iter()

@@ -53,18 +53,18 @@ impl RemoteSigningState {
         let hash = *blake3::hash(&message).as_bytes();
         let mut paths = self.long_paths.lock();
         paths.retain(|_, path| path.strong_count() > 0);
-        let granted = paths
+        let handle = paths
             .get(&hash)
             .and_then(Weak::upgrade)
             .unwrap_or_else(|| Arc::new(message));
-        paths.insert(hash, Arc::downgrade(&granted));
-        (hash, granted)
+        paths.insert(hash, Arc::downgrade(&handle));
+        (hash, handle)
     }
 
     /// Returns an offered path record. Only a signer, or a node that has the record already, knows the hash.
     pub(crate) fn long_path(&self, hash: &[u8; 32]) -> Option<Bytes> {
-        let granted = self.long_paths.lock().get(hash)?.upgrade()?;
-        Some(Bytes::clone(&granted))
+        let handle = self.long_paths.lock().get(hash)?.upgrade()?;
+        Some(Bytes::clone(&handle))
     }
 
     /// Runs a blocking task and publishes its reply. It always removes the task's entry, which would otherwise

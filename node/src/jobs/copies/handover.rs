@@ -17,7 +17,7 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::eviction::{is_standalone, needs_handover};
 use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::capacity::HandoverRound;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::HasLogWriter;
@@ -144,9 +144,9 @@ enum ProtectionReason {
 
 /// Returns the bytes to free and the paths to choose from, least recently used first, or `None` if nothing is due.
 fn find_handover_candidates(
-    promises: &Promises,
+    promises: &PromiseLedger,
 ) -> Result<Option<(u64, Vec<ProtectedPath>)>, StoreError> {
-    let Promises {
+    let PromiseLedger {
         context, capacity, ..
     } = promises;
     let store = &context.local.store;

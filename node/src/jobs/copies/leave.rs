@@ -16,7 +16,7 @@ use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::HasLogWriter;
@@ -47,7 +47,7 @@ type CacheTransfers = BTreeMap<CacheId, Vec<PathToTransfer>>;
 
 /// Finds a successor for each path. It gives up at the [`ProgressTimeout`], and counts the paths that remain.
 ///
-/// The caller holds `Promises::leaving`, so this node promises nothing to a member that is leaving too.
+/// The caller holds `PromiseLedger::leaving`, so this node promises nothing to a member that is leaving too.
 pub(crate) async fn hand_over_all(
     responder: &Arc<PromiseResponder>,
     announcer: &Arc<PathAnnouncer>,
@@ -152,7 +152,7 @@ pub(crate) async fn hand_over_attachments(
 
 /// Drops the transfers of paths that are found in the bucket.
 async fn drop_durable(
-    promises: &Promises,
+    promises: &PromiseLedger,
     announcer: &PathAnnouncer,
     transfers: &mut CacheTransfers,
 ) {
@@ -174,7 +174,7 @@ async fn drop_durable(
 }
 
 /// Lists the paths that this node's bucket has, but neither this node nor another member.
-fn only_in_bucket(promises: &Promises) -> CacheTransfers {
+fn only_in_bucket(promises: &PromiseLedger) -> CacheTransfers {
     let context = &promises.context;
     let mut transfers = CacheTransfers::new();
     if context.view.bucket.get().is_none() {
@@ -205,7 +205,7 @@ fn only_in_bucket(promises: &Promises) -> CacheTransfers {
 /// Lists the stored paths that this node has promised, or that no connected member has. It also counts the promised
 /// paths that no member can take over, because the cluster is missing their record.
 fn list_transfers(
-    promises: &Promises,
+    promises: &PromiseLedger,
     announcer: &PathAnnouncer,
 ) -> Result<(CacheTransfers, u64), StoreError> {
     let context = &promises.context;

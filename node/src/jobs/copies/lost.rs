@@ -11,11 +11,11 @@ use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::eviction::is_standalone;
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::shortage::LostPathList;
 
 /// Scans the directory, and stores the result for [`lost_paths`].
-pub(crate) fn count_lost(promises: &Promises) {
+pub(crate) fn count_lost(promises: &PromiseLedger) {
     let context = &promises.context;
     let mut lost = LostPathList::default();
     for cache in context.local.caches.shared() {
@@ -34,7 +34,7 @@ pub(crate) fn count_lost(promises: &Promises) {
 }
 
 /// Returns the lost paths of the last count, without those that were pushed or removed since.
-pub(crate) fn lost_paths(promises: &Promises) -> LostPaths {
+pub(crate) fn lost_paths(promises: &PromiseLedger) -> LostPaths {
     let context = &promises.context;
     let LostPathList { listed, unlisted } = promises.shortage.lost();
     // While the logs are catching up, the next segment may show that a member keeps the path.

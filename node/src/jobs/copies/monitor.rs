@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::lost::count_lost;
@@ -24,7 +24,7 @@ use crate::jobs::copies::shortfalls::{PathsByCache, find_shortfalls};
 /// Runs the counts and repairs for the scan worker in `scans.rs`. At most one repair runs at a time.
 pub(super) struct ReplicationMonitor {
     pub(super) schedule: RepairSchedule,
-    promises: Arc<Promises>,
+    promises: Arc<PromiseLedger>,
     repair: CopyRepair,
     tasks: ClusterTasks,
     peers_changed: EventSubscription,

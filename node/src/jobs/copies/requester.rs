@@ -18,7 +18,7 @@ use crate::cluster::network::query::KeepRequest;
 use crate::cluster::network::request::{
     CheckIsLeaving, LegacyFetchPaths, LegacyPromisePaths, ListStoredPaths,
 };
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::task::blocking;
@@ -112,7 +112,7 @@ impl PromiseRequester {
         node: NodeId,
         request: &KeepRequest,
     ) -> Option<Vec<KeepReply>> {
-        let Promises { context, older, .. } = &*self.responder.promises;
+        let PromiseLedger { context, older, .. } = &*self.responder.promises;
         let cache = self.cache;
         if request.is_handover && context.call(node, CheckIsLeaving).await == Ok(true) {
             return None;
@@ -181,7 +181,7 @@ impl PromiseRequester {
 }
 
 pub(super) async fn begin_searches(
-    promises: &Arc<Promises>,
+    promises: &Arc<PromiseLedger>,
     cache: CacheId,
     versions: Vec<PathVersion>,
     goal: SearchGoal,

@@ -26,7 +26,7 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepRequest;
 use crate::cluster::paths::eviction::is_safe_elsewhere;
 use crate::cluster::paths::promises::capacity::ReservationKind;
-use crate::cluster::paths::promises::{LogWriteFuture, Promises};
+use crate::cluster::paths::promises::{LogWriteFuture, PromiseLedger};
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::cluster::start::LogComponents;
@@ -39,7 +39,7 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 /// promise is in the log, and runs at most one fetch or check for each version.
 pub(crate) struct PromiseResponder {
     pub(crate) context: ClusterContext,
-    pub(crate) promises: Arc<Promises>,
+    pub(crate) promises: Arc<PromiseLedger>,
     paths: Arc<PathFetcher>,
     tasks: ClusterTasks,
     state: Mutex<ResponderState>,
@@ -403,7 +403,7 @@ impl PromiseResponder {
         })
     }
 
-    /// Runs [`Promises::promise`], and also queues the paths so that their attachments are fetched.
+    /// Runs [`PromiseLedger::promise`], and also queues the paths so that their attachments are fetched.
     fn promise(
         &self,
         cache: &SharedCache,

@@ -12,7 +12,7 @@ use attic_store::StorePathHash;
 use crate::caches::SharedCache;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::shortage::UncopiedPushes;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 
@@ -31,7 +31,7 @@ pub(crate) struct ShortfallSummary {
 }
 
 /// Counts the shortfalls for `status`, and lists those to repair.
-pub(crate) fn find_shortfalls(promises: &Promises) -> ShortfallSummary {
+pub(crate) fn find_shortfalls(promises: &PromiseLedger) -> ShortfallSummary {
     // This is read before the scan, because `status` itself checks the pushes that are logged after this position.
     let log_end = promises.context.view.log_end();
     let shared = promises.context.local.caches.shared();
@@ -91,7 +91,7 @@ fn sample_unreplicated_pushes(
 }
 
 /// Lists up to [`SOLE_MAX`] stored paths that have too few copies, and none on a peer or in the bucket.
-pub(super) fn sole_paths(promises: &Promises) -> PathsByCache {
+pub(super) fn sole_paths(promises: &PromiseLedger) -> PathsByCache {
     let view = &promises.context.view;
     let mut paths = PathsByCache::new();
     if view.is_only_member() {
@@ -131,7 +131,7 @@ enum CopyLocation {
 }
 
 /// Reads a page at a time, so that the directory is never locked for long.
-fn scan_shortfalls(promises: &Promises) -> impl Iterator<Item = FoundShortfall> {
+fn scan_shortfalls(promises: &PromiseLedger) -> impl Iterator<Item = FoundShortfall> {
     let caches = promises.context.local.caches.shared();
     caches.into_iter().flat_map(move |cache| {
         let first = scan_page(promises, &cache, None);
@@ -144,7 +144,7 @@ fn scan_shortfalls(promises: &Promises) -> impl Iterator<Item = FoundShortfall> 
 
 /// Returns the shortfalls in one page of a cache, and the `after` of the next page if there is one.
 fn scan_page(
-    promises: &Promises,
+    promises: &PromiseLedger,
     cache: &SharedCache,
     after: Option<StorePathHash>,
 ) -> (Vec<FoundShortfall>, Option<StorePathHash>) {

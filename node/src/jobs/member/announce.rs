@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::retention::Retention;
+use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::paths::retention::uses::ExpireError;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::HasLogWriter;
@@ -88,7 +88,7 @@ impl Worker for BacklogAnnouncer {
 
 /// The worker that announces reads of paths that this node does not store. Such reads are recorded only in memory, so
 /// they cannot wait for the periodic announcement.
-pub(super) struct UnstoredReadAnnouncer(pub(super) Arc<Retention>);
+pub(super) struct UnstoredReadAnnouncer(pub(super) Arc<PathRetention>);
 
 impl Worker for UnstoredReadAnnouncer {
     type Error = ExpireError;
@@ -99,7 +99,9 @@ impl Worker for UnstoredReadAnnouncer {
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
         sleep(READS_DEBOUNCE).await;
-        self.0.blocking(Retention::announce_unstored_uses).await?;
+        self.0
+            .blocking(PathRetention::announce_unstored_uses)
+            .await?;
         Ok(UNTIL_WOKEN)
     }
 

@@ -13,7 +13,7 @@ use attic_p2p::signed::Signed;
 use bytes::Bytes;
 
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::membership::members::{Members, now};
+use crate::cluster::membership::members::{MemberRegistry, now};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::RenewCertificate;
 use crate::cluster::replica::member_records::MemberRecords;
@@ -73,7 +73,7 @@ impl Worker for CertificateRenewer {
 }
 
 /// Returns the time until the next check. It is capped, because the clock may change.
-fn time_until_check(members: &Members) -> Duration {
+fn time_until_check(members: &MemberRegistry) -> Duration {
     let due = members.certificate().filter(|_| !members.is_admin());
     let view = members.view();
     let left = due.map(|certificate| match view.rights_of(&view.node) {
@@ -86,7 +86,11 @@ fn time_until_check(members: &Members) -> Duration {
 }
 
 /// Requests a renewal from each administrator and peer in turn. Returns whether one has granted it.
-async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: Bytes) -> bool {
+async fn request(
+    members: &Arc<MemberRegistry>,
+    context: &ClusterContext,
+    certificate: Bytes,
+) -> bool {
     let admins = context.view.admins();
     let mut others = context.network.peer_ids();
     others.retain(|node| !admins.contains(node));
@@ -103,7 +107,7 @@ async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: 
     false
 }
 
-async fn take(members: &Arc<Members>, from: NodeId, renewed: Signed<Certificate>) -> bool {
+async fn take(members: &Arc<MemberRegistry>, from: NodeId, renewed: Signed<Certificate>) -> bool {
     let members = Arc::clone(members);
     let not_after = renewed.value().not_after;
     if let Err(refusal) = blocking(move || members.install_renewed(renewed)).await {

@@ -48,9 +48,9 @@ impl CacheConfigWriter {
 
     /// Returns whether the cache's escrow covers the newest epoch (generation of its read key) that this node knows.
     pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
-        let heir = self.members.view().genesis.cluster_key;
+        let cluster = self.members.view().genesis.cluster_key;
         let epoch = self.writer.keys.epoch(cache);
-        self.view.has_grant(cache, heir, CacheRight::Own, epoch)
+        self.view.has_grant(cache, cluster, CacheRight::Own, epoch)
     }
 
     /// Returns whether the bucket has the cache's current escrow record.

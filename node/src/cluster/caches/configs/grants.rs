@@ -10,7 +10,7 @@ use attic_store::SecretKey;
 
 use crate::caches::Cache;
 use crate::cluster::caches::configs::CacheConfigWriter;
-use crate::cluster::membership::members::Members;
+use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::replica::change_error::ShareError;
 use crate::sys::random::random;
 
@@ -103,8 +103,8 @@ impl CacheConfigWriter {
                 && !self.writer.keys.is_excluded(member.node, name)
         });
         let writers = writers.map(|member| (member.node, Ok(member.sealing_key)));
-        let heir = self.members.view().genesis.cluster_key;
-        for (node, sealing_key) in writers.chain([(heir, SealingKey::of_cluster(&heir))]) {
+        let cluster = self.members.view().genesis.cluster_key;
+        for (node, sealing_key) in writers.chain([(cluster, SealingKey::of_cluster(&cluster))]) {
             if !needs_grant(node) {
                 continue;
             }
@@ -123,7 +123,7 @@ impl CacheConfigWriter {
                 sealed,
             };
             if node != self.view.me {
-                tracing::info!(%node, cache = %name, is_cluster_key = node == heir, "granted a cache's signing key");
+                tracing::info!(%node, cache = %name, is_cluster_key = node == cluster, "granted a cache's signing key");
             }
             grants.push(Record::Grant(Signed::new(grant, &owner)));
         }
@@ -132,7 +132,7 @@ impl CacheConfigWriter {
 }
 
 pub(crate) fn secret_context(
-    members: &Members,
+    members: &MemberRegistry,
     cache: CacheId,
     recipient: NodeId,
 ) -> SecretContext {

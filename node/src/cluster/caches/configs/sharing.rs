@@ -26,7 +26,7 @@ impl CacheConfigWriter {
         }
         self.members.files.write_owner_seed(&id, &seed)?;
         if !cache.settings.public {
-            self.writer.keys.found(id, &seed)?;
+            self.writer.keys.init(id, &seed)?;
         }
         let pages = self.announcer.lock_paging();
         pages.mark_all_pending(id)?;

@@ -23,7 +23,7 @@ impl DiskReserve {
     }
 
     /// Fails if a write of `len` bytes would take from the reserve.
-    pub(super) fn spare(&self, len: usize) -> io::Result<()> {
+    pub(super) fn check(&self, len: usize) -> io::Result<()> {
         if let Some(store) = &self.store
             && let Ok((_, free)) = store.disk_space()
             && free.saturating_sub(len as u64) < self.free_min

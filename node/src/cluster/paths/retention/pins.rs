@@ -20,11 +20,11 @@ use tokio::runtime::Handle;
 
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::retention::Retention;
+use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::PendingCommit;
 
-impl Retention {
+impl PathRetention {
     /// Sets a pin cluster-wide. It withdraws the generations beyond `pin.keep`, and the one for the path `dropped`.
     /// If the store then fails, the pin is still set.
     pub(crate) fn pin(

@@ -12,14 +12,14 @@ use thiserror::Error;
 
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::paths::retention::{Retention, RetentionReason};
+use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::PendingCommit;
 use crate::local::retention_period;
 use crate::local::rows::{for_each_page, for_each_row};
 use crate::sys::clock::unix_now;
 
-impl Retention {
+impl PathRetention {
     /// Removes and returns the paths of a shared cache unused since `before`.
     pub(crate) fn expire(
         &self,
@@ -166,7 +166,7 @@ impl Retention {
     }
 
     /// Records the last local use of a path about to be evicted. Peers would otherwise expire it early.
-    pub(crate) fn note_use(&self, cache: &CacheName, hash: &StorePathHash) {
+    pub(crate) fn save_use(&self, cache: &CacheName, hash: &StorePathHash) {
         let local = &self.local;
         if let Some(cache) = local.caches.find(cache.as_str())
             && let Some(id) = cache.settings.shared_as
