@@ -32,7 +32,7 @@ use crate::download::block::BlockStorage;
 use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::{DownloadKey, DownloadSpec, Purpose, WithheldBytes};
+use crate::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec, WithheldBytes};
 use crate::download::store_queue::StoreQueue;
 use crate::download::table::{DownloadStats, DownloadTable};
 use crate::download::verify::{NarProof, transfer_and_verify};
@@ -138,7 +138,7 @@ impl Downloads {
             || spec.withheld == WithheldBytes::Everything
             || spec.key.origin == Origin::Upstream;
         if needs_spool && self.has_space(&spec).await {
-            self.start_spooled(nar, Purpose::Client)
+            self.start_spooled(nar, DownloadPurpose::Client)
         } else {
             self.start_pass_through(nar).await
         }
@@ -190,7 +190,7 @@ impl Downloads {
     pub(crate) fn start_spooled(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
-        purpose: Purpose,
+        purpose: DownloadPurpose,
     ) -> Result<DownloadHandle, DownloadError> {
         let mut table = self.table.lock();
         let handle = match table.find(&nar.spec().key) {
@@ -211,11 +211,20 @@ impl Downloads {
         nar: Arc<dyn RemoteNar>,
     ) -> Result<DownloadHandle, DownloadError> {
         let window = PassThroughWindow::reserve(&self.pass_through_memory, &nar.spec()).await;
-        self.start(&mut self.table.lock(), &nar, Purpose::Client, Some(window))
+        self.start(
+            &mut self.table.lock(),
+            &nar,
+            DownloadPurpose::Client,
+            Some(window),
+        )
     }
 
     /// Joins a download that is under way or not stored yet.
-    pub(crate) fn join(&self, key: &DownloadKey, purpose: Purpose) -> Option<DownloadHandle> {
+    pub(crate) fn join(
+        &self,
+        key: &DownloadKey,
+        purpose: DownloadPurpose,
+    ) -> Option<DownloadHandle> {
         let table = self.table.lock();
         Some(DownloadHandle::new(table.find(key)?, purpose))
     }
@@ -285,7 +294,7 @@ impl Downloads {
         self: &Arc<Self>,
         table: &mut DownloadTable,
         nar: &Arc<dyn RemoteNar>,
-        purpose: Purpose,
+        purpose: DownloadPurpose,
         window: Option<PassThroughWindow>,
     ) -> Result<DownloadHandle, DownloadError> {
         if self.stop.is_cancelled() {

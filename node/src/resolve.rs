@@ -25,7 +25,7 @@ use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
 use crate::download::reader::DownloadReader;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding, Purpose};
+use crate::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec, NarEncoding};
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::resolve::delivery::{PrefetchHandle, RemoteNarReader};
@@ -316,7 +316,7 @@ impl PathResolver {
         if query.encoding == NarEncoding::Plain
             && let Some(sides) = self.sides(&query.cache, &path, own).await
         {
-            let race = DownloadRace::start(&self.downloads, sides, Purpose::Client);
+            let race = DownloadRace::start(&self.downloads, sides, DownloadPurpose::Client);
             return start_reading_race(&*path.nar, race, range, selected, wait_until).await;
         }
         let handle = self.downloads.start_for_client(Arc::clone(&path.nar));
@@ -341,7 +341,7 @@ impl PathResolver {
             let is_busy = self.downloads.can_keep_when_idle(&spec).await;
             return is_busy.then_some(ResolvedNar::Busy);
         }
-        match timeout_at(wait_until, self.store(&path, Purpose::Client)).await {
+        match timeout_at(wait_until, self.store(&path, DownloadPurpose::Client)).await {
             Ok(stored) => stored.map(ResolvedNar::Stored),
             Err(_) => Some(ResolvedNar::Busy),
         }
@@ -352,7 +352,7 @@ impl PathResolver {
         if !self.downloads.can_keep(&path.nar.spec()).await {
             return None;
         }
-        let stored = timeout(WAIT_MAX, self.store(&path, Purpose::Client)).await;
+        let stored = timeout(WAIT_MAX, self.store(&path, DownloadPurpose::Client)).await;
         stored.ok()?
     }
 
@@ -378,7 +378,7 @@ impl PathResolver {
     pub(crate) async fn repair(
         &self,
         query: &NarQuery,
-        purpose: Purpose,
+        purpose: DownloadPurpose,
     ) -> Option<DownloadHandle> {
         for ranked in self.cache_sources(&query.cache).await {
             if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await {
@@ -388,11 +388,11 @@ impl PathResolver {
         None
     }
 
-    async fn store(&self, path: &RemotePath, purpose: Purpose) -> Option<DownloadHandle> {
+    async fn store(&self, path: &RemotePath, purpose: DownloadPurpose) -> Option<DownloadHandle> {
         let store = async {
             let handle = loop {
                 match self.downloads.start_spooled(Arc::clone(&path.nar), purpose) {
-                    Err(DownloadError::TooMany) if purpose == Purpose::Client => {
+                    Err(DownloadError::TooMany) if purpose == DownloadPurpose::Client => {
                         self.downloads.until_may_start(&path.nar.spec().key).await;
                     }
                     started => break started?,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::download::error::DownloadError;
 use crate::download::reader::DownloadReader;
-use crate::download::spec::{NarEncoding, Purpose};
+use crate::download::spec::{DownloadPurpose, NarEncoding};
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::tests::world::{
@@ -309,7 +309,7 @@ async fn a_download_without_handles_ends() {
     wait_for_sources(&handle, generous_deadline())
         .await
         .unwrap();
-    let other = client.fetcher.download(&announced, Purpose::Copy);
+    let other = client.fetcher.download(&announced, DownloadPurpose::Copy);
     drop(handle);
     until("goes on for the other", || client.received() > 1 << 20).await;
     drop(other);

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use crate::download::block::{Block, BlockStorage, ReceivedBlock};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::spec::{DownloadSpec, NarEncoding, Purpose, WithheldBytes};
+use crate::download::spec::{DownloadPurpose, DownloadSpec, NarEncoding, WithheldBytes};
 use crate::download::spool::Spool;
 use crate::download::state::DownloadState;
 
@@ -322,7 +322,9 @@ impl Download {
 
     pub(super) fn is_only_for_copies(&self) -> bool {
         let handles = &self.state.borrow().handles;
-        handles.iter().all(|purpose| *purpose == Purpose::Copy)
+        handles
+            .iter()
+            .all(|purpose| *purpose == DownloadPurpose::Copy)
     }
 }
 

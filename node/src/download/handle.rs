@@ -4,18 +4,18 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use crate::download::active::Download;
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 
 /// Keeps a download running for one user. Dropping a handle does not affect the other handles.
 pub(crate) struct DownloadHandle {
     pub(super) download: Arc<Download>,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: DownloadPurpose,
 }
 
 impl DownloadHandle {
     /// Opens a handle. The caller must have another handle or hold the table's lock, because a download without handles
     /// may otherwise end at the same time.
-    pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> Self {
+    pub(super) fn new(download: Arc<Download>, purpose: DownloadPurpose) -> Self {
         if purpose.is_for_client() {
             download.storage.record_client_activity();
         }
@@ -29,7 +29,7 @@ impl DownloadHandle {
 
     /// Opens another handle, for a client that has requested the NAR.
     pub(crate) fn clone_for_client(&self) -> Self {
-        Self::new(self.download(), Purpose::Client)
+        Self::new(self.download(), DownloadPurpose::Client)
     }
 
     /// Lets the download end with its last handle, without waiting for a client to reconnect.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::download::block::Block;
 use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
-use crate::download::spec::{NarEncoding, Purpose, WithheldBytes};
+use crate::download::spec::{DownloadPurpose, NarEncoding, WithheldBytes};
 use crate::download::state::DownloadState;
 use crate::metrics::Origin;
 use crate::sys::task::blocking;
@@ -163,7 +163,7 @@ impl DownloadReader {
     }
 
     fn report_position(&self) {
-        if self.handle.purpose == Purpose::Client {
+        if self.handle.purpose == DownloadPurpose::Client {
             self.handle.storage.record_client_activity();
         }
         self.handle.update(|state| {

@@ -89,7 +89,7 @@ pub(crate) enum WithheldBytes {
 
 /// The reason for which a handle keeps a download running. It determines the download's urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum DownloadPurpose {
     /// A client of this node is waiting.
     Client,
     /// The NAR is prefetched, because a client will request it soon.
@@ -100,7 +100,7 @@ pub(crate) enum Purpose {
     Copy,
 }
 
-impl Purpose {
+impl DownloadPurpose {
     pub(super) fn is_for_client(self) -> bool {
         matches!(self, Self::Client | Self::Ahead)
     }

@@ -9,7 +9,7 @@ use attic_p2p::wire::SectionSet;
 use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::spec::{NarEncoding, Purpose, WithheldBytes};
+use crate::download::spec::{DownloadPurpose, NarEncoding, WithheldBytes};
 
 /// The mutable state of a download, which `Download` shares through a watch channel.
 ///
@@ -31,7 +31,7 @@ pub(super) struct DownloadState {
     pub(super) is_partial: bool,
     /// The number of leading blocks that no longer take memory.
     released_blocks: usize,
-    pub(super) handles: Vec<Purpose>,
+    pub(super) handles: Vec<DownloadPurpose>,
     pub(super) handles_opened: u64,
     /// Maps the id of each reader to its encoding and the offset of its next byte.
     pub(super) readers: BTreeMap<u64, (NarEncoding, u64)>,

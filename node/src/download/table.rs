@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::download::active::Download;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::{DownloadKey, DownloadSpec, Purpose};
+use crate::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec};
 use crate::metrics::Origin;
 
 /// Finds running downloads by key, and enforces the limits on transfers. `Downloads` keeps it behind one lock.
@@ -85,13 +85,13 @@ impl DownloadTable {
     pub(super) fn insert(
         &mut self,
         download: &Arc<Download>,
-        purpose: Purpose,
+        purpose: DownloadPurpose,
     ) -> Result<(), DownloadError> {
         let key = download.spec.key;
         let others = || self.transfers_from(key.origin);
         let copies = || others().filter(|other| other.is_only_for_copies());
         if others().count() >= TRANSFERS_MAX
-            || (purpose == Purpose::Copy && copies().count() >= COPIES_MAX)
+            || (purpose == DownloadPurpose::Copy && copies().count() >= COPIES_MAX)
         {
             return Err(DownloadError::TooMany);
         }

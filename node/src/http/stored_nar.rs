@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::{self, BoxFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::download::spec::{NarEncoding, Purpose};
+use crate::download::spec::{DownloadPurpose, NarEncoding};
 use crate::http::state::HttpServer;
 use crate::resolve::NarQuery;
 use crate::service::Services;
@@ -101,7 +101,10 @@ impl NarRepair {
         reader: NarBlockReader,
         error: StoreError,
     ) -> BlockReadResult {
-        let repaired = services.resolver.repair(&self.query, Purpose::Client).await;
+        let repaired = services
+            .resolver
+            .repair(&self.query, DownloadPurpose::Client)
+            .await;
         let store = services.local.store.clone();
         let hash = self.query.nar;
         let nar = blocking(move || repaired.and_then(|_handle| store.open_nar(&hash).ok()?)).await;

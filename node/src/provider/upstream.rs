@@ -19,7 +19,7 @@ use crate::download::Downloads;
 use crate::download::block::decode_frame;
 use crate::download::handle::DownloadHandle;
 use crate::download::reader::DownloadReader;
-use crate::download::spec::{NarEncoding, Purpose};
+use crate::download::spec::{DownloadPurpose, NarEncoding};
 use crate::exchange::ChunkExchange;
 use crate::exchange::uploads::UploadLimitReached;
 use crate::local::Local;
@@ -94,12 +94,15 @@ impl UpstreamProvider {
             }
             read_from_store(&store, pull, len_max)
         };
-        let handle = match self.downloads.join(&nar.spec().key, Purpose::Peer) {
+        let handle = match self.downloads.join(&nar.spec().key, DownloadPurpose::Peer) {
             Some(handle) => handle,
             None => match ok_or_log(blocking(stored).await)? {
                 Some(pulled) => return Some(pulled),
                 None if !self.downloads.can_keep(&nar.spec()).await => return None,
-                None => self.downloads.start_spooled(nar, Purpose::Peer).ok()?,
+                None => self
+                    .downloads
+                    .start_spooled(nar, DownloadPurpose::Peer)
+                    .ok()?,
             },
         };
         read_from_download(handle, pull.from, len_max, deadline).await

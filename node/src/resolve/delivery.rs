@@ -10,7 +10,7 @@ use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
 use crate::download::reader::DownloadReader;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::metrics::Origin;
 use crate::source::race::reader::RaceReader;
 use crate::source::race::running::DownloadRace;
@@ -30,8 +30,12 @@ impl PrefetchHandle {
         sides: Option<RaceSources>,
     ) -> Option<Self> {
         Some(match sides {
-            Some(sides) => Self::Race(DownloadRace::start(downloads, sides, Purpose::Ahead)),
-            None => Self::Single(downloads.start_spooled(nar, Purpose::Ahead).ok()?),
+            Some(sides) => Self::Race(DownloadRace::start(
+                downloads,
+                sides,
+                DownloadPurpose::Ahead,
+            )),
+            None => Self::Single(downloads.start_spooled(nar, DownloadPurpose::Ahead).ok()?),
         })
     }
 

@@ -16,7 +16,7 @@ use crate::cluster::requests::finder::PathFinder;
 use crate::download::Downloads;
 use crate::download::publish::{PathPublication, PublicationKind};
 use crate::download::remote::{NarTransfer, RemoteNar};
-use crate::download::spec::{DownloadSpec, Purpose};
+use crate::download::spec::{DownloadPurpose, DownloadSpec};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::source::RemotePath;
@@ -91,7 +91,7 @@ impl PathFetcher {
             return false;
         };
         let nar = self.nar_for_copy(&cache, record);
-        match self.downloads.start_spooled(nar, Purpose::Copy) {
+        match self.downloads.start_spooled(nar, DownloadPurpose::Copy) {
             Ok(handle) => handle.until_stored().await.is_ok(),
             Err(_) => false,
         }

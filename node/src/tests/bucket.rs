@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::download::error::DownloadError;
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::resolve::OwnPathPolicy;
@@ -326,7 +326,7 @@ pub(super) async fn fetch(
     member: &TestMember,
     announced: &AnnouncedNar,
 ) -> Result<(), DownloadError> {
-    let handle = TestFetcher::of(&member.cluster()).download(announced, Purpose::Client);
+    let handle = TestFetcher::of(&member.cluster()).download(announced, DownloadPurpose::Client);
     handle.until_stored().await?;
     assert!(member.services.local.store.nar(&announced.nar)?.is_some());
     Ok(())
@@ -406,7 +406,7 @@ async fn a_download_uses_packs_that_appear_after_it_began() {
     let cluster = reader.member.cluster();
     announced.cache = reader.cache();
 
-    let handle = TestFetcher::of(&cluster).download(&announced, Purpose::Client);
+    let handle = TestFetcher::of(&cluster).download(&announced, DownloadPurpose::Client);
     let deadline = tokio::time::Instant::now() + Duration::from_millis(200);
     let outcome = wait_for_sources(&handle, deadline).await;
     assert!(matches!(outcome, Err(DownloadError::Timeout)));

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::api::PushPlanReply;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::copies::pulled::evict_pulled;
 use crate::metrics::Origin;
@@ -90,7 +90,10 @@ async fn a_job_stores_a_nar_on_request_although_a_client_began_its_download() {
     let paths = cluster.paths();
     let record = Arc::new(cluster.view.path(site.announced.cache, &site.hash).unwrap());
     let nar = paths.nar_for_copy(&site.job.cache("main"), Arc::clone(&record));
-    let client = paths.downloads.start_spooled(nar, Purpose::Client).unwrap();
+    let client = paths
+        .downloads
+        .start_spooled(nar, DownloadPurpose::Client)
+        .unwrap();
     client.until_verified().await.unwrap();
 
     assert!(paths.copy(record).await);

@@ -23,7 +23,7 @@ use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{KeepRequest, PeerQuery};
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
 use crate::http::state::HttpServer;
@@ -313,7 +313,7 @@ impl TestMember {
         let holders = Arc::new(SingleHolder(other.cluster().context.me));
         let (fetcher, _progress) =
             TestFetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
-        let handle = fetcher.download(announced, Purpose::Client);
+        let handle = fetcher.download(announced, DownloadPurpose::Client);
         let fetched = wait_for_sources(&handle, deadline).await.is_ok()
             && handle.until_stored().await.is_ok();
         let received = cluster.exchange.traffic().total().received - before;

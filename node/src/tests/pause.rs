@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::tests::member::TestMember;
 use crate::tests::world::{TestFetcher, noise, until};
 
@@ -30,7 +30,7 @@ async fn a_paused_member_serves_only_what_no_other_has() {
             cluster.finder.holders(&nar.nar).len() == holders
         })
         .await;
-        let download = TestFetcher::of(&cluster).download(&nar, Purpose::Client);
+        let download = TestFetcher::of(&cluster).download(&nar, DownloadPurpose::Client);
         download.until_verified().await.unwrap();
         assert_eq!(
             cluster.exchange.traffic().for_peer(&paused).received > 0,

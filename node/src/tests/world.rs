@@ -35,7 +35,7 @@ use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
 use crate::download::reader::DownloadReader;
 use crate::download::remote::{NarTransfer, RemoteNar};
-use crate::download::spec::{DownloadSpec, NarEncoding, Purpose};
+use crate::download::spec::{DownloadPurpose, DownloadSpec, NarEncoding};
 use crate::download::table::DownloadStats;
 use crate::exchange::ChunkExchange;
 use crate::exchange::announced::AnnouncedNar;
@@ -167,7 +167,7 @@ impl TestPeer {
     }
 
     pub(super) fn download(&self, announced: &AnnouncedNar) -> DownloadHandle {
-        self.fetcher.download(announced, Purpose::Client)
+        self.fetcher.download(announced, DownloadPurpose::Client)
     }
 
     pub(super) fn stats(&self) -> DownloadStats {
@@ -220,7 +220,11 @@ impl TestFetcher {
         Arc::new(UnpublishedNar(Arc::clone(&self.chunks), announced.clone()))
     }
 
-    pub(super) fn download(&self, announced: &AnnouncedNar, purpose: Purpose) -> DownloadHandle {
+    pub(super) fn download(
+        &self,
+        announced: &AnnouncedNar,
+        purpose: DownloadPurpose,
+    ) -> DownloadHandle {
         self.downloads
             .start_spooled(self.nar(announced), purpose)
             .unwrap()

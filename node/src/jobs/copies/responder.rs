@@ -31,7 +31,7 @@ use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::cluster::start::LogComponents;
 use crate::cluster::tasks::ClusterTasks;
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::source::cluster_path::PathFetcher;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
@@ -465,7 +465,7 @@ impl CopyInProgress {
         let has_capacity = paths.downloads.can_keep(&nar.spec()).await;
         // The handle keeps the path from being evicted until it is promised. A download logs its failure.
         if has_capacity
-            && let Ok(handle) = paths.downloads.start_spooled(nar, Purpose::Copy)
+            && let Ok(handle) = paths.downloads.start_spooled(nar, DownloadPurpose::Copy)
             && handle.until_stored().await.is_ok()
         {
             drop(permit);

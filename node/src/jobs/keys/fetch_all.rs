@@ -7,7 +7,7 @@ use attic_store::StorePathHash;
 use futures::{StreamExt, stream};
 
 use crate::caches::SharedCache;
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::source::cluster_path::PathFetcher;
 use crate::sys::task::blocking;
 
@@ -44,7 +44,10 @@ async fn fetch(paths: &Arc<PathFetcher>, cache: &SharedCache, hash: StorePathHas
         return None;
     }
     let _permit = paths.copy_permits.acquire().await.ok()?;
-    let handle = paths.downloads.start_spooled(nar, Purpose::Copy).ok()?;
+    let handle = paths
+        .downloads
+        .start_spooled(nar, DownloadPurpose::Copy)
+        .ok()?;
     handle.until_stored().await.ok()
 }
 

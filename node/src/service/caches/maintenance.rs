@@ -13,7 +13,7 @@ use crate::api::bucket::{
 use crate::api::failure::Failure;
 use crate::api::report::verify_reply;
 use crate::api::{GcReply, GcRequest, VerifyReply};
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::durable::check::no_bucket;
 use crate::durable::wait::wait_until_durable;
 use crate::jobs::gc::collect;
@@ -83,7 +83,11 @@ async fn repair_all(services: &Services, nars: Vec<NarHash>) -> u64 {
     let repairs = stream::iter(nars).map(|nar| async move {
         for cache in caches.values() {
             let query = NarQuery::frames(cache, nar);
-            if resolver.repair(&query, Purpose::Copy).await.is_some() {
+            if resolver
+                .repair(&query, DownloadPurpose::Copy)
+                .await
+                .is_some()
+            {
                 return 1;
             }
         }

@@ -18,7 +18,7 @@ use crate::download::Downloads;
 use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::Purpose;
+use crate::download::spec::DownloadPurpose;
 use crate::metrics::Origin;
 use crate::source::race::choice::{ChoiceInputs, PerSide, ProgressSample, RaceSide, should_fetch};
 use crate::source::race::sides::{RaceSources, SILENT_AFTER};
@@ -68,10 +68,10 @@ impl DownloadRace {
     pub(crate) fn start(
         downloads: &Arc<Downloads>,
         sources: RaceSources,
-        purpose: Purpose,
+        purpose: DownloadPurpose,
     ) -> Self {
         let state = watch::Sender::new(RaceState {
-            has_client: purpose == Purpose::Client,
+            has_client: purpose == DownloadPurpose::Client,
             ..RaceState::default()
         });
         let is_awaited = Arc::default();
@@ -244,7 +244,7 @@ impl RaceTask {
             && self.downloads.has_space(&nar.spec()).await
             && let Ok(handle) = self
                 .downloads
-                .start_spooled(Arc::clone(&nar), Purpose::Ahead)
+                .start_spooled(Arc::clone(&nar), DownloadPurpose::Ahead)
         {
             return Ok(handle);
         }
