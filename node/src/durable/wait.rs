@@ -51,14 +51,14 @@ pub(crate) async fn wait_until_durable(
     loop {
         let announcer = Arc::clone(announcer);
         let checked = configs.blocking(move |configs| {
-            let opens = !is_private || configs.is_escrow_durable(id);
+            let has_keys = !is_private || configs.is_escrow_durable(id);
             // A path in the outbox may get a newer record, which is not durable yet.
             left.retain(|hash| {
-                !opens || announcer.is_pending(id, hash) || !configs.view.is_durable(id, *hash)
+                !has_keys || announcer.is_pending(id, hash) || !configs.view.is_durable(id, *hash)
             });
-            (left, opens)
+            (left, has_keys)
         });
-        let (waiting, opens) = checked.await;
+        let (waiting, has_keys) = checked.await;
         left = waiting;
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
@@ -66,7 +66,7 @@ pub(crate) async fn wait_until_durable(
                 context.network.reach(&context.view.keepers()).await;
             }
             let error = match backlog.and_then(|backlog| backlog.progress().error) {
-                None if !opens => Some(NO_KEYS.to_owned()),
+                None if !has_keys => Some(NO_KEYS.to_owned()),
                 None if !is_keeper_reachable(context) => Some(NO_KEEPER.to_owned()),
                 error => error,
             };
