@@ -191,10 +191,10 @@ async fn upload_path(
     check(&server, &caller, &path.cache, |rights| rights.push)?;
     let cache = server.cache(&path.cache)?;
     let permit = acquire(&server.uploads).await;
-    let taking = Arc::clone(&server);
+    let shared = Arc::clone(&server);
     let ingestion = body.ingest(move |body| {
         let mut nar = nar_start.reader().chain(body);
-        store_path(&taking, (&caller, &cache), path, nar_len, &mut nar)
+        store_path(&shared, (&caller, &cache), path, nar_len, &mut nar)
     });
     let (imported, publication) = ingestion.await??;
     // Signing on a peer can take a long time.

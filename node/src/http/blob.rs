@@ -98,17 +98,17 @@ mod tests {
     const OUT: &str = "0c5b8vw40d1178xlpddw65q9gf1h2186-a";
 
     #[track_caller]
-    fn check(kind: BlobKind, name: &str, text: &str, wanted: Option<&str>) {
+    fn check(kind: BlobKind, name: &str, text: &str, expected: Option<&str>) {
         let key = BlobKey {
             kind,
             text: name.to_owned(),
         };
         let message = key.check(text.as_bytes()).err();
-        let fits = match (&message, wanted) {
-            (Some(message), Some(wanted)) => message.contains(wanted),
-            (message, wanted) => message.is_none() && wanted.is_none(),
+        let fits = match (&message, expected) {
+            (Some(message), Some(expected)) => message.contains(expected),
+            (message, expected) => message.is_none() && expected.is_none(),
         };
-        assert!(fits, "{text}: {message:?}, wanted {wanted:?}");
+        assert!(fits, "{text}: {message:?}, wanted {expected:?}");
     }
 
     #[test]
@@ -129,9 +129,9 @@ mod tests {
             (format!("../nar/{file}"), "/etc/passwd", Some("member")),
             (format!("../nar/{file}"), "", Some("member")),
         ];
-        for (archive, member, wanted) in rows {
+        for (archive, member, expected) in rows {
             let text = serde_json::json!({ "archive": archive, "member": member }).to_string();
-            check(BlobKind::DebugInfo, "debuginfo/x", &text, wanted);
+            check(BlobKind::DebugInfo, "debuginfo/x", &text, expected);
         }
         for text in ["", "[]", "{}", "{\"archive\":1,\"member\":\"x\"}", "junk"] {
             check(BlobKind::DebugInfo, "debuginfo/x", text, Some("JSON"));
@@ -162,8 +162,8 @@ mod tests {
             (format!("{{\"outPath\":\"{OUT}\"}}"), Some("JSON")),
             ("{}".to_owned(), Some("JSON")),
         ];
-        for (text, wanted) in rows {
-            check(BlobKind::Realisation, &name, &text, wanted);
+        for (text, expected) in rows {
+            check(BlobKind::Realisation, &name, &text, expected);
         }
     }
 
@@ -180,8 +180,8 @@ mod tests {
             ("{\"a\":1}".to_owned(), Some("JSON")),
             ("[]".to_owned(), Some("JSON")),
         ];
-        for (text, wanted) in rows {
-            check(BlobKind::BuildTrace, "build-trace-v2/x", &text, wanted);
+        for (text, expected) in rows {
+            check(BlobKind::BuildTrace, "build-trace-v2/x", &text, expected);
         }
     }
 }

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nix_store_is_hidden_only_from_loopback_clients_that_ask_for_loopback() {
+    fn the_nix_store_is_hidden_only_from_loopback_clients_with_a_loopback_host() {
         for (address, host, expected) in [
             ("127.0.0.1:1", "127.0.0.1:7745", OwnPathPolicy::Hidden),
             ("127.0.0.1:1", "LocalHost", OwnPathPolicy::Hidden),
@@ -218,10 +218,10 @@ mod tests {
             ("Mozilla/5.0", true),
             ("", true),
         ];
-        for (agent, wanted) in rows {
+        for (agent, expected) in rows {
             let mut headers = HeaderMap::new();
             headers.insert(USER_AGENT, agent.parse().unwrap());
-            assert_eq!(supports_zstd(&headers), wanted, "{agent}");
+            assert_eq!(supports_zstd(&headers), expected, "{agent}");
         }
         assert!(supports_zstd(&HeaderMap::new()));
     }

@@ -105,8 +105,8 @@ mod tests {
             ("", RangeSelection::Full),
         ];
         let selected = |header: &[u8]| select_range(Some(header), None, b"\"e\"", 100);
-        for (header, wanted) in rows {
-            assert_eq!(selected(header.as_bytes()), wanted, "{header}");
+        for (header, expected) in rows {
+            assert_eq!(selected(header.as_bytes()), expected, "{header}");
         }
         assert_eq!(selected(b"bytes=\xff-"), RangeSelection::Full);
         assert_eq!(

@@ -133,8 +133,8 @@ async fn namesakes(
     let mut found =
         blocking(move || browse::find_same_name(&server.services, &cache, &path)).await?;
     if hides_pushers {
-        for namesake in &mut found {
-            namesake.pushed_by = None;
+        for other in &mut found {
+            other.pushed_by = None;
         }
     }
     Ok(Json(found))

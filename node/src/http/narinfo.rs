@@ -51,7 +51,7 @@ pub(crate) fn from_memory<B>(
         return None;
     }
     let rendered = server.local.cached_narinfo(&(cache.serial, hash))?;
-    let response = found(server, &cache, &hash, &rendered, headers);
+    let response = serve_hit(server, &cache, &hash, &rendered, headers);
     let status = response.status().as_u16();
     server.local.metrics.count_response(Route::Narinfo, status);
     Some(response)
@@ -98,7 +98,7 @@ async fn from_store(
         let read = server.read("narinfo", move |_| render(&reading, &cache, &hash, is_zstd));
         rendered = read.await.ok().flatten();
     }
-    Some(found(server, cache, &hash, &*rendered?, &head.headers))
+    Some(serve_hit(server, cache, &hash, &*rendered?, &head.headers))
 }
 
 /// Serves the narinfo of a path that a source has.
@@ -150,7 +150,7 @@ async fn from_source(
         server.services.upstream_downloads.start(cache, path);
     }
     let rendered = NarinfoText::new(narinfo.print(&cache.settings.store_dir));
-    Some(counted(server, cache, &rendered, &head.headers, origin))
+    Some(respond(server, cache, &rendered, &head.headers, origin))
 }
 
 /// Renders the narinfo of a stored path. Clients without zstd are rare, so their variant is not cached.
@@ -217,7 +217,7 @@ fn plain_narinfo(info: PathInfo) -> NarInfo {
     }
 }
 
-fn found(
+fn serve_hit(
     server: &HttpServer,
     cache: &Cache,
     hash: &StorePathHash,
@@ -228,10 +228,10 @@ fn found(
     if rendered.try_claim_touch(now) {
         server.local.store.touch(&cache.name, hash, now);
     }
-    counted(server, cache, rendered, request, Origin::Local)
+    respond(server, cache, rendered, request, Origin::Local)
 }
 
-fn counted(
+fn respond(
     server: &HttpServer,
     cache: &Cache,
     rendered: &NarinfoText,

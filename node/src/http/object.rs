@@ -25,7 +25,7 @@ use crate::sys::task::blocking;
 
 pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
     let text = cache.info_text.clone();
-    small(cache, text, "text/x-nix-cache-info", head)
+    respond(cache, text, "text/x-nix-cache-info", head)
 }
 
 /// `<hash>.ls`: the listing of a path's NAR.
@@ -60,13 +60,13 @@ pub(crate) async fn pin(
         // The logs must be in sync first, or a machine that deploys at boot would get an outdated pin.
         cluster.finder.sync.wait().await;
     }
-    let of = Arc::clone(&cache);
-    let read = move |_: &Store| published_path(&services, &of, &name);
+    let owned = Arc::clone(&cache);
+    let read = move |_: &Store| published_path(&services, &owned, &name);
     let Ok(Some(path)) = server.read("object", read).await else {
         return not_found();
     };
     let line = path.full(&cache.settings.store_dir) + "\n";
-    small(&cache, line.into(), "text/plain; charset=utf-8", head)
+    respond(&cache, line.into(), "text/plain; charset=utf-8", head)
 }
 
 pub(crate) async fn blob(
@@ -75,12 +75,12 @@ pub(crate) async fn blob(
     key: BlobKey,
     head: &Parts,
 ) -> Response<Body> {
-    let of = Arc::clone(&cache);
+    let owned = Arc::clone(&cache);
     let kind = key.kind;
     let requested = key.clone();
-    let read = move |store: &Store| match (store.blob(&of.name, &key.store_key())?, kind) {
-        (Some(text), BlobKind::DebugInfo) => with_plain_archive(store, &of, text).map(Some),
-        (None, BlobKind::DebugInfo) => store.blob(&of.name, &key.text),
+    let read = move |store: &Store| match (store.blob(&owned.name, &key.store_key())?, kind) {
+        (Some(text), BlobKind::DebugInfo) => with_plain_archive(store, &owned, text).map(Some),
+        (None, BlobKind::DebugInfo) => store.blob(&owned.name, &key.text),
         (text, _) => Ok(text),
     };
     let mut found = server.read("object", read).await;
@@ -167,10 +167,15 @@ fn respond_or_404(
     };
     let metrics = &server.local.metrics;
     metrics.sent(origin).inc_by(bytes.len() as u64);
-    small(cache, bytes, content_type, head)
+    respond(cache, bytes, content_type, head)
 }
 
-fn small(cache: &Cache, bytes: Bytes, content_type: &'static str, head: &Parts) -> Response<Body> {
+fn respond(
+    cache: &Cache,
+    bytes: Bytes,
+    content_type: &'static str,
+    head: &Parts,
+) -> Response<Body> {
     let etag = etag(&blake3::hash(&bytes).to_hex()[..32]);
     let content_type = HeaderValue::from_static(content_type);
     revalidated_response(cache, content_type, (bytes, etag), &head.headers)

@@ -240,8 +240,8 @@ mod tests {
             ),
             (format!("/main/nar/{file}?rehash={HASH}"), nar(&file, None)),
         ];
-        for (target, wanted) in rows {
-            assert_eq!(object(&target), Some(wanted), "{target}");
+        for (target, expected) in rows {
+            assert_eq!(object(&target), Some(expected), "{target}");
         }
     }
 
@@ -261,9 +261,9 @@ mod tests {
             (format!("realisations/sha256%3A{hex}%21out.doi"), &doi),
             (format!("{debug_info_key}.debug"), &debug_info_key),
         ];
-        for (name, wanted) in canonical.into_iter().chain(others) {
+        for (name, expected) in canonical.into_iter().chain(others) {
             let text = blob_text(&format!("/main/{name}"));
-            assert_eq!(text.as_ref(), Some(wanted), "{name}");
+            assert_eq!(text.as_ref(), Some(expected), "{name}");
         }
     }
 
