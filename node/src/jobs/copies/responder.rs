@@ -88,11 +88,7 @@ impl Drop for CopyInProgress {
 }
 
 impl PromiseResponder {
-    pub(crate) fn new(
-        owners: &LogComponents,
-        paths: Arc<PathFetcher>,
-        tasks: ClusterTasks,
-    ) -> Self {
+    pub(crate) fn new(parts: &LogComponents, paths: Arc<PathFetcher>, tasks: ClusterTasks) -> Self {
         let state = ResponderState {
             working: BTreeSet::new(),
             failed: expiring_map(FAILED_TTL, REMEMBERED_MAX),
@@ -100,7 +96,7 @@ impl PromiseResponder {
         };
         Self {
             context: paths.context.clone(),
-            promises: Arc::clone(&owners.promises),
+            promises: Arc::clone(&parts.promises),
             paths,
             tasks,
             state: Mutex::new(state),

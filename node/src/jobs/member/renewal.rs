@@ -99,7 +99,7 @@ async fn request(
             .call(peer, RenewCertificate(certificate.clone()))
             .await
             && let Ok(renewed) = Signed::decode(&bytes)
-            && take(members, peer, renewed).await
+            && install(members, peer, renewed).await
         {
             return true;
         }
@@ -107,7 +107,11 @@ async fn request(
     false
 }
 
-async fn take(members: &Arc<MemberRegistry>, from: NodeId, renewed: Signed<Certificate>) -> bool {
+async fn install(
+    members: &Arc<MemberRegistry>,
+    from: NodeId,
+    renewed: Signed<Certificate>,
+) -> bool {
     let members = Arc::clone(members);
     let not_after = renewed.value().not_after;
     if let Err(refusal) = blocking(move || members.install_renewed(renewed)).await {
