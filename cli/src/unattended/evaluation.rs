@@ -11,7 +11,7 @@ use attic_node_core::nix_store::push_policy::attributes::{NoPackageReason, PathK
 use attic_node_core::nix_store::push_policy::gather::InputReader;
 use attic_node_core::nix_store::push_policy::inputs::GatheredPath;
 use attic_node_core::nix_store::push_policy::rules::{
-    Omission, PushAction, PushDecision, reachable_from,
+    OmissionReason, PushAction, PushDecision, reachable_from,
 };
 use attic_node_core::push_queue::hold_back::{HoldBackCause, HoldBackStatus};
 use attic_store::{CacheName, StoreDir, StorePath};
@@ -56,7 +56,7 @@ impl BatchEvaluation {
                 PushAction::HoldBack {
                     cause: HoldBackCause::Private,
                     ..
-                } | PushAction::LeaveOut(Omission::UsesPrivate(_))
+                } | PushAction::LeaveOut(OmissionReason::UsesPrivate(_))
             )
         });
         // A private script or profile may be private only by its inputs.
@@ -186,24 +186,28 @@ impl BatchEvaluation {
             path, attributes, ..
         } = self.at(index);
         Some(match omission {
-            Omission::Excluded => explain(&self.exclusions[path], StorePath::to_string),
-            Omission::Shell if attributes.kind == PathKind::Shell => explain_no_package(attributes),
-            Omission::Shell => "it refers to a shell".to_owned(),
-            Omission::Tree(tree) => format!(
+            OmissionReason::Excluded => explain(&self.exclusions[path], StorePath::to_string),
+            OmissionReason::Shell if attributes.kind == PathKind::Shell => {
+                explain_no_package(attributes)
+            }
+            OmissionReason::Shell => "it refers to a shell".to_owned(),
+            OmissionReason::Tree(tree) => format!(
                 "it records a shell that refers to {}, a source directory of this machine",
                 self.at(tree).path
             ),
-            Omission::NoPackage => explain_no_package(attributes),
-            Omission::OfShell => "it is no package, and a shell names it".to_owned(),
-            Omission::UsesPrivate(tool) => format!(
+            OmissionReason::NoPackage => explain_no_package(attributes),
+            OmissionReason::OfShell => "it is no package, and a shell names it".to_owned(),
+            OmissionReason::UsesPrivate(tool) => format!(
                 "it is no package, and uses the private {}",
                 self.at(tool).path
             ),
-            Omission::Private => "it belongs to a private cache".to_owned(),
-            Omission::Upstream if attributes.is_missing => {
+            OmissionReason::Private => "it belongs to a private cache".to_owned(),
+            OmissionReason::Upstream if attributes.is_missing => {
                 "it is quarantined, and an upstream has it".to_owned()
             }
-            Omission::Upstream | Omission::Reserved | Omission::Unneeded => return None,
+            OmissionReason::Upstream | OmissionReason::Reserved | OmissionReason::Unneeded => {
+                return None;
+            }
         })
     }
 

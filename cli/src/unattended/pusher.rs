@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_node_core::nix_store::push_policy::attributes::{PathKind, PushTool};
-use attic_node_core::nix_store::push_policy::rules::{Omission, PushAction};
+use attic_node_core::nix_store::push_policy::rules::{OmissionReason, PushAction};
 use attic_node_core::push_queue::DirectInputs;
 use attic_node_core::push_queue::hold_back::HoldBackStatus;
 use attic_store::{CacheName, PathInfo, StorePath};
@@ -365,12 +365,12 @@ impl<'a> BatchPusher<'a> {
                 unsent.excluded += u64::from(evaluation.at(index).attributes.is_queued);
                 excluded.push((info.clone(), reason));
                 if self.evaluator.args.filter.packages_only
-                    && let PushAction::LeaveOut(Omission::NoPackage | Omission::Shell) =
+                    && let PushAction::LeaveOut(OmissionReason::NoPackage | OmissionReason::Shell) =
                         decision.action
                 {
                     unsent.stayed.push(info.path.clone());
                 }
-            } else if decision.action == PushAction::LeaveOut(Omission::Reserved)
+            } else if decision.action == PushAction::LeaveOut(OmissionReason::Reserved)
                 && evaluation.at(index).attributes.kind != PathKind::Shell
             {
                 unsent.reserved.push(info.path.clone());

@@ -193,7 +193,7 @@ mod tests {
         ) {
             let path = format!("/nix/store/{}-{name}", "0".repeat(32));
             let paths = std::slice::from_ref(&path);
-            let answer = |message: WireMessage| {
+            let reply = |message: WireMessage| {
                 let logged = log.iter().fold(message, |message, line| message.number(LOG_LINE).text(line));
                 logged.number(LOG_END)
             };
@@ -204,10 +204,10 @@ mod tests {
             if minor >= 35 {
                 message = message.number(1);
             }
-            message = answer(answer(message)).texts(paths);
-            message = answer(message).number(1);
-            message = answer(message).text(&path);
-            message = answer(message).number(1).text("").text(&"ab".repeat(32)).texts(paths);
+            message = reply(reply(message)).texts(paths);
+            message = reply(message).number(1);
+            message = reply(message).text(&path);
+            message = reply(message).number(1).text("").text(&"ab".repeat(32)).texts(paths);
             let bytes = message.number(0).number(nar_size).number(1).texts(&[]).text("").bytes;
             let info = replay(&bytes).unwrap().unwrap();
             prop_assert_eq!((info.path.name(), info.nar_size), (name.as_str(), nar_size));

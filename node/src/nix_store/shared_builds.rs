@@ -15,7 +15,7 @@ use crate::data_dir::DataDir;
 use crate::nix_store::catalog::PathCatalog;
 use crate::nix_store::entry::CatalogRecord;
 use crate::nix_store::push_policy::local_builds::{BuildEvaluator, DeliveryRoute, evaluate_kind};
-use crate::nix_store::push_policy::rules::{Omission, PushAction};
+use crate::nix_store::push_policy::rules::{OmissionReason, PushAction};
 use crate::nix_store::reader::NixStoreReader;
 
 pub(super) struct SharedBuildFilter {
@@ -88,7 +88,7 @@ impl SharedBuildFilter {
                 {
                     return Ok(true);
                 }
-                PushAction::LeaveOut(Omission::NoPackage | Omission::OfShell) => {
+                PushAction::LeaveOut(OmissionReason::NoPackage | OmissionReason::OfShell) => {
                     for referrer in catalog.referrers(&BTreeSet::from([path]))? {
                         if seen.insert(*referrer.hash()) {
                             todo.extend(catalog.find(referrer.hash())?);

@@ -99,8 +99,8 @@ mod tests {
             };
             is_built_since(path, entry, quarantine)
         };
-        for (row, (path, entry, at, wanted)) in rows.into_iter().enumerate() {
-            assert_eq!(is_new(&path, entry, at, None), wanted, "row {row}");
+        for (row, (path, entry, at, expected)) in rows.into_iter().enumerate() {
+            assert_eq!(is_new(&path, entry, at, None), expected, "row {row}");
         }
         let with_contents = [
             (stored(true, 11), true, true),
@@ -109,9 +109,9 @@ mod tests {
             (stored(false, 9), false, false),
             (fetched, false, true),
         ];
-        for (row, (path, is_same, wanted)) in with_contents.into_iter().enumerate() {
+        for (row, (path, is_same, expected)) in with_contents.into_iter().enumerate() {
             let found = is_new(&path, Some(&built), Some(10), Some(is_same));
-            assert_eq!(found, wanted, "row {row} with contents");
+            assert_eq!(found, expected, "row {row} with contents");
         }
     }
 }

@@ -34,7 +34,7 @@ pub enum PushAction {
     #[default]
     Send,
     /// It leaves the queue, and nothing fails.
-    LeaveOut(Omission),
+    LeaveOut(OmissionReason),
     /// It stays in the queue, and counts as a failure.
     HoldBack {
         /// Why it is held back.
@@ -48,7 +48,7 @@ pub enum PushAction {
 
 /// Why a path is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Omission {
+pub enum OmissionReason {
     /// See [`PathAttributes::is_excluded`].
     Excluded,
     /// See [`PathAttributes::is_reserved`].
@@ -140,9 +140,9 @@ impl DecisionGraph<'_> {
                 referrers.extend(self.referrers[index].iter().map(|next| (*next, action)));
                 omission
             } else if path.is_excluded {
-                Omission::Excluded
+                OmissionReason::Excluded
             } else if path.quarantined != QuarantineMatch::No && !path.is_quarantine_effective() {
-                Omission::Upstream
+                OmissionReason::Upstream
             } else {
                 continue;
             };
@@ -151,13 +151,13 @@ impl DecisionGraph<'_> {
         self.propagate(referrers);
     }
 
-    fn omission_of_shell(&self, path: &PathAttributes) -> Option<Omission> {
+    fn omission_of_shell(&self, path: &PathAttributes) -> Option<OmissionReason> {
         if path.kind != PathKind::Shell {
             None
         } else if self.push.command == PushTool::Job {
-            self.unpublished_tree(path).map(Omission::Tree)
+            self.unpublished_tree(path).map(OmissionReason::Tree)
         } else {
-            Some(Omission::Shell)
+            Some(OmissionReason::Shell)
         }
     }
 
@@ -273,14 +273,14 @@ impl DecisionGraph<'_> {
             }
             let omission = match self.left_to_other_cache(index).or(unless_needed[index]) {
                 Some(omission) if path.is_queued => omission,
-                Some(_) | None => Omission::Unneeded,
+                Some(_) | None => OmissionReason::Unneeded,
             };
             self.decisions[index].action = PushAction::LeaveOut(omission);
         }
     }
 
     /// For each path, the reason to leave it out unless a sent path refers to it. `None` if it is sent by itself.
-    fn omissions_unless_needed(&self) -> Vec<Option<Omission>> {
+    fn omissions_unless_needed(&self) -> Vec<Option<OmissionReason>> {
         let paths = self.paths;
         let command = self.push.command;
         let packages_only = self.push.packages_only;
@@ -298,19 +298,19 @@ impl DecisionGraph<'_> {
                 let is_intended =
                     path.is_queued && (command != PushTool::StoreWatcher || path.is_signed);
                 if is_intended {
-                    packages_only.then_some(Omission::NoPackage)
+                    packages_only.then_some(OmissionReason::NoPackage)
                 } else {
-                    Some(Omission::Unneeded)
+                    Some(OmissionReason::Unneeded)
                 }
             }
             PathKind::OtherBuild(_) if command == PushTool::Job => None,
             PathKind::OtherBuild(_) if packages_only => {
                 // The result of a test reveals nothing, and spares others the test.
                 let is_sent = path.is_empty && !self.is_held_back(index);
-                (!is_sent).then_some(Omission::NoPackage)
+                (!is_sent).then_some(OmissionReason::NoPackage)
             }
-            PathKind::OtherBuild(_) if of_shells.contains(&index) => Some(Omission::OfShell),
-            PathKind::OtherBuild(_) => self.private_tool_of(index).map(Omission::UsesPrivate),
+            PathKind::OtherBuild(_) if of_shells.contains(&index) => Some(OmissionReason::OfShell),
+            PathKind::OtherBuild(_) => self.private_tool_of(index).map(OmissionReason::UsesPrivate),
         };
         paths.iter().enumerate().map(omission).collect()
     }
@@ -337,15 +337,15 @@ impl DecisionGraph<'_> {
     }
 
     /// Why neither a queued path nor its closure is sent, unless another path needs it.
-    fn left_to_other_cache(&self, index: usize) -> Option<Omission> {
+    fn left_to_other_cache(&self, index: usize) -> Option<OmissionReason> {
         let path = &self.paths[index];
         let decision = &self.decisions[index];
         let is_stored = path.privacy == PathPrivacy::Private { is_stored: true };
         let is_dropped = decision.is_tooling || (is_stored && self.push.command != PushTool::Job);
         if path.is_reserved {
-            Some(Omission::Reserved)
+            Some(OmissionReason::Reserved)
         } else if decision.is_private && is_dropped {
-            Some(Omission::Private)
+            Some(OmissionReason::Private)
         } else {
             None
         }

@@ -434,13 +434,13 @@ fn outcome(push: PushOptions, situation: &str) -> String {
     for (index, decision) in decide(&paths, push).into_iter().enumerate() {
         let action = match decision.action {
             PushAction::Send if !paths[index].is_missing => continue,
-            PushAction::LeaveOut(Omission::Unneeded) => continue,
+            PushAction::LeaveOut(OmissionReason::Unneeded) => continue,
             PushAction::Send => match decision.bad_inputs.first() {
                 Some(input) => format!("sent(+{})", names[*input]),
                 None => "sent".to_owned(),
             },
-            PushAction::LeaveOut(Omission::Tree(tree)) => format!("Tree({})", names[tree]),
-            PushAction::LeaveOut(Omission::UsesPrivate(tool)) => {
+            PushAction::LeaveOut(OmissionReason::Tree(tree)) => format!("Tree({})", names[tree]),
+            PushAction::LeaveOut(OmissionReason::UsesPrivate(tool)) => {
                 format!("UsesPrivate({})", names[tool])
             }
             PushAction::LeaveOut(omission) => format!("{omission:?}"),
