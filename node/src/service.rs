@@ -176,14 +176,13 @@ impl Services {
     /// Gives the cluster's parts to the publisher, jobs and resolver, which outlive a membership, and returns the
     /// previous cluster. The parts refer back to the store, so it stays open until this is called with `None`.
     pub(crate) fn set_cluster(&self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
-        let parts = cluster.as_deref();
-        let announcer =
-            parts.map(|cluster| cluster.owners.announcer.clone() as Arc<dyn ClusterLink>);
+        let next = cluster.as_deref();
+        let announcer = next.map(|cluster| cluster.parts.announcer.clone() as Arc<dyn ClusterLink>);
         self.local.publisher.cluster.set(announcer);
         self.jobs
             .cluster
-            .set(parts.map(|cluster| Arc::new(cluster.for_jobs())));
-        if parts.is_none() {
+            .set(next.map(|cluster| Arc::new(cluster.for_jobs())));
+        if next.is_none() {
             self.jobs.history.set_next_bucket_run(None);
         }
         let PathResolver {
@@ -191,8 +190,8 @@ impl Services {
             cluster: sources,
             ..
         } = &*self.resolver;
-        upstreams.set_delegates(parts.map(|cluster| Arc::new(cluster.delegates())));
-        sources.set(parts.map(|cluster| Arc::clone(&cluster.sources)));
+        upstreams.set_delegates(next.map(|cluster| Arc::new(cluster.delegates())));
+        sources.set(next.map(|cluster| Arc::clone(&cluster.sources)));
         self.cluster.set(cluster)
     }
 
@@ -249,7 +248,7 @@ impl Services {
     /// Hands promised paths over to other members if a push of `len` bytes needs their space. This call blocks.
     pub(crate) fn free_space_for(&self, len: u64) -> Result<(), StoreError> {
         match self.cluster.get() {
-            Some(cluster) if len > 0 => cluster.owners.promises.capacity.make_space(len),
+            Some(cluster) if len > 0 => cluster.parts.promises.capacity.make_space(len),
             Some(_) | None => Ok(()),
         }
     }
@@ -305,7 +304,7 @@ impl Services {
     /// lags behind them, for a long time if the disk is full. Blocks on the disk.
     pub(crate) fn pins(&self, cache: &Cache, name: Option<&str>) -> Result<Vec<Pin>, StoreError> {
         let cluster = self.cluster.get();
-        let logged = cluster.and_then(|cluster| cluster.owners.retention.logged_pins(cache, name));
+        let logged = cluster.and_then(|cluster| cluster.parts.retention.logged_pins(cache, name));
         match (logged, name) {
             (Some(mut pins), _) => {
                 pins.sort_by_key(|pin| (pin.name.clone(), Reverse(pin.created_at)));

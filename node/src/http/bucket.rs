@@ -14,7 +14,7 @@ use crate::http::state::HttpServer;
 use crate::service::caches::maintenance::{collect_bucket, wait_for_bucket};
 use crate::service::members::adopt_bucket::adopt_bucket;
 use crate::service::members::recovery;
-use crate::service::status::overview::current;
+use crate::service::status::overview::bucket_view;
 
 pub(crate) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
@@ -27,7 +27,9 @@ pub(crate) fn routes() -> Router<Arc<HttpServer>> {
 }
 
 async fn show(server: AppState) -> ApiResult<BucketView> {
-    Ok(Json(current(&server.services).await.ok_or_else(no_bucket)?))
+    Ok(Json(
+        bucket_view(&server.services).await.ok_or_else(no_bucket)?,
+    ))
 }
 
 async fn adopt(server: AppState) -> ApiResult<BucketView> {

@@ -117,7 +117,7 @@ async fn from_source(
     let resolver = &server.services.resolver;
     let path = resolver.resolve_path(cache, *hash, own).await?;
     if let Some(cluster) = server.services.cluster.get() {
-        cluster.owners.retention.record_read(cache, *hash);
+        cluster.parts.retention.record_read(cache, *hash);
     }
     let info = path.info.clone();
     let origin = path.origin;

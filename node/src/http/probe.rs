@@ -14,7 +14,7 @@ use crate::http::request::AppState;
 use crate::http::state::HttpServer;
 use crate::metrics::cluster::ClusterValues;
 use crate::prerequisites::unmet_prerequisites;
-use crate::service::status::overview::{cluster_summary, current};
+use crate::service::status::overview::{bucket_view, cluster_summary};
 use crate::service::status::stalls::StalledWork;
 
 /// The routes, without a prefix.
@@ -63,7 +63,7 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     let gc = &metrics.gc;
     raise_to(&gc.evicted_paths, server.local.store.evicted_paths());
     raise_to(&gc.freed_bytes, server.local.store.freed_bytes());
-    if let Some(bucket) = current(services).await {
+    if let Some(bucket) = bucket_view(services).await {
         let metrics = &server.local.metrics.bucket;
         let requests = bucket.requests;
         let all = requests.put + requests.get + requests.head + requests.list + requests.delete;

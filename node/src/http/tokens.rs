@@ -150,7 +150,7 @@ async fn revoke(server: AppState, request: Request) -> Result<StatusCode, Failur
     try_blocking(move || {
         server.services.tokens.revoke(&revocation, unix_now())?;
         if let Some(cluster) = server.services.cluster.get() {
-            let records = &cluster.owners.member_records;
+            let records = &cluster.parts.member_records;
             records
                 .announce_revoked_tokens(&server.services.tokens)
                 .wait()?;

@@ -73,7 +73,7 @@ pub(crate) struct Cluster {
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<MemberRegistry>,
     /// The parts that write this node's log or follow the directory, such as the announcer and the retention.
-    pub(crate) owners: LogComponents,
+    pub(crate) parts: LogComponents,
     /// Replies to other members' requests to keep a copy of a path.
     pub(crate) promiser: Arc<PromiseResponder>,
     pub(crate) copier: Arc<AttachmentCopier>,
@@ -211,7 +211,7 @@ impl Cluster {
             id,
             name,
             names,
-            owners: parts,
+            parts,
             context,
             exchange,
             signings,
@@ -229,7 +229,7 @@ impl Cluster {
 
     fn start_jobs(&self) {
         let tasks = &self.tasks;
-        let parts = &self.owners;
+        let parts = &self.parts;
         member::start(tasks, &self.context, parts, &self.addresses, &self.names);
         copies::start_workers(tasks, &self.promiser, &self.copier, &parts.planner);
         tasks.start_worker(OfferAnnouncer::new(&self.providers.nix_store));
@@ -286,7 +286,7 @@ impl Cluster {
 
     pub(super) fn for_jobs(&self) -> JobsCluster {
         JobsCluster {
-            parts: self.owners.clone(),
+            parts: self.parts.clone(),
             context: self.context.clone(),
             paths: Arc::clone(self.paths()),
             bucket: self.bucket().cloned(),
@@ -296,7 +296,7 @@ impl Cluster {
     pub(super) fn delegates(&self) -> DelegateFinder {
         let context = self.context.clone();
         let pulls = Arc::clone(&self.pulls);
-        let planner = self.owners.planner.clone();
+        let planner = self.parts.planner.clone();
         DelegateFinder::new(context, pulls, planner, self.finder.clone())
     }
 
@@ -309,14 +309,14 @@ impl Cluster {
     /// See [`flush::catch_up`]. Just after the start, the members get a moment to connect.
     pub(crate) async fn catch_up(&self) -> bool {
         self.finder.sync.wait().await;
-        flush::catch_up(&self.owners.writer, &self.context).await
+        flush::catch_up(&self.parts.writer, &self.context).await
     }
 
     /// Before a shutdown, hands newly pushed paths over to the peers and to the bucket's journal.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
-        let repair = CopyRepair::new(&self.owners.planner, &self.promiser);
+        let repair = CopyRepair::new(&self.parts.planner, &self.promiser);
         let _ = timeout(STOP_HANDOVER_MAX, async {
-            let retention = &self.owners.retention;
+            let retention = &self.parts.retention;
             log_failure(
                 retention
                     .blocking(PathRetention::announce_unstored_uses)
@@ -327,7 +327,7 @@ impl Cluster {
                 && !self.context.connected().is_empty()
             {
                 log_failure(attach_uploads(jobs).await);
-                let fresh = self.owners.attachments.recent_uploads();
+                let fresh = self.parts.attachments.recent_uploads();
                 log_failure(hand_over_attachments(&self.copier, fresh, &self.exchange).await);
             }
         })

@@ -62,7 +62,7 @@ impl WriterPair {
         };
         until("the path is announced", || !pair.dots(&pair.one).is_empty()).await;
         until("the outbox is empty", || {
-            pair.one.cluster().owners.announcer.count_pending() == 0
+            pair.one.cluster().parts.announcer.count_pending() == 0
         })
         .await;
         pair.first = pair.dots(&pair.one);
@@ -119,7 +119,7 @@ impl WriterPair {
             member.until_known(self.id, &self.hash).await;
         }
         assert!(self.is_here(author));
-        let announcer = || author.cluster().owners.announcer.count_pending();
+        let announcer = || author.cluster().parts.announcer.count_pending();
         until("nothing is left to announce", || announcer() == 0).await;
     }
 
@@ -171,8 +171,8 @@ async fn repush_of_a_peers_path_survives_a_concurrent_removal() {
 async fn a_push_survives_a_removal_before_its_announcement() {
     for name in ["main", "vault"] {
         let pair = WriterPair::with_pushed_path(name).await;
-        let announcer = pair.one.cluster().owners.announcer.clone();
-        let planner = pair.one.cluster().owners.planner.clone();
+        let announcer = pair.one.cluster().parts.announcer.clone();
+        let planner = pair.one.cluster().parts.planner.clone();
         let id = pair.id;
         let hash = pair.hash;
         let note = move || {
@@ -187,8 +187,8 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         };
         spawn_blocking(note).await.unwrap();
         pair.remove_first_at_two().await;
-        let announcer = pair.one.cluster().owners.announcer.clone();
-        let planner = pair.one.cluster().owners.planner.clone();
+        let announcer = pair.one.cluster().parts.announcer.clone();
+        let planner = pair.one.cluster().parts.planner.clone();
         let look = move || {
             planner.on_records_changed(id, &[hash]);
             announcer.announce_pending(&announcer.backlog()).unwrap();
@@ -205,7 +205,7 @@ async fn a_push_survives_a_removal_before_its_announcement() {
 async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
     let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
-    let announcer = pair.one.cluster().owners.announcer.clone();
+    let announcer = pair.one.cluster().parts.announcer.clone();
     let cache = pair.one.cache("main");
     let hash = StorePathHash::from_bytes([2; 20]);
     let push = move || {
@@ -230,7 +230,7 @@ async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
 async fn a_path_signed_with_a_new_key_does_not_survive_a_concurrent_removal() {
     let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
-    let applier = pair.one.cluster().owners.applier.clone();
+    let applier = pair.one.cluster().parts.applier.clone();
     let rotated = applier.blocking(move |applier| {
         let secret = SecretKey::generate("next", [2; 32]).unwrap();
         applier.change_cache(id, Some(&secret), |config| {
@@ -252,7 +252,7 @@ async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
     let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
     let hash = pair.hash;
-    let announcer = pair.one.cluster().owners.announcer.clone();
+    let announcer = pair.one.cluster().parts.announcer.clone();
     let noted = announcer
         .blocking(move |announcer| announcer.add_to_outbox(id, &[hash], AnnounceCause::Repeated));
     noted.await.unwrap();
@@ -281,14 +281,14 @@ async fn a_removal_right_after_a_push_removes_the_new_record() {
         pair.plan(&pair.two, false).await;
     }
     pair.remove_everywhere().await;
-    assert_eq!(pair.two.cluster().owners.announcer.count_pending(), 0);
+    assert_eq!(pair.two.cluster().parts.announcer.count_pending(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_runs_and_read_only_members_announce_nothing() {
     let pair = WriterPair::with_pushed_path("main").await;
     pair.plan(&pair.one, true).await;
-    assert_eq!(pair.one.cluster().owners.announcer.count_pending(), 0);
+    assert_eq!(pair.one.cluster().parts.announcer.count_pending(), 0);
     assert_eq!(pair.dots(&pair.one), pair.first);
 
     let reader = TestMember::start().await;
@@ -299,7 +299,7 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
     .await;
     reader.store_copy("main", 1, noise("main", 50_000)).await;
     pair.plan(&reader, false).await;
-    assert_eq!(reader.cluster().owners.announcer.count_pending(), 0);
+    assert_eq!(reader.cluster().parts.announcer.count_pending(), 0);
     assert_eq!(pair.dots(&reader), pair.first);
 }
 
@@ -337,17 +337,17 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
     for name in ["main", "vault"] {
         let pair = WriterPair::with_pushed_path(name).await;
         let (hash, _) = pair.one.publish_referring(name, 25_000).await;
-        let announcer = pair.one.cluster().owners.announcer.clone();
+        let announcer = pair.one.cluster().parts.announcer.clone();
         assert!(announcer.is_unannounceable(pair.id, &hash));
 
-        let planner = pair.one.cluster().owners.planner.clone();
+        let planner = pair.one.cluster().parts.planner.clone();
         let look = move || {
             announcer.announce_pending(&announcer.backlog()).unwrap();
             planner.sweep(SweepDepth::Records).unwrap();
             (announcer.count_unannounceable(), announcer.count_pending())
         };
         until("the other path is announced", || {
-            pair.one.cluster().owners.announcer.count_pending() == 0
+            pair.one.cluster().parts.announcer.count_pending() == 0
         })
         .await;
         assert_eq!(spawn_blocking(look).await.unwrap(), (1, 0), "{name}");
@@ -358,10 +358,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
         let route = format!("/caches/{name}/remove");
         pair.one.post(&route, remove).await;
-        assert_eq!(
-            pair.one.cluster().owners.announcer.count_unannounceable(),
-            0
-        );
+        assert_eq!(pair.one.cluster().parts.announcer.count_unannounceable(), 0);
     }
 }
 
@@ -408,7 +405,7 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         let is_noted = || {
             pair.two
                 .cluster()
-                .owners
+                .parts
                 .announcer
                 .is_pending(pair.id, &hash)
         };

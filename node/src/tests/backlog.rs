@@ -30,7 +30,7 @@ async fn until_copied(from: &TestMember, to: &TestMember) {
             .is_some_and(|cache| to.row(cache.name.as_str(), &hash).is_some())
     };
     until("all copies", || (0..PATHS).all(is_copied)).await;
-    let promises = from.cluster().owners.promises.clone();
+    let promises = from.cluster().parts.promises.clone();
     until("all copies to be known", || {
         find_shortfalls(&promises).missing == 0
     })
@@ -43,11 +43,11 @@ async fn every_path_of_a_full_cache_is_announced_and_copied_across_a_restart() {
     let two = start().await;
     publish_all(&one).await;
     one.post("/cluster/init", json!({})).await;
-    assert!(one.cluster().owners.announcer.estimate_unpaged_paths() > 0);
+    assert!(one.cluster().parts.announcer.estimate_unpaged_paths() > 0);
     let one = one.restart().await;
     one.admit(&two, "*", &[]).await;
     until_copied(&one, &two).await;
-    let announcer = one.cluster().owners.announcer.clone();
+    let announcer = one.cluster().parts.announcer.clone();
     until("an empty outbox", || {
         announcer.estimate_unpaged_paths() == 0 && announcer.count_pending() == 0
     })

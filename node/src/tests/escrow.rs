@@ -101,7 +101,7 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     };
     let id = config.genesis.cache_id();
     let cluster = keeper.member.cluster();
-    let writer = Arc::clone(&cluster.owners.writer);
+    let writer = Arc::clone(&cluster.parts.writer);
     let founded = spawn_blocking(move || {
         writer.keys.init(id, &seed).unwrap();
         let config = Record::Cache(Signed::new(config, &owner));
@@ -122,8 +122,8 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     let refused = keeper.is_durable(VAULT, path, 0).await.unwrap_err();
     assert!(refused.contains("`cluster rebuild`"), "{refused}");
 
-    let configs = Arc::clone(&cluster.owners.configs);
-    let applier = Arc::clone(&cluster.owners.applier);
+    let configs = Arc::clone(&cluster.parts.configs);
+    let applier = Arc::clone(&cluster.parts.applier);
     let started = spawn_blocking(move || {
         configs.members.files.write_owner_seed(&id, &seed).unwrap();
         applier.run_steps(&[ApplyStep::Grants]).unwrap();

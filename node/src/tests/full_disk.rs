@@ -91,7 +91,7 @@ async fn no_promise_relies_on_a_record_that_is_only_in_memory() {
         let cache = member.shared(&id).unwrap();
         let cluster = member.cluster();
         let promised =
-            member.run_blocking(move |_| cluster.owners.promises.promise(&cache, &[build]));
+            member.run_blocking(move |_| cluster.parts.promises.promise(&cache, &[build]));
         promised.await.unwrap().0
     };
     assert_eq!(promise().await, []);

@@ -131,11 +131,7 @@ async fn a_job_pushes_a_path_that_is_on_a_laptop_but_not_on_the_server() {
     site.office.admit(&server, "*", &["main"]).await;
     let cluster = site.job.cluster();
     until("the job knows the server and the holder", || {
-        let members = cluster
-            .owners
-            .promises
-            .copy_counter(announced.cache)
-            .members;
+        let members = cluster.parts.promises.copy_counter(announced.cache).members;
         members.servers() == [server.id()]
             && members.is_available(server.id())
             && !cluster.finder.holders(&announced.nar).is_empty()
@@ -189,7 +185,7 @@ async fn a_pinned_path_of_another_cache_is_no_garbage_of_a_job() {
     })
     .await;
 
-    let evicted_bytes = cluster.owners.planner.blocking(evict_pulled).await;
+    let evicted_bytes = cluster.parts.planner.blocking(evict_pulled).await;
     assert_eq!(evicted_bytes.unwrap(), 0);
     assert!(job.row("pr", &hash).is_some());
 }

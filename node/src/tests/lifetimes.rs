@@ -86,8 +86,8 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
             published: false,
         };
         let shared = SharedCache::from_cache(&cache).unwrap();
-        cluster.owners.retention.pin(&shared, &pin, None).unwrap();
-        cluster.owners.planner.sweep(SweepDepth::Records).unwrap();
+        cluster.parts.retention.pin(&shared, &pin, None).unwrap();
+        cluster.parts.planner.sweep(SweepDepth::Records).unwrap();
     })
     .await;
     assert!(two.is_here("main", &pinned) && !two.is_here("main", &unpinned));
@@ -129,7 +129,7 @@ async fn references_are_kept_until_the_setting_is_disabled() {
         })
         .await;
         let is_needed = two.run_blocking(move |services| {
-            let retention = &services.cluster.get().unwrap().owners.retention;
+            let retention = &services.cluster.get().unwrap().parts.retention;
             retention.invalidate_path_sets();
             let cache = services.local.caches.find_shared(&id).unwrap();
             let needed = retention.is_needed_here(&cache, &leaf, RetentionReason::Use);
@@ -164,11 +164,11 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     two.store_copy("main", 1, contents).await;
     two.run_blocking(move |services| {
         // Evict the copy before the read is announced.
-        cluster.owners.retention.save_use(&cache.name, &hash);
+        cluster.parts.retention.save_use(&cache.name, &hash);
         services.local.store.remove(&cache.name, &[hash]).unwrap();
         assert_eq!(cluster.view.touched_at(id, &hash), UnixTime(0));
         cluster
-            .owners
+            .parts
             .retention
             .announce_touches(|_, _| true)
             .unwrap();
@@ -178,7 +178,7 @@ async fn a_read_of_an_evicted_copy_is_announced() {
         one.cluster().view.touched_at(id, &hash).0 > read_at
     })
     .await;
-    let evicted = two.cluster().owners.retention.unstored_uses.lock().len();
+    let evicted = two.cluster().parts.retention.unstored_uses.lock().len();
     assert_eq!(evicted, 0);
 }
 

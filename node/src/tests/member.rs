@@ -197,7 +197,7 @@ impl TestMember {
 
     pub(super) async fn append(&self, records: Vec<Record>) {
         let cluster = self.cluster();
-        self.run_blocking(move |_| cluster.owners.writer.append(records).detach())
+        self.run_blocking(move |_| cluster.parts.writer.append(records).detach())
             .await;
     }
 

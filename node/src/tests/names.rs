@@ -194,12 +194,12 @@ async fn a_rejoining_node_keeps_its_caches() {
                 late.is_none_or(|late| one.sees_path(id, &late))
             })
             .await;
-            let owns = two.cluster().owners.configs.is_owner(&id).unwrap();
+            let owns = two.cluster().parts.configs.is_owner(&id).unwrap();
             assert_eq!(owns, has_key);
             two.may_sign(id).await;
             until("nothing is left to compare", || {
                 let cache = two.services.local.caches.find(name).unwrap();
-                cache.settings.left.is_none() && two.cluster().owners.announcer.count_pending() == 0
+                cache.settings.left.is_none() && two.cluster().parts.announcer.count_pending() == 0
             })
             .await;
         }

@@ -108,7 +108,7 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
     publication.results().await.remove(0).unwrap();
     let laptop = laptop.restart().await;
     until("both are promised", || {
-        laptop.cluster().owners.promises.count_promises() == 2
+        laptop.cluster().parts.promises.count_promises() == 2
     })
     .await;
 
@@ -119,12 +119,12 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
     assert!(
         server
             .cluster()
-            .owners
+            .parts
             .promises
             .is_promised(server.cache_id("main"), &row)
     );
     assert!(laptop.row("main", &own).is_some());
-    assert_eq!(laptop.cluster().owners.promises.count_promises(), 1);
+    assert_eq!(laptop.cluster().parts.promises.count_promises(), 1);
 
     let server = server.stop().await;
     until("the reader is back", || {
@@ -373,7 +373,7 @@ async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
     // An older version makes this change without a check.
     let cluster = founder.cluster();
     let import = move |_: &Services| {
-        let applier = &cluster.owners.applier;
+        let applier = &cluster.parts.applier;
         let rotate = |config: &mut CacheConfig| config.rotate_key(first.public(), None);
         applier.change_cache(id, Some(&first), rotate).unwrap();
     };

@@ -32,7 +32,7 @@ impl TestMember {
             services.tokens.revoke(&subject, unix_now()).unwrap();
             let cluster = services.cluster.get().unwrap();
             cluster
-                .owners
+                .parts
                 .member_records
                 .announce_revoked_tokens(&services.tokens)
                 .detach();

@@ -140,8 +140,8 @@ pub(crate) async fn wait_for_bucket(
         .find(request.cache.as_str())
         .ok_or_else(no_such_cache)?;
     wait_until_durable(
-        &cluster.owners.announcer,
-        &cluster.owners.configs,
+        &cluster.parts.announcer,
+        &cluster.parts.configs,
         &cluster.context,
         cluster.backlog(),
         &cache,

@@ -118,11 +118,11 @@ pub(crate) fn patch_cache(
                     config.set_tenant_mark(is_set);
                 }
             };
-            let _editing = cluster.owners.configs.editing.lock();
+            let _editing = cluster.parts.configs.editing.lock();
             if is_for_all {
-                cluster.owners.applier.change_cache(id, None, change)?;
+                cluster.parts.applier.change_cache(id, None, change)?;
             }
-            cluster.owners.applier.with_adoption_paused(save)?
+            cluster.parts.applier.with_adoption_paused(save)?
         }
         None => save()?,
     };
@@ -163,7 +163,7 @@ fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster
 
 /// Shares a local cache and returns its updated state.
 fn share(services: &Services, cluster: &Cluster, cache: &Cache) -> Result<Arc<Cache>, Failure> {
-    cluster.owners.configs.share(cache)?;
+    cluster.parts.configs.share(cache)?;
     find_cache(services, &cache.name)
 }
 
@@ -190,12 +190,12 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     match services.as_shared(&cache) {
-        Some((shared, cluster)) if !cluster.owners.configs.is_owner(&shared.id)? => {
-            let ended = cluster.owners.configs.revoke_orphaned_cache(shared.id);
+        Some((shared, cluster)) if !cluster.parts.configs.is_owner(&shared.id)? => {
+            let ended = cluster.parts.configs.revoke_orphaned_cache(shared.id);
             ended.map_err(|error| add_admin_hint(&cluster, error.into()))?;
         }
         Some((shared, cluster)) => {
-            let applier = &cluster.owners.applier;
+            let applier = &cluster.parts.applier;
             applier.change_cache(shared.id, None, |config| config.destroyed = true)?
         }
         None => {}
@@ -231,7 +231,7 @@ pub(crate) fn replace_key(
             let rotate = |config: &mut CacheConfig| {
                 config.rotate_key(secret.public(), old_until.map(UnixTime))
             };
-            let applier = &cluster.owners.applier;
+            let applier = &cluster.parts.applier;
             applier.change_cache(*id, Some(&secret), rotate)?;
             find_cache(services, name)?
         }
@@ -331,10 +331,10 @@ fn require_ownership(
     let Some((shared, cluster)) = services.as_shared(cache) else {
         return Ok(None);
     };
-    if cluster.owners.configs.is_owner(&shared.id)? && cluster.owners.writer.may_write(shared.id) {
+    if cluster.parts.configs.is_owner(&shared.id)? && cluster.parts.writer.may_write(shared.id) {
         Ok(Some((shared.id, cluster)))
     } else {
-        let error = cluster.owners.configs.not_owner_error(shared.id);
+        let error = cluster.parts.configs.not_owner_error(shared.id);
         Err(add_admin_hint(&cluster, error.into()))
     }
 }
@@ -354,10 +354,10 @@ pub(crate) fn shared_to_write(
         return Ok(Some((shared, cluster)));
     }
     let name = &cache.name;
-    if let Some(why) = cluster.owners.announcer.exclusion_reason() {
+    if let Some(why) = cluster.parts.announcer.exclusion_reason() {
         return Err(Failure::new(ErrorKind::Forbidden, why));
     }
-    if cluster.owners.writer.may_write(shared.id) && !cluster.view.is_revoked(cluster.context.me) {
+    if cluster.parts.writer.may_write(shared.id) && !cluster.view.is_revoked(cluster.context.me) {
         let message = format!(
             "this node joined its cluster just now and cannot change {name} yet: try again"
         );

@@ -111,7 +111,7 @@ async fn set_revision(
         })?;
         let dropped = dropped.map(|pin| pin.path);
         cluster
-            .owners
+            .parts
             .retention
             .pin(&shared, &pin, dropped.as_ref())?;
         Ok((pin, Some((cluster, members))))
@@ -136,7 +136,7 @@ pub(crate) async fn unpin(
 ) -> Result<(), Failure> {
     let removed = services.blocking(move |services| match shared_to_write(services, &cache)? {
         Some((shared, cluster)) => {
-            Ok::<_, Failure>(cluster.owners.retention.unpin(shared.id, &pin)?)
+            Ok::<_, Failure>(cluster.parts.retention.unpin(shared.id, &pin)?)
         }
         None => Ok(services.local.store.unpin(&cache.name, &pin)?),
     });

@@ -81,7 +81,7 @@ pub(crate) fn remove_paths(
             } else {
                 RemovalReason::Removed
             };
-            let parts = &cluster.owners;
+            let parts = &cluster.parts;
             parts.announcer.remove(&shared, &to_remove, &rows, reason)?;
             parts.promises.withdraw_deleted(&shared, &rows)?;
         } else if let Err(error) = remember(&services.local, cache, &to_remove, &rows, request) {

@@ -15,7 +15,7 @@ impl Cluster {
         let lags = peers.filter_map(|peer| Some(self.view.lag(peer.node)?.behind));
         let repairs = self.view.replica().repair_stats();
         let too_long = self.view.replica().too_long_count();
-        let promises = &self.owners.promises;
+        let promises = &self.parts.promises;
         ClusterValues {
             peers: status.peers.len() as u64,
             members: stats.logs as u64,
@@ -27,7 +27,7 @@ impl Cluster {
             gossip_received: counters.gossip_received,
             gossip_rejected: counters.gossip_rejected,
             gossip_lag_segments: lags.max().unwrap_or(0),
-            gossip_queue_paths: self.owners.announcer.count_pending() as u64,
+            gossip_queue_paths: self.parts.announcer.count_pending() as u64,
             copies_queue_paths: promises.queue.paths.untried_count() as u64,
             sync_sent_bytes: counters.sync_sent_bytes,
             sync_received_bytes: counters.sync_received_bytes,

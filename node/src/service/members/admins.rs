@@ -88,7 +88,7 @@ pub(crate) async fn add_admin(cluster: &Arc<Cluster>, node: &str) -> Result<Righ
     }
     if !cluster.view.admins().contains(&node) {
         keyless::check_new_admin(cluster, node)?;
-        announce(cluster, node, all(), MemberRights::as_admin).await?;
+        announce(cluster, node, all_rights(), MemberRights::as_admin).await?;
     }
     let has_key = || async {
         is_admin(&cluster.context, node).await && !cluster.view.has_pending_rights(node)
@@ -116,7 +116,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
         let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
-    announce(cluster, node, all(), |rights| rights).await?;
+    announce(cluster, node, all_rights(), |rights| rights).await?;
     cluster.context.network.reach(&[node]).await;
     let pending = node != cluster.context.me && !cluster.context.is_open(&node);
     Ok(rights_reply(Role::Keeper, &Scopes::all(), pending))
@@ -124,7 +124,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
 
 /// Gives up this node's administrator rights before it leaves, so that it does not get them back by joining again.
 pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
-    let announced = cluster.owners.member_records.blocking(|records| {
+    let announced = cluster.parts.member_records.blocking(|records| {
         let key = records.members.admin_key().ok()?;
         let ordinary_terms = (Role::Member, Scopes::read_all());
         let me = records.view.me;
@@ -184,7 +184,7 @@ pub(crate) fn redeem_for(
         }
         let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
         // There is no need to wait for the log: the member waits until its own directory has the rights.
-        let writer = &cluster.owners.writer;
+        let writer = &cluster.parts.writer;
         writer.append(vec![Record::Rights(rights)]).detach();
     }
     Ok(is_due)
@@ -220,7 +220,7 @@ pub(crate) async fn announce(
         .map_or_else(|| require_admin(cluster), Ok)?;
     let rights = cluster.members.sign_rights(&key, node, terms, change);
     let commit = cluster
-        .owners
+        .parts
         .writer
         .blocking(|writer| writer.append(vec![Record::Rights(rights)]));
     Ok(commit.await.wait_async().await?)
@@ -243,7 +243,7 @@ pub(crate) async fn wait_until<F: Future<Output = bool>>(
     true
 }
 
-pub(crate) fn all() -> (Role, Scopes) {
+pub(crate) fn all_rights() -> (Role, Scopes) {
     (Role::Keeper, Scopes::all())
 }
 

@@ -13,7 +13,7 @@ pub(crate) async fn adopt_bucket(services: &Services) -> Result<(), Failure> {
     let cluster = services.require_cluster()?;
     require_admin(&cluster)?;
     let backlog = cluster.backlog().ok_or_else(no_bucket)?;
-    write_genesis(&cluster.owners.configs)
+    write_genesis(&cluster.parts.configs)
         .await
         .map_err(|error| Failure::new(ErrorKind::Conflict, chain(&error)))?;
     backlog.adopted.notify_one();

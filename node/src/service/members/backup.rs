@@ -18,7 +18,7 @@ use crate::cluster::network::addresses::ticket_addresses;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::members::admins::{all, announce, require_admin, wait_until};
+use crate::service::members::admins::{all_rights, announce, require_admin, wait_until};
 use crate::service::members::first_sync;
 use crate::service::members::joining::enter;
 use crate::service::status::overview::is_shut_out;
@@ -56,7 +56,7 @@ pub(crate) async fn announce_backup(cluster: &Cluster) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    announce(cluster, me, all(), admin_with_backup).await
+    announce(cluster, me, all_rights(), admin_with_backup).await
 }
 
 /// Makes this node an administrator. A node that is in no cluster joins first.
@@ -78,11 +78,11 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
         renamed = first_sync::require(services, &cluster).await?.renamed;
     }
     let me = cluster.context.me;
-    let records = &cluster.owners.member_records;
+    let records = &cluster.parts.member_records;
     records
         .blocking(|records| records.members.install_cluster_key(backup.key))
         .await?;
-    announce(&cluster, me, all(), admin_with_backup).await?;
+    announce(&cluster, me, all_rights(), admin_with_backup).await?;
     records
         .blocking(|records| records.members.force_own_renewal())
         .await?;
@@ -105,7 +105,7 @@ async fn join_with_backup(services: &Arc<Services>, backup: &ClusterBackup) -> R
     let mut failures = Vec::new();
     if let Some(genesis) = &backup.genesis {
         for addresses in backup.addresses.chunks(Ticket::ADDRESSES_MAX) {
-            let (role, scopes) = all();
+            let (role, scopes) = all_rights();
             let terms = InviteTerms {
                 role,
                 scopes,

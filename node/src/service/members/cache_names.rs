@@ -21,7 +21,7 @@ pub(crate) async fn adopt_caches(
 ) -> Result<CacheNameChanges, Failure> {
     let cluster = Arc::clone(cluster);
     let adopted = services.blocking(move |services| {
-        let applier = &cluster.owners.applier;
+        let applier = &cluster.parts.applier;
         cluster.view.sync_logs().map_err(Failure::internal)?;
         let changes = free_names(services, &cluster)?;
         applier.start_adopting();
@@ -37,7 +37,7 @@ pub(crate) async fn adopt_caches(
 /// Frees the names of the cluster's caches. A cache left over from this cluster does not conflict.
 fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges, Failure> {
     let caches = &services.local.caches;
-    let applier = &cluster.owners.applier;
+    let applier = &cluster.parts.applier;
     let mut changes = CacheNameChanges::default();
     for (id, name, config) in applier.readable_caches() {
         let same_name = caches.find(name.as_str());

@@ -135,7 +135,7 @@ fn is_fully_synced(cluster: &Cluster) -> bool {
 
 /// Writes and sends the start of this node's log. Members serve nothing to this node until they have it.
 async fn introduce(cluster: &Cluster) {
-    let records = &cluster.owners.member_records;
+    let records = &cluster.parts.member_records;
     records.blocking(MemberRecords::introduce).await;
     flush(&records.writer, &cluster.context).await;
 }

@@ -183,8 +183,8 @@ pub(crate) async fn enter(
             files.restore_owned_keys(credentials.genesis.cluster_id())?;
             Ok((credentials, StartReason::Joining(addresses)))
         });
-        let (credentials, occasion) = stored.await?;
-        start(&services, credentials, occasion).await
+        let (credentials, reason) = stored.await?;
+        start(&services, credentials, reason).await
     });
     Ok(JoinedCluster {
         cluster: joined(starting.await)?,

@@ -71,7 +71,7 @@ pub(crate) async fn leave(
             admins::step_down(&cluster).await?;
         }
     }
-    let parts = &cluster.owners;
+    let parts = &cluster.parts;
     let promises = Arc::clone(&parts.promises);
     let _leaving = promises.leaving.write().await;
     let handed_over = hand_over_all(&cluster.promiser, &parts.announcer, &cluster.exchange).await?;
@@ -114,7 +114,7 @@ fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
 
 /// Ends the membership, and makes the shared caches local. The caller holds the membership lock.
 pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
-    let announcer = Arc::clone(&cluster.owners.announcer);
+    let announcer = Arc::clone(&cluster.parts.announcer);
     // Leaving must work on a full disk.
     if let Err(error) = blocking(move || announcer.save_quarantines()).await {
         tracing::warn!(
@@ -124,11 +124,11 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     }
     let is_id_shared = is_id_shared(&cluster).await;
     if !is_id_shared {
-        announce_departure(&cluster.owners.member_records, &cluster.context).await;
+        announce_departure(&cluster.parts.member_records, &cluster.context).await;
     }
     services.set_cluster(None);
     cluster.stop().await;
-    cluster.owners.writer.drain().await;
+    cluster.parts.writer.drain().await;
     let local = Arc::clone(&services.local);
     let done = try_blocking(move || {
         let files = ClusterFiles::new(&local.data);
@@ -188,7 +188,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         members.withdraw_tickets_of_revoked()
     });
     let withdrawn = withdrawn.await;
-    let announced = cluster.owners.applier.blocking(move |applier| {
+    let announced = cluster.parts.applier.blocking(move |applier| {
         let commit = applier.writer().append(vec![Record::Revoke(revocation)]);
         // Seal future pushes under keys the revoked node does not receive.
         applier.run_steps(&[ApplyStep::Grants]).map(|()| commit)
@@ -218,7 +218,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         blocking(move || ticket_withdrawals::open_tickets_for(&cluster, certified.as_ref())).await
     };
     let unheard = cluster.is_log_undelivered().await;
-    let promises = &cluster.owners.promises;
+    let promises = &cluster.parts.promises;
     let without_copy = promises.blocking(|promises| {
         count_lost(promises);
         lost_paths(promises)
@@ -283,7 +283,7 @@ pub(crate) async fn found_cluster(
     let done = services.blocking(move |services| {
         for cache in services.local.caches.snapshot().values() {
             if should_share(cache) && cache.settings.shared_as.is_none() {
-                shared.owners.configs.share(cache)?;
+                shared.parts.configs.share(cache)?;
             }
         }
         Ok(())

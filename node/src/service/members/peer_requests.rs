@@ -64,7 +64,7 @@ pub(crate) async fn respond(
             PeerReply::LegacyPromise(promised.collect())
         }
         PeerQuery::InBucket { cache, versions } => {
-            let copies = &cluster.owners.promises.bucket_copies;
+            let copies = &cluster.parts.promises.bucket_copies;
             PeerReply::InBucket(copies.reply_to_member(from, cache, versions).await?)
         }
         PeerQuery::PushedBy(request) => {
@@ -102,7 +102,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
                     return None;
                 }
                 let local = cluster.context.local.caches.find_shared(&cache)?;
-                cluster.owners.announcer.path_record(&local, hash).ok()?
+                cluster.parts.announcer.path_record(&local, hash).ok()?
             });
             Some(PeerReply::paths(found))
         }
@@ -132,7 +132,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_for(
             cluster, from, &ticket.0,
         ))),
-        PeerQuery::IsLeaving => Some(PeerReply::IsLeaving(cluster.owners.promises.is_leaving())),
+        PeerQuery::IsLeaving => Some(PeerReply::IsLeaving(cluster.parts.promises.is_leaving())),
         PeerQuery::Claims(report) => Some(PeerReply::Claims(
             cluster.builds.exchange.respond(from, report),
         )),

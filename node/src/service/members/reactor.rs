@@ -37,7 +37,7 @@ async fn handle_queue(
             ReactorEvent::DirectoryChanged(changes) => {
                 record_pushes(&services, &changes);
                 let cluster = Arc::clone(&cluster);
-                let writer = Arc::clone(&cluster.owners.writer);
+                let writer = Arc::clone(&cluster.parts.writer);
                 writer
                     .blocking(move |_| apply_changes(&cluster, changes))
                     .await;
@@ -70,12 +70,12 @@ async fn handle_queue(
             }
             ReactorEvent::LogWritable => {
                 let services = Arc::clone(&services);
-                let owners = cluster.owners.clone();
-                let writer = &cluster.owners.writer;
+                let parts = cluster.parts.clone();
+                let writer = &cluster.parts.writer;
                 writer
-                    .blocking(move |_| write_due_records(&services, &owners))
+                    .blocking(move |_| write_due_records(&services, &parts))
                     .await;
-                cluster.owners.announcer.retry_due.notify_one();
+                cluster.parts.announcer.retry_due.notify_one();
             }
         }
     }
@@ -83,20 +83,20 @@ async fn handle_queue(
 
 async fn run_step(cluster: &Cluster, step: ApplyStep) {
     let follow = move |applier: &DirectoryApplier| applier.run_or_retry(ApplySteps::from([step]));
-    cluster.owners.applier.blocking(follow).await;
+    cluster.parts.applier.blocking(follow).await;
 }
 
 /// Writes the records that have waited for this node's log to become writable.
-fn write_due_records(services: &Services, owners: &LogComponents) {
-    let records = &owners.member_records;
+fn write_due_records(services: &Services, parts: &LogComponents) {
+    let records = &parts.member_records;
     records.introduce();
     records.announce_revoked_tokens(&services.tokens).detach();
-    owners.applier.run_or_retry(steps_at_start());
+    parts.applier.run_or_retry(steps_at_start());
 }
 
 /// Applies directory changes locally. Caches and pins come first because they determine which paths are needed.
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
-    let parts = &cluster.owners;
+    let parts = &cluster.parts;
     let events = &cluster.context.events;
     let done = parts.applier.apply_changes(&changes);
     if done.contains(&ApplyStep::Members) {

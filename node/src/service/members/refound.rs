@@ -41,7 +41,7 @@ pub(crate) async fn refound(
         .iter()
         .map(|cache| ApplyStep::Pins(cache.id))
         .collect();
-    let applier = &old.owners.applier;
+    let applier = &old.parts.applier;
     applier
         .blocking(move |applier| applier.run_steps(&pins))
         .await?;
@@ -77,7 +77,7 @@ async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     let mut stored = 0;
     let mut lost = 0;
     for cache in cluster.context.local.caches.shared() {
-        let listed = cluster.owners.configs.blocking(move |configs| {
+        let listed = cluster.parts.configs.blocking(move |configs| {
             configs
                 .view
                 .hashes(cache.id)

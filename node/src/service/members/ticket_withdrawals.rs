@@ -102,7 +102,7 @@ async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure
         None => cluster.members.sign_revocation(subject)?,
     };
     cluster.members.add_revocation(&withdrawal);
-    let writer = Arc::clone(&cluster.owners.writer);
+    let writer = Arc::clone(&cluster.parts.writer);
     let commit = blocking(move || writer.append(vec![Record::Revoke(withdrawal)])).await;
     commit.wait_async().await?;
     Ok(())

@@ -41,7 +41,7 @@ pub(crate) fn find_all(
     let mut pushes = false;
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
-        let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
+        let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
         if !copies.is_replicated() {
             continue;
         }
@@ -66,7 +66,7 @@ pub(crate) fn find_for_path(
 ) -> Option<CopyFindings> {
     let queue = read_queue(services);
     let (cache, cluster) = services.as_shared(cache)?;
-    let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
+    let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
     if !copies.is_replicated() {
         return None;
     }
@@ -100,7 +100,7 @@ pub(crate) fn find_awaited(
     let (cache, cluster) = services
         .as_shared(cache)
         .ok_or_else(|| impossible(&format!("cache {name} is not shared with the cluster")))?;
-    let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
+    let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
     if copies.members.copy_recipients().next().is_none() && !cluster.view.has_bucket() {
         return Err(impossible(&format!(
             "there is no bucket, and no other member takes the paths of {name}; see the members' rights, \
@@ -138,7 +138,7 @@ pub(crate) fn find_unreplicated(
         return found;
     };
     let is_signed_here = cache.secret.is_some();
-    let copies = SoleCopyFinder::new(&cluster.owners.promises, cache);
+    let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
     if !copies.is_replicated() {
         return found;
     }
@@ -223,14 +223,14 @@ impl<'a> UnreplicatedCounter<'a> {
     fn add_pushed(&mut self) {
         let id = self.copies.cache.id;
         let context = &self.cluster.context;
-        let announcer = &self.cluster.owners.announcer;
+        let announcer = &self.cluster.parts.announcer;
         let mut hashes = Vec::new();
         for (cache, hash) in announcer.pending_paths() {
             if cache == id {
                 hashes.push(hash);
             }
         }
-        let promises = &self.cluster.owners.promises;
+        let promises = &self.cluster.parts.promises;
         let sole = promises
             .shortage
             .uncopied(id, self.copies.members.servers());
@@ -264,7 +264,7 @@ impl<'a> UnreplicatedCounter<'a> {
         // A path may have got its first copy since it was found to be only here.
         sample
             .paths
-            .retain(|(build, _)| self.counted.insert(build.hash));
+            .retain(|(version, _)| self.counted.insert(version.hash));
         let named = sample.paths.len();
         let more = sample.omitted + unnamed;
         if named > 0 || more > 0 {
@@ -278,7 +278,7 @@ impl<'a> UnreplicatedCounter<'a> {
 
     /// Counts the `hashes` that only this node has, plus an estimated `unnamed` others.
     fn add_only_here(&mut self, hashes: &[StorePathHash], unnamed: u64) {
-        let announcer = &self.cluster.owners.announcer;
+        let announcer = &self.cluster.parts.announcer;
         let sample = self.copies.sample_only_here(hashes);
         let reason = self.why_not_copied();
         let mut bytes = 0;
@@ -375,7 +375,7 @@ impl<'a> UnreplicatedCounter<'a> {
                 .get()
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
-        let stuck = self.cluster.owners.promises.shortage.missing().stuck;
+        let stuck = self.cluster.parts.promises.shortage.missing().stuck;
         // Other members may be full while the server has accepted every request.
         let has_server_space =
             stuck.is_single_on_server && !self.copies.members.servers().is_empty();

@@ -91,7 +91,7 @@ pub(crate) fn plan_push(
         && let Some(cluster) = services.cluster.get()
     {
         for path in &paths.with_members {
-            cluster.owners.retention.record_read(cache, path.hash);
+            cluster.parts.retention.record_read(cache, path.hash);
         }
     }
     let mut unannounced = hashes(&paths.present);
@@ -147,7 +147,7 @@ pub(crate) fn plan_push(
         not_on_server: unreplicated.not_on_server,
         logs_stay_local: services
             .as_shared(cache)
-            .is_some_and(|(shared, cluster)| !cluster.owners.writer.may_write(shared.id)),
+            .is_some_and(|(shared, cluster)| !cluster.parts.writer.may_write(shared.id)),
     })
 }
 
@@ -202,7 +202,7 @@ impl CiJobCluster {
         if !cluster.members.files.is_temporary() {
             return None;
         }
-        let members = cluster.owners.promises.copy_counter(shared.id).members;
+        let members = cluster.parts.promises.copy_counter(shared.id).members;
         let mut servers = members.servers().to_vec();
         servers.retain(|node| members.is_available(*node));
         Some(Self {
@@ -294,9 +294,8 @@ fn is_in_cluster(services: &Services, cache: &Cache, hash: &StorePathHash) -> bo
 /// Whether a path of a shared cache cannot be announced.
 pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
     let shared = services.as_shared(cache);
-    shared.is_some_and(|(shared, cluster)| {
-        cluster.owners.announcer.is_unannounceable(shared.id, hash)
-    })
+    shared
+        .is_some_and(|(shared, cluster)| cluster.parts.announcer.is_unannounceable(shared.id, hash))
 }
 
 /// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks
@@ -484,7 +483,7 @@ pub(crate) fn flag_if_full(
 
 fn why_full(services: &Services, cache: &CacheName) -> Option<String> {
     let cluster = services.cluster.get()?;
-    let promises = &cluster.owners.promises;
+    let promises = &cluster.parts.promises;
     if promises.bucket_copies.is_bucket_unreachable() {
         return Some(
             "the bucket does not answer, so the paths that it has cannot make room".to_owned(),

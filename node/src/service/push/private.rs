@@ -142,7 +142,7 @@ fn add_member_keys(
     }
     inputs
         .unknown_cause
-        .take_if(|missing| *missing == UnknownCause::MissingReadKey);
+        .take_if(|cause| *cause == UnknownCause::MissingReadKey);
 }
 
 /// Whether the caller's token subject has pushed the path. It stands in for a machine without a node, which keeps no

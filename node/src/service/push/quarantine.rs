@@ -88,7 +88,7 @@ impl<'a> QuarantineCheck<'a> {
     ) -> Result<Option<u64>, StoreError> {
         if let Some((shared, cluster)) = &self.shared {
             // This is read before the directory, because a push stops waiting once the directory has its record.
-            let awaits_record = cluster.owners.planner.is_awaiting_record((shared.id, hash));
+            let awaits_record = cluster.parts.planner.is_awaiting_record((shared.id, hash));
             let logged =
                 cluster
                     .view

@@ -145,7 +145,7 @@ fn sign(
                 .publish_with_pusher(&cache, vec![info], arrival, Some(&push));
         published.into_iter().collect::<Result<(), _>>()?;
     }
-    let record = cluster.owners.announcer.path_record(&cache, &hash)?;
+    let record = cluster.parts.announcer.path_record(&cache, &hash)?;
     let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
     let record = record.ok_or_else(removed)?.to_message();
     // The signature may push the record over the length limit.

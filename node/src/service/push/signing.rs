@@ -232,7 +232,8 @@ impl RemoteSigningJob {
             left = later;
             while !now.is_empty() {
                 let group: Vec<_> = now.drain(..now.len().min(CONCURRENT_PATHS_MAX)).collect();
-                let signed = join_all(group.iter().map(|(_, info)| self.one(info, &refused))).await;
+                let signed =
+                    join_all(group.iter().map(|(_, info)| self.sign_one(info, &refused))).await;
                 let mut outage = None;
                 for ((index, info), result) in group.into_iter().zip(signed) {
                     if let Err(error) = &result {
@@ -252,7 +253,11 @@ impl RemoteSigningJob {
     }
 
     /// Tries each signer in turn until one signs the path.
-    async fn one(&self, info: &PathInfo, failed: &BTreeSet<StorePath>) -> Result<(), PublishError> {
+    async fn sign_one(
+        &self,
+        info: &PathInfo,
+        failed: &BTreeSet<StorePath>,
+    ) -> Result<(), PublishError> {
         if let Some(path) = info.references.intersection(failed).next() {
             let why = format!("it refers to {path}, which was not taken");
             return Err(PublishError::NotSigned(why));
@@ -402,10 +407,10 @@ impl RemoteSigningJob {
                 pushed_at,
                 used_at: unix_now(),
             };
-            let planner = &cluster.owners.planner;
+            let planner = &cluster.parts.planner;
             planner.expected_records.add((cache.id, *info.path.hash()));
             if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
-                cluster.owners.announcer.announce_nar(&cache, &nar);
+                cluster.parts.announcer.announce_nar(&cache, &nar);
             }
             cluster.context.local.unattached_uploads.on_path_added();
             Ok(())

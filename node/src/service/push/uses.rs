@@ -26,7 +26,7 @@ pub(crate) fn record_uses(
             if let Some((shared, cluster)) = &shared
                 && cluster.view.is_announced(shared.id, hash)
             {
-                cluster.owners.retention.record_read(cache, *hash);
+                cluster.parts.retention.record_read(cache, *hash);
             }
         }
     }

@@ -474,13 +474,13 @@ fn check_collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Proble
 }
 
 /// `ahead` is the number of seconds by which this node's clock is ahead of the members'.
-pub(crate) fn clock(ahead: i64) -> Option<Problem> {
+pub(crate) fn check_clock(ahead: i64) -> Option<Problem> {
     let title = format!("The node's clock is {} the members'", ClockOffset(ahead));
     let hint = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
     (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", hint))
 }
 
-pub(crate) fn exclude(fault: &ConfigError) -> Problem {
+pub(crate) fn exclude_problem(fault: &ConfigError) -> Problem {
     let title = "Nothing of the Nix store is offered, because an excluded name can match no path";
     let hint = "Correct `nix-store.exclude`, and restart the node.";
     Warning.of(title, fault.to_string(), hint)

@@ -104,7 +104,7 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
     let unmet = services.blocking(|services| unmet_prerequisites(&services.local.config));
     problems.extend(unmet.await.into_iter().map(|unmet| unmet.problem));
     let exclude_fault = services.local.config.exclude_error.as_ref();
-    problems.extend(exclude_fault.map(health::exclude));
+    problems.extend(exclude_fault.map(health::exclude_problem));
     for (key, pattern) in &services.local.config.regex_like {
         problems.push(health::regex_like(key, pattern));
     }
@@ -121,7 +121,7 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
             .probes
             .clock_ahead(&cluster.context, freshness)
             .await;
-        problems.extend(ahead.and_then(health::clock));
+        problems.extend(ahead.and_then(health::check_clock));
     }
     for (name, cause) in failures {
         problems.push(health::failing_worker(name, cause));
@@ -189,7 +189,7 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
         caches: caches.collect(),
         paths,
         log: LogUsage { segments, bytes },
-        bucket: current(services).await,
+        bucket: bucket_view(services).await,
     })
 }
 
@@ -212,7 +212,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     if known.is_issuer {
         admins.insert(known.node);
     }
-    let shortage = cluster.owners.promises.shortage.missing();
+    let shortage = cluster.parts.promises.shortage.missing();
     let stalled = (shortage.paths > 0).then(|| unix_now().saturating_sub(shortage.since));
     Some(ClusterStatus {
         name: cluster.name.clone(),
@@ -223,17 +223,17 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revocation_evidence(&cluster),
         forked: is_forked(&cluster),
-        untold_paths: cluster.owners.announcer.count_unannounceable(),
-        paths_to_announce: cluster.owners.announcer.estimate_unpaged_paths(),
+        untold_paths: cluster.parts.announcer.count_unannounceable(),
+        paths_to_announce: cluster.parts.announcer.estimate_unpaged_paths(),
         paths_lacking_copies: shortage.paths,
         paths_with_one_copy: shortage.stuck.single_copy,
         one_copy_is_on_server: shortage.stuck.single_copy > 0 && shortage.stuck.is_single_on_server,
         copies_lack_because: shortage.stuck.reason,
         paths_not_kept: shortage.missed,
         paths_without_room: shortage.stuck.without_capacity,
-        unrecorded_paths: cluster.owners.planner.count_unrecorded_paths(),
-        without_copy: lost_paths(&cluster.owners.promises),
-        handover_lacks_writer: cluster.owners.promises.capacity.is_missing_writer(),
+        unrecorded_paths: cluster.parts.planner.count_unrecorded_paths(),
+        without_copy: lost_paths(&cluster.parts.promises),
+        handover_lacks_writer: cluster.parts.promises.capacity.is_missing_writer(),
         copies_stalled_seconds: stalled.unwrap_or(0),
         lasting: is_lasting(&cluster),
         admins: admins.len() as u64,
@@ -350,7 +350,7 @@ fn revocation_evidence(cluster: &Cluster) -> Option<RevocationEvidence> {
 }
 
 /// The bucket's status after a probe; `None` without a bucket.
-pub(crate) async fn current(services: &Arc<Services>) -> Option<BucketView> {
+pub(crate) async fn bucket_view(services: &Arc<Services>) -> Option<BucketView> {
     probe_bucket(services, ProbeFreshness::Current).await
 }
 
@@ -359,7 +359,7 @@ async fn probe_bucket(services: &Arc<Services>, freshness: ProbeFreshness) -> Op
         Some(bucket) => services.probes.is_bucket_silent(bucket, freshness).await,
         None => false,
     };
-    let mut view = services.blocking(|services| known(services)).await?;
+    let mut view = services.blocking(|services| bucket_state(services)).await?;
     if is_silent {
         view.reachable = false;
         view.last_error = Some(format!("no answer in {} s", BUCKET_TIMEOUT.as_secs()));
@@ -368,7 +368,7 @@ async fn probe_bucket(services: &Arc<Services>, freshness: ProbeFreshness) -> Op
 }
 
 /// The bucket's last known status, without a request. Scans the directory.
-fn known(services: &Services) -> Option<BucketView> {
+fn bucket_state(services: &Services) -> Option<BucketView> {
     let (remote, name) = services.local.open_bucket("")?;
     let cluster = services.cluster.get();
     let cluster = cluster.as_deref();

@@ -99,7 +99,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, records: &PeerRecords, started_at:
         .map(|certificate| certificate.not_after)
         .max(member.map(|certificate| certificate.not_after));
     let end = end.unwrap_or(UnixTime(0));
-    let (state, since) = state(cluster, node, records, started_at);
+    let (state, since) = peer_state(cluster, node, records, started_at);
     let (route, via) = peer_route(cluster, node, peer, &state);
     let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
     PeerView {
@@ -151,7 +151,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, records: &PeerRecords, started_at:
 }
 
 /// The state, and when it began.
-fn state(
+fn peer_state(
     cluster: &Cluster,
     node: NodeId,
     records: &PeerRecords,

@@ -113,7 +113,7 @@ fn reason(
             own()
         };
     }
-    if cluster.owners.promises.is_promised(shared.id, row) {
+    if cluster.parts.promises.is_promised(shared.id, row) {
         StorageReason::Copy
     } else {
         StorageReason::Fetched

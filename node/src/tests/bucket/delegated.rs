@@ -7,7 +7,7 @@ use hyper::StatusCode;
 
 use crate::cluster::network::query::{BucketServeRequest, PeerQuery};
 use crate::exchange::announced::AnnouncedNar;
-use crate::service::status::overview::current;
+use crate::service::status::overview::bucket_view;
 use crate::tests::bucket::{TestKeeper, fetch, find};
 use crate::tests::member::TestMember;
 use crate::tests::world::{numbered_hash, until};
@@ -85,7 +85,7 @@ async fn a_path_is_a_miss_while_no_member_reaches_the_bucket() {
     admit(&keeper, &reader.member, path).await;
     for node in [&keeper, &reader] {
         node.bucket.set_down(true);
-        current(&node.member.services).await;
+        bucket_view(&node.member.services).await;
     }
     assert_eq!(
         reader.member.get_narinfo(path).await.status(),
@@ -93,7 +93,7 @@ async fn a_path_is_a_miss_while_no_member_reaches_the_bucket() {
     );
 
     keeper.bucket.set_down(false);
-    current(&keeper.member.services).await;
+    bucket_view(&keeper.member.services).await;
     assert_eq!(
         reader.member.get_narinfo(path).await.status(),
         StatusCode::OK

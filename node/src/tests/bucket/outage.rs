@@ -8,12 +8,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::bucket::BucketView;
 use crate::service::state::probes::ProbeFreshness;
-use crate::service::status::overview::{self, current};
+use crate::service::status::overview::{self, bucket_view};
 use crate::tests::bucket::TestKeeper;
 use crate::tests::world::noise;
 
 async fn view(node: &TestKeeper) -> BucketView {
-    current(&node.member.services)
+    bucket_view(&node.member.services)
         .await
         .expect("it has a bucket")
 }

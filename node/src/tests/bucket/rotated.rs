@@ -34,7 +34,7 @@ async fn renew(keeper: &TestKeeper, paths: &[StorePathHash]) -> Vec<Vec<RecordId
         records.push(Record::Path(renewal.unwrap().unwrap()));
     }
     keeper.member.append(records).await;
-    keeper.member.cluster().owners.writer.written().await;
+    keeper.member.cluster().parts.writer.written().await;
     before
 }
 

@@ -178,7 +178,7 @@ impl PrivateClusterFixture {
                     .cluster
                     .get()
                     .unwrap()
-                    .owners
+                    .parts
                     .writer
                     .barrier()
                     .wait()
@@ -267,7 +267,7 @@ impl PrivateClusterFixture {
                 let cluster = admin.cluster();
                 let id = admin.cache_id(VAULT);
                 let records = hashes(&self.expired).map(|hash| cluster.view.dots(id, &hash));
-                let announcer = Arc::clone(&cluster.owners.announcer);
+                let announcer = Arc::clone(&cluster.parts.announcer);
                 let expire = move |_: &Services| {
                     announcer
                         .remove_records(&records.concat(), RemovalReason::Expired)
@@ -523,7 +523,7 @@ async fn a_member_that_joins_after_a_cache_is_destroyed_keeps_its_paths_private(
 async fn a_private_signature_counts_as_soon_as_the_caches_records_are_unsealed() {
     let mut office = PrivateClusterFixture::new(&mut TestRng::new(5)).await;
     office = office.after(LifecycleEvent::CacheDestroyed).await;
-    let keyring = Arc::clone(&office.server.cluster().owners.writer.keys.keyring.read());
+    let keyring = Arc::clone(&office.server.cluster().parts.writer.keys.keyring.read());
     // Without a grant, no step follows that would write the history.
     let reader = &office.outsider.0;
     reader.cluster().view.replica().set_keys(keyring).unwrap();

@@ -120,7 +120,7 @@ impl TeamFixture {
     /// Waits until the others have all that the server has written, and have followed it.
     async fn until_spread(&self) {
         let cluster = self.server.cluster();
-        let writer = Arc::clone(&cluster.owners.writer);
+        let writer = Arc::clone(&cluster.parts.writer);
         self.server
             .run_blocking(move |_| writer.barrier().wait().unwrap())
             .await;
@@ -187,7 +187,7 @@ impl TeamFixture {
                 let id = self.server.cache_id(cache);
                 let cluster = self.server.cluster();
                 let change = move |_: &_| {
-                    let applier = &cluster.owners.applier;
+                    let applier = &cluster.parts.applier;
                     applier.change_cache(id, None, |config| config.tenant = None)
                 };
                 self.server.run_blocking(change).await.unwrap();

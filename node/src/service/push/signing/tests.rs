@@ -81,9 +81,9 @@ fn a_narrow_token_has_only_writer_rights_on_one_cache() {
         (r#"{"main":{"w":1,"cq":1}}"#, false),
         (r#"{"main":{"w":1,"cd":1}}"#, false),
     ];
-    for (rights, wanted) in rows {
+    for (rights, expected) in rows {
         let given = serde_json::from_str(rights).unwrap();
-        assert_eq!(grants_only_writing(&given, &main), wanted, "{rights}");
+        assert_eq!(grants_only_writing(&given, &main), expected, "{rights}");
     }
 }
 
@@ -102,15 +102,15 @@ fn a_token_is_shown_to_its_issuer_first_and_to_others_if_it_gives_them_nothing()
         (TokenIssuer::Configured(0), narrow, vec![one, two, three]),
         (TokenIssuer::Configured(0), wide, Vec::new()),
     ];
-    for (issuer, rights, wanted) in rows {
+    for (issuer, rights, expected) in rows {
         let shown = shown_to(&token(issuer, rights), &main, vec![one, two, three]);
-        assert_eq!(shown, wanted, "{issuer:?} {rights}");
+        assert_eq!(shown, expected, "{issuer:?} {rights}");
     }
 }
 
 #[test]
 fn paths_come_after_those_that_they_refer_to() {
-    let check = |infos: Vec<PathInfo>, wanted: &[&[usize]]| {
+    let check = |infos: Vec<PathInfo>, expected: &[&[usize]]| {
         let mut left: Vec<IndexedPath> = infos.into_iter().enumerate().collect();
         let mut turns: Vec<Vec<usize>> = Vec::new();
         while !left.is_empty() {
@@ -118,7 +118,7 @@ fn paths_come_after_those_that_they_refer_to() {
             turns.push(now.iter().map(|(index, _)| *index).collect());
             left = later;
         }
-        assert_eq!(turns, wanted);
+        assert_eq!(turns, expected);
     };
     check(Vec::new(), &[]);
     // A self-reference and a reference outside the batch.
@@ -141,8 +141,8 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
     let own = cache.secret.clone().unwrap();
     let foreign = SecretKey::generate("main-1", [7; 32]).unwrap();
 
-    let asked = info(1, &[2]);
-    let answer = |info: &PathInfo, key: Option<&SecretKey>| {
+    let sent = info(1, &[2]);
+    let accept = |info: &PathInfo, key: Option<&SecretKey>| {
         let mut info = info.clone();
         let fingerprint = info.fingerprint(&cache.settings.store_dir);
         if let Some(key) = key {
@@ -160,20 +160,20 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
             seen_quarantine: None,
             pushers: Default::default(),
         };
-        verify_signed_record(&cache, &asked, &record.to_message().unwrap())
+        verify_signed_record(&cache, &sent, &record.to_message().unwrap())
     };
-    let taken = answer(&asked, Some(&own)).expect("it is what was asked for");
-    assert_eq!((&taken.path, taken.signatures.len()), (&asked.path, 1));
+    let taken = accept(&sent, Some(&own)).expect("it is what was asked for");
+    assert_eq!((&taken.path, taken.signatures.len()), (&sent.path, 1));
 
-    assert_eq!(answer(&asked, None), None, "not signed");
-    assert_eq!(answer(&asked, Some(&foreign)), None, "another key");
+    assert_eq!(accept(&sent, None), None, "not signed");
+    assert_eq!(accept(&sent, Some(&foreign)), None, "another key");
     let other_nar = PathInfo {
         nar_hash: NarHash::from_bytes([9; 32]),
-        ..asked.clone()
+        ..sent.clone()
     };
-    assert_eq!(answer(&other_nar, Some(&own)), None, "another NAR");
+    assert_eq!(accept(&other_nar, Some(&own)), None, "another NAR");
     let other_references = info(1, &[]);
-    assert_eq!(answer(&other_references, Some(&own)), None, "references");
-    assert_eq!(answer(&info(3, &[2]), Some(&own)), None, "another path");
-    assert_eq!(verify_signed_record(&cache, &asked, b"no record"), None);
+    assert_eq!(accept(&other_references, Some(&own)), None, "references");
+    assert_eq!(accept(&info(3, &[2]), Some(&own)), None, "another path");
+    assert_eq!(verify_signed_record(&cache, &sent, b"no record"), None);
 }

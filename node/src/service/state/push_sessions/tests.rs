@@ -48,11 +48,11 @@ fn sessions_end_when_unused_and_not_while_in_use() {
     let fixture @ SessionsFixture { sessions, .. } = &SessionsFixture::new(10);
     let first = fixture.open(0);
     let second = fixture.open(0);
-    let held = fixture.find(&second, 1).unwrap();
+    let in_use = fixture.find(&second, 1).unwrap();
     assert_eq!(sessions.expire(fixture.at(59)), 0);
     assert_eq!(sessions.expire(fixture.at(500)), 1);
     assert_eq!(fixture.find(&first, 500).err(), Some(SessionError::Unknown));
-    drop(held);
+    drop(in_use);
     assert_eq!(sessions.expire(fixture.at(500)), 1);
     assert_eq!(sessions.len(), 0);
 }
@@ -78,14 +78,14 @@ fn a_session_that_is_out_of_space_yields_when_idle() {
     let fixture @ SessionsFixture { sessions, .. } = &SessionsFixture::new(2);
     let out_of_space = fixture.open(0);
     let fed = fixture.open(0);
-    let held = fixture.find(&out_of_space, 1).unwrap();
-    held.mark_out_of_space();
+    let in_use = fixture.find(&out_of_space, 1).unwrap();
+    in_use.mark_out_of_space();
     assert_eq!(
         sessions.evict_idle(fixture.at(1)),
         0,
         "it may be committing"
     );
-    drop(held);
+    drop(in_use);
     assert_eq!(sessions.expire(fixture.at(1)), 0, "nobody needs its space");
     assert_eq!(sessions.evict_idle(fixture.at(1)), 1);
     assert!(fixture.find(&out_of_space, 1).is_err());
