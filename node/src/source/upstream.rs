@@ -28,7 +28,7 @@ use crate::metrics::{Origin, UpstreamMetrics};
 use crate::source::upstream::delegate::DelegateFinder;
 use crate::source::upstream::failover::DownloadPermits;
 use crate::source::upstream::lookup::NarinfoLookups;
-use crate::source::upstream::narinfo::RawNarinfo;
+use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::source::upstream::server::{UpstreamServer, fetch_priorities};
 use crate::source::upstream::transfer::{DelegationPolicy, UpstreamContext, UpstreamNar};
 use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
@@ -237,7 +237,7 @@ impl UpstreamSource {
     fn remote(
         &self,
         cache: &Arc<Cache>,
-        narinfo: Arc<RawNarinfo>,
+        narinfo: Arc<FoundNarinfo>,
         delegation: DelegationPolicy,
     ) -> RemotePath {
         RemotePath {

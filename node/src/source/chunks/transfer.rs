@@ -168,7 +168,7 @@ impl RunningChunkTransfer {
                         self.on_reply(response, None);
                         continue;
                     };
-                    match self.part(parts, response) {
+                    match self.on_manifest_reply(parts, response) {
                         Ok(Some(encoded)) => {
                             let map = decode_chunk_map(&self.nar, encoded).ok_or(DownloadError::WrongManifest)?;
                             let small_nar_request = requests.into_call(node).filter(|call| Some(call.id) == small_nar_call);
@@ -212,7 +212,7 @@ impl RunningChunkTransfer {
 
     /// Handles a reply to a manifest request, and returns the manifest once it is complete. The error is the time after
     /// which the peer may get another request.
-    fn part(
+    fn on_manifest_reply(
         &self,
         parts: &mut ManifestAssembler,
         response: ExchangeReply,

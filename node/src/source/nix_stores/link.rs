@@ -179,14 +179,14 @@ impl MemberStoreLink {
         let requested_at = Instant::now().into_std();
         let reply = self.request_counting_late(query).await?;
         if let Some(bytes) = reply.frame() {
-            let measurement = TransferSample {
+            let sample = TransferSample {
                 len: bytes.len() as u64,
                 is_delta: matches!(reply, StoreReply::Delta(_) | StoreReply::RegionDelta(..)),
                 requested_at,
             };
-            self.exchange.traffic().received(self.node, measurement.len);
-            self.link.measure(measurement);
-            permit.record_reply(measurement.len, self.round_trip());
+            self.exchange.traffic().received(self.node, sample.len);
+            self.link.measure(sample);
+            permit.record_reply(sample.len, self.round_trip());
         }
         Some(reply)
     }
@@ -209,7 +209,7 @@ impl MemberStoreLink {
             expected.mark_arrived();
         }
         if reply == Some(StoreReply::RetryLater) {
-            sleep(LATER_PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
         reply
     }
@@ -224,4 +224,4 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
 /// This is about half of the time after which a member with an older version cuts a reply off.
 const OLDER_REPLY_TIME: Duration = Duration::from_secs(3);
 /// Keeps the waiting requests from flooding a busy member.
-const LATER_PAUSE: Duration = Duration::from_millis(25);
+const RETRY_PAUSE: Duration = Duration::from_millis(25);

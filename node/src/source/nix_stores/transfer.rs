@@ -87,9 +87,9 @@ impl PieceTransfer {
         } else {
             CheckLevel::Hash
         };
-        let ranked = Arc::clone(download);
+        let shared = Arc::clone(download);
         let fetcher = Arc::new(PieceFetcher {
-            priority: DownloadPriority::new(move || ranked.urgency() == DownloadUrgency::Client),
+            priority: DownloadPriority::new(move || shared.urgency() == DownloadUrgency::Client),
             bases: is_first.then(|| Arc::clone(&self.bases)),
             decoder: OnceCell::new(),
             unhashed: UnhashedSenders::new(self.cache, &self.info, check, download.spec.withheld),

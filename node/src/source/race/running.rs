@@ -221,15 +221,15 @@ impl RaceTask {
         };
         let handle = self.open(Arc::clone(&nar)).await?;
         let download = handle.download();
-        let mut lane = SideDownload {
+        let mut running = SideDownload {
             handle,
             nar_bytes: 0,
             wire_bytes: 0,
         };
         // Another client may have begun this download long ago.
-        lane.take_progress();
+        running.take_progress();
         self.state
-            .send_modify(|state| state.side_downloads[side] = Some(lane));
+            .send_modify(|state| state.side_downloads[side] = Some(running));
         let outcome = download.until_verified().await;
         if let Err(DownloadError::Unavailable(_)) = outcome {
             nar.report_unavailable();

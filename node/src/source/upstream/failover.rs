@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::source::upstream::delegate::DownloadDelegate;
 
 use crate::source::upstream::lookup::NarinfoLookups;
-use crate::source::upstream::narinfo::RawNarinfo;
+use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::sys::decode::{CompressionFormat, Decoder};
 use crate::sys::http_client::{FetchError, ResumeState, RetryState};
 use crate::sys::log::chain;
@@ -33,7 +33,7 @@ use crate::sys::task::spawn;
 pub(super) struct FailoverReader {
     lookups: Arc<NarinfoLookups>,
     /// The first upstream to try.
-    first: Arc<RawNarinfo>,
+    first: Arc<FoundNarinfo>,
     control: Arc<TransferControl>,
     delegates: VecDeque<DownloadDelegate>,
     /// The indices of the upstreams that were tried.
@@ -89,7 +89,7 @@ impl TransferControl {
 /// The source of a download.
 #[derive(Clone)]
 enum NarSupplier {
-    Upstream(Arc<RawNarinfo>),
+    Upstream(Arc<FoundNarinfo>),
     Peer(DownloadDelegate),
 }
 
@@ -114,7 +114,7 @@ impl FailoverReader {
     /// Creates a reader that tries `delegates` first. Without a `permit`, it acquires one when it needs an upstream.
     pub(super) fn new(
         lookups: &Arc<NarinfoLookups>,
-        first: Arc<RawNarinfo>,
+        first: Arc<FoundNarinfo>,
         control: &Arc<TransferControl>,
         delegates: VecDeque<DownloadDelegate>,
         permit: Option<OwnedSemaphorePermit>,
@@ -343,7 +343,7 @@ impl Read for FailoverReader {
 /// A task that streams a file to the reader, until the file is complete, the reader is dropped, or it is cancelled.
 struct BodyForwarder {
     lookups: Arc<NarinfoLookups>,
-    narinfo: Arc<RawNarinfo>,
+    narinfo: Arc<FoundNarinfo>,
     parts: Sender<PipeMessage>,
     control: Arc<TransferControl>,
     interruption: Arc<OnceLock<InterruptionCause>>,
@@ -370,7 +370,7 @@ impl BodyForwarder {
         let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let begun = Instant::now();
         let running = self.control.permits.taken();
-        match self.control.stop.run_until_cancelled(self.all()).await {
+        match self.control.stop.run_until_cancelled(self.download()).await {
             Some(Ok(())) => upstream.record_success(|health| {
                 health.record_recovery();
                 health.record_download(self.narinfo.info.nar_size, running, begun.elapsed());
@@ -388,7 +388,7 @@ impl BodyForwarder {
     ///
     /// An upstream that seems dead before its first byte is not retried, because a client is waiting and other
     /// upstreams may have the file.
-    async fn all(&self) -> Result<(), FetchError> {
+    async fn download(&self) -> Result<(), FetchError> {
         let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let was_failing = upstream.health().is_failing();
         let mut resume = ResumeState::default();

@@ -20,7 +20,7 @@ use crate::caches::Cache;
 use crate::caches::signatures::may_show;
 use crate::config::{Config, UpstreamConfig};
 use crate::metrics::UpstreamMetrics;
-use crate::source::upstream::narinfo::{NarinfoQuery, RawNarinfo};
+use crate::source::upstream::narinfo::{FoundNarinfo, NarinfoQuery};
 use crate::source::upstream::server::UpstreamServer;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 use crate::sys::http_client::{DownloadClient, FetchFailureKind};
@@ -49,10 +49,10 @@ type LookupKey = (u32, StorePathHash);
 struct LookupState {
     /// The lookups in flight.
     lookups: BTreeMap<LookupKey, RunningLookup>,
-    hits: ExpiringMap<LookupKey, Arc<RawNarinfo>>,
+    hits: ExpiringMap<LookupKey, Arc<FoundNarinfo>>,
     /// The hits by cache and NAR, which are retained longer because clients cache narinfos. After that, the path in the
     /// NAR's URL is looked up again.
-    nars: ExpiringMap<(u32, NarHash), Arc<RawNarinfo>>,
+    nars: ExpiringMap<(u32, NarHash), Arc<FoundNarinfo>>,
     misses: ExpiringMap<LookupKey, ()>,
     /// The NARs that an upstream advertised but did not deliver correctly, by the upstream's index.
     skipped: ExpiringMap<(usize, NarHash), ()>,
@@ -62,12 +62,12 @@ struct LookupState {
 struct RunningLookup {
     query: Arc<NarinfoQuery>,
     /// Changes once, when the lookup ends.
-    outcome: watch::Receiver<Option<Arc<RawNarinfo>>>,
+    outcome: watch::Receiver<Option<Arc<FoundNarinfo>>>,
 }
 
 /// An upstream's response to a query.
 enum UpstreamReply {
-    Found(Arc<RawNarinfo>),
+    Found(Arc<FoundNarinfo>),
     Absent,
     /// The query was skipped or failed, or the response is untrusted.
     Unknown,
@@ -109,9 +109,9 @@ impl NarinfoLookups {
         self: &Arc<Self>,
         cache: &Arc<Cache>,
         hash: StorePathHash,
-    ) -> Option<Arc<RawNarinfo>> {
+    ) -> Option<Arc<FoundNarinfo>> {
         let time_limit = self.deadline;
-        self.look_up(cache, hash, |asked_at| asked_at + time_limit)
+        self.look_up(cache, hash, |sent_at| sent_at + time_limit)
             .await
     }
 
@@ -124,7 +124,7 @@ impl NarinfoLookups {
         cache: &Arc<Cache>,
         hash: StorePathHash,
         nar: &NarHash,
-    ) -> Option<Arc<RawNarinfo>> {
+    ) -> Option<Arc<FoundNarinfo>> {
         let deadline = Instant::now() + NAR_LOOKUP_MAX;
         let found = self.look_up(cache, hash, |_| deadline).await?;
         if found.info.nar_hash == *nar {
@@ -146,7 +146,7 @@ impl NarinfoLookups {
         cache: &Arc<Cache>,
         hash: StorePathHash,
         until: impl Fn(Instant) -> Instant,
-    ) -> Option<Arc<RawNarinfo>> {
+    ) -> Option<Arc<FoundNarinfo>> {
         let eligible = self.upstreams_of(cache);
         if eligible.is_empty() {
             return None;
@@ -169,7 +169,7 @@ impl NarinfoLookups {
     }
 
     /// Returns a cached hit with this NAR, if there is one.
-    pub(super) fn nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<RawNarinfo>> {
+    pub(super) fn nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<FoundNarinfo>> {
         if self.upstreams_of(cache).is_empty() {
             return None;
         }
@@ -189,7 +189,7 @@ impl NarinfoLookups {
     }
 
     /// Returns a cached hit, if it is still usable.
-    fn cached_hit(&self, cache: &Cache, key: &LookupKey) -> Option<Arc<RawNarinfo>> {
+    fn cached_hit(&self, cache: &Cache, key: &LookupKey) -> Option<Arc<FoundNarinfo>> {
         let found = self.state().hits.find(key, Instant::now()).cloned()?;
         let is_good = self.is_usable(&found)
             && !self.upstreams[found.upstream].health().is_dead()
@@ -198,7 +198,7 @@ impl NarinfoLookups {
     }
 
     /// Returns whether this upstream's copy of the NAR is not marked as bad.
-    pub(super) fn is_usable(&self, found: &RawNarinfo) -> bool {
+    pub(super) fn is_usable(&self, found: &FoundNarinfo) -> bool {
         let key = (found.upstream, found.info.nar_hash);
         self.state().skipped.find(&key, Instant::now()).is_none()
     }
@@ -246,7 +246,7 @@ impl NarinfoLookups {
         self: &Arc<Self>,
         cache: &Cache,
         query: Arc<NarinfoQuery>,
-        done: watch::Sender<Option<Arc<RawNarinfo>>>,
+        done: watch::Sender<Option<Arc<FoundNarinfo>>>,
     ) {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
         let mut groups = groups(&query.eligible, priority);
@@ -337,13 +337,13 @@ impl NarinfoLookups {
         index: usize,
         query: &Arc<NarinfoQuery>,
         narinfo: NarInfo,
-    ) -> Option<RawNarinfo> {
+    ) -> Option<FoundNarinfo> {
         let upstream = &self.upstreams[index];
         let narinfo = Unverified::new(narinfo).verify(&upstream.keys, &query.store_dir);
         let narinfo = narinfo
             .map_err(|why| upstream.record_untrusted(&chain(&why)))
             .ok()?;
-        let found = RawNarinfo {
+        let found = FoundNarinfo {
             url: upstream.root.join(&narinfo.url).ok()?,
             upstream: index,
             compression: narinfo.compression,
@@ -359,10 +359,10 @@ impl NarinfoLookups {
     /// Queries the untried upstreams for the same path, in turn, until a result satisfies `is_match`.
     pub(super) async fn find_elsewhere(
         &self,
-        first: &RawNarinfo,
+        first: &FoundNarinfo,
         tried: &BTreeSet<usize>,
         is_match: impl Fn(&PathInfo) -> bool,
-    ) -> Option<Arc<RawNarinfo>> {
+    ) -> Option<Arc<FoundNarinfo>> {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
         let query = &first.query;
         let time_limit = self.deadline;
@@ -382,7 +382,7 @@ impl NarinfoLookups {
     }
 
     /// Records that an upstream's NAR does not match its narinfo, and distrusts it for a while.
-    pub(super) fn mark_wrong(&self, found: &RawNarinfo, fault: &str) {
+    pub(super) fn mark_wrong(&self, found: &FoundNarinfo, fault: &str) {
         let upstream = &self.upstreams[found.upstream];
         let url = &upstream.config.url;
         let path = &found.info.path;
@@ -392,7 +392,7 @@ impl NarinfoLookups {
     }
 
     /// Temporarily skips this upstream for the NAR; others may have it.
-    pub(super) fn skip_nar(&self, found: &RawNarinfo) {
+    pub(super) fn skip_nar(&self, found: &FoundNarinfo) {
         let key = (found.upstream, found.info.nar_hash);
         self.state().skipped.keep(key, (), 1, Instant::now());
     }
@@ -426,7 +426,12 @@ impl LookupState {
     }
 
     /// Ends a lookup, and caches its hit, or its miss if every upstream has confirmed that.
-    fn record_outcome(&mut self, key: LookupKey, found: Option<&Arc<RawNarinfo>>, is_absent: bool) {
+    fn record_outcome(
+        &mut self,
+        key: LookupKey,
+        found: Option<&Arc<FoundNarinfo>>,
+        is_absent: bool,
+    ) {
         self.lookups.remove(&key);
         let now = Instant::now();
         if let Some(found) = found {
@@ -437,7 +442,7 @@ impl LookupState {
         }
     }
 
-    fn remember_nar(&mut self, cache: u32, found: &Arc<RawNarinfo>) {
+    fn remember_nar(&mut self, cache: u32, found: &Arc<FoundNarinfo>) {
         let nar = (cache, found.info.nar_hash);
         let now = Instant::now();
         self.nars.keep(nar, Arc::clone(found), found.weight(), now);

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use url::Url;
 
 /// An upstream's narinfo with a verified signature.
-pub(super) struct RawNarinfo {
+pub(super) struct FoundNarinfo {
     pub(super) info: PathInfo,
     /// The index of the upstream in `NarinfoLookups::upstreams`.
     pub(super) upstream: usize,
@@ -20,7 +20,7 @@ pub(super) struct RawNarinfo {
     pub(super) query: Arc<NarinfoQuery>,
 }
 
-impl RawNarinfo {
+impl FoundNarinfo {
     /// Returns the approximate memory use in bytes.
     pub(super) fn weight(&self) -> usize {
         let info = &self.info;

@@ -26,7 +26,7 @@ use crate::metrics::Origin;
 use crate::source::upstream::delegate::{DelegateFinder, DownloadDelegate};
 use crate::source::upstream::failover::{DownloadPermits, FailoverReader, TransferControl};
 use crate::source::upstream::lookup::NarinfoLookups;
-use crate::source::upstream::narinfo::RawNarinfo;
+use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::sys::task::blocking;
 
 /// The state that all downloads from upstreams share.
@@ -54,7 +54,7 @@ pub(crate) enum DelegationPolicy {
 pub(super) struct UpstreamNar {
     context: Arc<UpstreamContext>,
     cache: Arc<Cache>,
-    narinfo: Arc<RawNarinfo>,
+    narinfo: Arc<FoundNarinfo>,
     delegation: DelegationPolicy,
     came_from_peer: AtomicBool,
 }
@@ -63,7 +63,7 @@ impl UpstreamNar {
     pub(super) fn new(
         context: &Arc<UpstreamContext>,
         cache: &Arc<Cache>,
-        narinfo: Arc<RawNarinfo>,
+        narinfo: Arc<FoundNarinfo>,
         delegation: DelegationPolicy,
     ) -> Self {
         Self {
