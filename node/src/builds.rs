@@ -19,7 +19,7 @@ use crate::builds::own::{ClaimedBuilds, build_id};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::requests::claims::BuildClaimExchange;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::source::nix_stores::NixStoreSource;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
@@ -29,7 +29,7 @@ pub(crate) mod own;
 pub(crate) struct BuildAdvisor {
     pub(crate) exchange: Arc<BuildClaimExchange>,
     pub(crate) own: Arc<ClaimedBuilds>,
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     context: ClusterContext,
     names: Arc<NodeNames>,
     nix_stores: Arc<NixStoreSource>,
@@ -43,7 +43,7 @@ pub(crate) struct BuildAdvisor {
 
 impl BuildAdvisor {
     pub(crate) fn new(
-        local: Arc<Local>,
+        local: Arc<LocalNode>,
         context: ClusterContext,
         names: Arc<NodeNames>,
         nix_stores: Arc<NixStoreSource>,

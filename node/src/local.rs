@@ -35,7 +35,7 @@ mod seed;
 pub(crate) mod traffic;
 
 /// The state that a node has whether or not it is in a cluster. Nearly every other part shares it behind an `Arc`.
-pub(crate) struct Local {
+pub(crate) struct LocalNode {
     pub(crate) config: Config,
     pub(crate) data: DataDir,
     identity: RwLock<Identity>,
@@ -55,7 +55,7 @@ pub(crate) struct Local {
     pub(crate) unattached_uploads: UnattachedUploads,
 }
 
-impl Local {
+impl LocalNode {
     pub(crate) fn new(
         config: Config,
         identity: Identity,
@@ -102,7 +102,7 @@ impl Local {
     fn remember_private_paths(&self) -> Result<(), CacheError> {
         for cache in self.caches.snapshot().values() {
             if self.caches.may_miss_stored_paths(cache) {
-                let removed = self.removals.of(&cache.name)?.into_iter().collect();
+                let removed = self.removals.list(&cache.name)?.into_iter().collect();
                 self.caches
                     .remember_stored_paths(cache, &self.store, removed)?;
             }
@@ -175,7 +175,7 @@ impl Local {
 }
 
 /// A cache's retention period; `None` for forever.
-pub(crate) fn retention_period(local: &Local, cache: &Cache) -> Option<Duration> {
+pub(crate) fn retention_period(local: &LocalNode, cache: &Cache) -> Option<Duration> {
     cache
         .settings
         .retention(local.config.gc.default_retention_period)

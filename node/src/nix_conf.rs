@@ -14,7 +14,7 @@ pub mod installed;
 pub mod syntax;
 
 /// A line of a nix.conf that assigns a value to a setting.
-pub struct Assignment {
+pub struct SettingAssignment {
     /// `FILE:LINE`, or the name of a variable.
     pub location: String,
     /// The setting's name, without the prefix `extra-`.
@@ -63,14 +63,14 @@ pub fn user_files() -> Vec<PathBuf> {
 }
 
 /// The lines that set one of `names`, in the order in which Nix applies them.
-pub fn assignments(names: &[&str]) -> Vec<Assignment> {
+pub fn assignments(names: &[&str]) -> Vec<SettingAssignment> {
     let mut all = all_assignments();
     all.retain(|found| names.contains(&found.name.as_str()));
     all
 }
 
 /// All lines that this user's Nix applies, in their order.
-pub(crate) fn all_assignments() -> Vec<Assignment> {
+pub(crate) fn all_assignments() -> Vec<SettingAssignment> {
     let mut all = Vec::new();
     read_assignments(&system_conf_dir().join("nix.conf"), 0, &mut all);
     for file in user_files().iter().rev() {
@@ -82,13 +82,13 @@ pub(crate) fn all_assignments() -> Vec<Assignment> {
 }
 
 /// The lines that apply to all users; see [`assignments_in`].
-pub(crate) fn system_assignments() -> Option<Vec<Assignment>> {
+pub(crate) fn system_assignments() -> Option<Vec<SettingAssignment>> {
     assignments_in(&system_conf_dir().join("nix.conf"))
 }
 
 /// The lines of a file and of those that it includes; `None` if it exists and cannot be read. An
 /// unreadable include is skipped, as it usually has only `access-tokens`.
-pub(crate) fn assignments_in(file: &Path) -> Option<Vec<Assignment>> {
+pub(crate) fn assignments_in(file: &Path) -> Option<Vec<SettingAssignment>> {
     let mut all = Vec::new();
     match fs::read(file) {
         Ok(text) => parse(&text, Some(file), 0, &mut all),
@@ -100,7 +100,11 @@ pub(crate) fn assignments_in(file: &Path) -> Option<Vec<Assignment>> {
 }
 
 /// The words of a setting after `lines` are applied to its `default`. `names` are the setting's aliases.
-pub(crate) fn words<'a>(lines: &'a [Assignment], names: &[&str], default: &'a str) -> Vec<&'a str> {
+pub(crate) fn words<'a>(
+    lines: &'a [SettingAssignment],
+    names: &[&str],
+    default: &'a str,
+) -> Vec<&'a str> {
     let mut words = vec![default];
     for line in lines.iter().filter(|line| names.contains(&&*line.name)) {
         if !line.is_extra {
@@ -136,7 +140,7 @@ pub fn parse_key(word: &str) -> Option<PublicKey> {
     format!("{name}:{}", BASE64.encode(&bytes)).parse().ok()
 }
 
-fn read_assignments(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
+fn read_assignments(file: &Path, depth: usize, all: &mut Vec<SettingAssignment>) {
     if depth <= INCLUDE_DEPTH_MAX
         && let Ok(text) = fs::read(file)
     {
@@ -144,14 +148,14 @@ fn read_assignments(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
     }
 }
 
-fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignment>) {
+fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<SettingAssignment>) {
     for (index, line) in lines(text).enumerate() {
         if let Some(included) = line.included() {
             let dir = file.and_then(Path::parent).unwrap_or(Path::new(""));
             read_assignments(&dir.join(included), depth + 1, all);
         } else if let Some((name, value)) = line.setting() {
             let location = file.map(|file| format!("{}:{}", file.display(), index + 1));
-            all.push(Assignment {
+            all.push(SettingAssignment {
                 location: location.unwrap_or_else(|| "the variable NIX_CONFIG".to_owned()),
                 name: name.trim_start_matches("extra-").to_owned(),
                 is_extra: name.starts_with("extra-"),

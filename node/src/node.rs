@@ -26,7 +26,7 @@ use crate::http::serve::serve;
 use crate::http::state::HttpServer;
 use crate::http::{HttpEndpoint, SocketKind, tls};
 use crate::jobs;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::node::listeners::{ListenAddress, ListenRetrier, ListenerBinding, SocketPath};
 use crate::prerequisites::{UnmetPrerequisite, unmet_prerequisites};
 use crate::provider::nix_store::NixStoreWatcher;
@@ -283,7 +283,7 @@ impl Node {
 }
 
 /// Writes the address file for local clients.
-fn write_address(local: &Local, address: SocketAddr) {
+fn write_address(local: &LocalNode, address: SocketAddr) {
     let path = local.data.address();
     let text = format!("{address}\n");
     let replaced = local.write_with_reserve(|| replace_file(&path, &text, FileMode::Public));

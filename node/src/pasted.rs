@@ -341,16 +341,16 @@ mod tests {
         let part = |text: &str| BASE64URL_NOPAD.encode(text.as_bytes());
         let signature = BASE64URL_NOPAD.encode(&[5; 32]);
         let web = format!("{}.{}.{signature}", part("{\"alg\":1}"), part("{}"));
-        for wanted in [&web, &"5a".repeat(32)] {
+        for expected in [&web, &"5a".repeat(32)] {
             for saved in [
-                format!("{wanted}\n"),
-                format!("Bearer {wanted}"),
-                format!("export ATTIC_NODE_TOKEN=\"{wanted}\""),
-                format!("machine cache.example login x password {wanted}"),
-                format!("{{\"token\":\"{wanted}\",\"id\":\"57b6\"}}"),
-                wrapped(wanted, 20, "\r\n"),
+                format!("{expected}\n"),
+                format!("Bearer {expected}"),
+                format!("export ATTIC_NODE_TOKEN=\"{expected}\""),
+                format!("machine cache.example login x password {expected}"),
+                format!("{{\"token\":\"{expected}\",\"id\":\"57b6\"}}"),
+                wrapped(expected, 20, "\r\n"),
             ] {
-                assert_eq!(token(&saved), *wanted, "{saved}");
+                assert_eq!(token(&saved), *expected, "{saved}");
             }
         }
         assert_eq!(token(" of my own\n"), "of my own");
@@ -359,8 +359,8 @@ mod tests {
     #[test]
     fn lines_strips_quotes_commas_and_comments() {
         let list = "# built\r\n/nix/store/a\r\n\r\n \"/nix/store/b\",\n'/nix/store/c d'\u{a0}\0e";
-        let wanted = ["/nix/store/a", "/nix/store/b", "/nix/store/c d", "e"];
-        assert_eq!(lines(list).collect::<Vec<_>>(), wanted);
+        let expected = ["/nix/store/a", "/nix/store/b", "/nix/store/c d", "e"];
+        assert_eq!(lines(list).collect::<Vec<_>>(), expected);
     }
 
     proptest! {

@@ -52,7 +52,7 @@ pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
             Warning.of(title, folder.display().to_string(), hint),
         ));
     }
-    let certificate = http.tls.as_ref().and_then(|tls| certificate(config, tls));
+    let certificate = http.tls.as_ref().and_then(|tls| check_tls(config, tls));
     all.extend(certificate.map(|problem| ("http.tls-certificate", problem)));
     for file in &config.auth.token_keys {
         all.extend(check_token_key(config, file).map(|problem| ("auth.token-keys", problem)));
@@ -85,7 +85,7 @@ fn absent_address_problem(key: &str, address: &str) -> Problem {
     )
 }
 
-fn certificate(config: &Config, tls: &TlsConfig) -> Option<Problem> {
+fn check_tls(config: &Config, tls: &TlsConfig) -> Option<Problem> {
     let read = read_certified_key(&tls.certificate, &tls.key);
     let fault = read.as_ref().err().map(|error| chain(error));
     if let Some(cause) = fault_for_node(config, &[&tls.certificate, &tls.key], fault) {

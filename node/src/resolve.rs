@@ -26,7 +26,7 @@ use crate::download::handle::DownloadHandle;
 use crate::download::reader::DownloadReader;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec, NarEncoding};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::metrics::Origin;
 use crate::resolve::delivery::{PrefetchHandle, RemoteNarReader};
 use crate::source::bucket::BucketSource;
@@ -47,7 +47,7 @@ pub(crate) mod delivery;
 
 /// Finds missing paths at the sources and starts their downloads, mainly for the HTTP handlers and the prefetcher.
 pub(crate) struct PathResolver {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) samples: Arc<SamplePaths>,
     pub(crate) upstreams: Arc<UpstreamSource>,
@@ -222,7 +222,7 @@ impl PathResolver {
                 PrefetchHandle::Single(handle) => {
                     let client = handle.clone_for_client();
                     let reader = DownloadReader::new(client, query.encoding, range);
-                    read(nar, reader, selected).await
+                    start_reading(nar, reader, selected).await
                 }
                 PrefetchHandle::Race(race) => {
                     start_reading_race(nar, race, range, selected, wait_until).await
@@ -328,7 +328,7 @@ impl PathResolver {
             .inspect_err(|error| log_unavailable(&*path.nar, error))
             .ok()?;
         let reader = DownloadReader::new(handle, query.encoding, range);
-        read(&*path.nar, reader, selected).await
+        start_reading(&*path.nar, reader, selected).await
     }
 
     async fn open_stored<T>(
@@ -432,7 +432,7 @@ fn find_path<'a>(
 
 /// Waits for the first bytes of a download. Returns `None` if the caller should try the next source.
 #[instrument(target = REQUEST_SPAN_TARGET, level = "debug", name = "download", skip_all)]
-async fn read<T>(
+async fn start_reading<T>(
     nar: &dyn RemoteNar,
     mut reader: DownloadReader,
     selected: T,

@@ -31,7 +31,7 @@ use crate::download::Downloads;
 use crate::durable::check::BucketChecker;
 use crate::fetch_ahead::Prefetcher;
 use crate::jobs::state::JobContext;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::metrics::Metrics;
 use crate::resolve::PathResolver;
 use crate::service::cluster::Cluster;
@@ -63,7 +63,7 @@ pub(crate) mod status;
 
 /// Everything that the operations use. `Node` creates it once, and each request gets it behind an `Arc`.
 pub(crate) struct Services {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) jobs: Arc<JobContext>,
     /// The cluster, while this node is in one.
     pub(crate) cluster: ClusterSlot<Arc<Cluster>>,
@@ -117,7 +117,7 @@ impl Services {
             .map(|upstream| upstream.url.to_string())
             .collect();
         let upstream_metrics = metrics.add_upstreams(&urls);
-        let local = Arc::new(Local::new(config, identity, store, caches, metrics));
+        let local = Arc::new(LocalNode::new(config, identity, store, caches, metrics));
         let config = &local.config;
         let resolver = Arc::new(PathResolver {
             local: Arc::clone(&local),

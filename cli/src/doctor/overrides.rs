@@ -1,7 +1,7 @@
 //! Finds nix.conf lines that replace Nix's list of substituters or keys, and so cancel an earlier line for a cache.
 //! `attic use` and `cachix use` leave such lines in a user's nix.conf.
 
-use attic_node_core::nix_conf::{Assignment, assignments};
+use attic_node_core::nix_conf::{SettingAssignment, assignments};
 
 use crate::nix_conf::{Substituter, is_same_cache};
 
@@ -13,7 +13,7 @@ pub(super) fn suggested_edits(substituter: &Substituter) -> Option<String> {
     }
     let edits: Vec<String> = lines
         .iter()
-        .map(|Assignment { name, location, .. }| {
+        .map(|SettingAssignment { name, location, .. }| {
             format!("`{name}` to `extra-{name}` in {location}")
         })
         .collect();
@@ -26,7 +26,7 @@ pub(super) fn is_url_overridden(is_match: impl Fn(&str) -> bool) -> bool {
 }
 
 /// The lines that replace the list `names`, after the last line that has a matching word.
-fn overriding_lines(names: &[&str], is_match: impl Fn(&str) -> bool) -> Vec<Assignment> {
+fn overriding_lines(names: &[&str], is_match: impl Fn(&str) -> bool) -> Vec<SettingAssignment> {
     let lines = assignments(names);
     let Some(last) = lines
         .iter()

@@ -158,7 +158,7 @@ impl StaticCache {
             CacheLocation::Web(web, base) => {
                 let url = join(base, name)?;
                 let result = web
-                    .small(&url, len_max)
+                    .fetch(&url, len_max)
                     .await
                     .map_err(|source| ImportError::Web(url.to_string(), source))?;
                 Ok(result.map(|bytes| bytes.to_vec()))

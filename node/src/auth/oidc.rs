@@ -186,7 +186,7 @@ async fn fetch_json<T: DeserializeOwned>(
     url: &Url,
 ) -> Result<T, OidcError> {
     let text = client
-        .small(url, DOCUMENT_LEN_MAX)
+        .fetch(url, DOCUMENT_LEN_MAX)
         .await?
         .ok_or(OidcError::InvalidDocument)?;
     serde_json::from_slice(&text).map_err(|_| OidcError::InvalidDocument)

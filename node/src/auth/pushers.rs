@@ -152,11 +152,11 @@ mod tests {
         is_truncated: bool,
     ) {
         let paths = numbers.iter().map(|number| *path(*number).hash()).collect();
-        let wanted = PushedPaths {
+        let expected = PushedPaths {
             paths,
             is_truncated,
         };
-        assert_eq!(pushers.pushed_by(by, cache).unwrap(), wanted, "{by:?}");
+        assert_eq!(pushers.pushed_by(by, cache).unwrap(), expected, "{by:?}");
     }
 
     #[test]

@@ -240,14 +240,14 @@ mod tests {
         let store = Arc::new(TokenStore::open(dir.path().join("tokens.json")).unwrap());
         let reader = Arc::clone(&store);
         let (sender, receiver) = mpsc::channel();
-        let mut answer = None;
+        let mut result = None;
         let change = store.update(|_| {
             thread::spawn(move || sender.send(reader.has_revoked(&token("a", "ci", 5))));
-            answer = receiver.recv_timeout(Duration::from_secs(10)).ok();
+            result = receiver.recv_timeout(Duration::from_secs(10)).ok();
             Ok(())
         });
         change.unwrap();
-        assert_eq!(answer, Some(false));
+        assert_eq!(result, Some(false));
     }
 
     /// With a damaged file the node still serves, but refuses any token it may have revoked.

@@ -18,7 +18,7 @@ use crate::api::sharing::ShareState;
 use crate::caches::Cache;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::claims::BuildClaimExchange;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::nix_store::push_policy::local_builds::DeliveryRoute;
 use crate::nix_store::push_policy::rules::PushAction;
 use crate::push_queue::{has_stopped_worker, may_push_any};
@@ -27,7 +27,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The claimed builds. `BuildAdvisor` adds and renews them, and [`BuildWatcher`] ends them.
 pub(crate) struct ClaimedBuilds {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     context: ClusterContext,
     exchange: Arc<BuildClaimExchange>,
     builds: Mutex<BTreeMap<BuildId, ClaimedBuild>>,
@@ -97,7 +97,7 @@ impl Worker for BuildWatcher {
 
 impl ClaimedBuilds {
     pub(super) fn new(
-        local: Arc<Local>,
+        local: Arc<LocalNode>,
         context: ClusterContext,
         exchange: Arc<BuildClaimExchange>,
     ) -> Self {
@@ -255,12 +255,12 @@ impl ClaimedBuilds {
         let Some(output) = main_output(&own.outputs) else {
             return false;
         };
-        let outlet = if own.is_pushed {
+        let route = if own.is_pushed {
             DeliveryRoute::Queue
         } else {
             DeliveryRoute::SharedStore
         };
-        let decision = store.decide_unbuilt(&own.cache, output, outlet);
+        let decision = store.decide_unbuilt(&own.cache, output, route);
         decision.is_some_and(|decision| decision != PushAction::Send)
     }
 
@@ -318,7 +318,7 @@ impl ClaimedBuilds {
         let upstream = UpstreamKeys::for_cache(&own.cache.view());
         let located = closure
             .iter()
-            .map(|info| (info, self.index(own, &upstream, info)));
+            .map(|info| (info, self.locate(own, &upstream, info)));
         let left_out = own.filter.find_exclusions(located);
         let passes = own.outputs.iter().all(|path| !left_out.contains_key(path));
         if let Some(own) = self.builds.lock().get_mut(&build) {
@@ -327,7 +327,7 @@ impl ClaimedBuilds {
         passes
     }
 
-    fn index(
+    fn locate(
         &self,
         own: &ClaimedBuild,
         upstream: &UpstreamKeys,

@@ -51,7 +51,7 @@ use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
 use crate::exchange::ChunkExchange;
 use crate::exchange::uploads::UploadLimiter;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::clock::unix_now;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -155,7 +155,7 @@ pub(crate) enum StartReason {
 
 /// Starts the network and the replica.
 pub(crate) async fn start(
-    local: &Arc<Local>,
+    local: &Arc<LocalNode>,
     credentials: Credentials,
     reason: StartReason,
     tasks: &ClusterTasks,
@@ -275,7 +275,7 @@ fn network_options(
 
 /// Loads the logs, the keys and the membership. Blocks on the disk.
 fn load(
-    local: &Local,
+    local: &LocalNode,
     credentials: Credentials,
 ) -> Result<(PrivateCacheKeys, Outbox), ClusterError> {
     let identity = &local.identity();

@@ -175,8 +175,8 @@ fn unknown_keys_are_refused_with_file_line_and_suggestion() {
         ),
         ("[http\n", "1: unclosed table, expected `]`"),
     ];
-    for (file, wanted) in files {
-        assert_eq!(message(file, &[]), format!("config.toml:{wanted}"));
+    for (file, expected) in files {
+        assert_eq!(message(file, &[]), format!("config.toml:{expected}"));
     }
     let variables = [
         ("ATTIC_NODE_HTTP_LISTN", "x", "HTTP_LISTEN"),
@@ -184,11 +184,11 @@ fn unknown_keys_are_refused_with_file_line_and_suggestion() {
         ("ATTIC_NODE_LISTEN", "127.0.0.1:1", "HTTP_LISTEN"),
     ];
     for (name, value, meant) in variables {
-        let wanted = format!("{name}: unknown key `{name}`, did you mean `ATTIC_NODE_{meant}`?");
-        assert_eq!(message("", &[(name, value)]), wanted);
+        let expected = format!("{name}: unknown key `{name}`, did you mean `ATTIC_NODE_{meant}`?");
+        assert_eq!(message("", &[(name, value)]), expected);
     }
-    let wanted = "ATTIC_NODE_GC_INTERVAL: `gc.interval` is `0s`, wanted more than zero";
-    assert_eq!(message("", &[("ATTIC_NODE_GC_INTERVAL", "0s")]), wanted);
+    let expected = "ATTIC_NODE_GC_INTERVAL: `gc.interval` is `0s`, wanted more than zero";
+    assert_eq!(message("", &[("ATTIC_NODE_GC_INTERVAL", "0s")]), expected);
 }
 
 /// `config check` must report a bad value in the file even if a variable overrides it.
@@ -202,16 +202,16 @@ fn errors_in_overridden_values_are_reported() {
     ];
     let faults = with_sources(file, &env, ConfigLayers::all_errors);
     let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
-    let wanted = [
+    let expected = [
         "ATTIC_NODE_PUSH_BODY_MAX: `push.body-max` is `much`",
         "config.toml:2: `http.listen` is `here`",
         "config.toml:3: `http.connections-max` is `0`",
         "config.toml:5: unknown key `gc.colour`",
         "config.toml:6: `gc.interval` is `[]`",
     ];
-    assert_eq!(faults.len(), wanted.len(), "{faults:#?}");
-    for (error, wanted) in faults.iter().zip(wanted) {
-        assert!(error.contains(wanted), "{error}, wanted {wanted}");
+    assert_eq!(faults.len(), expected.len(), "{faults:#?}");
+    for (error, expected) in faults.iter().zip(expected) {
+        assert!(error.contains(expected), "{error}, wanted {expected}");
     }
     assert!(ConfigLayers::all_errors(&ConfigSources::from_flags(Vec::new())).is_empty());
 }
@@ -420,9 +420,9 @@ fn upstream_errors_name_file_and_line() {
         ),
         (many, "wanted no more than 16 upstreams"),
     ];
-    for (text, wanted) in rows {
+    for (text, expected) in rows {
         let error = load(&text, &[]).unwrap_err().to_string();
-        assert!(error.contains(wanted), "{error}, wanted {wanted}");
+        assert!(error.contains(expected), "{error}, wanted {expected}");
     }
 }
 

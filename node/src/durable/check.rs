@@ -10,17 +10,17 @@ use parking_lot::Mutex;
 use crate::api::ErrorKind;
 use crate::api::bucket::{BucketCheckReport, BucketCheckStep};
 use crate::api::failure::Failure;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::log::chain;
 
 /// Runs the check for the `s3 check` command and before each collection of the bucket, and remembers the last pass.
 pub(crate) struct BucketChecker {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     passed_at: Mutex<Option<Instant>>,
 }
 
 impl BucketChecker {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         let passed_at = Mutex::default();
         Self { local, passed_at }
     }

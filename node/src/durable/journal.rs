@@ -24,7 +24,7 @@ use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::durable::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -34,7 +34,7 @@ use crate::sys::task::blocking;
 /// No object key is written twice. A reference is never written before the log segment with its record. Nothing is
 /// written to a bucket that may not be the cluster's.
 pub(crate) struct JournalWriter {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     view: DirectoryView,
     members: Arc<MemberRegistry>,
     log: Arc<LogWriter>,
@@ -249,7 +249,7 @@ async fn may_fill(
 }
 
 /// Fails if the server lists objects out of order, because no cluster could be restored from such a server.
-async fn check_listing_order(local: &Local) -> Result<(), WriteError> {
+async fn check_listing_order(local: &LocalNode) -> Result<(), WriteError> {
     let Some((root, _)) = local.bucket.get() else {
         return Ok(());
     };
@@ -264,7 +264,7 @@ async fn check_listing_order(local: &Local) -> Result<(), WriteError> {
         })
 }
 
-async fn has_genesis(local: &Local, members: &MemberRegistry) -> Result<bool, BucketError> {
+async fn has_genesis(local: &LocalNode, members: &MemberRegistry) -> Result<bool, BucketError> {
     let genesis = members.genesis();
     let Some((root, _)) = local.open_bucket("") else {
         return Ok(false);
@@ -279,7 +279,7 @@ pub(crate) async fn write_genesis(configs: &CacheConfigWriter) -> Result<(), Buc
 }
 
 /// Writes the cluster's founding record, by which keepers and a rebuild recognize the bucket. All write the same bytes.
-async fn put_genesis(local: &Local, members: &MemberRegistry) -> Result<(), BucketError> {
+async fn put_genesis(local: &LocalNode, members: &MemberRegistry) -> Result<(), BucketError> {
     let genesis = members.genesis();
     if let Some((root, _)) = local.open_bucket("") {
         root.put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())

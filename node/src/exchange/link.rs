@@ -4,7 +4,7 @@
 //! receive [`ReplyBody::Gone`] and retry on another link or peer.
 //!
 //! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
-//! peer's credit are [`Violation`]s and end the link. Credit is returned when a chunk's [`ReceivedFrame`] is
+//! peer's credit are [`ProtocolViolation`]s and end the link. Credit is returned when a chunk's [`ReceivedFrame`] is
 //! dropped, which bounds memory whatever the peer does. A link stops reading when the memory budget that all links
 //! share is exhausted.
 
@@ -29,7 +29,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, Violation, greeting, send};
+use crate::exchange::stream::{
+    BATCH_LEN_MAX, FrameReader, LinkError, ProtocolViolation, greeting, send,
+};
 use crate::exchange::traffic::TrafficCounters;
 
 /// A request to a peer about one NAR. A *section* is a run of consecutive chunks.
@@ -366,9 +368,9 @@ impl RequestLink {
             if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = &frame {
                 received += bytes.len() as u64;
                 if received > self.granted.load(Ordering::Relaxed) {
-                    return Err(Violation::Overrun.into());
+                    return Err(ProtocolViolation::Overrun.into());
                 }
-                context.traffic.received(self.node, bytes.len() as u64);
+                context.traffic.add_received(self.node, bytes.len() as u64);
             }
             let Some((number, mut reply, is_final)) = split(frame, &self.consumed) else {
                 continue;
@@ -377,12 +379,12 @@ impl RequestLink {
                 continue;
             };
             if let ReplyBody::Chunk { bytes: frame, .. } = &mut reply {
-                let reply = TransferSample {
+                let sample = TransferSample {
                     len: frame.bytes.len() as u64,
                     is_delta: frame.is_delta,
                     requested_at: caller.requested_at,
                 };
-                context.network.link(self.node).measure(reply);
+                context.network.link(self.node).measure(sample);
                 let units = (frame.bytes.len() / MEMORY_UNIT + 1) as u32;
                 let memory = Arc::clone(&context.memory).acquire_many_owned(units).await;
                 frame.memory = Some(memory.map_err(|_| LinkError::Ended)?);
@@ -440,14 +442,17 @@ impl ReplyRoutes {
         number: RequestNumber,
         reply: &ReplyBody,
         is_final: bool,
-    ) -> Result<Option<ReplyRecipient>, Violation> {
+    ) -> Result<Option<ReplyRecipient>, ProtocolViolation> {
         self.used_at = Instant::now();
         let Some(route) = self.open.get_mut(&number) else {
-            self.late = self.late.checked_sub(1).ok_or(Violation::Unsolicited)?;
+            self.late = self
+                .late
+                .checked_sub(1)
+                .ok_or(ProtocolViolation::Unsolicited)?;
             return Ok(None);
         };
         if !route.request.accepts(reply) || route.replies_left == 0 {
-            return Err(Violation::Unsolicited);
+            return Err(ProtocolViolation::Unsolicited);
         }
         // An intent is repeated for as long as the download takes.
         if !matches!(reply, ReplyBody::Intent(_)) {

@@ -47,26 +47,26 @@ impl FrameReader {
         match self.read_frame().await?.ok_or(LinkError::Ended)? {
             Frame::Hello(hello) if hello.protocol >= PROTOCOL => {
                 if hello.cluster != self.cluster {
-                    return Err(Violation::Cluster.into());
+                    return Err(ProtocolViolation::Cluster.into());
                 }
                 self.is_greeted = true;
                 Ok(())
             }
-            _ => Err(Violation::Greeting.into()),
+            _ => Err(ProtocolViolation::Greeting.into()),
         }
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
         self.read_greeting().await?;
         match self.read_frame().await? {
-            Some(Frame::Hello(_)) => Err(Violation::Greeting.into()),
+            Some(Frame::Hello(_)) => Err(ProtocolViolation::Greeting.into()),
             frame => Ok(frame),
         }
     }
 
     async fn read_frame(&mut self) -> Result<Option<Frame>, LinkError> {
         loop {
-            if let Some(frame) = self.decoder.next().map_err(Violation::Wire)? {
+            if let Some(frame) = self.decoder.next().map_err(ProtocolViolation::Wire)? {
                 return Ok(Some(frame));
             }
             let Some(bytes) = self.receiver.receive().await? else {
@@ -95,12 +95,12 @@ pub(crate) enum LinkError {
     #[error("the peer ended the stream")]
     Ended,
     #[error(transparent)]
-    Violation(#[from] Violation),
+    Violation(#[from] ProtocolViolation),
 }
 
 /// A violation of the stream protocol, for which the peer is banned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(crate) enum Violation {
+pub(crate) enum ProtocolViolation {
     #[error(transparent)]
     Wire(#[from] FrameDecodeError),
     #[error("no greeting, or a second one")]

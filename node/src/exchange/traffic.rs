@@ -21,7 +21,7 @@ impl TrafficCounters {
         self.update(node, |peer| peer.sent += bytes);
     }
 
-    pub(crate) fn received(&self, node: NodeId, bytes: u64) {
+    pub(crate) fn add_received(&self, node: NodeId, bytes: u64) {
         self.update(node, |peer| peer.received += bytes);
     }
 

@@ -21,7 +21,7 @@ use crate::http::connection::{
     ConnectionActivity, ConnectionState, ConnectionTimeouts, TrackedStream,
 };
 use crate::http::{ConnectionService, HttpEndpoint};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::log::chain;
 use crate::sys::task::log_panic;
 
@@ -57,7 +57,7 @@ fn sweep_period(timeouts: &ConnectionTimeouts) -> Duration {
 
 /// The connections of one listener.
 struct ConnectionPool {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     endpoint: HttpEndpoint,
     max: usize,
     timeouts: ConnectionTimeouts,

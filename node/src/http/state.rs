@@ -8,14 +8,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::http::host::AllowedHosts;
 use crate::http::refused::RecentRefusals;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::metrics::Origin;
 use crate::service::Services;
 use crate::sys::task::blocking;
 
 /// The state that request handlers share.
 pub(crate) struct HttpServer {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) services: Arc<Services>,
     pub(crate) hosts: AllowedHosts,
     /// One permit per large request body being received.

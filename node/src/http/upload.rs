@@ -30,7 +30,7 @@ use crate::http::refused::WAIT_MAX;
 use crate::http::request::authenticate;
 use crate::http::state::{HttpServer, acquire};
 use crate::http::target::{BlobKey, BlobKind, CacheObject, RequestTarget};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
@@ -241,7 +241,7 @@ fn check_listing(text: &[u8]) -> Result<(), Failure> {
     checked.map_err(|error| Failure::bad_request(format!("not JSON: {error}")))
 }
 
-fn put_blob(local: &Local, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
+fn put_blob(local: &LocalNode, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
     key.check(bytes).map_err(Failure::bad_request)?;
     let put = || local.store.put_blob(&cache.name, &key.store_key(), bytes);
     let stored = cache.lifecycle.while_alive(put);

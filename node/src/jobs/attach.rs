@@ -17,7 +17,7 @@ use crate::cluster::paths::debug_links;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
 use crate::jobs::state::JobContext;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::local::attachments::{LOGS, REALISATIONS, realised_path};
 use crate::local::rows::for_each_row;
 use crate::sys::task::blocking;
@@ -168,7 +168,7 @@ fn announce_debug_links(
 
 /// Finds the path that an upload belongs to, among a cache's paths on this node and in its cluster.
 struct PathMatcher<'a> {
-    local: &'a Local,
+    local: &'a LocalNode,
     cache: &'a Cache,
     announced: Option<(CacheId, &'a DirectoryView)>,
 }

@@ -7,13 +7,13 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::slot::ClusterSlot;
 use crate::cluster::start::LogComponents;
 use crate::jobs::history::GcHistory;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::source::cluster_path::PathFetcher;
 
 /// The context of the jobs that run for the node's entire life. `cluster` is set only while the node is a member, so a
 /// job reads it anew in each step.
 pub(crate) struct JobContext {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) cluster: ClusterSlot<Arc<JobsCluster>>,
     pub(crate) history: Arc<GcHistory>,
 }
@@ -27,7 +27,7 @@ pub(crate) struct JobsCluster {
 }
 
 impl JobContext {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self {
             local,
             cluster: ClusterSlot::default(),

@@ -4,13 +4,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
-pub(super) struct TrafficSaver(pub(super) Arc<Local>);
+pub(super) struct TrafficSaver(pub(super) Arc<LocalNode>);
 
 impl Worker for TrafficSaver {
     type Error = Infallible;
@@ -25,7 +25,7 @@ impl Worker for TrafficSaver {
     }
 }
 
-pub(crate) async fn save_traffic(local: Arc<Local>) {
+pub(crate) async fn save_traffic(local: Arc<LocalNode>) {
     // The usual cause is a full disk, which is reported elsewhere.
     if let Err(error) = blocking(move || local.traffic.save(&local.metrics, unix_now())).await {
         tracing::debug!(cause = chain(&error), "the traffic totals were not saved");

@@ -58,7 +58,7 @@ impl RemovalLists {
     }
 
     /// Reads the removed paths of a cache, including those that were pushed again since.
-    pub(crate) fn of(&self, cache: &CacheName) -> Result<BTreeSet<StorePathHash>, FileError> {
+    pub(crate) fn list(&self, cache: &CacheName) -> Result<BTreeSet<StorePathHash>, FileError> {
         let text = read(&self.file(cache))?;
         Ok(text.lines().flat_map(str::parse).collect())
     }

@@ -4,11 +4,11 @@ use attic_store::StoreError;
 use attic_store::record::PathRow;
 
 use crate::caches::Cache;
-use crate::local::Local;
+use crate::local::LocalNode;
 
 /// Runs `work` for every row of a cache.
 pub(crate) fn for_each_row(
-    local: &Local,
+    local: &LocalNode,
     cache: &Cache,
     mut work: impl FnMut(&PathRow) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
@@ -17,7 +17,7 @@ pub(crate) fn for_each_row(
 
 /// Runs `work` for each page of a cache's rows.
 pub(crate) fn for_each_page<E: From<StoreError>>(
-    local: &Local,
+    local: &LocalNode,
     cache: &Cache,
     mut work: impl FnMut(&[PathRow]) -> Result<(), E>,
 ) -> Result<(), E> {

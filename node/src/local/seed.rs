@@ -6,9 +6,9 @@ use attic_store::frame::FrameEncoder;
 use attic_store::{ChunkId, Lease, StorePath};
 
 use crate::caches::Cache;
-use crate::local::Local;
+use crate::local::LocalNode;
 
-impl Local {
+impl LocalNode {
     /// Stores those chunks of `path` that are missing from the node and that the Nix store has. Stops at the first
     /// failure, since the network can supply the rest. Blocks on the disk.
     pub(crate) fn seed(

@@ -7,7 +7,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::{Assignment, read_assignments};
+use super::{SettingAssignment, read_assignments};
 
 /// The difference between the record and Nix's settings.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub fn hook_fills_queue(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
 }
 
 /// Whether a present line satisfies a recorded one. The operator may change a value, and add parameters to a URL.
-fn is_equivalent(present: &Assignment, recorded: &Assignment) -> bool {
+fn is_equivalent(present: &SettingAssignment, recorded: &SettingAssignment) -> bool {
     let has = |word: &String| {
         let word = word.split('?').next();
         let mut words = present.value.iter();
@@ -101,7 +101,7 @@ fn is_equivalent(present: &Assignment, recorded: &Assignment) -> bool {
     present.name == recorded.name && (!is_exact || recorded.value.iter().all(has))
 }
 
-fn hooks(lines: &[Assignment]) -> Vec<String> {
+fn hooks(lines: &[SettingAssignment]) -> Vec<String> {
     let hooks = lines.iter().filter(|line| line.name == HOOK);
     hooks.map(|line| line.value.join(" ")).collect()
 }

@@ -74,7 +74,7 @@ impl ChunkProvider {
             inbox,
             report,
             epoch: Instant::now(),
-            provider: ProviderScheduler::new(),
+            scheduler: ProviderScheduler::new(),
             clients: BTreeMap::new(),
             next_stream: 0,
             tasks: JoinSet::new(),
@@ -107,7 +107,7 @@ struct ChunkServer {
     inbox: mpsc::Sender<StreamMessage>,
     report: watch::Sender<ProviderStats>,
     epoch: Instant,
-    provider: ProviderScheduler,
+    scheduler: ProviderScheduler,
     clients: BTreeMap<NodeId, PeerStream>,
     next_stream: u64,
     tasks: JoinSet<ServerTaskResult>,
@@ -143,9 +143,9 @@ impl ChunkServer {
         }
     }
 
-    fn on_message(&mut self, incoming: StreamMessage) {
+    fn on_message(&mut self, message: StreamMessage) {
         let is_open = |id: StreamId| self.clients.get(&id.peer).map(|client| client.id) == Some(id);
-        match incoming {
+        match message {
             StreamMessage::Event(id, event) if is_open(id) => self.step(event),
             StreamMessage::Ended(id) if is_open(id) => self.close_stream(id.peer),
             StreamMessage::Event(..) | StreamMessage::Ended(_) => {}
@@ -159,14 +159,14 @@ impl ChunkServer {
         self.next_stream += 1;
         let id = StreamId { peer, number };
         let (queue, frames) = mpsc::channel(QUEUE_MAX);
-        let parts = StreamTask {
+        let task = StreamTask {
             id,
             cluster: self.parts.cluster,
             exchange: self.parts.exchange.clone(),
 
             inbox: self.inbox.clone(),
         };
-        let _task = AbortOnDropHandle::new(spawn(parts.serve(stream, frames)));
+        let _task = AbortOnDropHandle::new(spawn(task.serve(stream, frames)));
         self.clients.insert(peer, PeerStream { id, queue, _task });
     }
 
@@ -180,16 +180,16 @@ impl ChunkServer {
     fn tick(&mut self) {
         self.step(ProviderEvent::Tick);
         self.open_nars.retain(|object, (_, used)| {
-            used.elapsed() < OPEN_IDLE_MAX || self.provider.is_sending(object)
+            used.elapsed() < OPEN_IDLE_MAX || self.scheduler.is_sending(object)
         });
         self.read_ahead.forget_old();
         self.parts.deltas.close_idle();
-        self.report.send_replace(self.provider.stats());
+        self.report.send_replace(self.scheduler.stats());
     }
 
     /// Passes an event to the scheduler and performs the resulting actions.
     fn step(&mut self, event: ProviderEvent) {
-        for action in self.provider.handle(self.epoch.elapsed(), event) {
+        for action in self.scheduler.handle(self.epoch.elapsed(), event) {
             match action {
                 ProviderAction::LookUp { task, peer, object } => self.look_up(task, peer, object),
                 ProviderAction::Read {
@@ -293,7 +293,7 @@ impl ChunkServer {
             || self.open_nars.values().map(len).sum::<usize>() > OPEN_MANIFESTS_LEN_MAX
         {
             self.open_nars
-                .retain(|other, _| *other == object || self.provider.is_sending(other));
+                .retain(|other, _| *other == object || self.scheduler.is_sending(other));
         }
     }
 

@@ -20,7 +20,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::exchange::ChunkExchange;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::local::delta_base::BaseError;
 use crate::nix_store::archive::piece_range;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
@@ -39,13 +39,13 @@ mod narinfos;
 
 /// A background worker that refreshes the node's view of this machine's Nix store.
 pub(crate) struct NixStoreWatcher {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     /// While the store needs no refresh, as when it is not shared, this is the time of the last one.
     idle_since: Option<Instant>,
 }
 
 impl NixStoreWatcher {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self {
             local,
             idle_since: None,
@@ -77,7 +77,7 @@ impl Worker for NixStoreWatcher {
 
 /// Replies to the members' queries for offers, narinfos and pieces. A slow reply becomes [`StoreReply::RetryLater`].
 pub(crate) struct NixStoreProvider {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     context: ClusterContext,
     exchange: ChunkExchange,
     narinfos: Arc<NarinfoResponder>,
@@ -153,7 +153,7 @@ struct PlainPiece {
 
 impl NixStoreProvider {
     pub(crate) fn new(
-        local: Arc<Local>,
+        local: Arc<LocalNode>,
         context: ClusterContext,
         exchange: ChunkExchange,
         deltas: Arc<DeltaEncoder>,

@@ -22,7 +22,7 @@ use crate::download::reader::DownloadReader;
 use crate::download::spec::{DownloadPurpose, NarEncoding};
 use crate::exchange::ChunkExchange;
 use crate::exchange::uploads::UploadLimitReached;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::source::NarQuery;
 use crate::source::upstream::UpstreamSource;
 use crate::sys::log::chain;
@@ -30,7 +30,7 @@ use crate::sys::task::blocking;
 
 /// Replies to each [`PullRequest`], which reads the next chunks of a NAR from an offset.
 pub(crate) struct UpstreamProvider {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) view: DirectoryView,
     pub(crate) exchange: ChunkExchange,
     pub(crate) signings: Arc<RemoteSigningState>,

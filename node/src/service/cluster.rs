@@ -46,7 +46,7 @@ use crate::jobs::copies::repair::CopyRepair;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::member;
 use crate::jobs::state::{JobContext, JobsCluster};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::provider::bucket::BucketProvider;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
 use crate::provider::deltas::DeltaEncoder;
@@ -361,7 +361,7 @@ impl Cluster {
 
 /// Opens the bucket's index and reads the members' saved names. Blocks on the disk.
 fn open_files(
-    local: &Local,
+    local: &LocalNode,
     id: ClusterId,
 ) -> Result<(Option<Arc<SharedBucket>>, NodeNames), ClusterError> {
     let files = ClusterFiles::new(&local.data);

@@ -9,7 +9,7 @@ use attic_store::frame::FrameEncoder;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::cluster::requests::delta_bases::BaseCandidate;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::local::delta_base::DeltaBase;
 
 /// Decodes the deltas of one download. After the first failure, the base is no longer offered to any member.
@@ -38,7 +38,7 @@ impl DeltaDecoder {
         }
     }
 
-    pub(super) async fn open(local: &Arc<Local>, chosen: BaseCandidate) -> Option<Self> {
+    pub(super) async fn open(local: &Arc<LocalNode>, chosen: BaseCandidate) -> Option<Self> {
         let base = chosen.open(local).await?;
         let saved_bytes = local.metrics.delta_saved.clone();
         Some(Self::new(base, chosen.members, saved_bytes))

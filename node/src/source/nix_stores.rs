@@ -37,7 +37,7 @@ use crate::download::publish::{PathPublication, PublicationKind};
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding, WithheldBytes};
 use crate::exchange::ChunkExchange;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::metrics::Origin;
 use crate::nix_store::checks::CheckLevel;
 use crate::source::nix_stores::bases::DeltaBaseFinder;
@@ -61,7 +61,7 @@ mod window;
 
 /// Keeps the members' filters, and finds paths in their Nix stores for the resolver.
 pub(crate) struct NixStoreSource {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     context: ClusterContext,
     exchange: ChunkExchange,
     tasks: ClusterTasks,
@@ -113,7 +113,7 @@ impl PathSource for NixStoreSource {
 
 impl NixStoreSource {
     pub(crate) fn start(
-        local: Arc<Local>,
+        local: Arc<LocalNode>,
         context: ClusterContext,
         exchange: ChunkExchange,
         tasks: ClusterTasks,
@@ -359,7 +359,7 @@ impl Worker for MemberStoreWatcher {
 
 /// The NAR of a path whose signature is checked, and the members that may have it.
 struct NixStoreNar {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     view: DirectoryView,
     cache: Arc<Cache>,
     id: CacheId,

@@ -20,7 +20,7 @@ use crate::download::block::{Block, ReceivedBlock};
 use crate::download::error::DownloadError;
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::metrics::Origin;
 use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome};
@@ -31,7 +31,7 @@ use crate::sys::task::blocking;
 /// Finds paths in this machine's Nix store. The resolver creates one for each lookup that may use that store.
 #[derive(Clone)]
 pub(crate) struct OwnStoreSource {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     /// This is `None` outside a cluster.
     pub(crate) view: Option<DirectoryView>,
 }
@@ -66,7 +66,7 @@ impl OwnStoreSource {
         let info = local.nix_store.offered(&local.caches, cache, hash)?;
         let was_removed = match cache.settings.shared_as {
             Some(id) => is_barred_from_stores(self.view.as_ref()?, id, hash),
-            None => local.removals.of(&cache.name).ok()?.contains(hash),
+            None => local.removals.list(&cache.name).ok()?.contains(hash),
         };
         if was_removed {
             return None;
@@ -85,7 +85,7 @@ impl OwnStoreSource {
 }
 
 struct OwnStoreNar {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     info: PathInfo,
 }
 

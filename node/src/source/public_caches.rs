@@ -13,14 +13,14 @@ use url::Url;
 use crate::caches::Cache;
 use crate::config::keys::NIXOS_KEY;
 use crate::config::value::{has_credentials, is_http, is_loopback};
-use crate::local::Local;
-use crate::nix_conf::{self, Assignment, KEY_SETTINGS, words};
+use crate::local::LocalNode;
+use crate::nix_conf::{self, KEY_SETTINGS, SettingAssignment, words};
 use crate::source::upstream::UpstreamSource;
 use crate::sys::task::blocking;
 
 /// Finds the public cache that has signed a path, for the `RaceFinder`. It returns only caches that Nix itself uses.
 pub(super) struct PublicCaches {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     upstreams: Arc<UpstreamSource>,
     /// The trusted public keys. The list is empty if public caches are turned off.
     keys: Vec<Arc<PublicKey>>,
@@ -29,7 +29,7 @@ pub(super) struct PublicCaches {
 }
 
 impl PublicCaches {
-    pub(super) fn new(local: Arc<Local>, upstreams: Arc<UpstreamSource>) -> Self {
+    pub(super) fn new(local: Arc<LocalNode>, upstreams: Arc<UpstreamSource>) -> Self {
         let mut keys = Vec::new();
         if local.config.pull_through.public_caches {
             let trusted = &local.config.nix_store.public_keys;
@@ -79,7 +79,7 @@ impl PublicCaches {
 }
 
 /// Returns the root URL of the substituter of `key`, if a Nix with these settings uses and trusts it.
-fn substituter_of(key: &PublicKey, lines: &[Assignment]) -> Option<Url> {
+fn substituter_of(key: &PublicKey, lines: &[SettingAssignment]) -> Option<Url> {
     let substitute = words(lines, &SWITCH_SETTINGS, "true");
     if !matches!(substitute[..], ["true" | "yes" | "1"]) {
         return None;

@@ -23,7 +23,7 @@ use crate::api::UpstreamStatus;
 use crate::caches::{Cache, CacheRegistry};
 use crate::cluster::slot::ClusterSlot;
 use crate::config::UpstreamConfig;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::metrics::{Origin, UpstreamMetrics};
 use crate::source::upstream::delegate::DelegateFinder;
 use crate::source::upstream::failover::DownloadPermits;
@@ -91,7 +91,7 @@ impl Worker for PriorityFetcher {
 
 impl UpstreamSource {
     /// Creates the source, without sending a request. `metrics` are in the order of the configured upstreams.
-    pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Self {
+    pub(crate) fn new(local: &LocalNode, metrics: Vec<UpstreamMetrics>) -> Self {
         let lookups = Arc::new(NarinfoLookups::new(
             &local.config,
             local.config.upstreams.iter().cloned().zip(metrics),
@@ -115,7 +115,7 @@ impl UpstreamSource {
     /// Creates a source for `cache` whose NARs are served but not kept. They count against the same limit of downloads.
     pub(super) fn public_cache(
         &self,
-        local: &Local,
+        local: &LocalNode,
         cache: &Cache,
         url: Url,
         public_keys: Vec<PublicKey>,

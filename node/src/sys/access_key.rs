@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn only_a_line_that_is_indented_further_continues_a_setting() {
-        for (saved, wanted) in [
+        for (saved, expected) in [
             (
                 " [a]\n  x = 1\n\n  # c\n  y = 2\n",
                 "[a]\nx = 1\n\n\ny = 2\n",
@@ -238,13 +238,13 @@ mod tests {
                 "aws_access_key_id = i\ny = 2\n",
             ),
         ] {
-            assert_eq!(normalise_profiles(saved), wanted);
+            assert_eq!(normalise_profiles(saved), expected);
         }
     }
 
     #[test]
     fn a_profile_loses_only_the_quotes_of_its_keys() {
-        for (line, wanted) in [
+        for (line, expected) in [
             (
                 "  AWS_ACCESS_KEY_ID=\"GK31\" # old",
                 "aws_access_key_id = GK31",
@@ -260,7 +260,7 @@ mod tests {
             ("aws_access_key_id = ''", ""),
             ("[default]\u{a0}", "[default]"),
         ] {
-            assert_eq!(normalise_line(line), wanted);
+            assert_eq!(normalise_line(line), expected);
         }
     }
 }

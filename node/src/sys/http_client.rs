@@ -88,7 +88,7 @@ impl DownloadClient {
     }
 
     /// Fetches a small file into memory; `None` if it does not exist. Dropping the future abandons the request.
-    pub(crate) async fn small(&self, url: &Url, len_max: usize) -> FetchResult<Option<Bytes>> {
+    pub(crate) async fn fetch(&self, url: &Url, len_max: usize) -> FetchResult<Option<Bytes>> {
         match self.fetch_required(url, len_max).await {
             Err(error) if error.is_not_found() => Ok(None),
             fetched => fetched.map(Some),
@@ -252,9 +252,9 @@ mod tests {
             ("bytes x-9/10", None),
             ("bytes 5-9", None),
         ];
-        for (text, wanted) in rows {
+        for (text, expected) in rows {
             let value = HeaderValue::from_static(text);
-            assert_eq!(content_range(&value), wanted, "{text}");
+            assert_eq!(content_range(&value), expected, "{text}");
         }
     }
 }

@@ -49,10 +49,10 @@ impl WebClient {
     }
 
     /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and network errors.
-    pub async fn small(&self, url: &Url, len_max: usize) -> Result<Option<Bytes>, WebError> {
+    pub async fn fetch(&self, url: &Url, len_max: usize) -> Result<Option<Bytes>, WebError> {
         let mut retries = RetryState::within(RETRY_TIME_MAX);
         loop {
-            match self.0.small(url, len_max).await {
+            match self.0.fetch(url, len_max).await {
                 Err(error) if wait_to_retry(&error, &mut retries).await => {}
                 result => return Ok(result?),
             }

@@ -72,10 +72,10 @@ fn times_issuer_and_audience_are_checked() {
             Err(WrongAudience),
         ),
     ];
-    for (change, wanted, wanted_bound) in rows {
+    for (change, expected, if_bound) in rows {
         let token = signed(Algorithm::HS256, &key, &claims(change.clone()));
-        assert_eq!(any.verify(&token).map(drop), wanted, "{change}");
-        assert_eq!(bound.verify(&token).map(drop), wanted_bound, "{change}");
+        assert_eq!(any.verify(&token).map(drop), expected, "{change}");
+        assert_eq!(bound.verify(&token).map(drop), if_bound, "{change}");
     }
 }
 
@@ -84,14 +84,14 @@ fn times_issuer_and_audience_are_checked() {
 fn issue_time_comes_from_iat_or_nbf() {
     let (text, key) = secret(SECRET);
     let keys = keys(&[&text]);
-    for (change, wanted) in [
+    for (change, expected) in [
         (json!({"iat": 7}), Some(7)),
         (json!({"nbf": 5}), Some(5)),
         (json!({"iat": 7, "nbf": 5}), Some(7)),
         (json!({}), None),
     ] {
         let token = signed(Algorithm::HS256, &key, &claims(change.clone()));
-        assert_eq!(keys.verify(&token).unwrap().issued_at, wanted, "{change}");
+        assert_eq!(keys.verify(&token).unwrap().issued_at, expected, "{change}");
     }
 }
 
@@ -151,7 +151,7 @@ fn a_node_token_needs_its_issuers_signature() {
     let until = 4_000_000_000;
     let token = issue(&one, "ci", &caches, (5, until)).unwrap();
     let read = keys(&[]).verify(&token).unwrap();
-    let wanted = AuthToken {
+    let expected = AuthToken {
         id: TokenId::of(&token),
         text: token.as_str().into(),
         subject: Some("ci".to_owned()),
@@ -161,7 +161,7 @@ fn a_node_token_needs_its_issuers_signature() {
         issuer: TokenIssuer::Node(one.node_id()),
         parent: None,
     };
-    assert_eq!(read, wanted);
+    assert_eq!(read, expected);
     let other = issue(&two, "ci", &caches, (5, until)).unwrap();
     let (message, _) = token.rsplit_once('.').unwrap();
     let (_, signature) = other.rsplit_once('.').unwrap();
@@ -198,9 +198,9 @@ fn invalid_keys_are_refused() {
             TokenKeyError::Rsa,
         ),
     ];
-    for (text, wanted) in rows {
+    for (text, expected) in rows {
         let refused = TokenKeys::default().add(text, None, &[]);
-        assert_eq!(refused, Err(wanted), "{text}");
+        assert_eq!(refused, Err(expected), "{text}");
     }
 }
 

@@ -17,7 +17,7 @@ use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::{Local, retention_period};
+use crate::local::{LocalNode, retention_period};
 
 mod adopt;
 mod keys;
@@ -31,7 +31,7 @@ pub(crate) mod step_runner;
 /// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed step stays due until it succeeds. The
 /// methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct DirectoryApplier {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     view: DirectoryView,
     members: Arc<MemberRegistry>,
     writer: Arc<LogWriter>,

@@ -11,7 +11,7 @@ use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::Local;
+use crate::local::LocalNode;
 
 mod changes;
 mod escrow;
@@ -24,7 +24,7 @@ mod sharing;
 /// or an administrator. Each change has a higher version than the last, and its grants enter the log before it does.
 /// The methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct CacheConfigWriter {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<MemberRegistry>,
     pub(crate) writer: Arc<LogWriter>,
@@ -39,7 +39,7 @@ pub(crate) struct CacheConfigWriter {
 
 impl CacheConfigWriter {
     pub(crate) fn new(
-        local: Arc<Local>,
+        local: Arc<LocalNode>,
         view: DirectoryView,
         members: Arc<MemberRegistry>,
         announcer: Arc<PathAnnouncer>,

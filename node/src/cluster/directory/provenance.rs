@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use crate::caches::Cache;
 use crate::cluster::directory::view::{DirectoryView, key_of};
 use crate::exchange::announced::AnnouncedNar;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Decides which chunks a peer may download from this node. `provider/chunks.rs` consults it.
@@ -54,14 +54,14 @@ pub(crate) enum ObjectAccess {
 /// Decides which NARs may be read through which cache, by the rules above. Downloads and the bucket writer consult it
 /// before they reuse chunks, and the chunk server before it serves them.
 pub(crate) struct NarProvenance {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
     supplied: Mutex<ExpiringMap<NarObject, ()>>,
 }
 
 impl NarProvenance {
-    pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>, view: DirectoryView) -> Self {
         let supplied = Mutex::new(expiring_map(SUPPLIED_TTL, SUPPLIED_MAX));
         Self {
             local,
@@ -213,7 +213,7 @@ impl PeerAccessControl for NarProvenance {
 }
 
 /// Returns whether an upstream that is configured for the cache has signed the path, so that it could be fetched again.
-pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool {
+pub(crate) fn is_upstream(local: &LocalNode, cache: &Cache, info: &PathInfo) -> bool {
     let all = local.config.upstreams.iter();
     let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
     let keys = TrustedKeys::new(upstreams.flat_map(|upstream| upstream.public_keys.clone()));
@@ -232,7 +232,7 @@ fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
 
 /// Returns whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary chunks, which
 /// would be served before the NAR hash is checked.
-fn has_manifest(local: &Local, object: &NarObject) -> bool {
+fn has_manifest(local: &LocalNode, object: &NarObject) -> bool {
     let manifest = local.store.manifest(&object.nar).ok().flatten();
     manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)
 }

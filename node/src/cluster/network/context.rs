@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::caches::audience::{Audience, PrivateCache, UnknownCause};
 use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
-use crate::local::Local;
+use crate::local::LocalNode;
 
 /// Bundles the network, the directory and the local node for the cluster's jobs, sources and request handlers. It is
 /// cheap to clone, and all clones share their state.
@@ -23,7 +23,7 @@ pub(crate) struct ClusterContext {
     pub(crate) network: NetworkHandle,
     pub(crate) view: DirectoryView,
     pub(crate) events: ClusterEvents,
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     /// The unconnected members that the last peer exchange reported, each with the peer that reported it.
     pub(crate) sightings: Arc<Mutex<BTreeMap<NodeId, NodeId>>>,
 }

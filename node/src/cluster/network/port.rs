@@ -5,10 +5,12 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use crate::cluster::files::{ClusterFileError, ClusterFiles};
-use crate::local::Local;
+use crate::local::LocalNode;
 
 /// Chooses the listen address of a node that is entering a cluster. Blocks on the disk.
-pub(crate) fn choose_listen_address(local: &Local) -> Result<Option<SocketAddr>, ClusterFileError> {
+pub(crate) fn choose_listen_address(
+    local: &LocalNode,
+) -> Result<Option<SocketAddr>, ClusterFileError> {
     let Some(mut address) = replaceable_address(local) else {
         return Ok(local.config.cluster.listen);
     };
@@ -27,7 +29,9 @@ pub(crate) fn choose_listen_address(local: &Local) -> Result<Option<SocketAddr>,
 
 /// Chooses the listen address at a later start. A member that has used the default port keeps it, because firewalls and
 /// other members may name it.
-pub(crate) fn resume_listen_address(local: &Local) -> Result<Option<SocketAddr>, ClusterFileError> {
+pub(crate) fn resume_listen_address(
+    local: &LocalNode,
+) -> Result<Option<SocketAddr>, ClusterFileError> {
     match saved_port(local) {
         Some(_) => choose_listen_address(local),
         None => Ok(local.config.cluster.listen),
@@ -35,13 +39,13 @@ pub(crate) fn resume_listen_address(local: &Local) -> Result<Option<SocketAddr>,
 }
 
 /// Returns the default port if the node has chosen another one. Blocks on the disk.
-pub(crate) fn replaced_default(local: &Local) -> Option<u16> {
+pub(crate) fn replaced_default(local: &LocalNode) -> Option<u16> {
     saved_port(local)?;
     Some(replaceable_address(local)?.port())
 }
 
 /// Returns the default listen address, unless the operator or a service manager relies on its port.
-fn replaceable_address(local: &Local) -> Option<SocketAddr> {
+fn replaceable_address(local: &LocalNode) -> Option<SocketAddr> {
     let config = &local.config.cluster;
     if config.is_listen_set || !config.announce.is_empty() || local.config.is_system_service() {
         return None;
@@ -49,7 +53,7 @@ fn replaceable_address(local: &Local) -> Option<SocketAddr> {
     config.listen
 }
 
-fn saved_port(local: &Local) -> Option<u16> {
+fn saved_port(local: &LocalNode) -> Option<u16> {
     ClusterFiles::new(&local.data).port()
 }
 

@@ -36,7 +36,7 @@ use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::log::chain;
 
 pub(crate) mod paged;
@@ -49,7 +49,7 @@ mod stored_nars;
 ///
 /// A pushed path is in the outbox until the log has its record. The methods block, so call them on the blocking pool.
 pub(crate) struct PathAnnouncer {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     view: DirectoryView,
     members: Arc<MemberRegistry>,
     pub(crate) writer: Arc<LogWriter>,

@@ -12,7 +12,7 @@ use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::PromiseLedger;
-use crate::local::Local;
+use crate::local::LocalNode;
 
 /// The role that this node's copy of a path has in the cluster.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ fn may_evict(copy: CopyRole, is_upstream: impl FnOnce() -> bool) -> EvictPermit 
 
 /// Returns whether the store may evict a path now. `announcer` is `None` while the cluster is not running.
 pub(crate) fn eviction_clearance(
-    local: &Local,
+    local: &LocalNode,
     announcer: Option<&PathAnnouncer>,
     cache: &CacheName,
     hash: &StorePathHash,

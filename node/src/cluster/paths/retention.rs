@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::Local;
+use crate::local::LocalNode;
 
 pub(crate) mod pins;
 pub(crate) mod uses;
@@ -21,7 +21,7 @@ pub(crate) mod uses;
 /// Sets pins, announces uses and expires paths for the shared caches. `jobs/gc/retention.rs` runs the expiry, and the
 /// planner checks here whether a path is still needed. The methods block, unless they say otherwise.
 pub(crate) struct PathRetention {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     view: DirectoryView,
     writer: Arc<LogWriter>,
     announcer: Arc<PathAnnouncer>,
@@ -39,7 +39,7 @@ pub(crate) struct PathRetention {
 
 impl PathRetention {
     pub(crate) fn new(
-        local: Arc<Local>,
+        local: Arc<LocalNode>,
         view: DirectoryView,
         announcer: Arc<PathAnnouncer>,
     ) -> Self {

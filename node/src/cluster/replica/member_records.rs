@@ -13,7 +13,7 @@ use crate::auth::token_store::TokenStore;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::{MemberRegistry, now};
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::interfaces;
 
 /// Publishes this node's membership records, and skips those that the log has already.
@@ -25,7 +25,7 @@ pub(crate) struct MemberRecords {
     pub(crate) members: Arc<MemberRegistry>,
     pub(crate) view: DirectoryView,
     pub(crate) is_temporary: bool,
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     /// Whether this node has announced that it is leaving.
     has_left: AtomicBool,
 }
@@ -35,7 +35,7 @@ impl MemberRecords {
         writer: Arc<LogWriter>,
         members: Arc<MemberRegistry>,
         view: DirectoryView,
-        local: Arc<Local>,
+        local: Arc<LocalNode>,
         is_temporary: bool,
     ) -> Self {
         Self {

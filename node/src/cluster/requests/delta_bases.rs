@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_access::{paths_offered_to, store_audience};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::local::delta_base::{BaseError, DeltaBase};
 use crate::sys::task::blocking;
 
@@ -64,7 +64,7 @@ pub(crate) struct BaseCandidate {
 
 impl BaseCandidate {
     /// Opens the base. It retries briefly while the store is busy, because a closure has many paths hashed at once.
-    pub(crate) async fn open(&self, local: &Arc<Local>) -> Option<DeltaBase> {
+    pub(crate) async fn open(&self, local: &Arc<LocalNode>) -> Option<DeltaBase> {
         let started = Instant::now();
         loop {
             let local = Arc::clone(local);
@@ -76,7 +76,7 @@ impl BaseCandidate {
         }
     }
 
-    fn try_open(&self, local: &Local) -> Result<DeltaBase, BaseError> {
+    fn try_open(&self, local: &LocalNode) -> Result<DeltaBase, BaseError> {
         if self.is_in_nix_store {
             DeltaBase::in_nix_store(&local.nix_store, &self.info)
         } else {

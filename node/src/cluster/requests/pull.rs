@@ -62,7 +62,9 @@ impl PullClient {
                 reply = self.context.call(nar.node, pull) => reply,
             };
             let pulled = reply.map_err(|_| "the peer does not answer")?;
-            self.exchange.traffic().received(nar.node, pulled.bytes());
+            self.exchange
+                .traffic()
+                .add_received(nar.node, pulled.bytes());
             let (chunks, is_peer_waiting) = match pulled {
                 PullReply::Unavailable => return Err("the peer does not have it"),
                 PullReply::Chunks(chunks) => (chunks, false),

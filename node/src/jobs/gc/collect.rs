@@ -21,7 +21,7 @@ use crate::jobs::gc::retention::{
     ExpireOptions, ExpiredPathSet, ExpiryReport, UseAnnounceSchedule, expire, needs_clock_check,
 };
 use crate::jobs::state::JobContext;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 
@@ -214,7 +214,7 @@ impl Worker for PathUseAnnouncer {
 }
 
 /// The worker that runs the store's pending merges, flushes and measurements.
-pub(crate) struct StoreMaintainer(pub(crate) Arc<Local>);
+pub(crate) struct StoreMaintainer(pub(crate) Arc<LocalNode>);
 
 impl Worker for StoreMaintainer {
     type Error = StoreError;

@@ -31,7 +31,7 @@ use crate::cluster::deletion::{DeletionBlocked, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
 use crate::jobs::state::{JobContext, JobsCluster};
-use crate::local::{Local, retention_period};
+use crate::local::{LocalNode, retention_period};
 use crate::sys::clock::unix_now;
 
 /// Expires the unused paths of all caches, and blocks. `ahead` is how far this machine's clock is ahead, if known.
@@ -166,7 +166,7 @@ fn full_names(
 }
 
 /// Returns whether any shared cache has a retention period, so that peers must confirm the clock.
-pub(crate) fn needs_clock_check(local: &Local) -> bool {
+pub(crate) fn needs_clock_check(local: &LocalNode) -> bool {
     let snapshot = local.caches.snapshot();
     snapshot
         .values()

@@ -21,7 +21,7 @@ use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::keys::resign::is_by;
 use crate::jobs::state::{JobContext, JobsCluster};
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
@@ -268,7 +268,7 @@ impl HasLogWriter for SharedKeyRetirement {
 
 /// Retires old keys of a cache that is not shared with a cluster. A restart resumes the work. Blocks.
 pub(crate) fn retire_local_keys(
-    local: &Local,
+    local: &LocalNode,
     cache: &Cache,
     keys: &[PublicKey],
 ) -> Result<(), CacheError> {

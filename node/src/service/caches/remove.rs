@@ -13,7 +13,7 @@ use crate::api::failure::Failure;
 use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::service::Services;
 use crate::service::caches::browse::scan;
 use crate::sys::clock::unix_now;
@@ -97,7 +97,7 @@ pub(crate) fn remove_paths(
 
 /// Records a removal from a local cache, which has no cluster logs to record it.
 fn remember(
-    local: &Local,
+    local: &LocalNode,
     cache: &Cache,
     hashes: &[StorePathHash],
     rows: &[PathRow],

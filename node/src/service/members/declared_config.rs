@@ -11,7 +11,7 @@ use crate::api::{CachePatch, RetentionPeriod};
 use crate::auth::Caller;
 use crate::caches::CacheError;
 use crate::config::CacheConfig;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::pasted;
 use crate::service::Services;
 use crate::service::caches::manage::{create_cache, patch_cache, replace_key};
@@ -125,7 +125,7 @@ impl ConfigApplier {
 
 /// Makes the caches private that are declared private, even if the rest cannot be applied yet. A shared cache
 /// keeps the cluster's setting. Blocks on the disk.
-pub(crate) fn make_declared_caches_private(local: &Local) -> Result<(), CacheError> {
+pub(crate) fn make_declared_caches_private(local: &LocalNode) -> Result<(), CacheError> {
     let private = CachePatch {
         public: Some(false),
         ..CachePatch::default()

@@ -13,7 +13,7 @@ use crate::cluster::caches::steps::ApplyStep;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::retire::retire_local_keys;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins::require_admin;
@@ -93,7 +93,7 @@ async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     (stored, lost)
 }
 
-fn replace_keys(local: &Local, name: &CacheName) -> Result<(), CacheError> {
+fn replace_keys(local: &LocalNode, name: &CacheName) -> Result<(), CacheError> {
     let cache = local.caches.replace_key(name, None, None)?;
     retire_local_keys(local, &cache, &cache.settings.old_public_keys)
 }

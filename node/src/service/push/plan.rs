@@ -21,7 +21,7 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::push::PushAttribution;
 use crate::cluster::requests::nix_store_access::is_removed;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::local::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -251,7 +251,7 @@ fn removed_paths(
     let here = services
         .local
         .removals
-        .of(&cache.name)
+        .list(&cache.name)
         .map_err(Failure::internal)?;
     let shared = services.as_shared(cache);
     let mut removed = Vec::new();
@@ -309,7 +309,11 @@ fn capacity_if_exceeded(store: &Store, absent: &[&PlanPath]) -> Result<Option<u6
 }
 
 /// NAR bytes available to the absent paths under the cache's quota, if any, including those of paths they replace.
-fn quota_left(local: &Local, cache: &Cache, paths: &SplitPlan) -> Result<Option<u64>, StoreError> {
+fn quota_left(
+    local: &LocalNode,
+    cache: &Cache,
+    paths: &SplitPlan,
+) -> Result<Option<u64>, StoreError> {
     let Some(mut left) = local.publisher.quota_left(cache)? else {
         return Ok(None);
     };

@@ -14,7 +14,7 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::service::Services;
 use crate::sys::decode::{CompressionFormat, Decoder, MAGIC_LEN};
 use crate::sys::pipe::BodyReader;
@@ -68,7 +68,7 @@ impl Services {
 /// Imports an uploaded NAR, and records its file name once the full body hashes to that name.
 /// Refuses a NAR over the remaining quota: it could never be published, yet would evict other paths.
 pub(crate) fn store_nar(
-    local: &Local,
+    local: &LocalNode,
     cache: &Cache,
     file: &NarFile,
     body: &mut BodyReader,

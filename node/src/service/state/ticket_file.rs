@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use crate::api::ticket_cluster;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::pasted;
 use crate::sys::file::{read_file, read_secret};
 use crate::sys::log::chain;
 
 /// Whether the configuration names a ticket that this node has yet to use. Blocks on the disk.
-pub(crate) fn has_unused_ticket(local: &Local) -> bool {
+pub(crate) fn has_unused_ticket(local: &LocalNode) -> bool {
     let Some(file) = &local.config.cluster.ticket_file else {
         return false;
     };

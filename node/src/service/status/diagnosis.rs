@@ -125,7 +125,7 @@ fn removal_reason(
     if let Some((shared, cluster)) = services.as_shared(cache) {
         return cluster.view.removal_reason(shared.id, &hash);
     }
-    let removed = services.local.removals.of(&cache.name).ok()?;
+    let removed = services.local.removals.list(&cache.name).ok()?;
     removed.contains(&hash).then_some(RemovalReason::Removed)
 }
 

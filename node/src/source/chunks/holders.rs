@@ -20,7 +20,7 @@ use crate::cluster::requests::finder::PathFinder;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::ChunkExchange;
 use crate::exchange::announced::AnnouncedNar;
-use crate::local::Local;
+use crate::local::LocalNode;
 use crate::source::deltas::DeltaDecoder;
 use crate::sys::task::blocking;
 
@@ -71,7 +71,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
 
 /// Looks up the holders of a NAR in the cluster's directory.
 pub(crate) struct ClusterHolders {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) context: ClusterContext,
     pub(crate) exchange: ChunkExchange,
     pub(crate) finder: Arc<PathFinder>,

@@ -184,7 +184,7 @@ impl MemberStoreLink {
                 is_delta: matches!(reply, StoreReply::Delta(_) | StoreReply::RegionDelta(..)),
                 requested_at,
             };
-            self.exchange.traffic().received(self.node, sample.len);
+            self.exchange.traffic().add_received(self.node, sample.len);
             self.link.measure(sample);
             permit.record_reply(sample.len, self.round_trip());
         }

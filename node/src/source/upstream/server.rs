@@ -264,7 +264,7 @@ impl UpstreamServer {
             .ok()?
             .pop_if_empty()
             .extend(key.split('/'));
-        match self.client.small(&url, len_max).await {
+        match self.client.fetch(&url, len_max).await {
             Ok(blob) => blob,
             Err(error) => {
                 tracing::debug!(%url, cause = chain(&error), "get object from an upstream");
