@@ -49,7 +49,7 @@ pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: GlobalArgs,
     #[command(subcommand)]
-    pub(crate) verb: CliCommand,
+    pub(crate) command: CliCommand,
 }
 
 #[derive(Args, Clone, Debug, Default)]
@@ -677,7 +677,7 @@ pub(crate) enum PinCommand {
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct GcArgs {
     #[command(subcommand)]
-    pub(crate) verb: Option<GcCommand>,
+    pub(crate) command: Option<GcCommand>,
     /// Show what would be deleted and freed, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -111,17 +111,17 @@ pub fn main() -> ExitCode {
         .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, LoginChoice::of(&matches))));
     let (cli, login) = parsed.unwrap_or_else(|error| redact_passwords(error).exit());
     #[cfg(target_env = "gnu")]
-    if matches!(cli.verb, CliCommand::Up(_) | CliCommand::Join(_)) {
+    if matches!(cli.command, CliCommand::Up(_) | CliCommand::Join(_)) {
         allocator::limit_arenas();
     }
     let mut context = Context::new(&cli.global, Ui::new());
     let chosen = login.and_then(|login| context.choose_login(login));
-    context.ui.set_shell(match cli.verb {
+    context.ui.set_shell(match cli.command {
         CliCommand::Install(_) => ShellContext::new(NodeLocation::Service),
         _ => context.shell(),
     });
     let ui = context.ui.clone();
-    match &cli.verb {
+    match &cli.command {
         CliCommand::Join(args) => ticket::hide(&ui, &args.ticket),
         CliCommand::Install(args) => ticket::hide(&ui, &args.ticket),
         CliCommand::Login(LoginArgs {
@@ -131,7 +131,7 @@ pub fn main() -> ExitCode {
     }
     let runtime = chosen.and_then(|()| Runtime::new().map_err(CliError::Output));
     let ended = runtime.and_then(|runtime| {
-        let ended = runtime.block_on(commands::run(context.clone(), cli.verb));
+        let ended = runtime.block_on(commands::run(context.clone(), cli.command));
         // Results of threads still reading files are no longer needed.
         runtime.shutdown_timeout(SHUTDOWN_MAX);
         ended

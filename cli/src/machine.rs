@@ -1,6 +1,6 @@
 //! The only module that changes Nix's settings, netrc entries, hooks and services on this machine.
 //!
-//! A command takes a [`LockedMachine`], changes fields of its [`Setup`], and applies the result:
+//! A command takes a [`LockedMachine`], changes fields of its [`MachineSetup`], and applies the result:
 //!
 //! ```text
 //! observe: files, system state -> setup      plan: differences -> steps      apply: runs the steps
@@ -18,7 +18,7 @@ use self::changes::ChangeReporter;
 use self::conf::{ConfScope, FOLLOWED_FILE, SystemConf};
 use self::lock::MachineLock;
 use self::observe::MachineState;
-use self::setup::Setup;
+use self::setup::MachineSetup;
 use self::step::SetupStep;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
@@ -76,7 +76,7 @@ impl<'a> LockedMachine<'a> {
         })
     }
 
-    pub(crate) fn setup(&self) -> Setup {
+    pub(crate) fn setup(&self) -> MachineSetup {
         self.observed.setup()
     }
 
@@ -88,7 +88,7 @@ impl<'a> LockedMachine<'a> {
     /// Changes the machine to match `desired`.
     ///
     /// **Errors**: [`CliError::LeftToOperator`] after all steps that this program can take.
-    pub(crate) fn apply(self, desired: &Setup, restart: DaemonRestart) -> Result<()> {
+    pub(crate) fn apply(self, desired: &MachineSetup, restart: DaemonRestart) -> Result<()> {
         let steps = plan::plan(&self.observed, desired);
         apply::apply(self.changes, self.lock, &steps, restart)
     }
@@ -96,7 +96,7 @@ impl<'a> LockedMachine<'a> {
     /// Like [`LockedMachine::apply`], and has the node revoke the tokens that this removes from Nix's netrc.
     pub(crate) async fn apply_with_tokens(
         self,
-        desired: &Setup,
+        desired: &MachineSetup,
         restart: DaemonRestart,
         client: Option<&Client>,
     ) -> Result<()> {

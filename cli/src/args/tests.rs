@@ -192,7 +192,7 @@ fn a_number_of_jobs_is_explained() {
 #[test]
 fn settings_that_are_not_given_are_absent() {
     let CliCommand::Cache(CacheCommand::Configure(args)) =
-        parse("cache configure main --priority -5").unwrap().verb
+        parse("cache configure main --priority -5").unwrap().command
     else {
         panic!("another verb")
     };
@@ -206,13 +206,13 @@ fn settings_that_are_not_given_are_absent() {
 fn paths_are_named_in_full_by_base_name_or_by_hash() {
     let hash = "psz32zc269jz40cx0spbf4rz4k0q39dj";
     let base_name = format!("{hash}-libgcc");
-    let check = |text: &str, whole: bool| {
+    let check = |text: &str, has_path: bool| {
         let line = format!("pin add main x {text}");
-        let CliCommand::Pin(PinCommand::Add { path, .. }) = parse(&line).unwrap().verb else {
+        let CliCommand::Pin(PinCommand::Add { path, .. }) = parse(&line).unwrap().command else {
             panic!("another verb")
         };
         assert_eq!(path.hash.to_string(), hash);
-        assert_eq!(path.path, whole.then(|| base_name.parse().unwrap()));
+        assert_eq!(path.path, has_path.then(|| base_name.parse().unwrap()));
     };
     check(hash, false);
     check(&base_name, true);

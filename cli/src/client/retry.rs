@@ -54,9 +54,9 @@ mod tests {
     #[test]
     fn pauses_double_up_to_a_limit_and_respect_the_node() {
         let ms = Duration::from_millis;
-        let check = |failed, random, asked, expected| {
-            let found = retry_delay(failed, random, asked);
-            assert_eq!(found, expected, "{failed} {random} {asked:?}");
+        let check = |failed, random, floor, expected| {
+            let found = retry_delay(failed, random, floor);
+            assert_eq!(found, expected, "{failed} {random} {floor:?}");
         };
         check(1, 0.0, None, ms(0));
         check(1, 0.5, None, ms(25));

@@ -17,7 +17,7 @@ use crate::machine::apply::DaemonRestart;
 use crate::machine::caches::{NodeCache, NodeCaches, is_abandoned, store_dir};
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::ConfScope;
-use crate::machine::setup::Setup;
+use crate::machine::setup::MachineSetup;
 use crate::machine::{LockedMachine, dropped_caches, token};
 
 pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
@@ -132,7 +132,7 @@ async fn select_caches(
     args: &FollowArgs,
     client: &Client,
     node: &NodeCaches,
-    desired: &mut Setup,
+    desired: &mut MachineSetup,
 ) -> Result<()> {
     let store_dir = store_dir();
     let matches = |pattern: &CachePattern, cache: &NodeCache| {

@@ -11,7 +11,7 @@ use crate::show::storage::print_collected;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<()> {
-    match &args.verb {
+    match &args.command {
         Some(GcCommand::Status(args)) => {
             let status = context.client()?.gc_status().await?;
             context.ui.report(args.json, &status, print_status)

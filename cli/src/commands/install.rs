@@ -30,7 +30,7 @@ use crate::machine::conf::{ConfScope, sudo_user};
 use crate::machine::data::{has_vanished, warn_of_other_nodes};
 use crate::machine::hook::{self, ForeignHook, HookState};
 use crate::machine::service_manager::ServiceManager;
-use crate::machine::setup::{ServiceId, Setup};
+use crate::machine::setup::{MachineSetup, ServiceGoal};
 use crate::machine::unit::{push_filter, pusher_cache};
 use crate::machine::{LockedMachine, allowed_users, offline, service};
 use crate::nix::NixError;
@@ -176,7 +176,7 @@ async fn start_service(
     desired.has_upstream = is_offline;
     desired.copies.clone_from(&args.copies);
     desired.size_cap.clone_from(&args.size_cap);
-    desired.service = Some(ServiceId::Running);
+    desired.service = Some(ServiceGoal::Running);
     // A stopped pusher starts with the node and sends its queue, so its new options must apply now.
     if args.no_push && !dry_run {
         desired.pusher = None;
@@ -224,7 +224,7 @@ fn or_warn<T: Default>(ui: &Ui, result: Result<T>) -> Result<T> {
     }
 }
 
-fn set_pushing(desired: &mut Setup, args: &InstallArgs, has_other_hook: bool) {
+fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: bool) {
     if args.no_push {
         desired.push_hook = HookState::default();
         desired.pusher = None;
@@ -319,7 +319,7 @@ fn warn_of_replaceable_program(ui: &Ui) {
     }
 }
 
-async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &Setup) {
+async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &MachineSetup) {
     if let Some(cache) = &setup.pusher
         && client.cache(cache).await.is_ok_and(|view| view.tenant)
     {
@@ -330,7 +330,7 @@ async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &Setup) {
 }
 
 /// Tells the user which builds are pushed. The filter may come from an earlier `install`.
-fn explain_push_filter(ui: &Ui, args: &InstallArgs, setup: &Setup) {
+fn explain_push_filter(ui: &Ui, args: &InstallArgs, setup: &MachineSetup) {
     let Some(cache) = &setup.pusher else {
         return;
     };
@@ -432,7 +432,7 @@ async fn join_with(
 }
 
 /// Adds a cache `main` with a dummy key, for a dry run before the node has made its key.
-fn add_placeholder(desired: &mut Setup, client: &Client) {
+fn add_placeholder(desired: &mut MachineSetup, client: &Client) {
     let main = "main".parse().expect("the name is well-formed");
     let url = format!("{}/{main}", client.endpoint());
     let public_keys = vec!["main:KEY".to_owned()];

@@ -10,7 +10,7 @@ use crate::machine::apply::{DaemonRestart, save_cluster_key};
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::ConfScope;
 use crate::machine::service::{self, DATA_DIR, data_dir};
-use crate::machine::setup::ServiceId;
+use crate::machine::setup::ServiceGoal;
 use crate::machine::unit::push_filter;
 use crate::machine::{LockedMachine, token};
 use crate::show::cluster::show_left;
@@ -45,9 +45,9 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let machine = LockedMachine::lock(changes, scope)?;
     let mut desired = machine.setup();
     desired.service = Some(if args.purge {
-        ServiceId::Purged
+        ServiceGoal::Purged
     } else {
-        ServiceId::Removed
+        ServiceGoal::Removed
     });
     machine.apply(&desired, DaemonRestart::Never)?;
     let data = data_dir();

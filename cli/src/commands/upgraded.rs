@@ -5,7 +5,7 @@ use crate::exit::{CliError, Result};
 use crate::machine::apply::DaemonRestart;
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::{ConfScope, SystemConf};
-use crate::machine::setup::ServiceId;
+use crate::machine::setup::ServiceGoal;
 use crate::machine::{LockedMachine, offline};
 
 /// Brings the files of `install` up to date. Starts nothing, and adds no cache.
@@ -16,7 +16,7 @@ pub(super) fn run(context: &Context) -> Result<()> {
     let changes = ChangeReporter::as_root(&context.ui, false)?;
     let machine = LockedMachine::lock(changes, ConfScope::System(file.clone()))?;
     let mut desired = machine.setup();
-    desired.service = Some(ServiceId::Updated);
+    desired.service = Some(ServiceGoal::Updated);
     let mut restart = DaemonRestart::Never;
     if !desired.caches.is_empty() {
         if desired.is_offline && !offline::is_offline(&file, true) {

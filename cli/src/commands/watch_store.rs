@@ -47,7 +47,7 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     // Start watching first, so paths added during startup are seen.
     let mut new_paths = NewPathTracker::new(pusher.evaluator.store.physical_dir.clone(), stopped)?;
     let new_writer = |file| MetricsFileWriter::new(file, args.cache.clone(), ui.clone());
-    new_paths.heartbeat = args.metrics_file.clone().map(new_writer);
+    new_paths.metrics = args.metrics_file.clone().map(new_writer);
     let second_signal = async {
         signals.next().await;
         ui.note("Stopping when the waiting paths are pushed; another signal stops at once");
@@ -95,7 +95,7 @@ async fn push_all(
                 tokio::select! {
                     outcome = &mut push => break outcome,
                     events = new_paths.watch.next() => new_paths.record_events(events)?,
-                    () = metrics_due(&mut new_paths.heartbeat) => new_paths.write_metrics(),
+                    () = metrics_due(&mut new_paths.metrics) => new_paths.write_metrics(),
                 }
             }
         };
@@ -148,7 +148,7 @@ struct NewPathTracker {
     /// The running scan for missed paths.
     rescan: Option<StoreRescan>,
     /// The writer of `--metrics-file`, if that option is given.
-    heartbeat: Option<MetricsFileWriter>,
+    metrics: Option<MetricsFileWriter>,
 }
 
 /// Paths arriving in quick succession, pushed as one batch.
@@ -172,7 +172,7 @@ impl NewPathTracker {
             burst: None,
             missed_since: None,
             rescan: None,
-            heartbeat: None,
+            metrics: None,
         })
     }
 
@@ -195,7 +195,7 @@ impl NewPathTracker {
             }
             tokio::select! {
                 events = self.watch.next() => self.record_events(events)?,
-                () = metrics_due(&mut self.heartbeat) => self.write_metrics(),
+                () = metrics_due(&mut self.metrics) => self.write_metrics(),
                 () = sleep(wait.unwrap_or(Duration::MAX)) => {}
                 _ = self.stopped.changed() => {}
             }
@@ -255,7 +255,7 @@ impl NewPathTracker {
             pushed_until: unpushed.chain(self.missed_since).fold(now, u64::min),
             waiting: self.unpushed().count(),
         };
-        if let Some(writer) = &mut self.heartbeat {
+        if let Some(writer) = &mut self.metrics {
             writer.write(&status);
         }
     }

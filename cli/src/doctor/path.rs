@@ -439,19 +439,19 @@ impl<'a> PathDiagnoser<'a> {
             .unwrap_or_default();
         let mut availabilities = Vec::new();
         for LocalPath { info, .. } in &closure.paths {
-            let mut index = PathAvailability::Nowhere;
+            let mut location = PathAvailability::Nowhere;
             if upstream.key_name(info, &closure.store_dir).is_some() {
-                index = PathAvailability::Upstream;
+                location = PathAvailability::Upstream;
             } else if let Some(cache) = cache
                 // Only the availability of a path that the filter matches can affect other paths.
                 && filter.find_match(info).is_some()
             {
                 let diagnosis = self.viewer.diagnosis(&cache.name, info.path.hash()).await?;
                 if diagnosis.served.is_some_and(|served| served.is_in_cache) {
-                    index = PathAvailability::Cluster;
+                    location = PathAvailability::Cluster;
                 }
             }
-            availabilities.push((info, index));
+            availabilities.push((info, location));
         }
         let Some(exclusion) = filter.find_exclusions(availabilities).remove(path) else {
             return Ok(None);

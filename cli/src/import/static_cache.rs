@@ -46,7 +46,7 @@ impl StaticCache {
             location: cache_location,
             store_dir,
         };
-        if let Some(text) = cache.small(CACHE_INFO, NixCacheInfo::LEN_MAX).await? {
+        if let Some(text) = cache.read_file(CACHE_INFO, NixCacheInfo::LEN_MAX).await? {
             let info = NixCacheInfo::parse(&text, &cache.store_dir)
                 .map_err(|error| ImportError::Malformed(error.to_string()))?;
             cache.store_dir = info.store_dir;
@@ -142,13 +142,13 @@ impl StaticCache {
 
     async fn narinfo(&self, hash: &StorePathHash) -> Result<Option<NarInfo>> {
         let name = format!("{hash}.narinfo");
-        let text = self.small(&name, NarInfo::LEN_MAX).await?;
+        let text = self.read_file(&name, NarInfo::LEN_MAX).await?;
         let parse = |text: Vec<u8>| NarInfo::parse(&text, &self.store_dir);
         Ok(text.map(parse).transpose()?)
     }
 
     /// Reads a small file of the cache into memory. Returns `None` if it does not exist.
-    async fn small(&self, name: &str, len_max: usize) -> Result<Option<Vec<u8>>> {
+    async fn read_file(&self, name: &str, len_max: usize) -> Result<Option<Vec<u8>>> {
         match &self.location {
             CacheLocation::Directory(dir) => {
                 let path = dir.join(name);

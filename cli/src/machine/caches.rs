@@ -12,7 +12,7 @@ use reqwest::Url;
 use crate::client::{Client, Endpoint};
 use crate::exit::Result;
 use crate::machine::new_caches::NewCachePolicy;
-use crate::machine::setup::{Setup, UsedCache};
+use crate::machine::setup::{MachineSetup, UsedCache};
 use crate::nix::LocalStore;
 use crate::nix::settings::NixSettings;
 use crate::nix_conf::Substituter;
@@ -82,7 +82,7 @@ impl NodeCaches {
     }
 
     /// Whether Nix is set to use any cache at this node's address.
-    pub(crate) fn is_used_in(&self, setup: &Setup) -> bool {
+    pub(crate) fn is_used_in(&self, setup: &MachineSetup) -> bool {
         setup.caches.iter().any(|used| self.is_here(used))
     }
 
@@ -90,7 +90,7 @@ impl NodeCaches {
     ///
     /// Lines with another address are recognised by their keys. They move to this node if `is_abandoned` is true for
     /// their URL, as it is after a change of `http.listen`.
-    pub(crate) fn correct(&self, setup: &mut Setup, is_abandoned: impl Fn(&str) -> bool) {
+    pub(crate) fn correct(&self, setup: &mut MachineSetup, is_abandoned: impl Fn(&str) -> bool) {
         for used in setup.caches.clone() {
             let url = &used.substituter.url;
             if self.is_here(&used) {
@@ -131,7 +131,7 @@ impl NodeCaches {
     }
 
     /// Adds the cluster's new caches if the operator has agreed to that, and records that they were seen.
-    pub(crate) fn add_new_caches(&self, setup: &mut Setup, store_dir: &str) {
+    pub(crate) fn add_new_caches(&self, setup: &mut MachineSetup, store_dir: &str) {
         let Some(mut new_caches) = setup.new_caches.take() else {
             return;
         };
@@ -149,7 +149,7 @@ impl NodeCaches {
     /// after joining a cluster: a later one must not bring back a cache that the operator has refused.
     pub(crate) fn install(
         &self,
-        setup: &mut Setup,
+        setup: &mut MachineSetup,
         store_dir: &str,
         adds_all: bool,
         answer: Option<bool>,
@@ -177,7 +177,7 @@ impl NodeCaches {
     }
 
     /// Whether a cache that `setup` has from this node, or has seen there, is missing.
-    pub(crate) fn is_missing_any_of(&self, setup: &Setup) -> bool {
+    pub(crate) fn is_missing_any_of(&self, setup: &MachineSetup) -> bool {
         let used = setup.caches.iter().filter(|used| self.is_here(used));
         let known = setup.new_caches.iter().flat_map(|new| &new.known);
         used.map(|used| &used.name)

@@ -1,4 +1,4 @@
-//! Takes a snapshot of a machine's files and system state, and derives its current [`Setup`] from that.
+//! Takes a snapshot of a machine's files and system state, and derives its current [`MachineSetup`] from that.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,7 @@ use crate::machine::netrc::Netrc;
 use crate::machine::netrc_file::{self, DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::new_caches::{self, NewCachePolicy};
 use crate::machine::service::{CONFIG, DATA_DROP_IN};
-use crate::machine::setup::{NetrcTokens, Setup, UsedCache};
+use crate::machine::setup::{MachineSetup, NetrcTokens, UsedCache};
 use crate::machine::system_state::SystemState;
 use crate::machine::{blocks, offline, unit};
 use crate::nix_conf::NixConf;
@@ -94,15 +94,15 @@ impl MachineState {
         Netrc(self.bytes(file.path()).map(<[u8]>::to_vec))
     }
 
-    pub(super) fn setup(&self) -> Setup {
+    pub(super) fn setup(&self) -> MachineSetup {
         let conf = self.conf();
         let netrcs = self.system.netrcs.iter();
-        let setup = Setup {
+        let setup = MachineSetup {
             caches: caches_in(&conf),
             netrcs: netrcs.map(|file| self.tokens(file, &conf)).collect(),
             job_caches: blocks::job_caches(&conf),
             job_hook: self.hook(&hook::JOB, &conf),
-            ..Setup::default()
+            ..MachineSetup::default()
         };
         let ConfScope::System(file) = &self.scope else {
             return setup;
@@ -125,7 +125,7 @@ impl MachineState {
         let mut push_hook = self.hook(&hook::PUSH, &conf);
         // Released versions kept no record of the lines, so a lost hook is inferred from its script and its service.
         push_hook.is_lost |= !push_hook.is_set && push_hook.script.is_some() && pusher.is_some();
-        Setup {
+        MachineSetup {
             lost_caches,
             has_current_defaults: with_defaults.render() == conf.render(),
             is_offline,

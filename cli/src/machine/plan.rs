@@ -1,4 +1,4 @@
-//! Computes the ordered steps that take a machine from one [`Setup`] to another. Does no I/O.
+//! Computes the ordered steps that take a machine from one [`MachineSetup`] to another. Does no I/O.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::machine::conf::ConfScope;
 use crate::machine::hook::{self, HookKind, HookState};
 use crate::machine::observe::MachineState;
 use crate::machine::service::queue_roots;
-use crate::machine::setup::Setup;
+use crate::machine::setup::MachineSetup;
 use crate::machine::step::SetupStep;
 use crate::machine::{build_hook, new_caches};
 
@@ -17,7 +17,7 @@ mod nix_conf;
 mod services;
 
 /// Files and services that Nix's settings name are created before them and removed after them, so Nix always works.
-pub(super) fn plan(observed: &MachineState, desired: &Setup) -> Vec<SetupStep> {
+pub(super) fn plan(observed: &MachineState, desired: &MachineSetup) -> Vec<SetupStep> {
     let current = observed.setup();
     let hooks = hook_changes(observed, &current, desired);
     let mut steps = services::set_up(observed, &current, desired);
@@ -76,13 +76,13 @@ pub(super) fn plan(observed: &MachineState, desired: &Setup) -> Vec<SetupStep> {
 
 fn hook_changes<'a>(
     observed: &MachineState,
-    current: &'a Setup,
-    desired: &'a Setup,
+    current: &'a MachineSetup,
+    desired: &'a MachineSetup,
 ) -> Vec<HookChange<'a>> {
     let Some(conf) = observed.scope.conf_file() else {
         return Vec::new();
     };
-    let change = |kind: &'static HookKind, hook_of: fn(&Setup) -> &HookState| HookChange {
+    let change = |kind: &'static HookKind, hook_of: fn(&MachineSetup) -> &HookState| HookChange {
         kind,
         script: kind.script_path(conf),
         current: hook_of(current),
@@ -95,7 +95,11 @@ fn hook_changes<'a>(
     ]
 }
 
-fn plan_hook_variable(observed: &MachineState, current: &Setup, desired: &Setup) -> Vec<SetupStep> {
+fn plan_hook_variable(
+    observed: &MachineState,
+    current: &MachineSetup,
+    desired: &MachineSetup,
+) -> Vec<SetupStep> {
     let ConfScope::System(conf) = &observed.scope else {
         return Vec::new();
     };
@@ -117,7 +121,7 @@ fn plan_hook_variable(observed: &MachineState, current: &Setup, desired: &Setup)
     }
 }
 
-fn record_new_caches(current: &Setup, desired: &Setup) -> Option<SetupStep> {
+fn record_new_caches(current: &MachineSetup, desired: &MachineSetup) -> Option<SetupStep> {
     if current.new_caches == desired.new_caches {
         return None;
     }

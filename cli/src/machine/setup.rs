@@ -15,7 +15,7 @@ use crate::path_filter::FilterArgs;
 
 /// The current or desired state of a machine. A plan changes only the fields in which the two differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Setup {
+pub(crate) struct MachineSetup {
     pub(crate) caches: Vec<UsedCache>,
     /// The caches whose lines are gone from nix.conf, although no command took them out.
     pub(super) lost_caches: Vec<(CacheName, Substituter)>,
@@ -46,7 +46,7 @@ pub(crate) struct Setup {
     /// Whether the Nix daemon has to admit the services. `None` leaves `allowed-users` as it is.
     pub(crate) needs_daemon: Option<bool>,
     /// `None` leaves the service as it is.
-    pub(crate) service: Option<ServiceId>,
+    pub(crate) service: Option<ServiceGoal>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub(crate) struct UsedCache {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ServiceId {
+pub(crate) enum ServiceGoal {
     /// The service's files are up to date, and it is started now and at each boot.
     Running,
     /// The service's files are up to date, but nothing is started.
@@ -78,7 +78,7 @@ pub(super) struct NetrcTokens {
     pub(super) is_named: bool,
 }
 
-impl Setup {
+impl MachineSetup {
     /// Adds the cache, or sets its keys.
     pub(crate) fn use_cache(&mut self, name: &CacheName, substituter: &Substituter) {
         let keys = substituter.public_keys.clone();

@@ -16,7 +16,7 @@ use crate::exit::{CliError, Result};
 use crate::machine::changes::ChangeReporter;
 use crate::machine::netrc::TokenUser;
 use crate::machine::netrc_file::NetrcFile;
-use crate::machine::setup::{NetrcTokens, Setup, host_of};
+use crate::machine::setup::{MachineSetup, NetrcTokens, host_of};
 use crate::nix::settings::{NixSettings, is_netrc_ignored_by_daemon, locations_of};
 use crate::nix_conf::{cache_name, is_same_cache};
 use crate::ui::Ui;
@@ -26,7 +26,7 @@ use crate::ui::Ui;
 pub(crate) async fn store(
     changes: ChangeReporter<'_>,
     client: &Client,
-    desired: &mut Setup,
+    desired: &mut MachineSetup,
     cache: &CacheName,
     own_conf: Option<&Path>,
     as_root: Option<&str>,
@@ -56,7 +56,7 @@ pub(crate) async fn store(
             &hint,
         );
     }
-    let used = SubstituterUrls::after(&Setup::default(), desired);
+    let used = SubstituterUrls::after(&MachineSetup::default(), desired);
     let file = NetrcFile::of(&settings);
     let writable = file.clone().writable(own_conf);
     let Some(tokens) = writable.and_then(|file| desired.tokens_in(&file)) else {
@@ -124,7 +124,7 @@ pub(crate) fn store_for_job(
     client: &Client,
     settings: &NixSettings,
     own_conf: Option<&Path>,
-    desired: &mut Setup,
+    desired: &mut MachineSetup,
     cache: &CacheName,
 ) -> Result<()> {
     let Some(host) = client.endpoint().host() else {
@@ -155,8 +155,8 @@ pub(crate) fn store_for_job(
 pub(crate) async fn withdraw(
     changes: ChangeReporter<'_>,
     client: Option<&Client>,
-    current: &Setup,
-    desired: &mut Setup,
+    current: &MachineSetup,
+    desired: &mut MachineSetup,
     urls: &[String],
 ) -> Result<()> {
     if urls.is_empty()
@@ -274,8 +274,8 @@ async fn issue(
 pub(super) async fn revoke_dropped(
     changes: ChangeReporter<'_>,
     client: &Client,
-    before: &Setup,
-    after: &Setup,
+    before: &MachineSetup,
+    after: &MachineSetup,
 ) {
     let kept = after.machine_tokens();
     for token in before.machine_tokens() {
@@ -299,7 +299,7 @@ struct SubstituterUrls(Vec<String>);
 
 impl SubstituterUrls {
     /// The URLs that Nix will use once `desired` has replaced `current`.
-    fn after(current: &Setup, desired: &Setup) -> Self {
+    fn after(current: &MachineSetup, desired: &MachineSetup) -> Self {
         let is_only_ours = |url: &str| {
             let mut blocks = current.caches.iter();
             blocks.any(|cache| is_same_cache(&cache.substituter.url, url))

@@ -140,8 +140,8 @@ mod tests {
     #[test]
     fn a_log_is_found_where_nix_puts_it() {
         let text = b"line\n".as_slice();
-        let check = |name: &str, bytes: &[u8], wanted: Option<&[u8]>| {
-            assert_eq!(read(name, bytes).unwrap().as_deref(), wanted, "{name}");
+        let check = |name: &str, bytes: &[u8], expected: Option<&[u8]>| {
+            assert_eq!(read(name, bytes).unwrap().as_deref(), expected, "{name}");
         };
         check(&format!("0c/{REST}.bz2"), &bzip2(text), Some(text));
         check(&format!("0c/{REST}"), text, Some(text));

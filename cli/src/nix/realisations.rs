@@ -57,7 +57,11 @@ fn by_hash(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> {
             "outPath": base_name(&path),
             "signatures": words(signatures.as_deref()),
         });
-        Ok(known(&path, format!("realisations/{id}.doi"), text))
+        Ok(new_realisation(
+            &path,
+            format!("realisations/{id}.doi"),
+            text,
+        ))
     };
     query(connection, REALISATIONS, realisation)
 }
@@ -74,7 +78,7 @@ fn by_derivation(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> 
         let text = json!({ "outPath": base_name(&path), "signatures": signatures });
         let derivation = base_name(&derivation);
         let object = format!("build-trace-v2/{derivation}/{output}.doi");
-        Ok(known(&path, object, text))
+        Ok(new_realisation(&path, object, text))
     };
     query(connection, BUILD_TRACES, realisation)
 }
@@ -90,7 +94,7 @@ fn query(
     rows.filter_map(Result::transpose).collect()
 }
 
-fn known(path: &str, object: String, text: Value) -> Option<Realisation> {
+fn new_realisation(path: &str, object: String, text: Value) -> Option<Realisation> {
     Some(Realisation {
         output: base_name(path).parse().ok()?,
         object,

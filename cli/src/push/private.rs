@@ -32,12 +32,12 @@ pub(crate) async fn find(
             },
             PrivateReply::Report(report) => report,
         };
-        let [private, unknown, held] =
+        let [private, unknown, stored] =
             [report.private, report.unknown, report.held].map(BTreeSet::from_iter);
         for info in &query.paths {
             let hash = *info.path.hash();
             if private.contains(&hash) {
-                let is_stored = held.contains(&hash);
+                let is_stored = stored.contains(&hash);
                 found.insert(hash, PathPrivacy::Private { is_stored });
             } else if unknown.contains(&hash) {
                 found.insert(hash, PathPrivacy::Unknown);

@@ -122,13 +122,13 @@ mod tests {
 
     #[test]
     fn gossip_is_logged_only_on_request() {
-        for (level, wanted) in [
+        for (level, expected) in [
             ("info", "libp2p_gossipsub=error"),
             ("trace", "libp2p_gossipsub=error"),
             ("libp2p_gossipsub=debug,info", "libp2p_gossipsub=debug"),
         ] {
             let filter = log_filter(level).unwrap().to_string();
-            assert!(filter.split(',').any(|line| line == wanted), "{filter}");
+            assert!(filter.split(',').any(|line| line == expected), "{filter}");
         }
         assert!(log_filter("info=loud").is_err());
     }

@@ -236,9 +236,9 @@ mod tests {
     #[test]
     fn lines_are_attics() {
         let path = crate::fixtures::path(0);
-        let check = |nar_size, sent_bytes, ms, wanted: &str| {
+        let check = |nar_size, sent_bytes, ms, expected: &str| {
             let line = pushed_line(&path, nar_size, sent_bytes, Duration::from_millis(ms));
-            assert_eq!(line, format!("✅ {path} ({wanted})"));
+            assert_eq!(line, format!("✅ {path} ({expected})"));
         };
         check(1 << 20, 0, 10, "deduplicated");
         check(10 << 20, 59 << 17, 500, "20.00 MiB/s, 26.2% deduplicated");

@@ -63,14 +63,17 @@ mod tests {
     #[test]
     fn rate_and_time_left_are_those_of_the_link() {
         let mut pace = RecentRate::default();
-        let mut check = |second, [done, sent, queued]: [u64; 3], wanted: &str| {
+        let mut check = |second, [done, sent, queued]: [u64; 3], expected: &str| {
             let progress = PushProgress {
                 total: 1000,
                 done,
                 sent,
                 queued,
             };
-            assert_eq!(pace.advance(Duration::from_secs(second), progress), wanted);
+            assert_eq!(
+                pace.advance(Duration::from_secs(second), progress),
+                expected
+            );
         };
         check(0, [0, 0, 0], "0% of 1000 B, 0 B sent");
         check(1, [100, 50, 90], "10% of 1000 B, 50 B sent");

@@ -144,7 +144,7 @@ impl<'a> BatchPusher<'a> {
                 self.warn_once(&error);
                 Ok(())
             }
-            answer => answer,
+            result => result,
         }
     }
 

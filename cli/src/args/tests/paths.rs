@@ -40,7 +40,7 @@ fn a_program_in_a_profile_stands_for_its_own_package() {
     let dir = dir.path().canonicalize().unwrap();
     home(&dir);
     let store = LocalStore::named(&dir.join("root")).unwrap();
-    for (argument, wanted) in [
+    for (argument, expected) in [
         ("profile/bin/tool", TOOL),
         ("profile", PROFILE),
         ("profile/", PROFILE),
@@ -52,7 +52,7 @@ fn a_program_in_a_profile_stands_for_its_own_package() {
         ("result-link", LINK),
     ] {
         let resolved = store.resolve(&dir.join(argument)).unwrap();
-        assert_eq!(resolved.to_string(), wanted, "{argument}");
+        assert_eq!(resolved.to_string(), expected, "{argument}");
         let text = dir.join(argument).display().to_string();
         let named: StorePathArg = text.parse().unwrap();
         assert_eq!(named.path, Some(resolved), "{argument}");

@@ -9,10 +9,10 @@ use crate::exit::Result;
 use crate::format::{bytes, span};
 use crate::machine::build_hook;
 use crate::machine::new_caches::NewCachePolicy;
-use crate::machine::setup::Setup;
+use crate::machine::setup::MachineSetup;
 use crate::steps::pushing;
 
-pub(super) async fn print(service: &Context, setup: &Setup) -> Result<()> {
+pub(super) async fn print(service: &Context, setup: &MachineSetup) -> Result<()> {
     let client = service.client()?;
     let config = service.config()?;
     let mut caches = client.about().await?.caches;

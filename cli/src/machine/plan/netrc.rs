@@ -3,11 +3,15 @@
 use crate::machine::netrc::{NEW_FILE, TokenUser};
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile, with_source};
 use crate::machine::observe::MachineState;
-use crate::machine::setup::{NetrcTokens, Setup};
+use crate::machine::setup::{MachineSetup, NetrcTokens};
 use crate::machine::step::SetupStep;
 
 /// The edits after which the file exists. They come before the settings that name it.
-pub(super) fn write(observed: &MachineState, current: &Setup, desired: &Setup) -> Vec<SetupStep> {
+pub(super) fn write(
+    observed: &MachineState,
+    current: &MachineSetup,
+    desired: &MachineSetup,
+) -> Vec<SetupStep> {
     let mut steps = Vec::new();
     for (old, new) in changed_files(current, desired) {
         let Some(contents) = contents(observed, old, new) else {
@@ -30,7 +34,11 @@ pub(super) fn write(observed: &MachineState, current: &Setup, desired: &Setup) -
 }
 
 /// The edits after which the file is gone. They come after the settings that named it.
-pub(super) fn remove(observed: &MachineState, current: &Setup, desired: &Setup) -> Vec<SetupStep> {
+pub(super) fn remove(
+    observed: &MachineState,
+    current: &MachineSetup,
+    desired: &MachineSetup,
+) -> Vec<SetupStep> {
     changed_files(current, desired)
         .filter(|(old, new)| contents(observed, old, new).is_none())
         .map(|(old, new)| edit_step(old, new, None))
@@ -39,8 +47,8 @@ pub(super) fn remove(observed: &MachineState, current: &Setup, desired: &Setup) 
 
 pub(super) fn name_in_determinate(
     observed: &MachineState,
-    current: &Setup,
-    desired: &Setup,
+    current: &MachineSetup,
+    desired: &MachineSetup,
 ) -> Vec<SetupStep> {
     let mut pairs = current.netrcs.iter().zip(&desired.netrcs);
     let Some((_, new)) =
@@ -59,7 +67,7 @@ pub(super) fn name_in_determinate(
 }
 
 /// Whether a listed source of Determinate Nix changes. Its daemon reads them only when it starts.
-pub(super) fn has_source_change(current: &Setup, desired: &Setup) -> bool {
+pub(super) fn has_source_change(current: &MachineSetup, desired: &MachineSetup) -> bool {
     changed_files(current, desired)
         .any(|(old, _)| old.file == NetrcFile::Determinate && old.is_named)
 }
@@ -72,8 +80,8 @@ fn edited_config(observed: &MachineState, is_named: bool) -> Option<String> {
 }
 
 fn changed_files<'a>(
-    current: &'a Setup,
-    desired: &'a Setup,
+    current: &'a MachineSetup,
+    desired: &'a MachineSetup,
 ) -> impl Iterator<Item = (&'a NetrcTokens, &'a NetrcTokens)> {
     let pairs = current.netrcs.iter().zip(&desired.netrcs);
     pairs.filter(|(old, new)| old.entries != new.entries)

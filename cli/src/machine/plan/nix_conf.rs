@@ -8,7 +8,7 @@ use crate::machine::conf::ConfScope;
 use crate::machine::hook::{self, HookKind, HookState};
 use crate::machine::netrc_file::{self, NetrcFile};
 use crate::machine::observe::MachineState;
-use crate::machine::setup::Setup;
+use crate::machine::setup::MachineSetup;
 use crate::machine::step::{ConfEdit, SetupStep};
 use crate::machine::unit::NODE;
 use crate::machine::{allowed_users, blocks, new_caches};
@@ -37,8 +37,8 @@ impl HookChange<'_> {
 /// line that a killed command has taken out would count as lost.
 pub(super) fn edit(
     observed: &MachineState,
-    current: &Setup,
-    desired: &Setup,
+    current: &MachineSetup,
+    desired: &MachineSetup,
     hooks: &[HookChange],
 ) -> (Vec<SetupStep>, Vec<SetupStep>) {
     let Some(path) = observed.scope.conf_file() else {
@@ -74,7 +74,7 @@ pub(super) fn edit(
 fn render_record(
     observed: &MachineState,
     conf: &NixConf,
-    desired: &Setup,
+    desired: &MachineSetup,
     hooks: &[HookChange],
 ) -> Option<Vec<u8>> {
     if desired.new_caches.is_none() && !observed.system.services.of(&NODE).is_enabled {
@@ -123,7 +123,7 @@ fn write_record(observed: &MachineState, text: Option<Vec<u8>>) -> Vec<SetupStep
     }
 }
 
-fn set_caches(conf: &mut NixConf, current: &Setup, desired: &Setup) {
+fn set_caches(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
     for cache in &current.caches {
         if !desired.has(cache) {
             conf.remove(&cache.name, &cache.substituter.url);
@@ -139,7 +139,12 @@ fn set_caches(conf: &mut NixConf, current: &Setup, desired: &Setup) {
     }
 }
 
-fn set_hooks(conf: &mut NixConf, current: &Setup, desired: &Setup, hooks: &[HookChange]) {
+fn set_hooks(
+    conf: &mut NixConf,
+    current: &MachineSetup,
+    desired: &MachineSetup,
+    hooks: &[HookChange],
+) {
     if let Some(script) = &current.queue_hook
         && desired.queue_hook.is_none()
     {
@@ -155,7 +160,7 @@ fn set_hooks(conf: &mut NixConf, current: &Setup, desired: &Setup, hooks: &[Hook
     }
 }
 
-fn name_netrc(conf: &mut NixConf, current: &Setup, desired: &Setup) {
+fn name_netrc(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
     for (old, new) in current.netrcs.iter().zip(&desired.netrcs) {
         if matches!(new.file, NetrcFile::BesideUserConf(_)) && new.is_named != old.is_named {
             let line = format!("netrc-file = {}\n", new.file.path().display());
@@ -164,7 +169,7 @@ fn name_netrc(conf: &mut NixConf, current: &Setup, desired: &Setup) {
     }
 }
 
-fn set_defaults(conf: &mut NixConf, current: &Setup, desired: &Setup) {
+fn set_defaults(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
     let is_due = (desired.has_current_defaults && !current.has_current_defaults)
         || desired.is_offline != current.is_offline
         || desired.caches.is_empty() != current.caches.is_empty()
@@ -174,7 +179,7 @@ fn set_defaults(conf: &mut NixConf, current: &Setup, desired: &Setup) {
     }
 }
 
-fn forget_narinfos(current: &Setup, desired: &Setup) -> Option<SetupStep> {
+fn forget_narinfos(current: &MachineSetup, desired: &MachineSetup) -> Option<SetupStep> {
     let mut nodes = Vec::new();
     for cache in &desired.caches {
         let substituter = &cache.substituter;

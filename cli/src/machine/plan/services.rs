@@ -12,13 +12,17 @@ use crate::machine::service::{
     CONFIG, COPIED_PROGRAM, DATA_DIR, DATA_DROP_IN, GC_ROOTS, NIX_GROUP, PACKAGED_PROGRAM, USER,
 };
 use crate::machine::service_manager::ServiceManager::{self, Launchd, Systemd};
-use crate::machine::setup::{ServiceId, Setup};
+use crate::machine::setup::{MachineSetup, ServiceGoal};
 use crate::machine::step::SetupStep;
 use crate::machine::system_state::ServicesState;
 use crate::machine::unit::{self, FOLLOWER, NODE, PUSHER, ServiceUnit};
 
 /// The steps that come before Nix's settings.
-pub(super) fn set_up(observed: &MachineState, current: &Setup, desired: &Setup) -> Vec<SetupStep> {
+pub(super) fn set_up(
+    observed: &MachineState,
+    current: &MachineSetup,
+    desired: &MachineSetup,
+) -> Vec<SetupStep> {
     let services = &observed.system.services;
     let mut steps = write_config(observed, current, desired);
     let Some(manager) = services.manager else {
@@ -28,9 +32,9 @@ pub(super) fn set_up(observed: &MachineState, current: &Setup, desired: &Setup) 
     let units = UnitPlanner { observed, manager };
     let is_updated = matches!(
         desired.service,
-        Some(ServiceId::Running | ServiceId::Updated)
+        Some(ServiceGoal::Running | ServiceGoal::Updated)
     );
-    if desired.service == Some(ServiceId::Running) {
+    if desired.service == Some(ServiceGoal::Running) {
         steps.extend(copy_program(services));
         steps.extend(add_user(services, manager));
         if data.is_empty {
@@ -61,10 +65,10 @@ pub(super) fn set_up(observed: &MachineState, current: &Setup, desired: &Setup) 
         steps.extend(written);
     }
     if is_updated {
-        let start = desired.service == Some(ServiceId::Running);
+        let start = desired.service == Some(ServiceGoal::Running);
         steps.extend(units.set_up_node(start, has_new_input));
     }
-    if is_pusher_due && desired.pusher.is_some() && desired.service != Some(ServiceId::Updated) {
+    if is_pusher_due && desired.pusher.is_some() && desired.service != Some(ServiceGoal::Updated) {
         steps.extend(units.start(&PUSHER, is_changed));
         if let Some(parent) = &data.foreign_parent {
             steps.push(SetupStep::LeaveToOperator(format!("builds cannot be queued below {}, which belongs to another user: give it to root or move the data, and run this command again", parent.display())));
@@ -76,8 +80,8 @@ pub(super) fn set_up(observed: &MachineState, current: &Setup, desired: &Setup) 
 /// The steps that come after Nix's settings.
 pub(super) fn take_down(
     observed: &MachineState,
-    current: &Setup,
-    desired: &Setup,
+    current: &MachineSetup,
+    desired: &MachineSetup,
 ) -> Vec<SetupStep> {
     let services = &observed.system.services;
     let mut steps = Vec::new();
@@ -87,23 +91,24 @@ pub(super) fn take_down(
             steps.extend(units.remove(&[PUSHER]));
         }
         match desired.service {
-            Some(ServiceId::Removed | ServiceId::Purged) => steps.extend(units.remove_node()),
-            Some(ServiceId::Running | ServiceId::Updated) if services.is_packaged => {
-                steps.extend(units.switch_to_package(desired.service == Some(ServiceId::Running)));
+            Some(ServiceGoal::Removed | ServiceGoal::Purged) => steps.extend(units.remove_node()),
+            Some(ServiceGoal::Running | ServiceGoal::Updated) if services.is_packaged => {
+                steps
+                    .extend(units.switch_to_package(desired.service == Some(ServiceGoal::Running)));
             }
-            Some(ServiceId::Running) => {
+            Some(ServiceGoal::Running) => {
                 steps.extend(remove_roots(services, &services.needed_paths))
             }
-            Some(ServiceId::Updated) | None => {}
+            Some(ServiceGoal::Updated) | None => {}
         }
     }
     if matches!(
         desired.service,
-        Some(ServiceId::Removed | ServiceId::Purged)
+        Some(ServiceGoal::Removed | ServiceGoal::Purged)
     ) {
         steps.extend(remove_config(observed));
     }
-    if desired.service == Some(ServiceId::Purged) {
+    if desired.service == Some(ServiceGoal::Purged) {
         steps.extend(purge(observed));
     }
     steps
@@ -112,14 +117,14 @@ pub(super) fn take_down(
 /// A hook's script, with the program and the queue that the services get.
 pub(super) fn updated_script(
     observed: &MachineState,
-    desired: &Setup,
+    desired: &MachineSetup,
     kind: &HookKind,
     script: &str,
 ) -> String {
     let mut script = script.to_owned();
     if !matches!(
         desired.service,
-        Some(ServiceId::Running | ServiceId::Updated)
+        Some(ServiceGoal::Running | ServiceGoal::Updated)
     ) {
         return script;
     }
@@ -347,12 +352,16 @@ fn program(services: &ServicesState) -> &'static str {
     }
 }
 
-fn write_config(observed: &MachineState, current: &Setup, desired: &Setup) -> Vec<SetupStep> {
+fn write_config(
+    observed: &MachineState,
+    current: &MachineSetup,
+    desired: &MachineSetup,
+) -> Vec<SetupStep> {
     let old = observed.text(CONFIG);
     if desired.has_upstream == current.has_upstream
         && desired.copies.is_none()
         && desired.size_cap.is_none()
-        && (old.is_some() || desired.service != Some(ServiceId::Running))
+        && (old.is_some() || desired.service != Some(ServiceGoal::Running))
     {
         return Vec::new();
     }

@@ -12,7 +12,7 @@ use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::caches::NodeCaches;
 use crate::machine::hook::HookState;
 use crate::machine::netrc::TokenUser;
-use crate::machine::setup::{ServiceId, Setup};
+use crate::machine::setup::{MachineSetup, ServiceGoal};
 use crate::machine::step::SetupStep;
 use crate::nix_conf::Substituter;
 
@@ -51,11 +51,11 @@ impl SetupCommand {
         }
     }
 
-    fn change(self, phase: usize, node: &NodeCaches, desired: &mut Setup) {
+    fn change(self, phase: usize, node: &NodeCaches, desired: &mut MachineSetup) {
         let cache = |index: usize| &node.caches[index % node.caches.len()];
         let is_abandoned = |_: &str| true;
         match (self, phase) {
-            (Self::Install { .. }, 0) => desired.service = Some(ServiceId::Running),
+            (Self::Install { .. }, 0) => desired.service = Some(ServiceGoal::Running),
             (Self::Install { push, follows }, _) => {
                 node.correct(desired, is_abandoned);
                 node.install(desired, STORE, desired.new_caches.is_none(), follows);
@@ -68,7 +68,7 @@ impl SetupCommand {
                 desired.clear_nix();
                 desired.netrcs[0].set(TokenUser::Machine, HOST, None);
             }
-            (Self::Uninstall, _) => desired.service = Some(ServiceId::Purged),
+            (Self::Uninstall, _) => desired.service = Some(ServiceGoal::Purged),
             (Self::Use(index), _) => {
                 desired.use_cache(&cache(index).name, &cache(index).substituter);
                 desired.has_current_defaults = true;

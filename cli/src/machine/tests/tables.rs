@@ -8,14 +8,14 @@ use crate::machine::netrc::TokenUser;
 use crate::machine::netrc_file::NetrcFile;
 use crate::machine::service::COPIED_PROGRAM;
 use crate::machine::service_manager::ServiceManager;
-use crate::machine::setup::{ServiceId, Setup};
+use crate::machine::setup::{MachineSetup, ServiceGoal};
 use crate::machine::step::SetupStep;
 use crate::path_filter::FilterArgs;
 
 fn install(world: &mut FakeMachine) -> Vec<SetupStep> {
     let node = world.node.clone();
     world.apply(|desired| {
-        desired.service = Some(ServiceId::Running);
+        desired.service = Some(ServiceGoal::Running);
         node.install(desired, STORE, true, None);
     })
 }
@@ -87,7 +87,7 @@ fn a_lost_cache_comes_back_only_when_asked_and_unless_it_was_given_up() {
     world.apply(|desired| node.add_new_caches(desired, STORE));
     assert_eq!(world.text(CONF), "");
     world.apply(|desired| desired.forget_lost(&node.caches[1].name));
-    world.apply(Setup::restore_caches);
+    world.apply(MachineSetup::restore_caches);
     let main = node.caches[0].substituter.url.clone();
     assert_eq!(world.loaded_words("extra-substituters"), [main].into());
 }
@@ -117,7 +117,7 @@ fn the_link_of_a_container_image_comes_back() {
             .iter()
             .any(|step| matches!(step, SetupStep::EditConf(edit) if edit.replaces_link))
     );
-    world.apply(Setup::clear_nix);
+    world.apply(MachineSetup::clear_nix);
     assert_eq!(world.system.conf_link.as_deref(), Some(target));
 }
 
@@ -129,7 +129,7 @@ fn the_libraries_of_a_copied_program_have_roots_for_as_long_as_it_needs_them() {
         install(&mut world);
         assert_eq!(world.system.services.roots, [library.to_owned()].into());
     }
-    world.apply(|desired| desired.service = Some(ServiceId::Removed));
+    world.apply(|desired| desired.service = Some(ServiceGoal::Removed));
     assert!(world.system.services.roots.is_empty());
 }
 
@@ -142,7 +142,7 @@ fn the_package_takes_over_from_a_copy() {
         desired.pusher = Some("main".parse().unwrap());
     });
     world.system.services.is_packaged = true;
-    let steps = world.apply(|desired| desired.service = Some(ServiceId::Updated));
+    let steps = world.apply(|desired| desired.service = Some(ServiceGoal::Updated));
     assert!(
         !steps
             .iter()

@@ -14,7 +14,7 @@ use crate::machine::observe::MachineState;
 use crate::machine::plan::plan;
 use crate::machine::service::{COPIED_PROGRAM, GC_ROOTS};
 use crate::machine::service_manager::ServiceManager;
-use crate::machine::setup::Setup;
+use crate::machine::setup::MachineSetup;
 use crate::machine::step::SetupStep;
 use crate::machine::system_state::{DaemonState, SystemState};
 use crate::machine::unit;
@@ -114,7 +114,7 @@ impl FakeMachine {
         words(&self.loaded, setting)
     }
 
-    pub(super) fn plan(&self, change: impl FnOnce(&mut Setup)) -> Vec<SetupStep> {
+    pub(super) fn plan(&self, change: impl FnOnce(&mut MachineSetup)) -> Vec<SetupStep> {
         let scope = ConfScope::System(DaemonConfFile(CONF.into()));
         let read = |path: &Path| Ok(self.files.get(path).cloned());
         let observed = MachineState::read(scope, self.system.clone(), read).unwrap();
@@ -123,7 +123,7 @@ impl FakeMachine {
         plan(&observed, &desired)
     }
 
-    pub(super) fn apply(&mut self, change: impl FnOnce(&mut Setup)) -> Vec<SetupStep> {
+    pub(super) fn apply(&mut self, change: impl FnOnce(&mut MachineSetup)) -> Vec<SetupStep> {
         let steps = self.plan(change);
         for step in &steps {
             self.take(step);

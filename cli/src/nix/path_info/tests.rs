@@ -165,14 +165,17 @@ fn paths_that_are_named_twice_are_listed_once() {
 
 #[test]
 fn parse_errors_name_the_path() {
-    let check = |document: Value, wanted: &str| {
+    let check = |document: Value, expected: &str| {
         let error = parse(document.to_string().as_bytes()).unwrap_err();
-        assert!(error.to_string().contains(wanted), "{error} lacks {wanted}");
+        assert!(
+            error.to_string().contains(expected),
+            "{error} lacks {expected}"
+        );
     };
-    let check_field = |field: &str, value: Value, wanted: &str| {
+    let check_field = |field: &str, value: Value, expected: &str| {
         let mut entry = plain_entry();
         entry[field] = value;
-        check(json!({ full(FOO): entry }), wanted);
+        check(json!({ full(FOO): entry }), expected);
     };
     check(json!(1), "neither a list nor an object");
     check(json!({"info": 1}), "neither a list nor an object");
