@@ -1,4 +1,4 @@
 //! The index that identifies a simulated host.
 
-/// Index into `World::hosts`.
+/// Index into `SimulatedWorld::hosts`.
 pub(crate) type HostIndex = usize;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-/// Index into `World::nars`.
+/// Index into `CollectionSimulation::nars`.
 pub(super) type NarIndex = usize;
 
 /// A chunk, by its number.
