@@ -84,10 +84,18 @@ impl LinkSpeed {
         }
     }
 
-    /// Whether this link keeps downloads waiting, and one of the `rivals` is four times as fast, or
-    /// none was tried. If this node's own line is the slow part, the rivals turn out to be slow too.
-    pub fn is_outrun(&self, rivals: impl FnOnce() -> Vec<Self>, now: Instant) -> bool {
-        let Some(rate @ ..AMPLE_RATE) = self.rate() else {
+    /// Whether the peer would keep downloads waiting even without its other `recipients`, and one of the `rivals` is
+    /// four times as fast, or none was tried. If this node's own line is the slow part, the rivals turn out slow too.
+    pub fn is_outrun(
+        &self,
+        recipients: u32,
+        rivals: impl FnOnce() -> Vec<Self>,
+        now: Instant,
+    ) -> bool {
+        let undivided = self
+            .rate()
+            .map(|rate| rate.saturating_mul(recipients.into()));
+        let Some(rate @ ..AMPLE_RATE) = undivided else {
             return false;
         };
         if !self.has_replied_within(OUTRUN_FOR, now) {
@@ -267,11 +275,18 @@ mod tests {
         let fast = SimulatedLink::new(Duration::ZERO).one_by_one(3);
         let untried = LinkSpeed::default();
         let now = slow.last_reply_at.unwrap();
-        assert!(slow.is_outrun(|| vec![untried], now));
-        assert!(slow.is_outrun(|| vec![slow, fast], now));
-        assert!(!slow.is_outrun(|| vec![slow, untried], now));
-        assert!(!slow.is_outrun(|| vec![fast], now + OUTRUN_FOR));
-        assert!(!fast.is_outrun(|| vec![untried], now));
+        assert!(slow.is_outrun(1, || vec![untried], now));
+        assert!(slow.is_outrun(1, || vec![slow, fast], now));
+        assert!(!slow.is_outrun(1, || vec![slow, untried], now));
+        assert!(!slow.is_outrun(1, || vec![fast], now + OUTRUN_FOR));
+        assert!(!fast.is_outrun(1, || vec![untried], now));
+    }
+
+    #[test]
+    fn a_link_that_is_slow_because_of_other_recipients_is_not_outrun() {
+        let slow = SimulatedLink::new(Duration::ZERO).one_by_one(16);
+        let now = slow.last_reply_at.unwrap();
+        assert!(!slow.is_outrun(8, || vec![LinkSpeed::default()], now));
     }
 
     #[test]

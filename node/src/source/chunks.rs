@@ -37,6 +37,7 @@ mod manifest;
 mod manifest_requests;
 mod peer;
 mod scheduler;
+pub(crate) mod slow_holders;
 mod transfer;
 
 /// Creates the chunk transfers for the `PathFetcher`, and ends them all when the node leaves its cluster.

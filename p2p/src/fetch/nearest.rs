@@ -19,37 +19,22 @@ impl FetchScheduler {
         peers: &PeerTable,
     ) -> Vec<NodeId> {
         let tier = self.sources.tier(node).unwrap_or(SourceTier::Lan);
-        let goodput = self.expected_goodput(now, node, peers);
+        let goodput = peers.snapshot(now, node).goodput;
         let is_fast_enough = |near: &NodeId| !is_much_slower(&peers.snapshot(now, near), goodput);
         let is_preferred = |near: &NodeId, source: &ChunkSource| match tier {
             SourceTier::Lan | SourceTier::Origin => source.is_ready(now),
             SourceTier::Crowded | SourceTier::Site | SourceTier::Wan => {
                 source.is_worth_waiting_for(now, BUSY_BEFORE_FAR) && is_fast_enough(near)
             }
-            SourceTier::Wireless => {
-                source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT) && is_fast_enough(near)
+            SourceTier::Wireless | SourceTier::Paused => {
+                source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT)
             }
-            SourceTier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT),
         };
         self.sources
             .iter()
             .filter(|(near, source)| source.tier < tier && is_preferred(near, source))
             .map(|(near, _)| *near)
             .collect()
-    }
-
-    /// A source's rate, or zero if unknown. Wireless sources share the air, so an untried one gets their best rate.
-    fn expected_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> u64 {
-        let measured = peers.snapshot(now, node).goodput;
-        if measured > 0 || self.sources.tier(node) != Some(SourceTier::Wireless) {
-            return measured;
-        }
-        self.sources
-            .iter()
-            .filter(|(_, source)| source.tier == SourceTier::Wireless)
-            .map(|(other, _)| peers.snapshot(now, other).goodput)
-            .max()
-            .unwrap_or(0)
     }
 
     /// Whether a late request may move to a source of `tier`. For a farther member, it must have stalled or waited
@@ -65,13 +50,13 @@ impl FetchScheduler {
         if !is_farther && !self.sources.has_crowded_holder() {
             return true;
         }
-        // On a full access point all requests take seconds, and would take longer from a laptop.
-        let delay = if matches!(tier, SourceTier::Wireless | SourceTier::Paused) {
-            BUSY_BEFORE_LAST_RESORT
-        } else {
-            BUSY_BEFORE_FAR
-        };
-        is_stalled(now, request, peers) || now >= request.issued_at + delay
+        let age = now.saturating_sub(request.issued_at);
+        match tier {
+            // On a full access point a stall says little. The caller changes this tier once no wired holder is alive.
+            SourceTier::Wireless => age >= BUSY_BEFORE_LAST_RESORT,
+            SourceTier::Paused => age >= BUSY_BEFORE_LAST_RESORT || is_stalled(now, request, peers),
+            _ => age >= BUSY_BEFORE_FAR || is_stalled(now, request, peers),
+        }
     }
 
     /// Whether a wired neighbour that now has `tier` is no longer local, and a nearer source has the complete NAR.

@@ -224,18 +224,30 @@ fn a_request_becomes_an_intent_when_its_source_turns_out_to_be_crowded() {
 }
 
 #[test]
-fn a_paused_or_wireless_source_is_used_when_the_other_has_stalled_and_not_when_it_is_late() {
-    for (first, spared) in [
-        (SourceTier::Wan, SourceTier::Paused),
-        (SourceTier::Lan, SourceTier::Wireless),
-    ] {
-        let (mut fetch, mut peers) = fetch(20, u64::MAX);
-        fetch.handle(at(0), source(1, first), &mut peers);
-        assert_eq!(fetch.handle(at(0), source(2, spared), &mut peers), []);
-        assert!(requested(&fetch.handle(at(900), FetchEvent::Tick, &mut peers)).is_empty());
-        let actions = fetch.handle(STALLED_AFTER, FetchEvent::Tick, &mut peers);
-        assert_eq!(requested(&actions)[0].0, node(2));
-    }
+fn a_paused_source_is_used_when_the_other_has_stalled_and_not_when_it_is_late() {
+    let (mut fetch, mut peers) = fetch(20, u64::MAX);
+    fetch.handle(at(0), source(1, SourceTier::Wan), &mut peers);
+    assert_eq!(
+        fetch.handle(at(0), source(2, SourceTier::Paused), &mut peers),
+        []
+    );
+    assert!(requested(&fetch.handle(at(900), FetchEvent::Tick, &mut peers)).is_empty());
+    let actions = fetch.handle(STALLED_AFTER, FetchEvent::Tick, &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(2));
+}
+
+#[test]
+fn a_wireless_source_replaces_a_stalled_wired_one_only_when_the_caller_promotes_it() {
+    let (mut fetch, mut peers) = fetch(20, u64::MAX);
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    assert_eq!(
+        fetch.handle(at(0), source(2, SourceTier::Wireless), &mut peers),
+        []
+    );
+    assert!(requested(&fetch.handle(at(2900), FetchEvent::Tick, &mut peers)).is_empty());
+    let mut actions = fetch.handle(at(3000), source(2, SourceTier::Lan), &mut peers);
+    actions.extend(fetch.handle(at(3000), FetchEvent::Tick, &mut peers));
+    assert_eq!(requested(&actions)[0].0, node(2));
 }
 
 #[test]

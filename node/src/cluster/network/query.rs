@@ -103,6 +103,8 @@ pub(crate) enum PeerQuery {
     Pushing,
     /// Reports that the sender is fetching publicly signed paths, and queries how many of its neighbours do so too.
     EnterCrowd,
+    /// Queries to how many other members the receiver is sending NARs.
+    OtherRecipients,
 }
 
 /// Names a NAR whose chunks the receiver should read from its bucket and serve to the sender.
@@ -186,6 +188,7 @@ pub(crate) enum PeerReply {
     WatchPushes(bool),
     Pushing,
     EnterCrowd(SpeedTestPosition),
+    OtherRecipients(u32),
 }
 
 /// The paths and keys that a peer knows to belong to private caches. It covers only caches that the requester may read.
@@ -588,6 +591,7 @@ mod tests {
             (PeerQuery::WatchPushes, "1a".into()),
             (PeerQuery::Pushing, "1b".into()),
             (PeerQuery::EnterCrowd, "1c".into()),
+            (PeerQuery::OtherRecipients, "1d".into()),
             (from_bucket, format!("19{one}{three}{three}")),
             (in_bucket, format!("18{one}01{two}{}", &three[..16])),
             (
@@ -660,6 +664,7 @@ mod tests {
             (PeerReply::Keep(vec![KeepReply::Promised]), "130100"),
             (PeerReply::WatchPushes(true), "1801"),
             (PeerReply::Pushing, "19"),
+            (PeerReply::OtherRecipients(7), "1b07"),
             (
                 PeerReply::EnterCrowd(SpeedTestPosition {
                     others: 9,

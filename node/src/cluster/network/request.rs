@@ -386,6 +386,14 @@ request! {
     receive PeerReply::EnterCrowd(position) => position;
 }
 
+#[derive(Clone)]
+pub(crate) struct CountOtherRecipients;
+request! {
+    CountOtherRecipients => u32, CONNECTED_ONLY;
+    send CountOtherRecipients => PeerQuery::OtherRecipients;
+    receive PeerReply::OtherRecipients(count) => count;
+}
+
 fn decode_records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {
     let messages = messages.into_iter().flatten();
     messages

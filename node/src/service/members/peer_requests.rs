@@ -150,6 +150,11 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             let position = cluster.exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))
         }
+        PeerQuery::OtherRecipients => {
+            let traffic = cluster.exchange.traffic();
+            let count = traffic.count_other_recipients(from, Instant::now());
+            Some(PeerReply::OtherRecipients(count))
+        }
         PeerQuery::Clock => Some(PeerReply::Clock(unix_now())),
         PeerQuery::Countersign { cache, hashes } => {
             Some(sign_for_peer(&cluster.context, from, cache, &hashes))

@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Instant;
 
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
@@ -18,9 +17,9 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
 use crate::cluster::requests::finder::PathFinder;
 use crate::download::chunk_map::ChunkMap;
-use crate::exchange::ChunkExchange;
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::LocalNode;
+use crate::source::chunks::slow_holders::SlowHolders;
 use crate::source::deltas::DeltaDecoder;
 use crate::sys::task::blocking;
 
@@ -73,7 +72,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
 pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) context: ClusterContext,
-    pub(crate) exchange: ChunkExchange,
+    pub(crate) slow_holders: SlowHolders,
     pub(crate) finder: Arc<PathFinder>,
     pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
@@ -84,31 +83,6 @@ impl ClusterHolders {
         self.bucket
             .as_ref()
             .is_some_and(|bucket| bucket.is_reachable())
-    }
-
-    /// Ranks a wired holder below 16 Mbit/s after the wireless ones, if those are four times as fast or untried.
-    /// Wireless members share one radio channel, so the speed of any of them represents that of the wireless holders.
-    fn rank_by_speed(&self, holders: &mut [(NodeId, SourceTier)]) {
-        if holders
-            .iter()
-            .all(|(_, tier)| *tier != SourceTier::Wireless)
-        {
-            return;
-        }
-        let speed = |node: &NodeId| self.exchange.speed(node).unwrap_or_default();
-        let wireless = || {
-            let members = self.context.source_tiers(&self.context.connected());
-            members
-                .iter()
-                .filter(|(_, tier)| *tier == SourceTier::Wireless)
-                .map(|(node, _)| speed(node))
-                .collect()
-        };
-        for (node, tier) in holders {
-            if *tier == SourceTier::Lan && speed(node).is_outrun(wireless, Instant::now()) {
-                *tier = SourceTier::Site;
-            }
-        }
     }
 
     /// Returns a store path that has the NAR. This blocks the thread.
@@ -154,7 +128,7 @@ impl HolderLookup for ClusterHolders {
             self.context.network.request_connection(others);
         }
         let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
-        self.rank_by_speed(&mut sources);
+        self.slow_holders.adjust_tiers(&mut sources);
         if self.is_bucket_reachable() {
             sources.push((BUCKET, SourceTier::Origin));
         }

@@ -126,12 +126,16 @@ impl TransferPeer {
         if self.have.is_some() || self.tier >= tier || !tier.is_far() {
             return false;
         }
+        if tier == SourceTier::Wireless {
+            // The wireless source gets a nearer tier as soon as no wired holder is alive.
+            return self.is_holder && self.queried_at.elapsed() < WIRED_REPLY_MAX;
+        }
         let timeout = if self.is_holder || self.is_downloader {
             STALLED_AFTER
         } else {
             GUESS_TIMEOUT
         };
-        self.queried_at.elapsed() < BLOCKING_MAX && !self.link.is_stalled(self.queried_at, timeout)
+        self.queried_at.elapsed() < DEAD_AFTER && !self.link.is_stalled(self.queried_at, timeout)
     }
 
     /// Returns whether this is a holder whose reply is queued behind other data on a live link.
@@ -145,6 +149,13 @@ impl TransferPeer {
 
     pub(super) fn may_deliver(&self) -> bool {
         self.have != Some(SectionAvailability::Nothing) && !self.is_silent()
+    }
+
+    /// Like [`Self::may_deliver`], but tolerates the pauses of a congested access point.
+    pub(super) fn is_alive(&self) -> bool {
+        self.have != Some(SectionAvailability::Nothing)
+            && !self.link.is_silent(DEAD_AFTER)
+            && !self.link.is_stalled(self.queried_at, DEAD_AFTER)
     }
 
     pub(super) fn is_missing_chunks(&self) -> bool {
@@ -188,4 +199,6 @@ impl TransferPeer {
 /// Limits the wait for a peer that is not known to have or download the NAR. It overlaps the wait for the manifest.
 const GUESS_TIMEOUT: Duration = Duration::from_millis(300);
 /// This is below the 5 s after which a download without a source fails.
-const BLOCKING_MAX: Duration = Duration::from_secs(3);
+const DEAD_AFTER: Duration = Duration::from_secs(3);
+/// Limits the wait for a wired holder that is alive, but withholds its reply.
+const WIRED_REPLY_MAX: Duration = Duration::from_secs(20);

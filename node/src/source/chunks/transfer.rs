@@ -63,6 +63,7 @@ impl NarTransfer for ChunkTransfer {
             stream_broke_at: BTreeMap::new(),
             has_searched: false,
             nearest: None,
+            has_wired_holder: false,
             delegate_search: JoinSet::new(),
             delegates: BTreeSet::new(),
             repeated_queries: 0,
@@ -96,6 +97,8 @@ struct RunningChunkTransfer {
     has_searched: bool,
     /// The tier of the nearest holder that may deliver.
     nearest: Option<SourceTier>,
+    /// Whether a wired holder on the local network is alive.
+    has_wired_holder: bool,
     /// At most one task, which looks for a *delegate*: a peer that reads the NAR from the bucket for this node.
     delegate_search: JoinSet<Option<NodeId>>,
     /// The peers that these searches have found.

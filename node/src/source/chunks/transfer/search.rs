@@ -1,5 +1,8 @@
 //! Finds the peers that may have chunks of a NAR, and gives each its *tier* (its distance from this node).
 //! A *holder* has the complete NAR. A *delegate* is a peer that reads the NAR from the bucket for this node.
+//!
+//! Bytes between two wireless members cross the air twice. So while a wired holder on the local network is alive,
+//! wireless holders are only a last resort, and wireless downloaders are not queried. Otherwise they count as wired.
 
 use std::sync::Arc;
 
@@ -8,7 +11,6 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::wire::SectionAvailability;
 
 use crate::bucket::chunks::BUCKET;
-use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::DataRequest;
 use crate::source::chunks::crowd::SMALL_LEN;
 use crate::source::chunks::peer::TransferPeer;
@@ -29,9 +31,12 @@ impl RunningChunkTransfer {
             .filter(|(node, _)| self.peers.get(node).is_none_or(TransferPeer::may_deliver))
             .map(|(_, tier)| *tier)
             .min();
+        self.has_wired_holder = holders.iter().any(|(node, tier)| {
+            *tier < SourceTier::Wireless && self.peers.get(node).is_none_or(TransferPeer::is_alive)
+        });
         self.has_searched = true;
         for (_, tier) in &mut holders {
-            *tier = effective_tier(*tier, self.nearest);
+            *tier = self.effective_tier(*tier);
         }
         for &(node, tier) in &holders {
             self.query_holder(node, tier);
@@ -73,7 +78,7 @@ impl RunningChunkTransfer {
                 self.peers.remove(&node);
             }
             self.delegates.insert(node);
-            self.query_holder(node, effective_tier(tier, self.nearest));
+            self.query_holder(node, self.effective_tier(tier));
         }
     }
 
@@ -128,9 +133,31 @@ impl RunningChunkTransfer {
         if self.has_searched
             && !self.peers.get(&node).is_some_and(|peer| peer.is_holder)
             && let Some(tier) = self.context.holders.tier(&node)
-            && is_worth_querying(&self.nar, tier, self.nearest)
+            && self.is_worth_querying(tier)
         {
-            self.query_have(node, effective_tier(tier, self.nearest));
+            self.query_have(node, self.effective_tier(tier));
+        }
+    }
+
+    /// Returns whether the NAR is worth the messages to another node that fetches it. If the nearest holder is wired,
+    /// the NAR must have 32 KiB, or 4 MiB if the other node is far.
+    fn is_worth_querying(&self, other: SourceTier) -> bool {
+        let (_, len) = self.nar.file;
+        match self.nearest {
+            _ if other == SourceTier::Wireless => !self.has_wired_holder,
+            Some(SourceTier::Lan | SourceTier::Crowded) if other > SourceTier::Lan => {
+                len >= SMALL_LEN.end
+            }
+            Some(SourceTier::Lan) => len >= SMALL_LEN.start,
+            Some(_) | None => true,
+        }
+    }
+
+    fn effective_tier(&self, tier: SourceTier) -> SourceTier {
+        if tier == SourceTier::Wireless && !self.has_wired_holder {
+            SourceTier::Lan
+        } else {
+            tier
         }
     }
 
@@ -171,30 +198,6 @@ impl RunningChunkTransfer {
             self.peers
                 .insert(node, TransferPeer::new(tier, query, link));
         }
-    }
-}
-
-/// Returns the tier to use for a source. Unless the `nearest` holder is near and wired, Wi-Fi counts as wired.
-fn effective_tier(tier: SourceTier, nearest: Option<SourceTier>) -> SourceTier {
-    if tier == SourceTier::Wireless
-        && !matches!(nearest, Some(SourceTier::Lan | SourceTier::Crowded))
-    {
-        SourceTier::Lan
-    } else {
-        tier
-    }
-}
-
-/// Returns whether a NAR is worth the messages to another node that fetches it. If the `nearest` holder is wired, the
-/// NAR must have 32 KiB, or 4 MiB if the other node is not wired.
-fn is_worth_querying(nar: &AnnouncedNar, other: SourceTier, nearest: Option<SourceTier>) -> bool {
-    let (_, len) = nar.file;
-    match nearest {
-        Some(SourceTier::Lan | SourceTier::Crowded) if other > SourceTier::Lan => {
-            len >= SMALL_LEN.end
-        }
-        Some(SourceTier::Lan) => len >= SMALL_LEN.start,
-        Some(_) | None => true,
     }
 }
 

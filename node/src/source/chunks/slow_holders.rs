@@ -1,0 +1,105 @@
+//! Finds the wired holders that are so slow that a wireless member should deliver instead.
+//!
+//! Bytes between two wireless members cross the air twice. On a busy access point every holder looks slow, and turning
+//! to wireless members would only add to the load. So a holder is judged by its rate for all its recipients together.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::fetch::SourceTier;
+use attic_p2p::ids::NodeId;
+use attic_p2p::link_speed::LinkSpeed;
+use parking_lot::Mutex;
+
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::request::CountOtherRecipients;
+use crate::exchange::ChunkExchange;
+use crate::sys::task::spawn;
+
+/// Ranks slow wired holders after wireless ones. `ClusterHolders` calls it for each NAR, and it never blocks.
+pub(crate) struct SlowHolders {
+    context: ClusterContext,
+    exchange: ChunkExchange,
+    /// There is at most one entry, and one open query, for each member.
+    loads: Arc<Mutex<BTreeMap<NodeId, HolderLoad>>>,
+}
+
+struct HolderLoad {
+    /// The number of members that the holder serves, including this node. It is `None` before the first reply.
+    recipients: Option<u32>,
+    /// This is `None` while a query is open.
+    next_query_at: Option<Instant>,
+}
+
+impl SlowHolders {
+    pub(crate) fn new(context: ClusterContext, exchange: ChunkExchange) -> Self {
+        Self {
+            context,
+            exchange,
+            loads: Arc::default(),
+        }
+    }
+
+    /// Gives the tier `Site` to each wired holder that would be outrun by wireless ones even if it served only this node.
+    pub(super) fn adjust_tiers(&self, holders: &mut [(NodeId, SourceTier)]) {
+        if holders
+            .iter()
+            .all(|(_, tier)| *tier != SourceTier::Wireless)
+        {
+            return;
+        }
+        for (node, tier) in holders {
+            // The first test spares a fast holder the query.
+            if *tier == SourceTier::Lan
+                && self.is_outrun(node, 1)
+                && let Some(recipients) = self.recipients(*node)
+                && self.is_outrun(node, recipients)
+            {
+                *tier = SourceTier::Site;
+            }
+        }
+    }
+
+    fn is_outrun(&self, node: &NodeId, recipients: u32) -> bool {
+        let speed = self.exchange.speed(node).unwrap_or_default();
+        speed.is_outrun(recipients, || self.wireless_speeds(), Instant::now())
+    }
+
+    /// Wireless members share one radio channel, so the speed of any of them represents that of the wireless holders.
+    fn wireless_speeds(&self) -> Vec<LinkSpeed> {
+        self.context
+            .source_tiers(&self.context.connected())
+            .iter()
+            .filter(|(_, tier)| *tier == SourceTier::Wireless)
+            .filter_map(|(node, _)| self.exchange.speed(node))
+            .collect()
+    }
+
+    /// Returns the latest count of a holder's recipients, and requests a new one if that is due.
+    fn recipients(&self, node: NodeId) -> Option<u32> {
+        let now = Instant::now();
+        let mut loads = self.loads.lock();
+        let load = loads.entry(node).or_insert(HolderLoad {
+            recipients: None,
+            next_query_at: Some(now),
+        });
+        if load.next_query_at.take_if(|at| *at <= now).is_some() {
+            let context = self.context.clone();
+            let loads = Arc::clone(&self.loads);
+            // This task ends with the deadline of its request.
+            spawn(async move {
+                // An older member drops the query, and counts as serving only this node.
+                let others = context.call(node, CountOtherRecipients).await.unwrap_or(0);
+                let load = HolderLoad {
+                    recipients: Some(others.saturating_add(1)),
+                    next_query_at: Some(Instant::now() + QUERY_EVERY),
+                };
+                loads.lock().insert(node, load);
+            });
+        }
+        load.recipients
+    }
+}
+
+const QUERY_EVERY: Duration = Duration::from_secs(2);
