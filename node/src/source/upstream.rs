@@ -26,9 +26,9 @@ use crate::config::UpstreamConfig;
 use crate::local::LocalNode;
 use crate::metrics::{Origin, UpstreamMetrics};
 use crate::source::upstream::delegate::DelegateFinder;
-use crate::source::upstream::failover::DownloadPermits;
 use crate::source::upstream::lookup::NarinfoLookups;
 use crate::source::upstream::narinfo::FoundNarinfo;
+use crate::source::upstream::permits::DownloadPermits;
 use crate::source::upstream::server::{UpstreamServer, fetch_priorities};
 use crate::source::upstream::transfer::{DelegationPolicy, UpstreamContext, UpstreamNar};
 use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
@@ -39,6 +39,7 @@ mod failover;
 mod health;
 mod lookup;
 mod narinfo;
+mod permits;
 mod server;
 pub(super) mod transfer;
 

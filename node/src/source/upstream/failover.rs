@@ -15,14 +15,13 @@ use attic_store::{FileHash, PathInfo, Sha256};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::source::upstream::delegate::DownloadDelegate;
-
 use crate::source::upstream::lookup::NarinfoLookups;
 use crate::source::upstream::narinfo::FoundNarinfo;
+use crate::source::upstream::permits::{DownloadPermit, DownloadPermits};
 use crate::sys::decode::{CompressionFormat, Decoder};
 use crate::sys::http_client::{FetchError, ResumeState, RetryState};
 use crate::sys::log::chain;
@@ -50,7 +49,7 @@ pub(super) struct FailoverReader {
     /// Why the last download failed.
     fault: Option<String>,
     /// The permit to download from upstreams, once it is acquired.
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<DownloadPermit>,
 }
 
 /// Admits, counts and stops the requests of one transfer.
@@ -64,25 +63,15 @@ pub(super) struct TransferControl {
     pub(super) nar_bytes: Arc<AtomicU64>,
 }
 
-/// Limits the number of concurrent downloads. The second field is that limit.
-#[derive(Clone)]
-pub(super) struct DownloadPermits(Arc<Semaphore>, usize);
-
-impl DownloadPermits {
-    pub(super) fn new(count: usize) -> Self {
-        Self(Arc::new(Semaphore::new(count)), count)
-    }
-
-    pub(super) fn taken(&self) -> u32 {
-        (self.1 - self.0.available_permits()) as u32
-    }
-}
-
 impl TransferControl {
-    /// Waits for a permit. Returns `None` if the transfer is cancelled.
-    pub(super) async fn permit(&self, permits: &DownloadPermits) -> Option<OwnedSemaphorePermit> {
-        let permit = Arc::clone(&permits.0).acquire_owned();
-        self.stop.run_until_cancelled(permit).await?.ok()
+    /// Waits for a permit to download a NAR. Returns `None` if the transfer is cancelled.
+    pub(super) async fn permit(
+        &self,
+        permits: &DownloadPermits,
+        narinfo: &FoundNarinfo,
+    ) -> Option<DownloadPermit> {
+        let permit = permits.acquire(narinfo.compression, narinfo.info.nar_size);
+        self.stop.run_until_cancelled(permit).await?
     }
 }
 
@@ -117,7 +106,7 @@ impl FailoverReader {
         first: Arc<FoundNarinfo>,
         control: &Arc<TransferControl>,
         delegates: VecDeque<DownloadDelegate>,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Option<DownloadPermit>,
     ) -> Self {
         Self {
             lookups: Arc::clone(lookups),
@@ -261,7 +250,7 @@ impl FailoverReader {
         };
         self.tried.insert(narinfo.upstream);
         if self.permit.is_none() {
-            self.permit = control.permit(&control.permits).await;
+            self.permit = control.permit(&control.permits, &narinfo).await;
         }
         Some(NarSupplier::Upstream(narinfo))
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use attic_store::StoreError;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -24,9 +23,10 @@ use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
 use crate::source::upstream::delegate::{DelegateFinder, DownloadDelegate};
-use crate::source::upstream::failover::{DownloadPermits, FailoverReader, TransferControl};
+use crate::source::upstream::failover::{FailoverReader, TransferControl};
 use crate::source::upstream::lookup::NarinfoLookups;
 use crate::source::upstream::narinfo::FoundNarinfo;
+use crate::source::upstream::permits::{DownloadPermit, DownloadPermits};
 use crate::sys::task::blocking;
 
 /// The state that all downloads from upstreams share.
@@ -176,7 +176,7 @@ struct UpstreamTransfer {
     /// The reader is kept between runs, because it knows which sources to blame.
     reader: Option<FailoverReader>,
     wrong_nars: u32,
-    _delegated_permit: Option<OwnedSemaphorePermit>,
+    _delegated_permit: Option<DownloadPermit>,
     /// Ends the reader's thread and requests.
     stop: CancellationToken,
     _cancel: DropGuard,
@@ -268,9 +268,9 @@ impl UpstreamTransfer {
         });
         let mut permit = None;
         if delegates.is_empty() {
-            permit = control.permit(&context.direct_permits).await;
+            permit = control.permit(&context.direct_permits, narinfo).await;
         } else {
-            self._delegated_permit = control.permit(&context.delegated_permits).await;
+            self._delegated_permit = control.permit(&context.delegated_permits, narinfo).await;
         }
         let lookups = &context.lookups;
         let narinfo = Arc::clone(narinfo);
