@@ -1,8 +1,7 @@
 //! The JSON types and binary bodies of the admin and push API, `/_node/v1/`.
 //!
-//! Shared by the server and its clients, so it names no HTTP library. Every request under
-//! [`PREFIX`] carries the node's admin token, as `Authorization: Bearer <token>` or as the
-//! password of `Basic` (any user name). A failure is an [`ErrorBody`].
+//! The server and its clients share this module, so it names no HTTP library. Every request under [`PREFIX`] carries a
+//! token, as `Authorization: Bearer <token>` or as the password of `Basic`. A failure is an [`ErrorBody`].
 //!
 //! ```text
 //! GET    status?recent=<bool>         -> NodeStatus          `recent` reuses probes of two minutes
@@ -38,9 +37,14 @@
 //! DELETE push/{session}            -> 204; releases the session's chunks
 //! ```
 //!
-//! The routes below `cluster` and `peers` are in [`cluster`]; see also [`inspect`], [`own_builds`] and [`sharing`].
+//! All times are seconds since the Unix epoch, and all sizes are bytes.
 //!
-//! All times are seconds since the Unix epoch, all sizes bytes.
+//! Most submodules have the types of the routes that they are named after. Further routes are listed in [`cluster`],
+//! [`admins`] (members' rights, backups), [`tickets`] (passwords for joining), [`builds`] (Nix's build hook),
+//! [`inspect`] and [`diagnosis`] (read-only reports), [`own_builds`] (builds without a second copy) and [`sharing`]
+//! (offering the Nix store to members). [`wire`] encodes the binary bodies of a push, [`path_filter`] decides what a
+//! push leaves out, and [`command_hints`] adapts the commands in hints to the user's shell. `failure` is the server's
+//! error type, `report` converts the store's reports, and `defaults` and `text` are helpers for serde.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,10 @@
-//! Authenticates callers by the admin token or a token with rights.
+//! Authenticates callers by the admin token, which allows everything, or by a client token with rights on some caches.
 //!
-//! Authentication needs only the `Authorization` header and cluster membership. It runs before any
-//! lookup, so a response to an unauthenticated caller cannot depend on stored data.
-//! `Services::rights` resolves a token's rights on a cache.
+//! Authentication needs only the `Authorization` header and cluster membership. It runs before any lookup, so a
+//! response to an unauthenticated caller cannot depend on stored data. `Services::rights` later resolves the rights.
+//!
+//! `token` issues and verifies client tokens, `key_files` loads the keys for that, and `token_store` lists the issued
+//! and revoked ones. `oidc` accepts the tokens of identity providers. `pushers` logs what each token's user has pushed.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::path::Path;
@@ -38,7 +40,7 @@ pub(crate) struct AdminToken(blake3::Hash);
 pub(crate) enum Caller {
     /// The admin token.
     Admin,
-    /// A token with rights, possibly revoked.
+    /// A client token with a valid signature. Whether it was revoked is checked later.
     Token(Box<AuthToken>),
     /// No credentials.
     Anonymous,

@@ -1,8 +1,14 @@
 //! The node's view of the cluster's S3 bucket: an index of the packs in it, and reads through that index.
 //!
-//! The index is on local disk, so lookups cost no request. It is built from pack trailers. Packs are discovered by
-//! listing the bucket at startup and periodically, and in between from the journals of the keepers (the members that
-//! may write the bucket). The index may be stale, so data may be gone, and is verified before use.
+//! A *pack* is an object with many *chunks* (parts of NARs) and *manifests* (the list of a NAR's chunks), and a table
+//! of contents at its end. The index is built from these tables and is on local disk, so lookups cost no request. It
+//! may be stale, so data is verified before use. Packs are discovered by periodic listings, and in between from
+//! *journals*: the numbered objects in which each *keeper* (a member that may write the bucket) records its writes.
+//!
+//! `refresh` updates the index, and `journals` searches journals. `chunks` serves downloads, with reads grouped by
+//! `runs`. `confirm` checks that NARs are complete. `damage` and `verify` handle corrupt packs, `losses` missing ones,
+//! and `outage` logs failures. `s3` opens the bucket, `prefixed` confines a cluster to its part of it, and `clock` and
+//! `listing_order` probe the server. `objects` reads another program's bucket, for imports.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -48,7 +54,7 @@ pub(crate) mod verify;
 
 /// The cluster's bucket, with its local index and all that this node knows about damage, losses and outages.
 ///
-/// Downloads and the provider read through it. The workers in `durable/` refresh the index and write packs.
+/// Downloads and uploads to peers read through it. The workers in `durable/` refresh the index and write packs.
 pub(crate) struct SharedBucket {
     pub(crate) remote: Arc<dyn Bucket>,
     /// Display name: `s3://bucket/prefix`.
@@ -57,9 +63,9 @@ pub(crate) struct SharedBucket {
     pub(crate) index: BucketIndex,
     pub(crate) outage: OutageLog,
     pub(crate) losses: LossTracker,
-    /// The key of an entry of this node's own journal that was seen in the bucket.
+    /// The key of an entry that this node has written to its own journal. If it vanishes, the bucket has lost data.
     pub(crate) own_entry: Mutex<Option<String>>,
-    /// Whether the log records in the keepers' journals have been read since startup, or reading them has failed.
+    /// Whether this node has read the members' changes from the journals since startup, or has tried and failed.
     pub(crate) has_read_journals: AtomicBool,
     /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
@@ -71,8 +77,9 @@ pub(crate) struct SharedBucket {
     pack_lens: Mutex<HashMap<PackId, u64>>,
     packs_written: AtomicU64,
     packs_indexed: AtomicU64,
-    /// Notified on a durability announcement, an index miss or a failed request.
+    /// Wakes the worker that refreshes the index: when a keeper announces an upload, on a miss, or after a failure.
     pub(crate) refresh_due: Notify,
+    /// Makes that worker skip its usual pause, because a lookup is waiting.
     pub(crate) index_missed: Notify,
     /// Recent index misses and when each first occurred.
     misses: Mutex<ExpiringMap<ManifestId, Instant>>,
@@ -143,14 +150,12 @@ impl SharedBucket {
         &self.index
     }
 
-    /// Probes the bucket with a cheap request, which also shows whether it was emptied.
+    /// Probes the bucket with one HEAD request. It names a known journal entry if it can, to notice an emptied bucket.
     pub(crate) async fn probe(self: &Arc<Self>) -> Result<(), BucketError> {
         let own = self.own_entry.lock().clone();
         let entry = own.or_else(|| self.read.lock().values().next().cloned());
-        let len = self
-            .remote
-            .head(entry.as_deref().unwrap_or(ABSENT_KEY))
-            .await?;
+        let key = entry.as_deref().unwrap_or(ABSENT_KEY);
+        let len = self.remote.head(key).await?;
         if entry.is_some() && len.is_none() {
             self.own_entry.lock().take();
             self.record_loss().await;
@@ -158,7 +163,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Records a sign of data loss: a journal entry is gone, or a path that a keeper has just made durable.
+    /// Records a sign of data loss, such as a missing journal entry, or a missing path that a keeper has just uploaded.
     pub(crate) async fn record_loss(self: &Arc<Self>) {
         self.blocking(|shared| shared.losses.record_sign()).await;
         self.refresh_due.notify_one();
@@ -187,12 +192,12 @@ impl SharedBucket {
         !health.reads_fail && open_until.is_none_or(|until| until <= SystemTime::now())
     }
 
-    /// Locates a copy of `key` that is not known to be damaged. Blocks on the disk.
+    /// Locates a copy of the chunk or manifest with the id `key` that is not known to be damaged. Blocks on the disk.
     pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<BucketLocation>, LocatorError> {
         self.index.find(key)
     }
 
-    /// Whether the bucket has the manifest's NAR, according to the index. Blocks on the disk.
+    /// Whether the index has the manifest, and the chunk that was last found missing, if any. Blocks on the disk.
     pub(crate) fn has(&self, manifest: &ManifestId) -> bool {
         let is_known = |key: &[u8; 32]| matches!(self.find(key), Ok(Some(_)));
         let now = Instant::now();
@@ -236,7 +241,7 @@ impl SharedBucket {
         }
     }
 
-    /// The time of the manifest's first miss. Any refresh started later is conclusive.
+    /// When the index first missed the manifest. If a refresh that began later does not find it, the bucket lacks it.
     fn first_miss_at(&self, manifest: ManifestId) -> Instant {
         let now = Instant::now();
         let mut misses = self.misses.lock();
@@ -256,10 +261,8 @@ impl SharedBucket {
         let Some(location) = found.await? else {
             return Ok(None);
         };
-        let bytes = self
-            .read(&location.pack, location.range())
-            .await?
-            .filter(|bytes| is_manifest(id.as_bytes(), bytes));
+        let bytes = self.read(&location.pack, location.range()).await?;
+        let bytes = bytes.filter(|bytes| is_manifest(id.as_bytes(), bytes));
         if bytes.is_none() {
             self.avoid_copy(id.as_bytes(), &location);
         }
@@ -320,7 +323,7 @@ impl SharedBucket {
         let _ = self.refreshed.subscribe().wait_for(Option::is_some).await;
     }
 
-    /// Indexes a pack that is in the bucket.
+    /// Adds a pack's table of contents to the index, and lets the index save and merge its files when that is due.
     pub(crate) async fn index_pack(self: &Arc<Self>, pack: PackId, contents: PackContents) {
         let add = move |shared: &Self| {
             shared.index.add(pack, &contents);
@@ -398,6 +401,7 @@ pub(crate) async fn read_journal_entry(
 const REQUESTS_MAX: usize = 16;
 /// The index is flushed after this many packs. After a crash, each unflushed pack costs one request.
 const UNSAVED_PACKS_MAX: u64 = 32;
+/// No object has this key. A probe requests it if no journal entry is known.
 const ABSENT_KEY: &str = "check/none";
 /// The maximum size of a journal entry with its signature.
 const ENTRY_OBJECT_LEN_MAX: u64 = ENTRY_LEN_MAX as u64 + 64;

@@ -1,5 +1,6 @@
 //! Implements `build-once`: tells Nix's build hook whether to build a derivation, wait for another member that is
-//! building it, or fetch its outputs. Members send each other a *claim* for each build that they start.
+//! building it, or fetch its outputs. Members send each other a *claim* for each build that they start. A claim is
+//! first proposed, and is confirmed if no other member objects. The submodule `own` tracks this machine's claims.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ pub(crate) mod own;
 
 /// Handles the requests and reports of this machine's build hook. There is one for each cluster membership.
 pub(crate) struct BuildAdvisor {
+    /// Exchanges claims with the other members, and has the table of all known claims.
     pub(crate) exchange: Arc<BuildClaimExchange>,
     pub(crate) own: Arc<ClaimedBuilds>,
     local: Arc<LocalNode>,
@@ -77,6 +79,7 @@ impl BuildAdvisor {
             return advice;
         };
         self.exchange.propose(build, cache).await;
+        // The replies to the proposal may have brought another member's claim, so the decision is made again.
         let advice = self.decide_advice(command, outputs);
         match advice {
             BuildAdvice::Build => self.own.confirm(build),
@@ -142,6 +145,7 @@ impl BuildAdvisor {
     }
 
     fn decide_advice(&self, command: &NixCommand, outputs: &[StorePath]) -> BuildAdvice {
+        // Outputs may come from the builder's Nix store, so a node that fetches from no such store never waits.
         if !self.local.config.nix_store.take {
             return BuildAdvice::Build;
         }
@@ -158,13 +162,13 @@ impl BuildAdvisor {
             BuildDecision::Build => BuildAdvice::Build,
             BuildDecision::Wait(builder) => {
                 if let Some(path) = main_output(outputs) {
-                    self.awaited
-                        .lock()
-                        .keep(build, path.clone(), 1, Instant::now());
+                    let mut awaited = self.awaited.lock();
+                    awaited.keep(build, path.clone(), 1, Instant::now());
                 }
                 BuildAdvice::Wait(self.describe_builder(builder))
             }
             BuildDecision::Fetch(builder, left) => {
+                // The builder's summary of its store may not list the new outputs yet, so lookups must query it anyway.
                 for output in outputs {
                     self.nix_stores.expect_path(builder.node, *output.hash());
                 }
@@ -188,12 +192,12 @@ impl BuildAdvisor {
             let result = self.exchange.read(|claims, _| claims.result(build));
             let metrics = &self.local.metrics.builds;
             metrics.fetched.inc();
-            metrics
-                .saved
-                .inc_by(result.map_or(0.0, |builder| builder.time.as_secs_f64()));
+            let seconds = result.map_or(0.0, |builder| builder.time.as_secs_f64());
+            metrics.saved.inc_by(seconds);
         }
     }
 
+    /// Runs `work` on the command's waiter, which limits its waits and remembers the members that failed to deliver.
     fn with_waiter<T>(&self, command: &NixCommand, work: impl FnOnce(&mut BuildWaiter) -> T) -> T {
         let mut waiters = self.waiters.lock();
         let now = Instant::now();

@@ -1,4 +1,5 @@
 //! Admin API types for changing administrators and the rights of members, and for backing a cluster up.
+//! An *administrator* is a member that has the cluster key. A *ticket* is the password with which a machine joins.
 //!
 //! ```text
 //! PUT    peers/{node}/admin                   -> RightsReply
@@ -29,7 +30,7 @@ pub struct RightsChange {
     pub read: Option<Vec<String>>,
     /// Caches that it may write, likewise.
     pub write: Option<Vec<String>>,
-    /// Whether it gets no signing keys.
+    /// Whether it gets no signing keys, so that other members sign its pushes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_key: Option<bool>,
 }
@@ -50,21 +51,21 @@ pub struct RightsReply {
     pub pending: bool,
     /// Patterns that match no cache.
     pub unknown_caches: Vec<String>,
-    /// Caches that it may no longer sign for, but whose signing key it has known.
+    /// Caches that it may no longer sign for. It still knows their signing keys, so these should be replaced.
     pub keys_to_rotate: Vec<String>,
 }
 
-/// The effect of a ticket on a node that is a member already.
+/// The result of *redeeming* a ticket: a node that is a member already uses it to get the ticket's rights.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RedeemReply {
     /// Whether the ticket's rights have replaced the node's previous ones.
     pub changed: bool,
     /// Why the node's rights still differ from the ticket's, if they do.
     pub ignored_because: Option<String>,
-    /// The caches that an earlier join renamed, if no client has received that join's result.
+    /// Local caches that an earlier join renamed because of a name clash, if no client has seen that join's result.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub renamed: Vec<RenamedCache>,
-    /// The empty caches that such a join has replaced.
+    /// The empty local caches that such a join has replaced with the cluster's caches of the same name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dropped: Vec<CacheName>,
 }
@@ -78,7 +79,8 @@ pub struct BackupText {
 }
 
 impl BackupText {
-    /// The request that rebuilds this cluster from its bucket; `None` if the text is no backup.
+    /// Returns the request that rebuilds this cluster from its S3 bucket; `None` if the text is no backup.
+    /// The backup's `genesis` is the cluster's founding record, from which its id is derived.
     pub fn rebuild_request(&self) -> Option<RebuildRequest> {
         let ClusterBackup { key, genesis, .. } = self.backup.parse().ok()?;
         Some(RebuildRequest {

@@ -1,5 +1,6 @@
 //! Admin API types for the cluster's S3 bucket: its status, its garbage collection, and the check of its server.
 //! A path is *durable* once it is in the bucket. Only *keepers*, the members with that role, write there.
+//! NARs are cut into *chunks*, which a *manifest* lists in order. Both are stored in large objects called *packs*.
 
 use attic_store::{CacheName, StorePathHash};
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ pub struct BucketView {
     pub damaged: u64,
     /// Cluster paths not yet known to be durable.
     pub waiting: u64,
-    /// This node's pushes that wait until it meets a member, since only keepers write the bucket.
+    /// Paths pushed to this node that wait until it meets a member, because only keepers write the bucket.
     #[serde(default)]
     pub waiting_for_member: u64,
     /// Whether the bucket was emptied or replaced, and is not known to be complete again.
@@ -40,7 +41,7 @@ pub struct BucketView {
     /// Whether objects are missing and this node has never seen the cluster's objects there: it may be another bucket.
     #[serde(default)]
     pub is_other: bool,
-    /// Records of paths that this node made durable since the start.
+    /// The number of path records (a path in one cache) that this node has made durable since startup.
     pub written: u64,
     /// The recent rate of such writes, in paths; `None` unless this node is writing now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,7 +49,7 @@ pub struct BucketView {
     /// Waiting paths that are uploaded, and become durable with the rest of their batch.
     #[serde(default)]
     pub uploaded: u64,
-    /// Why the last attempt failed, if it did.
+    /// Why this node's last attempt to make paths durable failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
     /// Why the last collection by this node left garbage there, if it did.
@@ -130,22 +131,22 @@ pub struct BucketGcReply {
     pub dry_run: bool,
     /// Packs in the bucket before the run.
     pub packs: PackTotals,
-    /// Unreferenced packs.
+    /// Packs that no path needs any more.
     pub going: PackTotals,
-    /// Packs seen unreferenced for less than `s3.grace`.
+    /// Unneeded packs that stay for now, because they have been unneeded for less than the setting `s3.grace`.
     pub in_grace: PackTotals,
     /// When `s3.grace` is over for all of those.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ends_at: Option<u64>,
     /// Deleted packs.
     pub deleted: PackTotals,
-    /// Packs due for deletion that are referenced again.
+    /// Packs that were due for deletion and stay, because a path needs them again.
     pub saved: u64,
-    /// Packs for which this node cannot determine references.
+    /// Packs of which this node cannot tell whether a path needs them.
     pub unknown: u64,
     /// Never-referenced packs younger than two days.
     pub young: u64,
-    /// Packs that are small or less than half live.
+    /// Packs that are small, or of which less than half is needed.
     pub sparse: u64,
     /// Paths rewritten out of sparse packs, which later runs delete.
     #[serde(default)]
@@ -177,8 +178,7 @@ pub struct BucketCheckReport {
     /// Test data that could not be cleaned up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_behind: Option<String>,
-    /// Whether the bucket is versioned, so deleted objects take space until a lifecycle rule
-    /// removes them.
+    /// Whether the bucket is versioned, so that deleted objects take space until a lifecycle rule removes them.
     #[serde(default)]
     pub keeps_versions: bool,
 }

@@ -1,4 +1,6 @@
 //! Messages between Nix's build hook and its node, with which `build-once` keeps members from repeating a build.
+//! Nix consults the hook before each build. The node then *claims* the build: it tells the other members that this
+//! machine runs it, so that they wait for the outputs instead of building them too.
 //!
 //! ```text
 //! POST builds/advice    BuildAdviceRequest -> BuildAdvice
@@ -22,16 +24,16 @@ pub fn main_output(outputs: &[StorePath]) -> Option<&StorePath> {
 /// The Nix process that has started the hook.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NixCommand {
-    /// Its process id. It starts another hook after each remote build.
+    /// Its process id, which identifies it across hooks: Nix starts another hook after each remote build.
     pub id: u32,
     /// The node's caches that it substitutes from and trusts.
     pub caches: Vec<CacheName>,
     /// The cache that its builds are pushed to.
     pub pushes_to: Option<CacheName>,
-    /// The names that are not pushed.
+    /// Outputs whose names match one of these patterns are not pushed.
     #[serde(default)]
     pub push_exclude: Vec<NamePattern>,
-    /// Larger NARs are not pushed.
+    /// NARs of more bytes than this are not pushed.
     pub push_size_max: Option<u64>,
 }
 
@@ -51,7 +53,7 @@ pub struct BuildAdviceRequest {
     pub command: NixCommand,
     /// The build.
     pub outputs: BuildOutputs,
-    /// Whether it starts at once if the advice is to build.
+    /// Whether the build starts at once if the advice is to build. Only then does the node claim it.
     pub would_start: bool,
     /// The events since the last [`BuildHookReport`]. A separate report would delay Nix's next request.
     #[serde(default)]
@@ -99,7 +101,7 @@ pub struct BuildHookReport {
     pub command: NixCommand,
     /// Its builds, each with the milliseconds that it has run.
     pub running: Vec<(BuildOutputs, u64)>,
-    /// The builds that it has postponed.
+    /// The builds that the hook has postponed, because it waits for another member's outputs.
     pub waiting: Vec<BuildOutputs>,
     /// What has happened since the last report.
     pub events: Vec<(BuildOutputs, BuildEvent)>,
@@ -131,7 +133,7 @@ pub struct BuildsStatus {
 /// A build that is under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildView {
-    /// Its main output. Known only if this machine builds it or waits for it; hidden from guests.
+    /// Its main output. Known only if this machine builds it or waits for it; hidden from local users without a token.
     pub path: Option<StorePath>,
     /// The member that builds it; `None` for this machine.
     pub member: Option<String>,

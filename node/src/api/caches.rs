@@ -1,4 +1,5 @@
-//! Admin API types for caches, their settings and their signing keys.
+//! Admin API types for caches, their settings and their signing keys. A cache is a named set of store paths with its
+//! own signing key. It is either local to this node, or *shared* with the other nodes of its cluster, the *members*.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -25,7 +26,7 @@ pub struct CacheView {
     /// Retired keys, which no client may trust any more. They are filled in only in the list of all caches.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended_keys: Vec<String>,
-    /// Clients leave out paths that carry a valid signature of one of these keys.
+    /// Pushing clients leave out paths with a valid signature of one of these keys, since another cache serves those.
     pub skip_signed_by: Vec<String>,
     /// More keys to skip, known by name only. Attic's client skips paths with a signature under one
     /// of these names, valid or not.
@@ -35,8 +36,7 @@ pub struct CacheView {
     pub cache_everything: bool,
     /// When not empty, a path is accepted only with a valid signature of one of these keys.
     pub require_signed_by: Vec<String>,
-    /// Whether the cache is shared with the cluster members that may read it. A private cache is
-    /// invisible to other members.
+    /// Whether the cache is shared with the members that may read it. A private cache is invisible to the others.
     #[serde(default)]
     pub shared: bool,
     /// The shared cache's original name, if that name is taken on this node.
@@ -46,8 +46,7 @@ pub struct CacheView {
     /// cluster and the request did not ask for a local cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unshared_because: Option<String>,
-    /// The names of the writers whose version does not enforce `require_signed_by`. Only in the
-    /// reply to a request that sets it.
+    /// The members that may push, but are too old to enforce `require_signed_by`. Only in the response to setting it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub older_writers: Vec<String>,
     /// The [`CacheView::old_public_keys`] that expire.
@@ -60,7 +59,7 @@ pub struct CacheView {
     /// may find incomplete closures.
     #[serde(default = "yes")]
     pub keep_references: bool,
-    /// Whether the cache is a tenant's (an outsider's), and so has no effect on a machine that does not use it.
+    /// Whether the cache belongs to a *tenant*, somebody outside the team. It affects only the machines that use it.
     #[serde(default)]
     pub tenant: bool,
     /// Limit on the cache's NAR bytes, before deduplication; absent if unlimited. Set per node.
@@ -126,9 +125,8 @@ pub struct CachePatch {
     /// Replaces [`CacheView::require_signed_by`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub require_signed_by: Option<Vec<String>>,
-    /// See [`CacheView::shared`]. If omitted, a new cache in a cluster is shared if the node may
-    /// write that name, and an existing cache is unchanged. Sharing cannot be undone, and a shared
-    /// cache's visibility is fixed.
+    /// See [`CacheView::shared`]. If omitted, an existing cache is unchanged, and a new cache in a cluster is shared if
+    /// the node may write that name. Sharing cannot be undone, and `public` cannot be changed afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared: Option<bool>,
     /// See [`CacheView::retention_period`].
@@ -137,8 +135,7 @@ pub struct CachePatch {
     /// See [`CacheView::keep_references`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_references: Option<bool>,
-    /// See [`CacheView::tenant`]. A token that may create only some names cannot choose: its new
-    /// caches are always marked.
+    /// See [`CacheView::tenant`]. A token that may create only some names cannot choose: its caches are marked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<bool>,
     /// See [`CacheView::quota`]; 0 lifts it. Any node of a cluster may change its own.

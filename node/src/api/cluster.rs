@@ -1,4 +1,9 @@
-//! Admin API types for the node's cluster.
+//! Admin API types for the node's cluster: the nodes, called *members* or *peers*, that have caches in common.
+//!
+//! A node joins with a *ticket*, a kind of password, and gets a *certificate* of its membership. An *administrator* has
+//! the cluster key, which issues both. Each member writes its changes as *records* to a signed *log*, which all members
+//! copy in *segments*; to *announce* a path is to write its record. A member *keeps* a path once it has promised in its
+//! log to store it. A *keeper* is something else: a member that may write the cluster's S3 bucket.
 //!
 //! ```text
 //! GET    cluster                              -> ClusterView       404 outside a cluster
@@ -50,8 +55,7 @@ pub use attic_p2p::record::CopyPolicy;
 #[serde(deny_unknown_fields)]
 pub struct EmptyBody {}
 
-/// Creates a cluster with this node as its only member. Public caches become shared; private caches
-/// stay local until shared explicitly.
+/// Creates a cluster with this node as its only member. Public caches become shared, while private ones stay local.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterInitRequest {
@@ -151,7 +155,7 @@ pub fn ticket_may_write(text: &str, cache: &CacheName) -> bool {
     ticket.is_ok_and(|ticket| ticket.terms().scopes.may_write(cache))
 }
 
-/// Whether a ticket was made with `--no-key`.
+/// Whether a ticket was made with `--no-key`, so that a node which joins with it gets no signing keys.
 pub fn is_ticket_keyless(text: &str) -> bool {
     let ticket = text.trim().parse::<Ticket>();
     ticket.is_ok_and(|ticket| ticket.terms().scopes.is_keyless())
@@ -234,7 +238,7 @@ pub struct LeaveRequest {
 /// lose their signing key. They become shared again if this node rejoins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveReply {
-    /// Paths that only this node kept and another member took over.
+    /// Paths that only this node kept, and that another member has now promised to keep.
     pub handed_off: u64,
     /// Paths that no connected member has promised to keep: they are here, and the cluster may have lost them.
     #[serde(default)]
@@ -268,11 +272,11 @@ pub struct ClusterView {
     /// Set if this node has received notice of its revocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<RevocationEvidence>,
-    /// Whether this node's records are ignored because its log forked: its data directory was
-    /// copied, or restored while no peer could report the log's head. Also set while a copy runs.
+    /// Whether this node's records are ignored because two versions of its log exist. That happens if its data
+    /// directory was copied, or restored while no peer could report the log's end. Also set while a copy runs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
-    /// Whether the membership goes on after the certificate has expired.
+    /// Whether the membership outlasts the certificate's expiry, because the cluster key itself has signed it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lasting: bool,
     /// Whether this node is an administrator.
@@ -293,7 +297,7 @@ pub struct ClusterView {
     pub caches: Vec<ClusterCache>,
     /// Paths in these caches, across all nodes.
     pub paths: u64,
-    /// The logs this view is folded from.
+    /// The size of the members' logs, from which this view is computed.
     pub log: LogUsage,
     /// The shared bucket, if configured on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -350,8 +354,7 @@ pub struct ClusterStatus {
     /// Set if this node has received notice of its revocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<RevocationEvidence>,
-    /// Whether this node's records are ignored because its log forked: its data directory was
-    /// copied, or restored while no peer could report the log's head. Also set while a copy runs.
+    /// See [`ClusterView::forked`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
     /// Paths pushed here that have too many references to be announced. Only this node serves them.
@@ -381,7 +384,7 @@ pub struct ClusterStatus {
     /// The pushed paths among `paths_not_kept` for which this member has no space.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_without_room: u64,
-    /// Paths that this member keeps and may not announce, and whose record the cluster has lost.
+    /// Paths that this member keeps, whose record the cluster has lost, and that it has no right to announce again.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unrecorded_paths: u64,
     /// On an administrator: the paths of the cluster that have no copy.
@@ -390,10 +393,10 @@ pub struct ClusterStatus {
     /// Whether this member is nearly full and cannot hand paths over, because the members with space may only read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub handover_lacks_writer: bool,
-    /// Whether the membership goes on after the certificate has expired.
+    /// See [`ClusterView::lasting`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub lasting: bool,
-    /// Administrators that have taken up their rights; 0 if only an older version holds the key.
+    /// The number of administrators that have taken up their rights; 0 if only an older version has the cluster key.
     #[serde(default)]
     pub admins: u64,
     /// Whether an administrator has written a backup.
@@ -447,7 +450,7 @@ pub struct RevokeReply {
     /// Caches that it could write, and so can still sign for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys_to_rotate: Vec<CacheName>,
-    /// Ids of the open tickets with which it could join again under another id.
+    /// Ids of the *open* tickets, which admit any number of nodes, with which it could join again under another id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub open_tickets: Vec<String>,
     /// Whether it holds the cluster key.
@@ -564,13 +567,13 @@ pub struct PeerView {
     /// Whether the peer is the node of a CI job, which keeps no paths and may vanish without notice.
     #[serde(default, skip_serializing_if = "is_default")]
     pub temporary: bool,
-    /// Whether it offers paths of its Nix store to this node now.
+    /// Whether it now lets this node fetch paths straight from its Nix store.
     #[serde(default, skip_serializing_if = "is_default")]
     pub shares_store: bool,
-    /// Whether its `mesh.copies` is "all".
+    /// Whether its `mesh.copies` is "all", so that it keeps a copy of every path.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keeps_all: bool,
-    /// Whether `share pause` is in force there.
+    /// Whether its operator has run `share pause`, to reduce the load on that machine.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paused: bool,
     /// Whether its state is [`PeerState::not_dialed`].
@@ -680,7 +683,7 @@ pub enum Role {
     Keeper,
 }
 
-/// Whether this is version 0.1.0, which supports neither administrators nor lasting certificates.
+/// Whether this is version 0.1.0, which supports neither administrators nor [`ClusterView::lasting`] memberships.
 pub fn is_first_version(version: Option<&str>) -> bool {
     version == Some("0.1.0")
 }
@@ -736,7 +739,7 @@ pub struct RebuildReply {
     pub name: String,
     /// Logs of members that were found.
     pub logs: u64,
-    /// Segments and entries that were damaged.
+    /// Log segments, and entries of the keepers' journals that carry them, that were damaged.
     pub refused: u64,
     /// Log segments that follow a gap; their records are lost.
     #[serde(default)]
@@ -765,7 +768,7 @@ pub struct RebuiltCache {
     pub substituter: String,
     /// Paths whose NARs are in the bucket.
     pub paths: u64,
-    /// Paths whose NARs are not in the bucket: they were never durable, or the bucket has lost packs.
+    /// Paths whose NARs are not in the bucket: they were never uploaded, or the bucket has lost data.
     pub lost: u64,
 }
 

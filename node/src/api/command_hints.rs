@@ -30,7 +30,7 @@ pub enum NodeLocation {
     RunByUser,
     /// At an address that the user has named.
     Endpoint,
-    /// At the address of the login with this name.
+    /// At the address of the login with this name. A *login* is an endpoint and a token saved by `attic-node login`.
     Login(String),
 }
 
@@ -54,6 +54,7 @@ impl ShellContext {
         };
         // Everything after `--` belongs to another program.
         let (own, foreign) = arguments.split_at(arguments.find(" -- ").unwrap_or(arguments.len()));
+        // `None` means that the command gets no options, because it names a node already or cannot name this one.
         let own = match &self.location {
             _ if has_node_option(own) || !accepts_node_options(own) => None,
             NodeLocation::Endpoint if is_one_of(own, ["up"]) => None,
@@ -133,6 +134,7 @@ fn has_option(arguments: &str, option: &str) -> bool {
     arguments.split(' ').any(|word| word == option)
 }
 
+/// Whether `arguments` begins with one of the subcommands, as a complete word.
 fn is_one_of<const N: usize>(arguments: &str, commands: [&str; N]) -> bool {
     commands
         .iter()

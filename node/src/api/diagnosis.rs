@@ -1,4 +1,6 @@
 //! Admin API types with which `doctor PATH` explains where a store path is, and why it is or is not served.
+//! A *holder* is a member that has announced that it stores the path. A member may also *offer* paths straight from its
+//! Nix store, without a push. An *upstream* is an external binary cache, such as cache.nixos.org.
 //!
 //! ```text
 //! GET caches/{name}/diagnosis/{hash} -> PathDiagnosis   needs the right to pull
@@ -32,12 +34,12 @@ pub struct PathDiagnosis {
     /// Whether the retention period has removed it. `None` if it was not removed, and from older nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expired: Option<bool>,
-    /// Whether the removal was a quarantine.
+    /// Whether the removal was a quarantine, which also keeps automatic pushes from bringing the path back.
     #[serde(default)]
     pub quarantined: bool,
     /// Whether this machine's Nix store offers the path.
     pub own_store: PathOfferStatus,
-    /// Whether this machine pushes with `--packages-only`, or has left the path out because of that.
+    /// Whether `--packages-only`, which limits automatic pushes to packages, is in use here or has left the path out.
     #[serde(default)]
     pub packages_only: bool,
     /// The offer of each connected member, by its name.
@@ -57,7 +59,7 @@ pub struct ServedPath {
     /// Whether the cache itself has it, and not only an upstream or a Nix store.
     #[serde(default)]
     pub is_in_cache: bool,
-    /// Whether it comes from the Nix store of the node's machine, which a client that may push is not shown.
+    /// Whether it comes from the Nix store of the node's machine. The node hides such paths from clients that may push.
     #[serde(default)]
     pub is_in_own_store: bool,
     /// Its narinfo.
@@ -68,7 +70,7 @@ pub struct ServedPath {
     /// Whether the first pusher is the responding node.
     #[serde(default)]
     pub was_pushed_here_first: bool,
-    /// The URL of the public cache that would deliver the path now, instead of the members.
+    /// The URL of the public upstream that would deliver the path now, instead of the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_to: Option<String>,
     /// A sentence for the user about the path's alternative source: the public cache, or the members.
@@ -111,9 +113,9 @@ pub enum PathOfferStatus {
     Offered(Vec<String>),
     /// It was built there, and such builds are not offered in this cache.
     LocalBuild,
-    /// It is a source or a download.
+    /// It is a source or a download, and those are not offered.
     Source,
-    /// None of these keys, which have signed it, is in `nix-store.public-keys` there.
+    /// It is signed only by these keys, and none of them is in that machine's `nix-store.public-keys`.
     UnknownKeys(Vec<String>),
     /// `nix-store.exclude` names it, or it belongs to a private cache.
     Excluded,

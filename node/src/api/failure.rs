@@ -34,18 +34,15 @@ impl Failure {
         Self::new(ErrorKind::BadRequest, message)
     }
 
-    /// A server-side error whose cause is only logged. A full disk gets its own status, whichever
-    /// write failed.
+    /// A server-side error whose cause is only logged. A full disk gets its own status, whichever write failed.
     pub(crate) fn internal(cause: impl Error + Send + Sync + 'static) -> Self {
         if io_causes(&cause).any(|kind| matches!(kind, StorageFull | QuotaExceeded)) {
             return Self::no_space(None, cause);
         }
+        let message = "the node failed; its log has the cause";
         Self {
             cause: Some(Box::new(cause)),
-            ..Self::new(
-                ErrorKind::Internal,
-                "the node failed; its log has the cause",
-            )
+            ..Self::new(ErrorKind::Internal, message)
         }
     }
 
@@ -57,6 +54,7 @@ impl Failure {
         &self.message
     }
 
+    /// Whether space has run out: on the disk, below the size cap (the limit on the node's store), or in a quota.
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(
             self.kind,
@@ -80,8 +78,8 @@ impl Failure {
         }
     }
 
-    /// A path's references were evicted: either the closure exceeds the size cap, or the client's
-    /// narinfo cache predates the eviction.
+    /// Refuses a path whose references the node has evicted to stay below its size cap. Either the closure exceeds the
+    /// cap, or Nix has not sent them again because it remembers that the cache had them.
     pub(crate) fn reference_evicted(refused: &StoreError) -> Self {
         Self::new(
             ErrorKind::CapReached,

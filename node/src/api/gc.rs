@@ -1,4 +1,5 @@
-//! Admin API types for garbage collection, and for the expiry of unused paths.
+//! Admin API types for garbage collection. A collection *expires* paths that were unused for their cache's retention
+//! period, *evicts* this node's copies to stay below its size cap, and frees space in *packs*, the files of NAR chunks.
 
 use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ pub struct GcRequest {
     pub dry_run: bool,
     /// Rewrite every pack that holds garbage, not only those that are worth it.
     pub full: bool,
-    /// See [`BucketGcRequest::force`](bucket::BucketGcRequest::force).
+    /// Allow deleting more than a fifth of the S3 bucket's packs at once.
     pub force: bool,
 }
 
@@ -28,7 +29,7 @@ pub struct GcReply {
     /// The paths that later collections expire, by cache.
     #[serde(default)]
     pub expiring: Vec<ExpiringPaths>,
-    /// Caches in which expiry is suspended.
+    /// Caches in which no path expires for now, each with the reason.
     #[serde(default)]
     pub held_back: Vec<SuspendedExpiry>,
     /// Paths evicted because of the size cap.

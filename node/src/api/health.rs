@@ -52,7 +52,7 @@ impl Severity {
 pub struct FetchSavings {
     /// When counting began: midnight UTC six days ago, or later on a new node.
     pub since: u64,
-    /// Derivations whose outputs Nix fetched, and that no upstream has signed.
+    /// Derivations whose outputs Nix fetched, and that no upstream (an external binary cache) has signed.
     pub builds: u64,
     /// The time that these builds took, as far as it is known.
     pub build_seconds: u64,
@@ -81,7 +81,7 @@ pub struct HealthReport {
     pub problems: Vec<Problem>,
     /// The work that it has saved.
     pub savings: FetchSavings,
-    /// As in [`NodeStatus`](super::NodeStatus).
+    /// The builds that would be lost with its machine, because they have no safe copy elsewhere yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_builds: Option<UnreplicatedBuilds>,
 }

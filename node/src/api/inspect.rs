@@ -1,11 +1,11 @@
 //! API types of the read-only routes with which the web page, `status` and `doctor` inspect a node and its paths.
 //!
 //! ```text
-//! GET  about?clock=<bool>             -> NodeSummary    needs no token
-//! POST caches/{name}/sample           -> StorePath          for readers of the cache
+//! GET  about?clock=<bool>             -> NodeSummary        needs no token
+//! POST caches/{name}/sample           -> StorePath          makes a test path for Nix to fetch; for readers
 //! GET  caches/{name}/search?q=<text>  -> SearchResults      needs the right to pull; pages with `after`
 //! GET  caches/{name}/paths/{hash}     -> PathReport         needs the right to pull
-//! GET  caches/{name}/lifetimes        -> Lifetimes      needs the right to pull
+//! GET  caches/{name}/lifetimes        -> Lifetimes          needs the right to pull
 //! GET  pushes                         -> [RecentPush]       of the caches that the token may pull
 //! GET  traffic                        -> [HourlyTraffic]    the last 24 hours, oldest first
 //! GET  gc/next                        -> GcReply            a dry run on this node's disk
@@ -31,7 +31,7 @@ pub struct NodeSummary {
     pub version: String,
     /// The node's clock.
     pub now: u64,
-    /// `http.public-url`, which ends in `/`; `None` also if it names a port open on loopback only.
+    /// The setting `http.public-url`, which ends in `/`. `None` if it is unset, or its port is open on loopback only.
     pub public_url: Option<String>,
     /// Whether the caller has the admin token.
     pub admin: bool,
@@ -61,7 +61,7 @@ pub struct ReadableCache {
     pub view: CacheView,
     /// The retention period in force; `None` is for ever.
     pub retention_seconds: Option<u64>,
-    /// Empty without a token.
+    /// What the caller's token may do with the cache. Empty without a token.
     pub rights: Rights,
 }
 
@@ -88,7 +88,7 @@ pub struct UsageByReason {
     pub pushed: PathTotals,
     /// Paths that Nix has fetched through this node.
     pub fetched: PathTotals,
-    /// Paths that this node has promised the other members to keep.
+    /// Paths that this node stores as spare copies, and has promised the other members to keep.
     pub copies: PathTotals,
     /// Whether the figures are scaled up from a sample, as in a very large cache.
     pub is_estimate: bool,
@@ -170,7 +170,8 @@ pub struct PathDetails {
     pub lifetime: PathLifetime,
 }
 
-/// The paths and pins that keep a path in its cache. Only the admin sees unpublished pins.
+/// The paths and *pins* (names that protect a closure from expiry) that keep a path in its cache. Only the admin sees
+/// the pins that were not published to the cache's readers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PathLifetime {
     /// The number of its pins, and of the cache's other paths that refer to it, on any member.
@@ -227,7 +228,7 @@ pub enum PathExpiry {
         /// In seconds since 1970.
         at: u64,
     },
-    /// A lower bound: so many paths need it that only some of them were examined.
+    /// It expires no sooner than this. So many paths need it that only some of them were examined.
     NotBefore {
         /// In seconds since 1970.
         at: u64,

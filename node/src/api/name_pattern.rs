@@ -43,12 +43,14 @@ pub struct RegexLikePattern {
 }
 
 impl RegexLikePattern {
-    /// Returns `None` for a plain pattern. In `*.tar.*`, `app.tar.*` and `python3.*` the dot is part of a name.
+    /// Returns the pattern with a suggested correction if it looks like a regular expression, and else `None`.
     pub fn detect(pattern: &str) -> Option<Self> {
         let mut suggestion = pattern
             .trim_start_matches('^')
             .trim_end_matches('$')
             .replace("\\.", ".");
+        // `.*` is taken for a regular expression, unless the pattern has another `*` (`*.tar.*`), or has one `.*` whose
+        // dot seems to continue a file name or a version (`app.tar.*`, `python3.*`).
         let has_own_star = pattern.replace(".*", "").contains('*');
         let (before, _) = pattern.split_once(".*").unwrap_or_default();
         let last_word = before.rsplit(['-', '_', '/', ':']).next().unwrap_or(before);
@@ -58,7 +60,7 @@ impl RegexLikePattern {
             suggestion = suggestion.replace(".*", "*");
         }
         suggestion = suggestion.replace(".+", "*").replace(".?", "*");
-        // `?` makes the character before it optional. In the name of a download it begins a query.
+        // In a regular expression, `?` makes the character before it optional. With a `=`, it begins a URL's query.
         while !suggestion.contains('=')
             && let Some((before, after)) = suggestion.split_once('?')
         {
@@ -96,6 +98,7 @@ impl FromStr for NamePattern {
     fn from_str(text: &str) -> Result<Self, NamePatternError> {
         let pattern = text.trim();
         let first_word = pattern.split(['-', '*']).next().unwrap_or_default();
+        // The pattern can match something if a name made from it is valid in a store path, here with a dummy hash.
         let example = format!("{:032}-{}", 0, pattern.replace('*', "x"));
         if example.parse::<StorePath>().is_err() || first_word.parse::<StorePathHash>().is_ok() {
             return Err(NamePatternError);

@@ -1,8 +1,6 @@
-//! Reports the builds that would be lost with this machine. A build is safe, or *with the team*, once the bucket has it
-//! or a server has promised to keep it.
-//!
-//! A *server* is a member with `mesh.copies = "all"`. Where a cache has none, and on a server itself, any
-//! other member will do.
+//! Reports the builds that would be lost with this machine. A build is safe, or *with the team*, once the cluster's S3
+//! bucket has it, or a server has promised to keep it. A *server* is a member that keeps a copy of every path
+//! (`mesh.copies = "all"`). Where a cache has none, and on a server itself, any other member will do.
 //!
 //! ```text
 //! POST push/copies  ReplicationQuery -> UnreplicatedBuilds  409 if no copy can ever be made
@@ -60,7 +58,7 @@ pub enum ServerCopyState {
 pub enum OnlyHereReason {
     /// It waits for its push.
     Queued,
-    /// It is private or quarantined, or needs such a path.
+    /// It stays in the push queue, because it is private or quarantined (removed as bad), or needs such a path.
     HeldBack,
     /// No member with the cache's signing key is online.
     NoSigner,
@@ -70,7 +68,7 @@ pub enum OnlyHereReason {
     NobodyOn,
     /// The members that take copies are full.
     NoRoom,
-    /// It has too many references to be announced.
+    /// It has too many references to be announced to the cluster, so no member learns of it.
     Unannounceable,
     /// A queried path is not in the cache at all.
     Absent,
@@ -104,6 +102,7 @@ impl UnreplicatedBuilds {
 
     /// Adds the counts for another set of paths.
     pub fn merge(&mut self, more: Self) {
+        // The bytes are not known by reason, so they are all added with the first one.
         let mut bytes = more.only_here_bytes;
         for (reason, paths) in more.reasons {
             self.add(reason, paths, std::mem::take(&mut bytes));
@@ -128,7 +127,7 @@ impl UnreplicatedBuilds {
         }
     }
 
-    /// Counts more paths that are only here.
+    /// Counts more paths that are only here, and rewrites `because` to match.
     pub fn add(&mut self, reason: OnlyHereReason, paths: u64, bytes: u64) {
         if paths == 0 {
             return;
@@ -148,10 +147,8 @@ impl UnreplicatedBuilds {
 
     /// The number of paths that have one of these reasons.
     pub fn count(&self, reasons: &[OnlyHereReason]) -> u64 {
-        reasons
-            .iter()
-            .filter_map(|reason| self.reasons.get(reason))
-            .sum()
+        let counts = reasons.iter().filter_map(|reason| self.reasons.get(reason));
+        counts.sum()
     }
 }
 

@@ -1,5 +1,5 @@
-//! Decides which paths a push leaves out: those that an upstream has, and those that a [`PathFilter`] excludes.
-//! The pusher, `build-once` and `doctor` all use this module, which does no I/O.
+//! Decides which paths a push leaves out: those that an *upstream* (an external cache such as cache.nixos.org) has, and
+//! those that a [`PathFilter`] excludes. The pusher, `build-once` and `doctor` all use this module, which does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub struct QueuePushTarget {
     pub cache: CacheName,
     /// The paths that it leaves out.
     pub filter: PathFilter,
-    /// Whether it has `--packages-only`, which shared builds follow too.
+    /// Whether it pushes only packages (`--packages-only`). That also limits the builds offered from the Nix store.
     #[serde(default)]
     pub packages_only: bool,
 }
@@ -58,7 +58,7 @@ pub enum PathAvailability {
     Node,
     /// Another member or the bucket has it in the cache.
     Cluster,
-    /// See [`UpstreamKeys`].
+    /// An upstream has it, as a signature by one of the [`UpstreamKeys`] shows.
     Upstream,
 }
 
@@ -91,6 +91,7 @@ impl PathFilter {
     ) -> BTreeMap<StorePath, PathExclusion> {
         let mut excluded = BTreeMap::new();
         let mut referrers = BTreeMap::<&StorePath, Vec<(&StorePath, PathAvailability)>>::new();
+        // The first loop finds the matches and notes who refers to whom. `todo` gets the matches that leave a gap.
         let mut todo = Vec::new();
         for (info, source) in closure {
             // An upstream has the references of its paths, which the cache need not have.
@@ -112,12 +113,11 @@ impl PathFilter {
                 }
             }
             for reference in &info.references {
-                referrers
-                    .entry(reference)
-                    .or_default()
-                    .push((&info.path, source));
+                let needing = referrers.entry(reference).or_default();
+                needing.push((&info.path, source));
             }
         }
+        // Each gap excludes all paths that need it, directly or not, except those that the node has already.
         while let Some((needed, exclusion)) = todo.pop() {
             for (path, source) in referrers.remove(needed).unwrap_or_default() {
                 if source != PathAvailability::Node {
@@ -148,7 +148,7 @@ impl UpstreamKeys {
         }
     }
 
-    /// Returns the keys whose paths are skipped for a cache: none if it has `cache_everything`.
+    /// Returns the keys whose paths are skipped for a cache: none if it is set to store upstream paths too.
     pub fn for_cache(cache: &CacheView) -> Self {
         if cache.cache_everything {
             return Self::default();
@@ -161,13 +161,13 @@ impl UpstreamKeys {
         Self::new(&cache.skip_signed_by, &cache.upstream_key_names)
     }
 
-    /// Returns the keys for evaluating the inputs of a push: the cache's upstream keys, and the node's public ones.
+    /// Returns the keys that show a build's input to be from an upstream: the cache's, and the node's public ones.
     pub fn for_inputs(session: &PushPlanReply) -> Self {
         Self::new(&session.skip_signed_by, &session.upstream_key_names)
             .with_public(parse_keys(&session.public_upstream_keys))
     }
 
-    /// Adds the keys whose signature makes a path public on a node.
+    /// Adds the keys of the node's public upstreams, whose signature shows that a path is not private.
     pub(crate) fn with_public(self, public: impl Iterator<Item = PublicKey>) -> Self {
         Self {
             keys: self.keys.keys().iter().cloned().chain(public).collect(),
@@ -187,7 +187,7 @@ impl UpstreamKeys {
         self.keys.verify(&fingerprint, &info.signatures).is_some()
     }
 
-    /// The name of the key that has signed a path, if one has.
+    /// The name of a key that has signed the path. A full key must verify; for the others, a matching name is enough.
     pub fn key_name<'a>(&'a self, info: &'a PathInfo, store_dir: &StoreDir) -> Option<&'a str> {
         let fingerprint = info.fingerprint(store_dir);
         if let Some(key) = self.keys.verify(&fingerprint, &info.signatures) {

@@ -1,4 +1,5 @@
-//! Admin API types for listing and removing the paths of a cache.
+//! Admin API types for listing and removing the paths of a cache. A shared cache's paths may be stored on this node, on
+//! other members of its cluster, or in the cluster's S3 bucket. A *pin* is a name that protects a path's closure.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,8 @@ use crate::api::cluster::NodeId;
 use crate::api::defaults::is_default;
 use crate::api::pushers;
 
-/// The compression attic used for imported paths. Its clients cache the URL `nar/<hash part>.nar`
-/// and its compression for a month.
+/// The compression in which an attic server served the paths that were imported from it. Nix remembers the URL
+/// `nar/<hash part>.nar` and its compression for a month, so the node keeps serving that.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AtticNarKinds {
@@ -101,12 +102,12 @@ pub struct RemoveRequest {
     /// Remove paths that a pin protects too.
     #[serde(default)]
     pub force: bool,
-    /// Marks the paths as removed for being bad.
+    /// Also marks the paths as bad, which keeps automatic pushes from bringing them back.
     #[serde(default)]
     pub quarantine: bool,
 }
 
-/// Lists the paths pushed to a cache with one subject's tokens, across the cluster.
+/// Lists the paths that were pushed to a cache, on any member, with the tokens of one *subject* (a token's user).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PushedByRequest {

@@ -16,7 +16,7 @@ pub struct PinView {
     pub keep: u32,
     /// When it was set.
     pub created_at: u64,
-    /// See [`PinPut::publish`].
+    /// Whether the cache's readers can get the path at `/{cache}/pins/{pin}`.
     #[serde(default)]
     pub published: bool,
 }

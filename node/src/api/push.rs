@@ -1,5 +1,6 @@
-//! The JSON messages of a push: the client sends a plan, uploads the missing chunks in a session, and commits the
-//! paths. The binary bodies are in `wire.rs`.
+//! The JSON messages of a push: the client sends a plan, uploads the missing *chunks* (parts of NARs, named by their
+//! hash) in a session, and commits the paths. The binary bodies are in `wire.rs`. For chunks that the node has already,
+//! the client proves that it has their bytes too, so that knowing a hash gives no access to another cache's data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,8 +27,8 @@ pub struct PushPlan {
     /// cached, and the node announces them to its cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
-    /// The paths that the client has only fetched, and sends because others need them. That
-    /// does not make it their pusher. Nodes before 0.4.0 refuse a plan that has any.
+    /// The paths that the client has not built, and sends only because others need them. It is not recorded as their
+    /// pusher. Nodes before 0.4.0 refuse a plan that has any.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub references: BTreeSet<StorePathHash>,
 }
@@ -70,8 +71,8 @@ pub struct PushPlanReply {
     /// Missing paths that were once removed or quarantined. An import leaves them out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<StorePathHash>,
-    /// Missing paths that were quarantined, and not pushed with these contents since. An unattended
-    /// push sends them only if Nix has built them since.
+    /// Missing paths that were *quarantined* (removed as bad), and not pushed with these contents since. An automatic
+    /// push sends them only if Nix has built them again since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quarantined: Vec<StorePathHash>,
     /// When they were quarantined, as far as that is known.
@@ -89,13 +90,12 @@ pub struct PushPlanReply {
     /// Cached paths with too many references to announce to the cluster. Only this node serves them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub untold: Vec<StorePathHash>,
-    /// Leave out a missing path that has a valid signature of one of these keys (text form),
-    /// unless `cache_everything`.
+    /// Keys in text form. Unless `cache_everything` is set, the client skips paths with a valid signature of one.
     pub skip_signed_by: Vec<String>,
     /// Also skip a missing path signed under one of these names, whose keys are unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_key_names: Vec<String>,
-    /// The keys whose signature makes a path public on this node (text form).
+    /// The keys of the node's public upstream caches, in text form. A path that they have signed is not private.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_upstream_keys: Vec<String>,
     /// Push paths regardless of their signatures.
@@ -112,8 +112,8 @@ pub struct PushPlanReply {
     pub requests_max: u32,
     /// Largest NAR the server takes, in bytes.
     pub nar_size_max: u64,
-    /// Largest NAR in bytes that fits below the size cap, whatever is evicted for it. Absent when no
-    /// missing path is larger.
+    /// The largest NAR, in bytes, that fits below the limit on the node's store even if it evicts all that it can.
+    /// Absent when no missing path is larger.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room: Option<u64>,
     /// Why the node cannot free more space, with a hint, if the cause is not just its size cap.
@@ -128,10 +128,10 @@ pub struct PushPlanReply {
     /// Whether the cache is private.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_private: bool,
-    /// The reason why a push would not reach the team now. Unattended pushes wait until it is gone.
+    /// Why a push would not reach the other members now. Automatic pushes wait until that reason is gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_because: Option<String>,
-    /// Whether that reason is that no member with the cache's key is connected.
+    /// Whether that reason is that no member which can sign for the cache is connected.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lacks_signer: bool,
     /// The paths of the plan that no other member and no bucket has yet. Empty if no copies are wanted.
@@ -145,7 +145,7 @@ pub struct PushPlanReply {
     pub logs_stay_local: bool,
 }
 
-/// Names the paths that pushed builds were made with, so that those do not expire.
+/// Names the paths that were used to make the pushed builds. That counts as a use, so it postpones their expiry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedPathsRequest {
     /// Destination of the push.
@@ -164,8 +164,8 @@ pub struct PrivateQuery {
     /// Whether the client takes a [`PrivateReply::Report`]. An older node ignores this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report_unknown: bool,
-    /// The keys that the client's Nix trusts, which show the tenants' caches that it uses. Without
-    /// them, the node uses the keys that the Nix of its own machine trusts.
+    /// The keys that the client's Nix trusts. They show which caches of *tenants* (outsiders with caches on the node)
+    /// it uses. Without them, the node takes the keys that the Nix of its own machine trusts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted_keys: Option<Vec<PublicKey>>,
 }
@@ -200,7 +200,7 @@ pub struct PrivatePathsReport {
 pub struct SessionGrant {
     /// Names the session in URLs: 32 lower-case hexadecimal digits.
     pub id: String,
-    /// Key of the possession proofs: 64 hexadecimal digits.
+    /// The key under which the client hashes chunks to prove that it has them: 64 hexadecimal digits.
     pub challenge: String,
     /// Whether `missing` takes [`wire::ChunkProof`](super::wire::ChunkProof)s instead of ids. True except for the admin.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -271,7 +271,7 @@ pub enum CommitOutcome {
     Ok {
         /// Length of its `.nar.zst`.
         file_size: u64,
-        /// Frame bytes this session uploaded for it; 0 when everything was there before.
+        /// The compressed bytes that this session uploaded for it; 0 when everything was there before.
         new_bytes: u64,
         /// Whether the path has too many references to announce, so only this node serves it.
         #[serde(default, skip_serializing_if = "is_default")]
@@ -289,8 +289,7 @@ pub enum CommitOutcome {
     },
 }
 
-/// Most paths in one [`PushPlan`]: it stays below a MiB, the smallest `push.body-max`. A larger
-/// closure takes several.
+/// Most paths in one [`PushPlan`], which so stays below a MiB, the smallest `push.body-max`. More take several plans.
 pub const PLAN_PATHS_MAX: usize = 8192;
 /// Most chunk ids that a session holds in lists of paths to commit.
 pub const LISTED_MAX: usize = attic_store::manifest::CHUNKS_MAX;

@@ -7,7 +7,7 @@ use crate::api::cluster::NodeId;
 use crate::api::defaults::is_default;
 use crate::api::text;
 
-/// A member's first push of a path. It is the same on every member.
+/// A member's first push of a path. All members report the same values for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PusherView {
     /// The member's id.
@@ -19,7 +19,7 @@ pub struct PusherView {
     /// Whether it was the node of a CI job.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ci_job: bool,
-    /// The subject of the token with which a client pushed to it.
+    /// The user name in the token with which a client pushed the path to that member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
     /// The time of the push.
@@ -29,14 +29,14 @@ pub struct PusherView {
     pub build_seconds: Option<u32>,
 }
 
-/// A path with the name of another, but from other inputs.
+/// A store path that has the same name as a queried one, but another hash, because it was built from other inputs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SameNamePath {
     /// The path.
     pub path: StorePath,
     /// The derivation that has built it.
     pub deriver: Option<StorePath>,
-    /// `None` if that is unknown.
+    /// Its first push; `None` if that is unknown.
     pub pushed_by: Option<PusherView>,
 }
 
@@ -47,7 +47,7 @@ pub struct MemberPushes {
     pub pushed: Vec<StorePath>,
     /// Paths that both this member and another have pushed.
     pub also_pushed_by_others: Vec<StorePath>,
-    /// Paths that another member has pushed, according to this member's records only.
+    /// Paths that only this member's own records attribute to another pusher, so that it may have pushed them itself.
     pub attributed_to_others: Vec<StorePath>,
     /// Paths whose pusher no record names.
     pub unknown_origin: Vec<StorePath>,

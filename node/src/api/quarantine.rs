@@ -9,6 +9,7 @@ use crate::api::push::PushPlanReply;
 /// A path's quarantine, as a node reports it. An older node reports fewer fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Quarantine {
+    /// When the path was quarantined, in seconds since 1970. A build made after that time may be pushed again.
     pub(crate) at: Option<u64>,
     /// Whether the quarantined NAR is the one that this machine has.
     pub(crate) is_of_these_contents: Option<bool>,
@@ -24,7 +25,7 @@ impl Quarantine {
     }
 }
 
-/// Whether `nar` is among a path's quarantined versions, each given with its time. `None` if none is known.
+/// Whether `nar`, a shortened NAR hash, is among a path's quarantined `(time, NAR)` pairs. `None` if there are none.
 pub(crate) fn has_quarantined_contents<T>(versions: &[(T, NarTag)], nar: NarTag) -> Option<bool> {
     if versions.is_empty() {
         return None;

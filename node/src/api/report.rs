@@ -1,4 +1,4 @@
-//! Converts store reports to API types.
+//! Converts the local store's reports on a garbage collection or a verification to the types of the admin API.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use attic_store::{CollectReport, CollectionProgress, VerifyReport};
 use crate::api::gc::{GcProgress, GcReply};
 use crate::api::verify::{DAMAGED_LISTED_MAX, DamagedNar, VerifyReply};
 
+/// Leaves the fields about expiry and the S3 bucket empty, because the store knows nothing of them.
 pub(crate) fn gc_reply(report: &CollectReport, dry_run: bool, took: Duration) -> GcReply {
     GcReply {
         dry_run,
@@ -32,14 +33,11 @@ pub(crate) fn gc_progress(progress: CollectionProgress) -> GcProgress {
 }
 
 pub(crate) fn verify_reply(report: &VerifyReport, took: Duration) -> VerifyReply {
-    let damaged = report
-        .damaged_nars
-        .iter()
-        .take(DAMAGED_LISTED_MAX)
-        .map(|nar| DamagedNar {
-            nar_hash: nar.nar_hash,
-            paths: nar.paths.clone(),
-        });
+    let listed = report.damaged_nars.iter().take(DAMAGED_LISTED_MAX);
+    let damaged = listed.map(|nar| DamagedNar {
+        nar_hash: nar.nar_hash,
+        paths: nar.paths.clone(),
+    });
     VerifyReply {
         packs: report.packs,
         records: report.records,

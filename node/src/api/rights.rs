@@ -1,4 +1,4 @@
-//! The rights that a token grants on each cache, and their encoding in attic's JWT claim.
+//! The rights that a token grants on each cache. They are encoded as in the JWTs of attic, whose tokens work here too.
 
 use std::fmt::{Formatter, Result as FmtResult};
 
@@ -36,7 +36,7 @@ pub struct Rights {
     /// Destroy the cache.
     #[serde(rename = "cd", with = "flag", skip_serializing_if = "is_default")]
     pub destroy: bool,
-    /// Set and remove pins. attic has no such right.
+    /// Set and remove pins, the names that protect a path from expiry. attic has no such right.
     #[serde(with = "flag", skip_serializing_if = "is_default")]
     pub pin: bool,
 }
@@ -109,8 +109,8 @@ impl CacheRights {
     /// Most entries.
     pub const LEN_MAX: usize = 256;
 
-    /// Builds cumulative rights: each pattern also gets the rights of the patterns that contain it.
-    /// `None` for too many entries.
+    /// Builds a list in which rights add up, as a user expects, although a lookup uses only one entry: each pattern
+    /// also gets the rights of all wider patterns. Returns `None` for too many entries.
     pub fn cumulative(entries: impl IntoIterator<Item = (CachePattern, Rights)>) -> Option<Self> {
         let entries: Vec<_> = entries.into_iter().collect();
         let total = |pattern: &CachePattern| {
@@ -123,10 +123,8 @@ impl CacheRights {
                 continue;
             }
             // Narrower patterns go first, because the first match wins.
-            let index = sorted
-                .iter()
-                .position(|(known, _)| pattern.is_within(known))
-                .unwrap_or(sorted.len());
+            let first_wider = sorted.iter().position(|(wide, _)| pattern.is_within(wide));
+            let index = first_wider.unwrap_or(sorted.len());
             sorted.insert(index, (pattern.clone(), total(pattern)));
         }
         (sorted.len() <= Self::LEN_MAX).then_some(Self(sorted))

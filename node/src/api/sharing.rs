@@ -1,4 +1,5 @@
 //! Admin API types for sharing this machine's Nix store, which lets other members fetch paths straight from it.
+//! A path that they may fetch is *offered*. A *guest* is a user of this machine who reaches the node without a token.
 //!
 //! ```text
 //! GET  nix-store                             -> SharingStatus
@@ -22,7 +23,7 @@ pub struct SharingStatus {
     pub offer: OwnStoreStatus,
     /// Connected members that offer paths to this node.
     pub sources: u64,
-    /// The memory taken by the filters that describe those members' paths.
+    /// The memory taken by the filters, the compact summaries that tell which paths those members probably offer.
     pub filter_bytes: u64,
     /// Bytes sent to members from this machine's store.
     pub served_bytes: u64,
@@ -38,7 +39,7 @@ pub struct OwnStoreStatus {
     /// Whether it is shared.
     #[serde(flatten)]
     pub state: ShareState,
-    /// The current pause, which reduces the load on the machine even if its store is not shared.
+    /// The current pause, if any. It reduces the machine's load, so it is set even if the store is not shared.
     #[serde(default)]
     pub pause: Option<ShareState>,
     /// Paths that are offered now.
@@ -64,10 +65,10 @@ impl OwnStoreStatus {
     }
 }
 
-/// Reserves the builds of an `exec` for a private cache, so that the service does not push them.
+/// Reserves the builds of one `attic-node exec` for its private cache, so that automatic pushes skip them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildReservations {
-    /// A number that this `exec` has chosen.
+    /// A number that this `exec` has chosen to identify itself.
     pub exec: u64,
     /// The derivations that have begun since its last request.
     pub derivations: Vec<StorePath>,
@@ -102,7 +103,7 @@ pub enum ShareState {
         /// `None` means until `share resume`.
         until: Option<u64>,
     },
-    /// Paused by `nix-store.pause-when`.
+    /// Paused by the command in the setting `nix-store.pause-when`.
     PausedByHook,
 }
 
@@ -123,5 +124,5 @@ pub enum ShareChange {
     Resume,
 }
 
-/// The reason why a keyless member cannot share its builds.
+/// The reason why a member that gets no signing keys cannot share its builds.
 pub const KEYLESS_BUILDS: &str = "a member with --no-key cannot sign the builds in its Nix store: push them instead, with `attic-node install --push CACHE`";

@@ -43,7 +43,7 @@ pub struct NodeStatus {
     /// The shared bucket, if configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<bucket::BucketView>,
-    /// The upstreams, in configuration order.
+    /// The *upstreams*: the external binary caches that this node fetches from, in configuration order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstreams: Vec<UpstreamStatus>,
     /// Everything that is wrong now, worst first.
@@ -52,13 +52,13 @@ pub struct NodeStatus {
     /// Bytes sent to clients, by origin.
     #[serde(default)]
     pub sent: inspect::SentBytes,
-    /// Bytes that members did not have to send, because they sent deltas.
+    /// Bytes that members did not have to send, because they sent only the difference from an older NAR.
     #[serde(default)]
     pub delta_saved_bytes: u64,
     /// When the counting of `sent`, `delta_saved_bytes` and of the bytes in `nix_store` began.
     #[serde(default)]
     pub counted_since: u64,
-    /// Sharing of Nix stores.
+    /// The paths that this node and the other members fetch straight from each other's Nix stores.
     #[serde(default)]
     pub nix_store: sharing::SharingStatus,
     /// The state of `build-once`, with which members avoid repeating each other's builds.
@@ -76,10 +76,10 @@ pub struct NodeStatus {
     /// The builds that would be lost with this machine; `None` if the node pushes none, or needs no copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_builds: Option<own_builds::UnreplicatedBuilds>,
-    /// The builds that were dropped from the queue in the last seven days.
+    /// The builds that were dropped from the queue of automatic pushes in the last seven days.
     #[serde(default)]
     pub dropped_builds: DroppedCounts,
-    /// How many builds of the last seven days `--packages-only` has kept on this machine.
+    /// How many builds of the last seven days were not pushed, because `--packages-only` left them out.
     #[serde(default)]
     pub stayed_builds: u64,
 }

@@ -1,4 +1,4 @@
-//! Serialises a value as its text form.
+//! Serialises a value as a string, through its `Display` and `FromStr`. Use it as `#[serde(with = "text")]`.
 
 use std::fmt::Display;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Admin API types for the tickets that are in circulation.
+//! Admin API types for listing and withdrawing *tickets*, the passwords with which machines join the cluster.
 //!
 //! ```text
 //! GET    cluster/tickets                             -> [TicketView]
@@ -17,10 +17,10 @@ use crate::api::text;
 /// A ticket without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketView {
-    /// The public half of its key.
+    /// The public half of the ticket's key pair, which has the same form as a node's id.
     #[serde(with = "text")]
     pub id: NodeId,
-    /// How many more nodes it admits; absent for an open ticket.
+    /// How many more nodes it admits; absent if there is no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uses_left: Option<u32>,
     /// The role that it gives.
@@ -73,7 +73,7 @@ pub struct UnawareMember {
     /// Its self-reported name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Whether its version knows no withdrawals. Otherwise it is away.
+    /// Whether its version is too old to apply withdrawals. Otherwise it is offline.
     pub too_old: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Request and response types for client tokens.
+//! API types for *tokens*, the passwords with which clients that are not cluster members get rights on caches.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
@@ -67,7 +67,7 @@ pub enum TokenRevoke {
     Subject(String),
 }
 
-/// Exchanges an identity provider's token for a node token with the same issue time. Needs no other token.
+/// Exchanges an OpenID Connect token, such as a CI job's, for a node token with the same issue time.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenExchangeRequest {
@@ -143,13 +143,9 @@ impl TryFrom<String> for TokenId {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, &'static str> {
-        let bytes = HEXLOWER
-            .decode(text.as_bytes())
-            .ok()
-            .and_then(|bytes| bytes.try_into().ok());
-        bytes
-            .map(Self)
-            .ok_or("not the id of a token: 32 hexadecimal digits")
+        let bytes = HEXLOWER.decode(text.as_bytes()).ok();
+        let id = bytes.and_then(|bytes| bytes.try_into().ok()).map(Self);
+        id.ok_or("not the id of a token: 32 hexadecimal digits")
     }
 }
 

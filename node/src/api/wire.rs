@@ -1,4 +1,6 @@
-//! Binary bodies of the push API: pure encoders and decoders, the same on both ends.
+//! Encodes and decodes the binary bodies of the push API, for both ends. A client cuts NARs into *chunks*, asks which
+//! are `missing`, uploads each of those as a zstd *frame*, and then commits the paths. A push session has a random
+//! *challenge*, the key under which the client proves that it has the chunks that it does not upload.
 //!
 //! | request | body | response |
 //! |---|---|---|
@@ -57,7 +59,7 @@ impl ChunkHeader {
         }
     }
 
-    /// Splits the next record off a `chunks` body that is wholly in memory.
+    /// Splits the next record off a `chunks` body in memory. Returns its header, its frame, and the rest of the body.
     pub fn split(body: &[u8]) -> Result<(Self, &[u8], &[u8]), WireError> {
         let (head, rest) = body.split_first_chunk().ok_or(WireError::Truncated)?;
         let header = Self::from_bytes(head);
@@ -83,12 +85,11 @@ pub fn parse_ids(body: &[u8]) -> Result<Vec<ChunkId>, WireError> {
 
 /// A chunk that a client queries, with the proof that the client has the chunk's bytes.
 ///
-/// A client pushing with a token must have a chunk to find out that the node has it: ids are not
-/// secret, and the chunk may belong to a cache the token cannot read. The node computes the proof
-/// over its own copy, and reports the chunk missing if it has no copy or the proofs differ.
+/// A client with a token must have a chunk to learn that the node has it: ids are not secret, and the chunk may belong
+/// to a cache that the token cannot read. The node computes the proof over its own copy, and reports the chunk missing
+/// if it has no copy or the proofs differ.
 ///
-/// **Shape**: id (32 bytes), then BLAKE3 of the plain bytes under a key derived from the session's
-/// challenge (32 bytes).
+/// **Shape**: id (32 bytes), then BLAKE3 of the plain bytes under a key derived from the challenge (32 bytes).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkProof {
     /// The chunk's id.

@@ -1,9 +1,8 @@
 //! Exchanges OpenID Connect tokens for short-lived node tokens.
 //!
-//! A build service gets a token from its provider, bound to one audience, with claims like the
-//! repository being built. The configuration maps these claims to rights. A provider's keys are
-//! fetched when a token names an unknown key, at most every [`FETCH_PAUSE`], so the first token
-//! after a rotation triggers a refresh.
+//! A build service gets a token from its identity provider, with claims such as the repository being built. The
+//! configuration maps these claims to rights. A provider's keys are fetched when they are old or a token names an
+//! unknown key, so that a rotation is noticed, but at most every [`FETCH_PAUSE`].
 
 use std::time::Duration;
 
@@ -149,6 +148,7 @@ impl OidcProvider {
         Ok(keys.find(id).ok_or(TokenError::UnknownKey)?)
     }
 
+    /// Fetches the provider's discovery document, and then the key set that it links to.
     async fn fetch_keys(&self, client: &DownloadClient) -> Result<Vec<Jwk>, OidcError> {
         #[derive(Deserialize)]
         struct DiscoveryDocument {
@@ -161,6 +161,7 @@ impl OidcProvider {
         let url = parse(&format!("{base}/.well-known/openid-configuration"))?;
         let discovery: DiscoveryDocument = fetch_json(client, &url).await?;
         let keys = parse(&discovery.jwks_uri)?;
+        // Keys over plain HTTP could be forged, so they are accepted only if the issuer is configured with HTTP too.
         let is_safe = keys.scheme() == "https" || url.scheme() == "http";
         if discovery.issuer != *issuer || !is_safe {
             return Err(OidcError::InvalidDocument);
@@ -185,10 +186,8 @@ async fn fetch_json<T: DeserializeOwned>(
     client: &DownloadClient,
     url: &Url,
 ) -> Result<T, OidcError> {
-    let text = client
-        .fetch(url, DOCUMENT_LEN_MAX)
-        .await?
-        .ok_or(OidcError::InvalidDocument)?;
+    let text = client.fetch(url, DOCUMENT_LEN_MAX).await?;
+    let text = text.ok_or(OidcError::InvalidDocument)?;
     serde_json::from_slice(&text).map_err(|_| OidcError::InvalidDocument)
 }
 

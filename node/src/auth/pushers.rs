@@ -1,9 +1,8 @@
-//! Records the paths pushed by each token subject, so they can be removed later.
+//! Records the paths that each *subject* (the user named in a token) has pushed, so that they can be removed later.
 //!
-//! **Shape**: [`FILES`] files, sharded by subject, so a heavy pusher displaces only its own history
-//! and that of few others. Each holds one JSON object per line in push order, with empty lines
-//! between. A full file is rotated, replacing the previous generation; a [`CUT`] line marks that
-//! loss.
+//! **Shape**: [`FILES`] files, sharded by subject, so a heavy pusher displaces only its own history and that of few
+//! others. Each has one JSON object per line in push order, with empty lines between. A full file is renamed to
+//! `*.earlier.jsonl`. If that overwrites an older file, a [`CUT`] line is appended first to mark the loss.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -22,8 +21,8 @@ pub(crate) struct SubjectPushLog {
     pub(crate) file: PathBuf,
     /// Held while a file is appended to or rotated.
     writing: Mutex<()>,
-    /// The last result sent to a peer, with its subject and cache, as peers fetch it in pages.
-    /// Locked while serving a peer, because scanning the files is CPU-heavy.
+    /// The last `(subject, cache, paths)` sent to a peer. Peers fetch it in pages, which so need only one scan. It is
+    /// locked while a peer is served, so that only one of the expensive scans runs at a time.
     pub(crate) last_reply: tokio::sync::Mutex<Option<(String, CacheName, PushedPaths)>>,
 }
 
@@ -93,7 +92,7 @@ impl SubjectPushLog {
         let mut pushed = PushedPaths::default();
         let own = self.shard_file(subject);
         let old = self.file.clone();
-        // Newer file first: if it is rotated meanwhile, it is read again, with the cut marker.
+        // The newer file is read first. If it is rotated meanwhile, it is then read again as the earlier one.
         for file in [own.clone(), earlier(&own), old.clone(), earlier(&old)] {
             let file = match File::open(file) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,

@@ -1,11 +1,10 @@
 //! Issues and verifies client tokens, which are JSON Web Tokens that carry their rights in attic's claim.
 //!
-//! Three kinds are accepted: tokens signed with a configured key (attic's HS256 secrets and RS256
-//! keys), tokens signed with this node's key, and tokens from other cluster members. A member can
-//! delegate only the rights it has itself.
+//! Three kinds are accepted: tokens signed with a configured key (attic's HS256 secrets and RS256 keys), with this
+//! node's key, or with another member's. Nodes sign with EdDSA, and can delegate only the rights that they have.
 //!
-//! A derived token may only pull, and becomes invalid with its parent. Its rights are in a separate claim, so it
-//! grants nothing on older members, which would not notice that the parent was revoked.
+//! A *derived* token is made from another one, its *parent*. It may only pull, and becomes invalid with its parent. Its
+//! rights are in a separate claim, so it grants nothing on older members, which would miss the parent's revocation.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -76,7 +75,7 @@ pub(crate) struct ParentToken {
 pub(crate) enum TokenIssuer {
     /// A configured key, by a hash of its text.
     Configured(u32),
-    /// A node whose membership has not been checked yet.
+    /// The key of this node id. Anybody can make such a key, so the caller must check that the node is a member.
     Node(#[serde(with = "crate::api::text")] NodeId),
 }
 
@@ -141,8 +140,7 @@ pub(crate) struct TokenKeys {
 }
 
 impl TokenKeys {
-    /// Adds a key in one of attic's formats, see [`read_key`]. Its tokens must match `issuer` and one
-    /// of `audiences`, if given.
+    /// Adds a key in a format of [`read_key`]. Its tokens must match `issuer` and one of `audiences`, if given.
     pub(crate) fn add(
         &mut self,
         text: &str,
@@ -163,6 +161,7 @@ impl TokenKeys {
         let header = decode_header(text).map_err(|_| TokenError::Malformed)?;
         if header.alg == Algorithm::EdDSA {
             let token = verify_issued(text)?;
+            // A derived token becomes invalid when its parent's key is removed from the configuration.
             if !token.issuers().all(|issuer| self.is_known_issuer(issuer)) {
                 return Err(TokenError::UnknownKey);
             }
@@ -177,7 +176,7 @@ impl TokenKeys {
                 Ok(data) => return Ok(AuthToken::new(text, data.claims, *issuer)),
                 Err(error) => match to_token_error(error.kind()) {
                     TokenError::UnknownKey => {}
-                    // This key matched, so no other will.
+                    // Unlike a wrong key, this says why the token itself is refused, so it is the better error.
                     other => reason = other,
                 },
             }
@@ -215,16 +214,14 @@ impl AuthToken {
 
     /// Returns the issuers of the token and of its parent. The token allows no more than each of them may.
     pub(crate) fn issuers(&self) -> impl Iterator<Item = TokenIssuer> + use<> {
-        [self.issuer]
-            .into_iter()
-            .chain(self.parent.map(|parent| parent.issuer))
+        let parent = self.parent.map(|parent| parent.issuer);
+        [self.issuer].into_iter().chain(parent)
     }
 
     /// Returns the ids of the token and of its parent. Revoking either one invalidates the token.
     pub(crate) fn ids(&self) -> impl Iterator<Item = TokenId> + use<> {
-        [self.id]
-            .into_iter()
-            .chain(self.parent.map(|parent| parent.id))
+        let parent = self.parent.map(|parent| parent.id);
+        [self.id].into_iter().chain(parent)
     }
 
     pub(crate) fn is_issued_by(&self, node: NodeId) -> bool {
@@ -251,13 +248,13 @@ pub(crate) fn issue(
     sign(identity, &claims)
 }
 
-/// Issues a token that may only pull from the same caches as `token`. Each `serial` gives a different token.
+/// Derives a token that may only pull from `token`'s caches. If the result was revoked, pass the next `serial`.
 pub(crate) fn derive_pull_only(
     identity: &Identity,
     token: &AuthToken,
     serial: u8,
 ) -> Result<String, TokenSigningError> {
-    // A token derived from a derived token would outlive the revocation of the original.
+    // A token names only one parent, so a second derivation would outlive the revocation of the original.
     if token.parent.is_some() {
         return Ok(token.text.0.clone());
     }
@@ -294,7 +291,7 @@ fn sign(identity: &Identity, claims: &impl Serialize) -> Result<String, TokenSig
 #[error("this node's key cannot sign tokens")]
 pub(crate) struct TokenSigningError;
 
-/// Verifies a token against the key of the node it names as issuer.
+/// Verifies a token against the key of the node that it names as issuer. A node's id is its Ed25519 public key.
 fn verify_issued(text: &str) -> Result<AuthToken, TokenError> {
     let issuer = claimed_issuer(text)
         .and_then(|issuer| issuer.parse::<NodeId>().ok())
@@ -329,11 +326,8 @@ fn read_key(text: &str) -> Result<DecodingKey, TokenKeyError> {
         return read_rsa(text.as_bytes());
     }
     let joined: Zeroizing<String> = Zeroizing::new(text.split_whitespace().collect());
-    let decoded = Zeroizing::new(
-        BASE64
-            .decode(joined.as_bytes())
-            .or(Err(TokenKeyError::Base64))?,
-    );
+    let decoded = BASE64.decode(joined.as_bytes());
+    let decoded = Zeroizing::new(decoded.or(Err(TokenKeyError::Base64))?);
     if decoded.trim_ascii_start().starts_with(PEM.as_bytes()) {
         return read_rsa(&decoded);
     }
@@ -381,7 +375,7 @@ fn validation(key: &DecodingKey, issuer: Option<&str>, audiences: &[String]) -> 
 pub(crate) fn time_validation(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.validate_nbf = true;
-    // Cancels the leeway on expiry.
+    // The library applies its leeway to `exp` too. Requiring that much remaining time cancels it.
     validation.reject_tokens_expiring_in_less_than = validation.leeway + 1;
     validation
 }

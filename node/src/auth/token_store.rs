@@ -1,8 +1,8 @@
-//! Tokens this node issued at its admin's request, and tokens it revoked. Exchanged tokens are not
-//! recorded: any build job at the provider could fill the store.
+//! Lists the tokens that this node has issued at its admin's request, and those that it has revoked. Tokens that were
+//! exchanged for an identity provider's are not listed, because any CI job could then fill the store.
 //!
-//! In a cluster, a revocation is also written to the node's log; see
-//! `Services::rights` for where it applies.
+//! A revocation names one token, or a *subject* (a token's user) and so all tokens issued to it until then. In a
+//! cluster it is also announced to the other members; `Services::rights` decides where it applies.
 //!
 //! **Shape** of the file: one JSON object. It holds token metadata, never a token's text.
 
@@ -33,7 +33,7 @@ pub(crate) struct TokenStore {
 struct TokenStoreContents {
     /// In the order in which they were issued.
     issued: Vec<TokenView>,
-    /// Revocation times, in seconds since 1970.
+    /// The time of each revocation, in seconds since 1970. The key is a token's id, or a [`subject_id`].
     revoked: BTreeMap<TokenId, u64>,
 }
 
@@ -90,7 +90,7 @@ impl TokenStore {
         })
     }
 
-    /// Whether a token was revoked here, or may have been.
+    /// Whether a token was revoked here. Always true if the file is damaged, because the revocations are then unknown.
     pub(crate) fn has_revoked(&self, token: &AuthToken) -> bool {
         let contents = self.contents();
         let revoked_at = |id| contents.revoked.get(&id).copied();
@@ -110,10 +110,8 @@ impl TokenStore {
         let mut tokens = contents.issued.clone();
         tokens.retain(|token| token.expires_at > now);
         for token in &mut tokens {
-            let of_subject = contents
-                .revoked
-                .get(&subject_id(&token.subject))
-                .filter(|at| token.issued_at <= **at);
+            let subject_revoked_at = contents.revoked.get(&subject_id(&token.subject));
+            let of_subject = subject_revoked_at.filter(|at| token.issued_at <= **at);
             token.revoked_at = contents.revoked.get(&token.id).or(of_subject).copied();
         }
         tokens
@@ -124,6 +122,7 @@ impl TokenStore {
         self.contents().revoked.clone().into_iter().collect()
     }
 
+    /// Changes a copy and saves it before readers see it. A damaged file is never overwritten.
     fn update(
         &self,
         change: impl FnOnce(&mut TokenStoreContents) -> Result<(), TokenStoreError>,
@@ -146,7 +145,7 @@ impl TokenStore {
     }
 }
 
-/// The ids under which `token` can be revoked: its own, its parent's and its subject's.
+/// The ids under which `token` can be revoked: its own, that of a token it was derived from, and its subject's.
 pub(crate) fn revocation_ids(token: &AuthToken) -> impl Iterator<Item = TokenId> {
     let subject = token.subject.as_deref().map(subject_id);
     token.ids().chain(subject)
@@ -183,7 +182,7 @@ pub enum TokenStoreError {
 
 /// Most unexpired tokens issued by one node.
 const ISSUED_MAX: usize = 16_384;
-/// Most revocations. Any of them may be for a token that never expires.
+/// Most revocations. They are never dropped, because any of them may be for a token that never expires.
 const REVOKED_MAX: usize = 65_536;
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Serves a download's chunk requests from the bucket, so that the download can treat the bucket like a peer.
+//! Serves a download's requests from the S3 bucket, so that the download can treat the bucket like a peer.
 //!
-//! Frames are checked against the manifest before they are passed on, so damage causes a read of
-//! another copy rather than a ban. Nearby chunks in a pack are read with one request.
+//! A NAR's *manifest* lists its chunks. Each chunk is stored as a compressed *frame* in a large object, a *pack*.
+//! Downloads learn what a source has by *sections*, which are runs of chunks. Frames are checked before they are passed
+//! on, because a download would ban a source that sends a bad one; here, damage only causes a read of another copy.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -36,7 +37,7 @@ pub(crate) const BUCKET: NodeId = NodeId::from_bytes([0xff; 32]);
 /// Handles the requests of the chunk exchange protocol by reading from the bucket.
 pub(crate) struct BucketChunks {
     shared: Arc<SharedBucket>,
-    /// The memory budget for received chunks, which is shared with the links to peers.
+    /// The memory budget for received chunks, in permits of [`MEMORY_UNIT`] bytes. The links to peers share it.
     memory: Arc<Semaphore>,
     /// Limits chunk requests in flight.
     reads: Semaphore,
@@ -46,9 +47,11 @@ pub(crate) struct BucketChunks {
 /// A NAR with the locations of its chunks.
 struct LocatedNar {
     object: NarObject,
+    /// The manifest's bytes, as they are sent to a download.
     encoded: Bytes,
     manifest: Manifest,
     have: SectionAvailability,
+    /// Where each chunk of the manifest is in the bucket; `None` for a missing one.
     locations: Vec<Option<BucketLocation>>,
     at: Instant,
 }
@@ -63,7 +66,7 @@ impl BucketChunks {
         }
     }
 
-    /// Starts a request. Its responses go to `listener`.
+    /// Starts a request, whose responses go to `listener`. If the bucket fails, the response is to try again later.
     pub(crate) fn send(
         self: &Arc<Self>,
         request: DataRequest,
@@ -93,7 +96,7 @@ impl BucketChunks {
         })
     }
 
-    /// The frames of `chunks`, up to the first that cannot be read.
+    /// Reads the frames of the chunks with these indexes, up to the first one that cannot be read.
     pub(crate) async fn frames(
         self: &Arc<Self>,
         object: NarObject,
@@ -132,6 +135,7 @@ impl BucketChunks {
         | DataRequest::Chunks { object, .. }) = request;
         let body = match (request, self.locate(object).await?) {
             (DataRequest::Have(_), None) => ReplyBody::Have(SectionAvailability::Nothing),
+            // `SmallNar` requests a manifest together with all its chunks. Only peers support that shortcut.
             (_, None) | (DataRequest::SmallNar(_), _) => ReplyBody::NotFound(None),
             (DataRequest::Have(_), Some(located)) => ReplyBody::Have(located.have.clone()),
             (DataRequest::Manifest(_), Some(located)) => ReplyBody::Manifest {
@@ -186,6 +190,7 @@ impl BucketChunks {
         let Ok(_read) = self.reads.acquire().await else {
             return Ok(());
         };
+        // Memory is reserved before the read, with an extra unit for each chunk, whose share is rounded up below.
         let units =
             ((run.range.end - run.range.start) as usize / MEMORY_UNIT + run.items.len()) as u32;
         let Ok(mut memory) = Arc::clone(&self.memory).acquire_many_owned(units).await else {
@@ -210,7 +215,7 @@ impl BucketChunks {
         }
         if !missing.is_empty() {
             self.located.lock().remove(&located.object);
-            // The bucket may have other copies of the missing chunks.
+            // The bad copies are now hidden from the index, so this finds any other copies for the download's retry.
             self.locate(located.object).await?;
         }
         for chunk in missing {
@@ -260,7 +265,7 @@ impl BucketChunks {
     }
 }
 
-/// The available sections of a NAR. `None` if it has no layout.
+/// Returns the sections all of whose chunks were located. `None` if the manifest cannot be divided into sections.
 fn available_sections(
     manifest: &Manifest,
     locations: &[Option<BucketLocation>],

@@ -1,4 +1,4 @@
-//! Reads the clock of the bucket's server.
+//! Reads the clock of the S3 bucket's server, so that a wrong local clock does not make a collection delete too early.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,7 +8,7 @@ use attic_store::bucket::{BucketError, ListedObject, for_each_object};
 use crate::bucket::SharedBucket;
 use crate::sys::random::random;
 
-/// Reads the server's clock from the timestamp of a probe object.
+/// Writes an empty object, and returns the modification time that the server lists for it.
 pub(crate) async fn server_time(shared: &SharedBucket) -> Result<UnixTime, BucketError> {
     let number = u64::from_le_bytes(random());
     let key = format!("check/clock-{number:016x}");

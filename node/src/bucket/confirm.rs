@@ -1,8 +1,8 @@
-//! Confirms that the bucket has complete NARs, by checking that every pack with their manifests and chunks can be read.
+//! Confirms that the S3 bucket has complete NARs. A NAR is stored as chunks and a *manifest* that lists them, spread
+//! over large objects called *packs*. It is complete if all of those packs can be read.
 //!
-//! The index may be out of date, and so may the record by which a keeper (a member that writes the bucket) has called a
-//! path durable. A confirmation takes two requests for each pack. Manifests that this node does not have are read from
-//! the bucket, with one request for neighbouring ones.
+//! The local index of the packs may be out of date, and so may a member's announcement that it has uploaded a path. A
+//! confirmation takes two requests for each pack. Manifests that this node lacks are read from the bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,6 +30,7 @@ impl SharedBucket {
     ) -> Result<BTreeSet<ManifestId>, ReadError> {
         let count = nars.len();
         let manifests = Arc::new(self.load_manifests(nars).await?);
+        // The first call of a series fetches the list of packs that other members have marked as damaged.
         if seen.is_empty() {
             self.read_damage_marks().await?;
         }
@@ -60,6 +61,7 @@ impl SharedBucket {
             .filter(|(_, packs)| packs.is_disjoint(&damaged) && packs.is_disjoint(&unreadable))
             .map(|(id, _)| id)
             .collect();
+        // An incomplete NAR may only mean a stale index, so the worker that refreshes it is woken.
         if complete.len() < count {
             self.refresh_due.notify_one();
         }
@@ -123,6 +125,7 @@ impl SharedBucket {
         Ok(packs_by_nar)
     }
 
+    /// Returns `None` if the index lacks the manifest or a chunk. A missing chunk is remembered for later lookups.
     fn packs_of_nar(
         &self,
         id: ManifestId,

@@ -1,7 +1,7 @@
-//! Tracks in memory which packs in the bucket are damaged or suspected to be. `verify.rs` checks the suspects.
+//! Tracks in memory which *packs* (objects with many NAR chunks) in the S3 bucket are damaged, or suspected to be.
 //!
-//! A keeper (a member that writes the bucket) publishes confirmed damage as a *mark*: an empty object in the bucket
-//! that is named after the pack.
+//! A node that reads a bad copy of a chunk *avoids* that copy and suspects its pack. A keeper (a member that writes the
+//! bucket) checks suspects in `verify.rs`, and publishes damage as a *mark*: an empty object named after the pack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -52,7 +52,7 @@ impl PackDamage {
         is_new
     }
 
-    /// Queues packs for their scheduled scrub, ignoring the queue limit.
+    /// Queues packs whose routine check (a *scrub*) is due, ignoring the queue limit.
     pub(crate) fn schedule_scrub(&mut self, packs: Vec<PackId>) {
         for pack in packs.into_iter().filter(|pack| !self.packs.contains(pack)) {
             self.suspects.entry(pack).or_default();
@@ -79,7 +79,8 @@ impl PackDamage {
         self.suspects.remove(pack);
     }
 
-    /// Applies all keepers' marks. A mark that disappeared was withdrawn.
+    /// Applies the marks that the bucket has now. A pack whose mark is gone is cleared, unless this node has found
+    /// damage in it that it has yet to report.
     pub(super) fn apply_marks(&mut self, marked: BTreeSet<PackId>) {
         let gone = &(&self.marked - &marked) - &self.unreported;
         for pack in &gone {
@@ -89,17 +90,14 @@ impl PackDamage {
         self.marked = marked;
     }
 
-    /// Removes and returns the packs that have been avoided for [`AVOIDED_FOR`] without confirmed damage.
+    /// Removes and returns the packs that were avoided for [`AVOIDED_FOR`] without confirmed damage, to be used again.
     pub(crate) fn take_expired_suspicions(&mut self) -> Vec<PackId> {
-        let is_expired = |(pack, since): &(&PackId, &Instant)| {
-            !self.packs.contains(pack) && since.elapsed() >= AVOIDED_FOR
-        };
-        let expired: Vec<PackId> = self
-            .avoided_since
-            .iter()
-            .filter(is_expired)
-            .map(|(pack, _)| *pack)
-            .collect();
+        let mut expired = Vec::new();
+        for (pack, since) in &self.avoided_since {
+            if !self.packs.contains(pack) && since.elapsed() >= AVOIDED_FOR {
+                expired.push(*pack);
+            }
+        }
         self.avoided_since.retain(|pack, _| !expired.contains(pack));
         expired
     }

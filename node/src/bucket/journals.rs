@@ -12,10 +12,10 @@ pub(crate) struct JournalEnd {
     pub(crate) is_hint_gone: bool,
 }
 
-/// Finds the end of a journal.
+/// Finds the end of a journal. `hint` is the key of an entry that was seen earlier.
 ///
-/// Takes one request if `hint` is a key within a page of the end. With any other hint, the requests
-/// grow with the logarithm of the journal's length.
+/// The search jumps ahead in growing steps until it is past the end, and then bisects. It takes one request if the hint
+/// is within a listing page of the end, and otherwise a number that is logarithmic in the journal's length.
 pub(crate) async fn find_journal_end(
     remote: &dyn Bucket,
     keeper: &NodeId,
@@ -49,7 +49,7 @@ pub(crate) async fn find_journal_end(
         from = low + step.min(high.saturating_sub(low) / 2);
         step = step.saturating_mul(4);
     }
-    // Several entries can have the same number.
+    // The last number is known now, but several entries can have it, so the rest is listed in full.
     let after = last.clone().unwrap_or_else(|| before_entry(keeper, 0));
     let mut rest = list_entries_after(remote, keeper, &after, usize::MAX).await?;
     let last = rest.objects.pop().map(|entry| entry.key).or(last);
@@ -72,9 +72,8 @@ pub(super) async fn list_entries_after(
         if let Some(last) = page.objects.last() {
             after.clone_from(&last.key);
         }
-        entries
-            .objects
-            .extend(page.objects.into_iter().filter(is_entry));
+        let found = page.objects.into_iter().filter(is_entry);
+        entries.objects.extend(found);
     }
     Ok(entries)
 }
@@ -87,7 +86,7 @@ pub(crate) fn entry_number(key: &str) -> u64 {
     parse_entry_key(key).map_or(0, |(_, number)| number)
 }
 
-/// The search first skips one page of an S3 listing.
+/// The first jump, in entries, is the length of one page of an S3 listing.
 const FIRST_STEP: u64 = 1000;
 
 #[cfg(test)]

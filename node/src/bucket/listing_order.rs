@@ -7,7 +7,7 @@ use futures::future::join_all;
 use crate::bucket::keys;
 use crate::sys::random::random;
 
-/// Writes a few objects, lists them, and deletes them. Passes for a bucket that has no server.
+/// Writes a few objects, lists them in small pages, and deletes them. Passes for a bucket that is not on a server.
 ///
 /// **Errors**: those of the bucket; [`BucketError::InvalidResponse`] if the listing is wrong.
 pub(crate) async fn check(bucket: &dyn Bucket) -> Result<(), BucketError> {

@@ -1,8 +1,9 @@
-//! Detects that the bucket has lost objects, or that the configuration now names a different bucket.
+//! Detects that the S3 bucket has lost objects, or that the configuration now names a different bucket.
 //!
-//! Garbage collection never deletes journal entries, so a missing entry is a *sign* of a loss. A missing pack is a sign
-//! only if a live path needs it. After a sign, a path counts as durable only if the bucket index has it. That lasts
-//! until no path is missing.
+//! *Keepers* (members that write the bucket) store NAR data in *packs*, record that in *journal* entries, and announce
+//! the paths as *durable*. Journal entries are never deleted, so a missing one is a *sign* of a loss. A missing pack is
+//! a sign only if a live path needs it. After a sign, a path counts as durable only if the local index of the packs has
+//! it. That lasts until a count finds no path missing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ struct LossState {
     /// Indexed packs that were found gone since the start, and that this node has not deleted.
     vanished_packs: u64,
     has_loss: bool,
-    /// The last listing has found no pack. In a new cluster that is no loss.
+    /// Whether the last listing found no pack. That is suspicious but no loss, because a new cluster has none either.
     is_empty: bool,
     missing_paths: u64,
     /// The names of the first few missing paths.
@@ -44,9 +45,7 @@ impl LossTracker {
     pub(super) fn open(dir: &Path, address: String) -> Self {
         let saved = read_list(&dir.join(ADDRESS_FILE)).unwrap_or_default();
         let known_address = saved.lines().next().map(str::to_owned);
-        let is_changed = known_address
-            .as_ref()
-            .is_some_and(|known| *known != address);
+        let is_changed = known_address.as_ref().is_some_and(|old| *old != address);
         let has_loss = is_changed || dir.join(LOSS_MARKER_FILE).exists();
         Self {
             dir: dir.to_owned(),
@@ -71,7 +70,7 @@ impl LossTracker {
         self.state.lock().has_loss
     }
 
-    /// Whether the index is newer than the last sign of a loss.
+    /// Whether the index was rebuilt from a listing that began after the last sign of a loss.
     pub(crate) fn is_index_current(&self) -> bool {
         let state = self.state.lock();
         state.signs_before_listing == state.sign_count
@@ -104,10 +103,7 @@ impl LossTracker {
     /// Whether the cluster's objects were last seen in the configured bucket. `None` if this node has never seen any.
     pub(crate) fn is_same_bucket(&self) -> Option<bool> {
         let state = self.state.lock();
-        state
-            .known_address
-            .as_ref()
-            .map(|known| *known == self.address)
+        Some(*state.known_address.as_ref()? == self.address)
     }
 
     /// Records that the configured bucket has objects of the cluster.
@@ -138,7 +134,8 @@ impl LossTracker {
         self.state.lock().is_empty = false;
     }
 
-    /// Records a count of the missing paths that began at `sign_count` signs. An outdated count is ignored.
+    /// Records how many durable paths are missing; zero ends the loss. `sign_count` is the number of signs when the
+    /// count began. The count is ignored if a sign has come since, or if the index was older than the last sign.
     pub(crate) fn record_count(&self, sign_count: u64, missing_paths: u64, named: Vec<String>) {
         let mut state = self.state.lock();
         if state.sign_count != sign_count || state.signs_before_listing != sign_count {

@@ -1,4 +1,4 @@
-//! Read-only access to another program's bucket, for imports.
+//! Reads objects from another program's S3 bucket, such as an attic server's, in order to import its paths.
 //!
 //! ```no_run
 //! use std::io::Read;
@@ -58,10 +58,8 @@ impl ReadOnlyBucket {
             "" => String::new(),
             path => format!("{path}/"),
         };
-        let region = url
-            .query_pairs()
-            .find(|(name, _)| name == "region")
-            .map_or("us-east-1".into(), |(_, region)| region);
+        let region = url.query_pairs().find(|(name, _)| name == "region");
+        let region = region.map_or("us-east-1".into(), |(_, region)| region);
         let mut options = S3Options {
             endpoint: None,
             region: None,
@@ -111,6 +109,7 @@ pub struct ObjectReader {
     bucket: Arc<S3Bucket>,
     key: String,
     runtime: Handle,
+    /// The request that yields the object's length and its first part. `None` once it has been awaited.
     first_request: Option<AbortOnDropHandle<Result<(u64, Bytes), BucketError>>>,
     /// The range not yet requested.
     unrequested: Range<u64>,

@@ -1,7 +1,8 @@
-//! Builds and refreshes the index of the bucket's packs. Progress is kept after an error.
+//! Builds and refreshes the local index of the S3 bucket's *packs*, the objects that contain the chunks of NARs.
 //!
-//! Each keeper (a member that writes the bucket) appends to a journal in it, whose entries name new packs and carry
-//! segments of the members' logs. A refresh reads the new entries, or lists all packs if that is cheaper.
+//! Each keeper (a member that writes the bucket) appends entries to its *journal* there, and never deletes one. An
+//! entry names new packs, and carries *segments* (parts) of the logs in which members announce their changes. A refresh
+//! reads the new entries, or lists all packs if that is cheaper. Progress is kept after an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -83,9 +84,10 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Refreshes the index from a full listing, and skips the entries that `keepers` have journaled so far.
+    /// Refreshes the index from a full listing, and marks the entries that `keepers` have journaled so far as read.
     ///
-    /// A pack is written before the entry that names it, so a later listing has it.
+    /// The journals' ends are found first. A pack is written before the entry that names it, so the listing then has
+    /// the packs of all skipped entries. If an end that was saved last time is gone, the bucket has lost data.
     pub(crate) async fn reindex_skipping_journals(
         self: &Arc<Self>,
         keepers: &[NodeId],
@@ -93,14 +95,12 @@ impl SharedBucket {
         let saved = self
             .blocking(|shared| read_list(&shared.dir.join(JOURNAL_ENDS_FILE)).unwrap_or_default())
             .await;
-        let hints = keepers
-            .iter()
-            .map(|keeper| {
-                let prefix = journal_prefix(keeper);
-                let hint = saved.lines().find(|key| key.starts_with(&prefix));
-                (*keeper, hint.map(str::to_owned))
-            })
-            .collect::<Vec<_>>();
+        let mut hints = Vec::new();
+        for keeper in keepers {
+            let prefix = journal_prefix(keeper);
+            let hint = saved.lines().find(|key| key.starts_with(&prefix));
+            hints.push((*keeper, hint.map(str::to_owned)));
+        }
         let mut searches = fan_out(self, hints, |shared, (keeper, hint)| async move {
             find_journal_end(&*shared.remote, &keeper, hint.as_deref()).await
         });
@@ -149,10 +149,10 @@ impl SharedBucket {
         mut on_read: impl FnMut(JournalSpan),
     ) -> Result<(), ReadError> {
         if self.read.lock().is_empty() && (keepers.is_empty() || self.own_entry.lock().is_some()) {
-            // Without this probe, no request would be sent that could detect an outage or a loss.
+            // With no other journal to read, only this probe can detect an outage or a loss.
             self.probe().await?;
         }
-        // The last entries of a former keeper may be unread.
+        // Only a full listing covers the unread entries of a former keeper, or shows what is left after a data loss.
         let has_lost_keeper = self.read.lock().keys().any(|node| !keepers.contains(node));
         if has_lost_keeper || !self.losses.is_index_current() {
             return self.reindex_skipping_journals(keepers).await;
@@ -162,11 +162,10 @@ impl SharedBucket {
         let too_many = SKIPPED_ENTRIES_MIN + known.len() / LISTED_PACKS_PER_ENTRY;
         for keeper in keepers {
             let mut position = self.journal_end(keeper);
-            // The listing includes the last known entry, which shows that it is still there.
+            // The listing starts at the last known entry. If that is gone, the bucket has lost data.
             let from = before_entry(keeper, position.as_deref().map_or(0, entry_number));
-            let mut unread = list_entries_after(&*self.remote, keeper, &from, too_many + 1)
-                .await?
-                .objects;
+            let page = list_entries_after(&*self.remote, keeper, &from, too_many + 1).await?;
+            let mut unread = page.objects;
             if let Some(position) = &position {
                 if unread.iter().all(|entry| entry.key != *position) {
                     self.record_loss().await;
@@ -189,7 +188,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Reads the next batch of the entries after `after` that a full listing has skipped. `None` if there are none.
+    /// Reads the log segments of the next entries after `after` that a full listing has skipped, if there are any.
     pub(crate) async fn read_skipped_entries(
         self: &Arc<Self>,
         keeper: NodeId,
@@ -197,9 +196,8 @@ impl SharedBucket {
     ) -> Result<Option<JournalSpan>, BucketError> {
         let end = self.journal_end(&keeper);
         let from = after.clone().unwrap_or_else(|| before_entry(&keeper, 0));
-        let mut skipped = list_entries_after(&*self.remote, &keeper, &from, 1)
-            .await?
-            .objects;
+        let page = list_entries_after(&*self.remote, &keeper, &from, 1).await?;
+        let mut skipped = page.objects;
         skipped.retain(|entry| Some(&entry.key) <= end.as_ref());
         skipped.truncate(SKIPPED_BATCH_LEN);
         let Some(entries) = batches(&skipped).next() else {
@@ -229,11 +227,9 @@ impl SharedBucket {
         while let Some((_, entry)) = reads.next().await {
             if let Some(entry) = entry? {
                 segments.extend(entry.segments);
-                let named = entry
-                    .references
-                    .into_iter()
-                    .flat_map(|reference| reference.packs);
-                packs.extend(named.map(|(pack, _)| pack));
+                for reference in entry.references {
+                    packs.extend(reference.packs.into_iter().map(|(pack, _)| pack));
+                }
             }
         }
         let span = JournalSpan {
@@ -276,7 +272,7 @@ impl SharedBucket {
         }
     }
 
-    /// Indexes packs from their trailers. If the bucket responds, unreadable packs are skipped until the next listing.
+    /// Indexes `(pack, length)` pairs by their tables of contents. Unreadable packs wait for the next full listing.
     async fn index_packs(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
         let mut unreadable = self.read_ends(packs).await;
         // Retry once, in case of a brief outage.
@@ -288,6 +284,7 @@ impl SharedBucket {
         let Some(first) = unreadable.first() else {
             return Ok(());
         };
+        // If this request fails too, the bucket is down, and the packs must not be suspected of damage.
         self.remote.list(&first.pack.object_key(), None).await?;
         let new_suspects = unreadable
             .iter()
@@ -303,7 +300,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Indexes packs from their trailers, and returns the packs that cannot be read.
+    /// Indexes packs from the tables of contents at their ends, and returns the packs that cannot be read.
     async fn read_ends(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<UnreadablePack> {
         let mut ends = fan_out(self, packs, |shared, (pack, len)| async move {
             shared.read_trailer(pack, len).await
@@ -320,7 +317,7 @@ impl SharedBucket {
         unread
     }
 
-    /// Reads the table of contents from the end of a pack of `len` bytes.
+    /// Reads the table of contents from the end of a pack of `len` bytes. An unusually long one takes a second read.
     async fn read_trailer(&self, pack: PackId, len: u64) -> Result<PackContents, BucketError> {
         let key = pack.object_key();
         let mut from = len.saturating_sub(PACK_END_LEN);

@@ -1,4 +1,5 @@
-//! Groups the chunks or manifests that lie near each other in a pack, so that one request reads them.
+//! Groups reads from the S3 bucket. Items (NAR chunks or manifests) that lie near each other in a *pack*, a large
+//! object with many of them, form a *run*, which one range request reads.
 
 use std::ops::Range;
 

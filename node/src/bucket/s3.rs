@@ -1,4 +1,4 @@
-//! Opens the configured bucket.
+//! Creates the S3 client for the bucket in the `[s3]` configuration, with an access key from files or AWS's settings.
 
 use std::io;
 use std::sync::Arc;
@@ -40,6 +40,7 @@ async fn credentials(config: &S3Config) -> io::Result<S3Credentials> {
                 .map_err(|error| io::Error::other(format!("{}; {KEY_FILE_HINT}", chain(&error))))
         }),
         None => {
+            // This call only rejects malformed `AWS_…` variables at startup.
             access_key::read_aws_settings()?;
             access_key::from_aws_settings(&config.region)
         }

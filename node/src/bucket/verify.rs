@@ -1,5 +1,6 @@
-//! Verifies packs in the bucket that are suspected of damage. A keeper (a member that writes the bucket) does this, and
-//! publishes confirmed damage as *marks*: empty objects in the bucket that are named after the pack.
+//! Verifies the *suspects*: the packs (objects with many NAR chunks) in the S3 bucket that may be damaged. A keeper (a
+//! member that writes the bucket) does this, and publishes confirmed damage as *marks*: empty objects in the bucket
+//! that are named after the pack. A *copy* is one occurrence of a chunk or manifest; another pack may have it too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,14 +31,13 @@ pub(crate) enum VerificationOutcome {
 impl SharedBucket {
     /// Stops using a bad copy and queues its pack for verification by a keeper.
     pub(crate) fn avoid_copy(&self, key: &[u8; 32], location: &BucketLocation) {
-        // The pack may have been collected.
+        // Garbage collection may have deleted the pack, which is no damage.
         if !self.index.packs().contains(&location.pack) {
             return;
         }
         self.index.forget_copy(key, location);
-        self.damage()
-            .avoided_since
-            .insert(location.pack, Instant::now());
+        let now = Instant::now();
+        self.damage().avoided_since.insert(location.pack, now);
         if self.suspect_pack(location.pack) {
             tracing::error!(pack = %location.pack, offset = location.offset, "unexpected bytes in the bucket");
         }
@@ -67,9 +67,8 @@ impl SharedBucket {
             .all(|pack| damage.packs.contains(pack) || damage.suspects.contains_key(pack))
     }
 
-    /// Verifies each suspect once. Ends a long round early so that confirmed damage gets repaired.
-    ///
-    /// Reads only a tenth of the time, because members could report the whole bucket.
+    /// Verifies each suspect once. Ends a long round early if damage was confirmed, so that its repair can begin.
+    /// It pauses nine tenths of the time (`CpuShare::Awaited`), because members could report the whole bucket.
     pub(crate) async fn verify_suspects(self: &Arc<Self>) -> VerificationOutcome {
         let round: Vec<PackId> = self.damage().suspects.keys().copied().collect();
         let until = Instant::now() + ROUND_MIN;
@@ -78,7 +77,8 @@ impl SharedBucket {
             let began = Instant::now();
             let found = match self.verify_pack(pack).await {
                 Ok(found) => found,
-                // A server that cannot read its own disk aborts the response or returns an arbitrary error.
+                // A server that cannot read its own disk returns arbitrary errors. If a test object works, the server
+                // is up and the entire pack is bad.
                 Err(error)
                     if !matches!(error, BucketError::Busy { .. })
                         && self.is_round_trip_intact().await =>
@@ -125,7 +125,7 @@ impl SharedBucket {
         Ok(cleared)
     }
 
-    /// Whether a probe object can be written and read back.
+    /// Whether a test object can be written and read back. First waits out the client's pause after failed requests.
     async fn is_round_trip_intact(&self) -> bool {
         if let Some(until) = self.remote.health().breaker_open_until {
             let left = until.duration_since(SystemTime::now());
@@ -199,7 +199,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// The next batch of unreported damaged packs.
+    /// The next batch of damaged packs that this node has yet to report.
     pub(crate) fn unreported_packs(&self) -> Vec<PackId> {
         let damage = self.damage();
         damage.unreported.iter().copied().take(PACKS_MAX).collect()
@@ -208,7 +208,7 @@ impl SharedBucket {
 
 /// Maximum size of a verified object: a full pack plus one record.
 const VERIFIED_LEN_MAX: u64 = 160 << 20;
-/// Maximum damaged packs verified again by a collection that finds lost data.
+/// Most damaged packs that one call of `clear_intact_packs` reads again.
 const REVERIFIED_MAX: usize = 64;
 /// How long a round continues before confirmed damage is repaired.
 const ROUND_MIN: Duration = Duration::from_secs(60);

@@ -1,5 +1,8 @@
-//! Tracks the builds that this machine has claimed for `build-once`. Other members wait for a claimed build, so its
-//! claim must finish when they can fetch the outputs, and must be released when they never will.
+//! Tracks this machine's *claims* for `build-once`: its announcements that it runs a build, for which other members
+//! then wait. A claim must finish when they can fetch the outputs, and must be released when they never will.
+//!
+//! Nix's build hook reports the running builds. Their outputs reach the members in one of two ways: they are offered
+//! straight from the Nix store if that is shared with its builds, and otherwise go through the push queue to a cache.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -43,10 +46,10 @@ struct ClaimedBuild {
     /// Whether its outputs are pushed to the cache, instead of offered from the Nix store.
     is_pushed: bool,
     filter: PathFilter,
-    /// Whether the outputs were found valid, and not left out by the filter.
+    /// Whether the outputs were found in the Nix store and pass the filter. This caches an expensive check.
     passes_filter: bool,
-    /// Whether members will not get its outputs; `None` until its inputs are evaluated. A withheld build has
-    /// no claim, and stays in the table so that the hook's next report does not claim it again.
+    /// Whether the push policy keeps the outputs from members; `None` until the build's inputs are examined. A withheld
+    /// build has no claim, and stays in the table so that the hook's next report does not claim it again.
     is_withheld: Option<bool>,
     /// When the hook last reported the build. It had then run for `time`.
     renewed: Instant,
@@ -72,7 +75,7 @@ impl Worker for BuildWatcher {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let mut silent_builds = self.0.builds.lock().clone();
         for (build, own) in &silent_builds {
-            // This check takes longer than Nix may wait for its hook, and no member waits for a tiny build.
+            // The check is made here, as it is too slow for the hook's request. Nobody waits for a very short build.
             if own.is_withheld.is_none() && own.elapsed() >= BUILD_TIME_MIN {
                 let builds = Arc::clone(&self.0);
                 let build = *build;
@@ -110,8 +113,8 @@ impl ClaimedBuilds {
         }
     }
 
-    /// Registers a build that has run for `time`, and returns the claim to propose. Returns `None` if members would
-    /// not get its outputs.
+    /// Registers a build that has run for `time`, and returns the claim to propose. Returns `None` if members would not
+    /// get its outputs: sharing is paused, an output is excluded or private, or there is no shared cache to sign it.
     pub(super) fn begin(
         &self,
         command: &NixCommand,
@@ -130,11 +133,8 @@ impl ClaimedBuilds {
         let shared = store.builds_cache(caches);
         let is_pushed = shared.is_none();
         let filter = command.push_filter();
-        if is_pushed
-            && outputs
-                .iter()
-                .any(|path| filter.pattern_for(path).is_some())
-        {
+        let is_excluded = |path: &StorePath| filter.pattern_for(path).is_some();
+        if is_pushed && outputs.iter().any(is_excluded) {
             return None;
         }
         let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
@@ -143,10 +143,8 @@ impl ClaimedBuilds {
         }
         let id = cache.settings.shared_as?;
         let privacy = self.local.privacy.now();
-        if outputs
-            .iter()
-            .any(|path| privacy.audience_of_hash(id, path.hash()).excludes(id))
-        {
+        let is_private = |path: &StorePath| privacy.audience_of_hash(id, path.hash()).excludes(id);
+        if outputs.iter().any(is_private) {
             return None;
         }
         let build = build_id(outputs)?;
@@ -169,6 +167,7 @@ impl ClaimedBuilds {
         Some((build, id))
     }
 
+    /// Whether this node has the cache's signing key, or may write without it while a member that has it is connected.
     fn is_signable(&self, cache: &Cache) -> bool {
         let has_signer = |id| self.context.is_keyless_writer(id) && self.context.has_signer(id);
         cache.secret.is_some() || cache.settings.shared_as.is_some_and(has_signer)
@@ -205,6 +204,7 @@ impl ClaimedBuilds {
         }
     }
 
+    /// Records that a build has ended. A very short one is released at once, as fetching it would save no time.
     pub(super) fn end(&self, build: BuildId) {
         let mut builds = self.builds.lock();
         let Some(own) = builds.get_mut(&build).filter(|own| !own.has_ended) else {
@@ -228,12 +228,9 @@ impl ClaimedBuilds {
             seconds: own.elapsed().as_secs(),
             is_awaited: false,
         };
-        self.builds
-            .lock()
-            .values()
-            .filter(|own| own.may_be_running() && own.is_withheld != Some(true))
-            .map(view)
-            .collect()
+        let is_shown = |own: &&ClaimedBuild| own.may_be_running() && own.is_withheld != Some(true);
+        let builds = self.builds.lock();
+        builds.values().filter(is_shown).map(view).collect()
     }
 
     /// Releases the claim of a build whose outputs will be held back or left out. Blocks on the disk.
@@ -280,7 +277,7 @@ impl ClaimedBuilds {
         };
         let is_built = own.outputs.iter().all(is_offered);
         let may_be_running = own.may_be_running();
-        // A path leaves the queue after it has entered the cache.
+        // A path leaves the queue only after it has entered the cache, so checking in this order cannot miss it.
         let is_on_its_way = || {
             may_push_any(&local.data.queue(), &own.outputs) || own.outputs.iter().all(is_offered)
         };
@@ -303,14 +300,12 @@ impl ClaimedBuilds {
         }
     }
 
-    /// Whether the outputs are valid, and the push's filter excludes nothing that they need. Blocks on the disk.
+    /// Whether the outputs exist, and the push's filter excludes nothing that they need. Blocks on the disk.
     fn is_pushable(&self, build: BuildId, own: &ClaimedBuild) -> bool {
         let store = &self.local.nix_store;
         if own.filter.is_empty() || own.passes_filter {
-            return own
-                .outputs
-                .iter()
-                .all(|path| store.is_valid(path) || self.is_cached(own, path));
+            let exists = |path: &StorePath| store.is_valid(path) || self.is_cached(own, path);
+            return own.outputs.iter().all(exists);
         }
         let Some(closure) = store.closure(&own.outputs) else {
             return false;
@@ -327,6 +322,7 @@ impl ClaimedBuilds {
         passes
     }
 
+    /// Finds where the cache's readers can already get a path. Such a path leaves no gap if the filter excludes it.
     fn locate(
         &self,
         own: &ClaimedBuild,
@@ -353,10 +349,8 @@ impl ClaimedBuilds {
 
     /// Whether the hook has not reported the build since `seen`. Nix may have started it again meanwhile.
     fn is_unchanged(&self, build: BuildId, seen: &ClaimedBuild) -> bool {
-        let builds = self.builds.lock();
-        builds
-            .get(&build)
-            .is_some_and(|own| own.renewed == seen.renewed)
+        let renewed = self.builds.lock().get(&build).map(|own| own.renewed);
+        renewed == Some(seen.renewed)
     }
 }
 
@@ -376,5 +370,7 @@ impl ClaimedBuild {
 
 /// A build that is not reported for this long is checked. It exceeds the pause between two reports of a hook.
 const QUIET: Duration = Duration::from_millis(400);
+/// A build that is not reported for this long has ended, or its hook has died.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A claim is released if the outputs have not reached the cache this long after the build's last report.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(60);
