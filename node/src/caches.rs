@@ -1,11 +1,13 @@
-//! The binary caches of a node: their settings, their signing keys, and changes to both. The submodules publish
-//! paths into a cache, and decide who may see them.
+//! The binary caches of a node: their settings, their signing keys, and changes to both. A cache is *shared* if the
+//! node's cluster has it, and *local* otherwise. After a key rotation the *old* key stays valid until it is *retired*;
+//! from then on it has *ended*, and no cache accepts it again.
 //!
-//! A cache exists when its settings file exists. Readers see an immutable snapshot and never wait;
-//! changes go through one writer, and replace the snapshot. They are durable before they are visible,
-//! except for those that come from the cluster.
+//! A cache exists when its settings file exists. Readers see an immutable snapshot and never wait. Changes go through
+//! one writer, block on the disk, and are saved before they are visible, unless they come from the cluster.
 //!
-//! All changes block on disk; call them on a blocking thread.
+//! The registry continues in `sharing` (changes for the cluster), `settings_files`, `old_secrets` and `ended_keys`.
+//! `publish` adds paths to a cache, using `signatures`, `upload_check`, `quota` and `announce` (to the cluster).
+//! `privacy`, `audience` and `private_*` decide who may see a path. Most other submodules each handle one format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -67,6 +69,7 @@ pub(crate) struct CacheRegistry {
     writer: Mutex<()>,
     /// The shared caches whose settings have changed in memory, and are not written to their files yet.
     unsaved: Mutex<BTreeSet<CacheId>>,
+    /// The next `Cache::serial`, a number that tells a recreated cache from a destroyed one of the same name.
     next_serial: AtomicU32,
     generation: AtomicU64,
 }
@@ -74,9 +77,7 @@ pub(crate) struct CacheRegistry {
 /// The caches at one moment, by name.
 pub(crate) type CachesByName = BTreeMap<Box<str>, Arc<Cache>>;
 
-/// The writer's lock, a cache, and a copy of its settings to edit.
 type SettingsEdit<'a> = (MutexGuard<'a, ()>, Arc<Cache>, CacheSettings);
-/// The result of a change: the new version of the cache.
 type ChangeResult = Result<Arc<Cache>, CacheError>;
 
 impl CacheRegistry {
@@ -103,7 +104,6 @@ impl CacheRegistry {
         Ok(caches)
     }
 
-    /// The current snapshot. Never waits for a writer.
     pub(crate) fn snapshot(&self) -> Arc<CachesByName> {
         Arc::clone(&self.snapshot.read())
     }
@@ -131,26 +131,20 @@ impl CacheRegistry {
                 ended.push(EndedKey { cache, key });
             }
         }
-        match ended
-            .into_iter()
-            .find(|ended| ended.key.as_bytes() == key.as_bytes())
-        {
-            Some(ended) => Err(CacheError::EndedKey {
-                key: ended.key.name().to_owned(),
-                cache: ended.cache,
-            }),
-            None => Ok(()),
+        for EndedKey { cache, key: old } in ended {
+            if old.as_bytes() == key.as_bytes() {
+                let key = old.name().to_owned();
+                return Err(CacheError::EndedKey { key, cache });
+            }
         }
+        Ok(())
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<Arc<Cache>> {
         self.snapshot.read().get(name).cloned()
     }
 
-    /// Makes a cache, signing with `secret` or a fresh key.
-    ///
-    /// **Errors**: [`CacheError::Exists`], [`CacheError::Reserved`], [`CacheError::EndedKey`], or a
-    /// setting or file error; then there is no cache.
+    /// Creates a cache that signs with `secret` or a fresh key. After an error there is no cache.
     pub(crate) fn create(
         &self,
         name: &CacheName,
@@ -183,10 +177,9 @@ impl CacheRegistry {
         Ok(self.insert(self.new_cache(name, settings, (Some(secret), Vec::new()))))
     }
 
-    /// Changes settings.
+    /// Changes the settings that `patch` names. If that makes the cache private, its paths are recorded as private.
     ///
-    /// **Errors**: [`CacheError::NotEmpty`] for a new store directory once a path is published;
-    /// otherwise as [`CacheRegistry::create`]. Nothing is changed then.
+    /// **Errors**: an invalid setting, a new store directory for a cache that has paths, or a file error.
     pub(crate) fn patch(
         &self,
         name: &CacheName,
@@ -215,6 +208,7 @@ impl CacheRegistry {
         let (_writer, old, mut settings) = self.begin_edit(name)?;
         let secret = secret.map_or_else(|| generate_key(name), Ok)?;
         let public = secret.public();
+        // `public_key` would override the secret's public half. It is only for a key that another node manages.
         settings.public_key = None;
         if let Some(old_public) = old.public_key() {
             settings.old_public_keys.retain(|key| *key != old_public);
@@ -248,8 +242,8 @@ impl CacheRegistry {
         self.save(&old, settings)
     }
 
-    /// Drops and returns the old keys that have expired at `now`. They stay due until
-    /// [`CacheRegistry::forget_retired`], so that an interrupted retirement is repeated.
+    /// Drops and returns the old keys that have expired at `now`. They stay listed in `settings.retiring` until
+    /// [`CacheRegistry::forget_retired`], so that an interrupted removal of their signatures is repeated.
     ///
     /// **Errors**: file errors; the keys are then retained.
     pub(crate) fn retire_keys(
@@ -285,8 +279,8 @@ impl CacheRegistry {
         self.save(&old, settings).map(drop)
     }
 
-    /// Moves a cache, with its paths, pins and objects, to a free name: `<name>-local`, numbered if needed. A cache
-    /// left over from a cluster other than `joined` gets a name that contains its id instead.
+    /// Moves a cache with its contents to a free name, because the cluster `joined` needs its name. The new name is
+    /// `<name>-local`, numbered if needed. A cache left over from another cluster gets a name with its id instead.
     ///
     /// **Errors**: file and store errors; both names may exist then, and a second attempt finishes the work.
     pub(crate) fn rename(
@@ -406,7 +400,7 @@ impl CacheRegistry {
         Ok(self.insert(next))
     }
 
-    /// Starts a change of an existing cache.
+    /// Takes the writer lock, and returns it with the cache and a copy of its settings to edit.
     fn begin_edit(&self, name: &CacheName) -> Result<SettingsEdit<'_>, CacheError> {
         let writer = self.writer.lock();
         let old = self

@@ -6,9 +6,9 @@
 //! | caller | for [`Audience::Unknown`] |
 //! |---|---|
 //! | filters, and paths offered from the Nix store | leaves the path out |
-//! | lookups, replies to members, bases of deltas | names it only to members that read all private caches that this node may read |
-//! | a path that a member offers, the claim of a build | proceeds: the member that shares the store decides |
-//! | unattended pushes | queries members that may know. Without a reply, only a CI job's own builds are sent |
+//! | lookups, replies to members, bases for delta compression | names it only to members that read all private caches that this node may read |
+//! | a path that a member offers, a claim to be building a path | proceeds: the member that shares the store decides |
+//! | automatic pushes | queries members that may know. Without a reply, only a CI job's own builds are sent |
 //! | signing for a CI job | signs, since the job has checked already; refuses after a read error |
 
 use attic_p2p::ids::CacheId;
@@ -38,8 +38,8 @@ impl PrivateCache {
 /// What this node knows about a path's privacy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AudienceInputs {
-    /// Whether a public cache that is not a tenant's has these contents now, or a key like that of cache.nixos.org
-    /// has signed them. A public cache's signature is not enough, since every shared build gets one.
+    /// Whether a public cache, other than a tenant's, has these contents now, or a key like that of cache.nixos.org has
+    /// signed them. Our public caches' signatures do not count: they also sign builds that members only share.
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
     pub(crate) stored_in: Vec<PrivateCache>,
@@ -55,7 +55,7 @@ pub(crate) struct AudienceInputs {
 pub(crate) enum UnknownCause {
     /// The node may be entitled to a private cache whose key no administrator has granted it yet.
     MissingReadKey,
-    /// The node has not read its cluster's logs yet.
+    /// The node has not read its cluster's logs yet, which say what paths other members have pushed.
     LogsNotRead,
     /// The node's store cannot be read.
     StoreUnreadable,
@@ -74,7 +74,7 @@ pub(crate) fn decide_audience(inputs: AudienceInputs) -> Audience {
     if inputs.is_published {
         return Audience::Everybody;
     }
-    // A push outranks a signature: a private cache may sign all builds that a machine shares.
+    // Having stored the path outranks having signed it, since a private cache may sign all that a Nix store shares.
     if !inputs.stored_in.is_empty() {
         return Audience::ReadersOf(inputs.stored_in);
     }

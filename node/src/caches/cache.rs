@@ -26,8 +26,8 @@ pub(crate) struct Cache {
     pub(super) old_secrets: Vec<SecretKey>,
     /// The body of `nix-cache-info`.
     pub(crate) info_text: Bytes,
-    /// The cache's current and old keys, plus the keys in its settings. A signature under one of
-    /// these names must verify.
+    /// The cache's own keys, plus those of `skip_signed_by` and `require_signed_by`. A signature under one of these
+    /// names must verify, or the path is refused.
     pub(crate) known_keys: TrustedKeys,
     /// The cache's current and old keys.
     pub(crate) own_keys: TrustedKeys,
@@ -96,10 +96,8 @@ impl Cache {
         }
     }
 
-    /// The key its paths are signed with now.
-    ///
-    /// If another node manages the key, this may not match the local secret: the new secret may
-    /// still be in transit, and the old key already retired.
+    /// Returns the key with which new paths are signed. The settings name it if another node manages it. It may then
+    /// differ from the local secret, because the new secret may still be in transit.
     pub(crate) fn public_key(&self) -> Option<PublicKey> {
         let named = self.settings.public_key.clone();
         named.or_else(|| self.secret.as_ref().map(SecretKey::public))
@@ -113,7 +111,7 @@ impl Cache {
         self.public_key().into_iter().chain(valid).collect()
     }
 
-    /// Returns the cache's identity for privacy decisions, or `None` if the cache is public.
+    /// Returns the cache's identity for privacy decisions, under its cluster-wide name, or `None` if it is public.
     pub(crate) fn as_private(&self) -> Option<PrivateCache> {
         if self.settings.public {
             return None;
@@ -133,7 +131,7 @@ impl Cache {
         }
     }
 
-    /// The keys that its new paths are signed with here.
+    /// Returns the secret keys with which this node signs new paths: the current one and the old ones.
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &SecretKey> {
         self.secret.iter().chain(&self.old_secrets)
     }
@@ -142,7 +140,7 @@ impl Cache {
 /// State shared by all versions of a cache, from creation to destruction.
 #[derive(Default)]
 pub(crate) struct CacheLifecycle {
-    /// Read-locked to publish, write-locked to destroy the cache, after which no row can appear.
+    /// Whether the cache is destroyed. Publishing holds the read lock, so no path can appear after this is set.
     ended: RwLock<bool>,
     /// These locks serialise reading, merging and writing one path.
     pub(crate) paths: PathLocks,
@@ -170,7 +168,7 @@ pub(super) fn successor(old: &Cache, settings: CacheSettings, secret: Option<Sec
     Cache::new(old.serial, name, settings, (secret, old_secrets), lifecycle)
 }
 
-/// The old secrets that are still valid; empty if this node cannot sign for the cache.
+/// Keeps the newest of the old secrets that are not retired, or none if this node does not have the current secret.
 fn valid_old_secrets(
     mut old: Vec<SecretKey>,
     settings: &CacheSettings,
@@ -183,14 +181,12 @@ fn valid_old_secrets(
     old
 }
 
-/// The old secrets after switching to `next`, which may be the current key.
+/// Returns the old secrets after a switch to `next`. The current secret joins them, unless it is `next` itself.
 fn old_secrets_after(cache: &Cache, next: Option<&SecretKey>) -> Vec<SecretKey> {
     let mut old = cache.old_secrets.clone();
-    let replaced = cache
-        .secret
-        .as_ref()
-        .filter(|secret| next.map(SecretKey::public) != Some(secret.public()));
-    if let Some(replaced) = replaced {
+    if let Some(replaced) = &cache.secret
+        && next.map(SecretKey::public) != Some(replaced.public())
+    {
         old.retain(|old| old.public() != replaced.public());
         old.push(replaced.clone());
     }

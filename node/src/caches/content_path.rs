@@ -76,6 +76,7 @@ impl ParsedContentAddress<'_> {
     }
 }
 
+/// Returns Nix's "type" string for a path: `kind`, its references, and `self` if it refers to itself.
 fn with_references(kind: &str, info: &PathInfo, store_dir: &StoreDir) -> String {
     let mut text = kind.to_owned();
     for reference in info.references.iter().filter(|path| **path != info.path) {
@@ -88,6 +89,7 @@ fn with_references(kind: &str, info: &PathInfo, store_dir: &StoreDir) -> String 
     text
 }
 
+/// Computes a path's hash part as Nix's `makeStorePath` does: a SHA-256 that is folded to 20 bytes by XOR.
 pub(super) fn store_path_hash(
     kind: &str,
     digest: &str,

@@ -1,4 +1,5 @@
-//! Copies a cache's settings between their formats: the file, the API and the cluster's record.
+//! Copies a cache's settings between their three forms: this node's file ([`CacheSettings`]), the HTTP API
+//! ([`CachePatch`], [`CacheView`]), and the configuration that all members of a cluster share ([`CacheConfig`]).
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ impl CacheSettings {
         Ok(self)
     }
 
-    /// Copies the settings that are the same on all members into a cache's configuration.
+    /// Copies the cluster-wide settings into `config`, except the keys and the tenant mark, which the caller sets.
     pub(crate) fn copy_to(&self, config: &mut CacheConfig, default_retention: Duration) {
         let retention = self.retention(default_retention);
         config.priority = self.priority.cast_unsigned();
@@ -49,14 +50,14 @@ impl CacheSettings {
         config.keep_references = self.keep_references;
     }
 
-    /// Copies the cluster's configuration into the local settings.
+    /// Copies the cluster's configuration, whose first key is the current one. A retention period of 0 means for ever.
     pub(crate) fn copy_from(&mut self, config: &CacheConfig) {
         self.public = config.public;
         self.priority = config.priority.cast_signed();
         self.store_dir = config.store_dir.clone();
         self.retention_period = Some(config.retention.unwrap_or(0));
         self.keep_references = config.keep_references;
-        // Without this field, the requirement that an older version has set on this node stays.
+        // Older releases omit the next two fields from a configuration. The local values then stay.
         if let Some(required) = &config.required {
             self.require_signed_by = required.keys.clone();
         }
@@ -89,7 +90,7 @@ impl CachePatch {
 }
 
 impl Cache {
-    /// The API representation.
+    /// Returns the API view. Callers fill in `ended_keys`, `unshared_because` and `older_writers` where they apply.
     pub(crate) fn view(&self) -> CacheView {
         let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
         let settings = &self.settings;

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 
-/// **Shape**: `{"archive":"../nar/<file>","member":"lib/debug/…"}`.
+/// Names a NAR and the file of debug symbols in it: `{"archive":"../nar/<file>","member":"lib/debug/…"}`.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct DebugLink {
     archive: String,
@@ -67,8 +67,8 @@ impl DebugLink {
     }
 }
 
-/// Points a stored link at the plain NAR, because dwarffs cannot read zstd, and nixseparatedebuginfod reads
-/// only the first frame. Blocks on the disk.
+/// Points a stored link at the uncompressed NAR, because the debug-info servers cannot read ours: dwarffs knows no
+/// zstd, and nixseparatedebuginfod reads only the first frame. Other text is returned unchanged. Blocks on the disk.
 pub(crate) fn with_plain_archive(
     store: &Store,
     cache: &Cache,

@@ -1,6 +1,6 @@
 //! Lists the signing keys that have *ended*, that is, were retired. No cache accepts one again, under any name.
 //!
-//! The list outlives the caches, because a destroyed cache is created again if the configuration declares it.
+//! The list outlives the caches, because the node's configuration may recreate a destroyed cache with its old key.
 //!
 //! **Shape** of the file: lines with the name of a cache, a space and a public key.
 
@@ -42,7 +42,6 @@ impl EndedKeys {
         self.keys.read().clone()
     }
 
-    /// The keys that have ended in a cache of this name.
     pub(super) fn for_cache(&self, name: &CacheName) -> Vec<PublicKey> {
         self.keys
             .read()

@@ -25,7 +25,7 @@ pub enum CacheError {
         /// The one that exists.
         other: CacheName,
     },
-    /// The settings do not fit into a record of the cluster.
+    /// The settings are too long for the record (at most 8 KiB) that publishes them to the cluster.
     #[error("the keys of cache {0} take more than 8 KiB: require fewer keys, or retire old ones")]
     TooLong(CacheName),
     /// The name is that of one of the node's own endpoints.

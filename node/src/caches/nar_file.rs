@@ -62,8 +62,8 @@ impl NarFile {
         format!("nar/{self}")
     }
 
-    /// The URL including the store path, so upstreams can be queried again a month later without
-    /// this node remembering the NAR.
+    /// Returns the URL with the store path's hash as a query. Nix may request it a month later, when this node has
+    /// forgotten the NAR; the path then lets the node find it again in an upstream cache.
     pub(crate) fn url_for(&self, path: &StorePathHash) -> String {
         format!("nar/{self}?{PATH_PARAMETER}={path}")
     }
@@ -72,7 +72,7 @@ impl NarFile {
 /// The query parameter naming a path that has this NAR. The file name alone identifies the NAR.
 pub(crate) const PATH_PARAMETER: &str = "hash";
 
-/// The compression extension, if it is the only reason the name fails to [parse](NarFile::parse).
+/// Returns the extension of a NAR file name that is valid except for an unsupported compression, such as `lz4`.
 pub(crate) fn unknown_ending(text: &str) -> Option<&str> {
     let (digits, ending) = text.split_once(".nar.")?;
     let is_ending = (1..=ENDING_LEN_MAX).contains(&ending.len())

@@ -17,8 +17,9 @@ pub(crate) struct NarinfoText {
     pub(crate) body: Bytes,
     /// Quoted strong entity tag.
     pub(crate) etag: HeaderValue,
-    /// When the path was last touched in the store, in Unix seconds.
+    /// When the path's access time was last updated ("touched") in the store, in Unix seconds.
     touched_at: AtomicU64,
+    /// Whether the entry was read since eviction last considered it.
     used: AtomicBool,
 }
 
@@ -50,7 +51,7 @@ impl NarinfoText {
     }
 }
 
-/// Limits store updates for hot paths.
+/// A frequently read path updates its access time, which delays its expiry, at most this often.
 const TOUCH_INTERVAL_SECS: u64 = 1;
 /// Bytes per entry besides its body: map slot, queue slot, allocation headers.
 const ENTRY_OVERHEAD: usize = 256;
@@ -58,7 +59,7 @@ const ENTRY_OVERHEAD: usize = 256;
 /// Identifies a path in a cache: [`Cache::serial`](crate::caches::Cache::serial) and hash part.
 pub(crate) type NarinfoKey = (u32, StorePathHash);
 
-/// A shard's invalidation count.
+/// How often entries were invalidated in a *shard*, one of the separately locked parts of the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InvalidationEpoch(u64);
 
@@ -67,21 +68,21 @@ pub(crate) struct NarinfoMemoryCache {
     shards: [RwLock<NarinfoShard>; SHARDS],
     /// The size limit of each shard, in bytes.
     weight_max: u64,
-    /// The generation that the entries belong to.
+    /// The sum of the change counters of the store and of the caches' settings when the entries were rendered.
     generation: AtomicU64,
 }
 
 #[derive(Default)]
 struct NarinfoShard {
     entries: HashMap<NarinfoKey, Arc<NarinfoText>>,
-    /// Keys in insertion order, including invalidated ones.
+    /// The eviction order. It keeps invalidated keys, so `insert` also trims it when it is twice as long as needed.
     queue: VecDeque<NarinfoKey>,
     weight: u64,
     epoch: u64,
 }
 
 impl NarinfoMemoryCache {
-    /// A cache of about `bytes_max` bytes; 0 disables it.
+    /// Creates a cache whose entries weigh at most `bytes_max` bytes in total; 0 disables it.
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self {
             shards: Default::default(),

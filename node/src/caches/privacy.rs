@@ -1,8 +1,9 @@
 //! Gathers the inputs from which [`decide_audience`] decides who may see a path. All of it may block on the disk.
 //!
-//! Call [`PrivacyChecker::now`] once for a batch of paths, then [`PrivacySnapshot::of_path`] for each,
-//! or [`PrivacySnapshot::audience_of_hash`] if only the hash is known. The inputs come from the store, from the
-//! cluster's logs, and from the [history](super::private_history), which remembers what both have dropped.
+//! Call [`PrivacyChecker::now`] once for a batch of paths, then [`PrivacySnapshot::of_path`] for each, or
+//! [`PrivacySnapshot::audience_of_hash`] if only the hash is known. A path is private if a private cache has had or
+//! signed it, unless it is also *published*: in a public cache, or signed by a key like that of cache.nixos.org. The
+//! inputs come from the store, the members' logs of changes, and the [history](super::private_history) of both.
 //!
 //! A tenant, an outsider with her own caches on this node, can push any store path and give her key any name. So her
 //! cache never makes a path public. It makes a path private only on a machine whose Nix uses that cache, has pushed
@@ -40,7 +41,7 @@ pub(crate) struct PrivacySnapshot<'a> {
     pub(crate) cluster: Option<Arc<dyn ClusterLink>>,
     /// The private caches in the cluster's logs.
     logged: Vec<PrivateCache>,
-    /// The tenants' private caches that the machine's Nix does not use.
+    /// The tenants' private caches that the machine's Nix does not use, that is, whose keys it does not trust.
     unused_caches: Vec<PrivateCache>,
     /// The keys that private caches have or had.
     pub(crate) keys: Vec<(PrivateCache, PublicKey)>,
@@ -84,12 +85,9 @@ impl PrivacyChecker {
         let caches = self.publisher.caches.snapshot();
         let cluster = self.publisher.cluster.get();
         // This is read before the logs. Otherwise a key that arrives in between would hide that they were incomplete.
-        let awaits_key = cluster
-            .as_ref()
-            .is_some_and(|cluster| cluster.is_awaiting_read_key());
-        let logged = cluster
-            .as_ref()
-            .map_or_else(Vec::new, |cluster| cluster.private_caches());
+        let link = cluster.as_ref();
+        let awaits_key = link.is_some_and(|link| link.is_awaiting_read_key());
+        let logged = link.map_or_else(Vec::new, |link| link.private_caches());
         let keys = self.publisher.caches.private_keys(&logged);
         let mut unused_caches = self.tenant_caches(&caches, &logged);
         if !unused_caches.is_empty() {
@@ -98,6 +96,7 @@ impl PrivacyChecker {
                 unused_caches.retain(|cache| cache.name != used.name);
             }
         }
+        // Other members may have pushed to a shared private cache, and only the cluster's logs show those paths.
         let needs_logs =
             |cache: PrivateCache| cache.id.is_some() && !unused_caches.contains(&cache);
         let mut private = caches.values().filter_map(|cache| cache.as_private());
@@ -123,7 +122,7 @@ impl PrivacyChecker {
         }
     }
 
-    /// Returns the private caches that are a tenant's, or were when they were destroyed.
+    /// Returns the tenants' private caches. Current settings override the logs, and the logs override the history.
     fn tenant_caches(&self, caches: &CachesByName, logged: &[LoggedCache]) -> Vec<PrivateCache> {
         let mut marks = self.publisher.caches.private_history.tenant_marks();
         for entry in logged {
@@ -153,11 +152,8 @@ impl PrivacyChecker {
     /// Whether this node has ever had a private cache. If not, no privacy check reads the disk.
     pub(crate) fn has_private_history(&self) -> bool {
         let caches = &self.publisher.caches;
-        caches.private_history.len() > 0
-            || caches
-                .snapshot()
-                .values()
-                .any(|cache| !cache.settings.public)
+        let snapshot = caches.snapshot();
+        caches.private_history.len() > 0 || snapshot.values().any(|cache| !cache.settings.public)
     }
 }
 
@@ -181,7 +177,7 @@ impl PrivacySnapshot<'_> {
     pub(crate) fn inputs_for_hash(&self, cache: CacheId, hash: &StorePathHash) -> AudienceInputs {
         let mut inputs = self.unsigned_inputs(hash);
         if needs_publication(&inputs) {
-            // A tenant's cache counts too: its own logs have named the hash to everybody.
+            // If `cache` is public and has the path, its logs have told everybody the hash, even if it is a tenant's.
             inputs.is_published = self.caches.values().any(|candidate| {
                 candidate.settings.public
                     && candidate.settings.shared_as == Some(cache)
@@ -191,8 +187,8 @@ impl PrivacySnapshot<'_> {
         inputs
     }
 
-    /// Decides to whom a Nix store may offer a path that has signatures under these key names. Verifying the signatures
-    /// of an entire store would take minutes, so `info` is called only where a tenant may have chosen the name.
+    /// Decides to whom a Nix store may offer a path, from the key names of its signatures. Verifying a whole store
+    /// would take minutes, so `info` is called to verify only if a tenant's cache has had and seems to sign it.
     pub(crate) fn audience_by_key_names(
         &self,
         hash: &StorePathHash,
@@ -212,7 +208,7 @@ impl PrivacySnapshot<'_> {
         inputs
             .signed_by
             .retain(|cache| !self.unused_caches.contains(cache) || verified.contains(cache));
-        // A key name proves nothing, so the name of a public key never outweighs that of a private cache's key.
+        // Key names can be forged, so a well-known key's name counts only if no private cache's key name is present.
         if inputs.signed_by.is_empty() && needs_publication(&inputs) {
             inputs.is_published = self.privacy.public_keys.keys().iter().any(has_signed)
                 || self.public_caches().any(|cache| self.has(cache, hash));
@@ -235,19 +231,16 @@ impl PrivacySnapshot<'_> {
         }
     }
 
-    /// Whether a key like that of cache.nixos.org has signed the path, or a public cache has it
-    /// with these contents. A NarSize of 0 stands for a path that Nix has collected: any contents count.
+    /// Whether a key like that of cache.nixos.org has signed the path, or a public cache has it with these contents. A
+    /// `nar_size` of 0 means that Nix has garbage-collected the path, so its contents are unknown and any count.
     pub(crate) fn is_published(&self, info: &PathInfo) -> bool {
+        let mut caches = self.public_caches();
         if info.nar_size == 0 {
-            return self
-                .public_caches()
-                .any(|cache| self.has(cache, info.path.hash()));
+            return caches.any(|cache| self.has(cache, info.path.hash()));
         }
         let mut public_keys = self.privacy.public_keys.keys().iter();
         public_keys.any(|key| self.has_signed(key, info))
-            || self
-                .public_caches()
-                .any(|cache| self.has_version(cache, info))
+            || caches.any(|cache| self.has_version(cache, info))
     }
 
     /// Whether `key` has signed the path, for the store directory of any cache.
@@ -299,6 +292,7 @@ impl PrivacySnapshot<'_> {
         inputs
     }
 
+    /// Notes that `cache` has had the path. An unused tenant's cache counts only if this machine has pushed the path.
     pub(crate) fn add_private_cache(
         &self,
         inputs: &mut AudienceInputs,

@@ -1,5 +1,5 @@
-//! Records the paths and keys of this node's private caches in the [history](super::private_history), so that their
-//! paths stay private after a removal.
+//! Records the paths and keys of this node's private caches in the [history](super::private_history), a file that never
+//! forgets, so that such a path is not made public by accident after it has left its cache.
 
 use attic_store::{PublicKey, Store, StorePathHash};
 
@@ -57,10 +57,11 @@ impl CacheRegistry {
         Ok(self.private_history.remember(&private, contents)?)
     }
 
-    /// Remembers the keys of a cache that is about to be destroyed, and whether it is a tenant's.
-    /// A write error is only logged, because destroying a cache must work on a full disk too.
+    /// Remembers the keys of a cache that is about to be destroyed, and whether it is a tenant's (an outsider's). A
+    /// write error is only logged, because destroying a cache must work on a full disk too.
     pub(super) fn remember_last_state(&self, cache: &Cache) {
         let keys = self.current_and_ended_keys(cache);
+        // The history may know the cache under several identities: from before it was shared or made public.
         let mut names: Vec<_> = self.private_history.tenant_marks().into_keys().collect();
         names.retain(|private| cache.is_or_was(private));
         names.extend(cache.as_private());
@@ -79,8 +80,8 @@ impl CacheRegistry {
         }
     }
 
-    /// Returns the keys that private caches have or had. A key that was given to a public cache since then
-    /// signs public paths, and is left out.
+    /// Returns the keys that private caches have or had, from the history, the cluster's logs (`logged`) and the
+    /// current settings. A former key that a public cache now uses signs public paths, and is left out.
     pub(super) fn private_keys(&self, logged: &[LoggedCache]) -> Vec<(PrivateCache, PublicKey)> {
         let caches = self.snapshot();
         let mut keys = self.private_history.keys();
@@ -113,5 +114,5 @@ impl CacheRegistry {
     }
 }
 
-/// Rows read at a time.
+/// The number of paths that are read from the store at a time.
 const PAGE: usize = 4096;

@@ -5,9 +5,9 @@
 //! gone. A path is stored as the first 8 bytes of its hash, so a collision only makes one more path private.
 //!
 //! **Shape** of the file: append-only lines of words. A line has the name of a cache, its id or `-`, then public keys,
-//! and paths as 16 hexadecimal digits. The word `all` says that all paths in the store were listed. The words `tenant`
-//! and `team` say who owns the cache from then on. A line that begins with `- -` has the paths that were pushed from
-//! this machine's Nix store, each after `own:`.
+//! and paths as 16 hexadecimal digits. The word `all` says that the cache's paths in the store were copied here. The
+//! words `tenant` (an outsider) and `team` say who owns the cache from then on. A line that begins with `- -` has the
+//! paths that were pushed from this machine's Nix store, each after `own:`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
@@ -28,7 +28,7 @@ use crate::sys::file::{FileError, FileMode};
 pub(crate) struct PrivateCacheHistory {
     file: PathBuf,
     caches: RwLock<BTreeMap<PrivateCache, CacheHistory>>,
-    /// The paths that were pushed from this machine's Nix store to any private cache.
+    /// The paths that this machine has pushed to any private cache. They are private even if the cache is a tenant's.
     own_paths: RwLock<HashSet<u64>>,
     /// The lines that could not be written yet. The lock is held while the file is written.
     unsaved: Mutex<String>,
@@ -47,9 +47,9 @@ struct CacheHistory {
 pub(crate) struct HistoryUpdate<'a> {
     pub(crate) paths: &'a [StorePathHash],
     pub(crate) keys: &'a [PublicKey],
-    /// Whether these are all of its paths in this node's store.
+    /// Whether `paths` includes all that the store has in this cache, so that the store need not be scanned again.
     pub(crate) has_stored_paths: bool,
-    /// Whether it is a tenant's; `None` leaves that as it is.
+    /// Whether the cache is a tenant's. `None` keeps the recorded value.
     pub(crate) is_tenant_cache: Option<bool>,
 }
 
@@ -83,12 +83,9 @@ impl PrivateCacheHistory {
         update: HistoryUpdate,
     ) -> Result<(), FileError> {
         let mut unsaved = self.unsaved.lock();
-        let words = self
-            .caches
-            .write()
-            .entry(cache.clone())
-            .or_default()
-            .add(update);
+        let mut caches = self.caches.write();
+        let words = caches.entry(cache.clone()).or_default().add(update);
+        drop(caches);
         if !words.is_empty() {
             let id = cache.id.map_or("-".to_owned(), |id| id.to_string());
             // The newline comes first, since a crash may have cut off the previous line.
@@ -174,15 +171,13 @@ impl PrivateCacheHistory {
             .is_some_and(|history| history.has_stored_paths)
     }
 
-    /// The number of paths and keys. It only grows.
+    /// The number of paths and keys. It only grows, so callers use it to detect changes.
     pub(crate) fn len(&self) -> usize {
-        let of_caches: usize = self
-            .caches
-            .read()
+        let caches = self.caches.read();
+        let lens = caches
             .values()
-            .map(|history| history.paths.len() + history.keys.len())
-            .sum();
-        of_caches + self.own_paths.read().len()
+            .map(|history| history.paths.len() + history.keys.len());
+        lens.sum::<usize>() + self.own_paths.read().len()
     }
 }
 
@@ -215,7 +210,8 @@ impl CacheHistory {
     }
 }
 
-/// Parses the file, skipping damaged words. Paths whose cache is illegible stay private, with no readers.
+/// Parses the file, skipping damaged words and the zero bytes that a crash can leave. Paths whose cache name is
+/// illegible stay private, with no readers.
 fn parse(text: &str) -> BTreeMap<PrivateCache, CacheHistory> {
     let mut caches = BTreeMap::<PrivateCache, CacheHistory>::new();
     for line in text.lines() {

@@ -1,10 +1,11 @@
 //! Publishes store paths: checks each path, signs it, commits it to the store, and announces it to the cluster.
 //!
-//! The last step of every push, however the NAR arrived. A path is published only if its NAR is
-//! stored with exactly the claimed hash and size. Existing signatures are preserved. A signature
-//! under a known key's name must verify, because signing next to a forgery would endorse it.
+//! This is the last step of every push, and all of it blocks. A path is published only if its NAR is stored with
+//! exactly the claimed hash and size. Existing signatures are preserved. A signature under a known key's name must
+//! verify, because signing next to a forgery would endorse it.
 //!
-//! Everything here blocks; call it on a blocking thread.
+//! A *row* is a path's entry in the local store, and a *record* announces the path to the cluster. Paths enter the
+//! *outbox*, a file of pending announcements, before their commit, so that a crash cannot leave them unannounced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,8 +43,8 @@ pub(crate) enum PathArrival {
     Put,
     /// From an upstream, on demand. Like [`PathArrival::Put`], but references are fetched only when requested.
     Pulled,
-    /// From a member's Nix store, on demand. Like [`PathArrival::Pulled`], but no push: it never brings
-    /// a removed path back.
+    /// From a member's Nix store, on demand. It is treated like [`PathArrival::Pulled`], but does not count as a push,
+    /// so it never brings back a path that was removed from the cache.
     Offered,
     /// As part of a batch, in a push session or from the cluster. It replaces different contents.
     Pushed,
@@ -60,7 +61,7 @@ impl Publisher {
     /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable and visible,
     /// failed paths changed nothing. If the batch exceeds the quota, no path is published.
     ///
-    /// The lease that protects the NARs from collection must live until this returns.
+    /// The caller's lease on the NARs, which keeps garbage collection away from them, must live until this returns.
     pub(crate) fn publish(
         &self,
         cache: &Cache,
@@ -89,6 +90,7 @@ impl Publisher {
                 check_required(&latest, &info)?;
             }
             let pushed_at = self.push_time(cache, info.path.hash(), arrival);
+            // `push.references` are the paths that the pusher has only fetched, and sends because others need them.
             let was_in_cache = push.is_some_and(|push| push.references.contains(info.path.hash()))
                 && is_signed(cache, &info);
             let mut checked = self.check_and_sign(cache, info, arrival, pushed_at)?;
@@ -146,13 +148,11 @@ impl Publisher {
             return Ok(None);
         }
         let stored_bytes = || self.store.nar_bytes(&cache.name);
-        let reservation = cache
-            .lifecycle
-            .reservations
-            .reserve(bytes, quota, stored_bytes)?;
-        reservation
-            .map(Some)
-            .ok_or_else(|| PublishError::Quota(cache.name.clone(), quota))
+        let reservations = &cache.lifecycle.reservations;
+        match reservations.reserve(bytes, quota, stored_bytes)? {
+            Some(reservation) => Ok(Some(reservation)),
+            None => Err(PublishError::Quota(cache.name.clone(), quota)),
+        }
     }
 
     /// NAR bytes left under the cache's quota, if any.
@@ -202,7 +202,7 @@ impl Publisher {
         outcome.unwrap_or(Err(PublishError::CacheGone))
     }
 
-    /// Adds `push` to the pushers of a row, after those that the cluster knows. Returns whether the pushers have
+    /// Adds `push` to the row's `pushers`, the members that first pushed this NAR of the path, and returns whether they
     /// changed. `was_in_cache` says that the path was in the cache, or had its signature, before this push.
     fn update_pushers(
         &self,
@@ -220,8 +220,8 @@ impl Publisher {
         let hash = row.info.path.hash();
         let came_from_member = was_in_cache || !row.pushers.is_empty();
         match push {
-            // Building on a path does not vouch for it, so the member only repeats who pushed it. The pusher is
-            // unknown for a build that was only shared from a Nix store.
+            // A member that only fetched the path from the cluster does not vouch for it, so it is recorded as a
+            // witness of the earlier pushers. There are none if the path came from a member's Nix store.
             Some(push) if push.references.contains(hash) && came_from_member => {
                 row.pushers = std::mem::take(&mut row.pushers).stated_by(&push.by.node);
             }
@@ -251,10 +251,8 @@ impl Publisher {
             {
                 return Ok(false);
             }
-            let CheckedRow {
-                mut row,
-                needs_write,
-            } = self.check_and_sign(cache, info, PathArrival::Pushed, times.pushed_at)?;
+            let checked = self.check_and_sign(cache, info, PathArrival::Pushed, times.pushed_at)?;
+            let (mut row, needs_write) = (checked.row, checked.needs_write);
             let has_new_pushers = self.update_pushers(cache, &mut row, push, false);
             row.published_at = times.used_at;
             if let Some(old) = old {
@@ -291,11 +289,8 @@ impl Publisher {
             }
         };
         let change = || self.change_page(cache, &[*announced.path.hash()], adopt);
-        cache
-            .lifecycle
-            .while_alive(change)
-            .unwrap_or(Ok(0))
-            .map(|_| ())
+        let changed = cache.lifecycle.while_alive(change);
+        changed.unwrap_or(Ok(0)).map(drop)
     }
 
     /// Adds the cache's signature to all its paths, a page at a time. Returns how many it signed.
@@ -388,15 +383,15 @@ impl Publisher {
         Ok(count)
     }
 
-    /// Returns the cache with the keys that it has now. Call this while the paths are locked: then either the scan that
-    /// follows a change of keys comes after the write, or the write uses the new keys.
+    /// Returns the cache with its present keys, or `None` if it was destroyed. Call this while the paths are locked:
+    /// then either the write uses the keys of a concurrent rotation, or the re-signing after that rotation sees it.
     fn latest(&self, cache: &Cache) -> Option<Arc<Cache>> {
         let found = self.caches.find(cache.name.as_str());
         found.filter(|latest| latest.serial == cache.serial)
     }
 
-    /// Whether the readers of `cache` can read a stored NAR already: through this cache or a public
-    /// one. Only then may a path that merely names its hash get its bytes.
+    /// Whether the readers of `cache` can already read a stored NAR, through this cache or a public one. Only then may
+    /// a push skip the upload; otherwise knowing a hash would be enough to obtain another cache's private NAR.
     pub(crate) fn is_readable(&self, cache: &Cache, nar: &NarHash) -> Result<bool, StoreError> {
         for other in self.caches.snapshot().values() {
             if (other.serial == cache.serial || other.settings.public)
@@ -423,7 +418,7 @@ impl Publisher {
             .map_or_else(unix_now, |(id, cluster)| cluster.push_time(id, hash))
     }
 
-    /// Checks and signs a path. The caller holds its lock.
+    /// Checks a path against its NAR, merges it with the stored row, and signs it. The caller holds the path's lock.
     fn check_and_sign(
         &self,
         cache: &Cache,
@@ -437,6 +432,7 @@ impl Publisher {
             return Err(PublishError::Mismatch("NarSize"));
         }
         let mut info = sort_signatures(info);
+        // `other_lines` may hold signatures of other algorithms. Under a known key's name, Nix would call them corrupt.
         let known = cache.known_keys.keys();
         info.other_lines
             .drop_signatures_by(|name| known.iter().any(|key| key.name() == name));
@@ -495,12 +491,12 @@ impl Publisher {
         let Some((id, cluster)) = self.cluster.for_cache(cache) else {
             return self.commit(cache, to_write(batch).cloned().collect(), arrival);
         };
-        // The cluster still accepts this node's records, so that its earlier ones stay valid. Refuse new paths here.
+        // Members keep accepting a former writer's records so that its old paths survive, so it must refuse by itself.
         if cluster.has_lost_right(id) {
             return Err(PublishError::NoKey(cache.name.clone()));
         }
-        // Unchanged rows are re-announced and also rewritten: until they are in the outbox, a
-        // peer's removal may delete them.
+        // If the cluster accepts this node's records, unchanged rows are announced again. They are rewritten too,
+        // because a peer's removal may delete them before they are in the outbox.
         let is_accepted = cluster.is_accepted(id);
         for path in batch.iter_mut().flatten() {
             path.needs_write |= is_accepted;
@@ -517,6 +513,7 @@ impl Publisher {
         committed
     }
 
+    /// Writes rows to the store. Paths of a private cache are first recorded as private, so that a crash forgets none.
     fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: PathArrival) -> PublishResult {
         let hashes: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
         if let Some(latest) = self.latest(cache) {
@@ -583,7 +580,7 @@ fn merge(
     }
 }
 
-/// Paths signed again per commit.
+/// The number of paths that are re-signed in one commit.
 pub(crate) const SIGN_PAGE: usize = 512;
 /// Most signatures a path may gather.
 const SIGNATURES_MAX: usize = 64;

@@ -29,7 +29,7 @@ pub(crate) enum PublishError {
          has to run `sudo attic-node member set NODE --write {0}`"
     )]
     NoKey(CacheName),
-    /// This node is out of the cluster that has the cache.
+    /// The cluster that shares the cache ignores this node's changes. The text says why.
     #[error("{0}")]
     Excluded(&'static str),
     /// This node does not have the cache's key, and a member that has it refused to sign.
@@ -48,7 +48,7 @@ pub(crate) enum PublishError {
     Quota(CacheName, u64),
     #[error("the cache does not exist any more")]
     CacheGone,
-    /// The pending announcement could not be recorded.
+    /// The path could not be added to the *outbox*, the file of announcements that the cluster has yet to get.
     #[error("write the outbox")]
     Outbox(#[source] Arc<std::io::Error>),
     #[error("remember that the path is private")]
@@ -64,7 +64,7 @@ pub(crate) enum PublishError {
 }
 
 impl PublishError {
-    /// Whether the error is transient, so a retry may succeed.
+    /// Whether a retry of the same push may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(
             self,

@@ -11,7 +11,7 @@ pub(crate) struct PushAttribution {
     /// The pusher. Its build time is unset, because that differs for each path.
     pub(crate) by: PathPusher,
     pub(crate) build_seconds: BTreeMap<StorePathHash, u32>,
-    /// The paths that the pusher has only fetched, and sends because other paths need them.
+    /// The paths that the pusher has only fetched, and sends because other paths need them. It does not vouch for them.
     pub(crate) references: BTreeSet<StorePathHash>,
 }
 

@@ -1,4 +1,5 @@
-//! Cache settings and their file format.
+//! The settings of one cache on this node, and their file format. A cache is *shared* if the node's cluster has it, and
+//! *local* otherwise. After a rotation, an old signing key stays valid until it is *retired*.
 
 use std::time::Duration;
 
@@ -16,14 +17,17 @@ use crate::sys::clock::unix_now;
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub(crate) struct CacheSettings {
     pub(crate) public: bool,
-    /// An `i32`, as Nix parses it.
+    /// Nix queries caches with lower values first. It parses the value as an `i32`.
     #[serde(deserialize_with = "read_priority")]
     pub(crate) priority: i32,
     pub(crate) store_dir: StoreDir,
+    /// Clients do not push paths that one of these keys has signed, unless `cache_everything` is set.
     pub(crate) skip_signed_by: Vec<PublicKey>,
+    /// Like `skip_signed_by`, for keys that are known only by name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) upstream_key_names: Vec<String>,
     pub(crate) cache_everything: bool,
+    /// If this is not empty, a pushed path needs a signature by one of these keys.
     pub(crate) require_signed_by: Vec<PublicKey>,
     /// The previous keys that are still valid, newest last.
     pub(crate) old_public_keys: Vec<PublicKey>,
@@ -34,20 +38,20 @@ pub(crate) struct CacheSettings {
     pub(crate) shared_as: Option<CacheId>,
     /// The shared cache's original name, if that name is taken here.
     pub(crate) founded_as: Option<CacheName>,
-    /// The cache's identity in the cluster this node left. On a shared cache, marks that local
-    /// contents have yet to be reconciled after rejoining.
+    /// The cache's identity in a cluster that this node has left. If the cache is shared again, this stays set until
+    /// its stored paths have been compared with the cluster's.
     pub(crate) left: Option<FormerClusterCache>,
     /// Seconds an unused path is retained, 0 for forever; the node's default if absent.
     pub(crate) retention_period: Option<u64>,
     /// Whether a used path keeps its references alive. Only written if false.
     #[serde(skip_serializing_if = "bool::clone")]
     pub(crate) keep_references: bool,
-    /// Whether the cache is a tenant's (an outsider's). Only written if true, since older versions refuse the key.
+    /// Whether the cache is a tenant's (an outsider's). Only written if true, since older releases refuse the field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) tenant: bool,
     /// Bytes of NAR that the cache may have on this node.
     pub(crate) quota: Option<u64>,
-    /// When this node first saw the shared cache's retention period.
+    /// When this node first saw the retention period. Expiry waits until members had time to report their reads.
     pub(crate) period_seen: Option<SeenRetentionPeriod>,
     /// The old keys that expire, and expired ones whose signatures may still be stored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -56,7 +60,7 @@ pub(crate) struct CacheSettings {
     pub(crate) signing: Option<PendingResigning>,
 }
 
-/// Pending re-signing after this node received a new key.
+/// Marks that this node has received a new signing key, and has not signed all stored paths with it yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct PendingResigning {

@@ -12,7 +12,7 @@ use crate::sys::file::{FileError, FileMode, read_file, remove_file, replace_file
 use crate::sys::log::chain;
 
 impl CacheRegistry {
-    /// **Errors**: the file cannot be read, or it is damaged and so is the copy.
+    /// Reads the settings, or their backup copy if the file is damaged. A good file refreshes the copy.
     pub(super) fn read_settings(&self, name: &CacheName) -> Result<CacheSettings, CacheError> {
         match read(&self.dir.cache_settings(name)) {
             Err(error @ CacheError::Settings { .. }) => {

@@ -1,5 +1,5 @@
-//! Changes a node's caches on behalf of its cluster: shares a local cache, adopts one of the cluster's, makes shared
-//! caches local again on leaving, and installs granted signing keys.
+//! Changes a node's caches on behalf of its cluster: *shares* a local cache with it, *adopts* (mirrors) one of its
+//! caches, makes shared caches local again on leaving, and installs the signing keys that a cache's owner has sent.
 
 use std::sync::Arc;
 
@@ -12,7 +12,6 @@ use crate::caches::{CacheError, CacheRegistry, ChangeResult, SharedCache};
 use crate::sys::file::remove_file;
 
 impl CacheRegistry {
-    /// The caches that belong to the cluster.
     pub(crate) fn shared(&self) -> Vec<SharedCache> {
         self.snapshot()
             .values()
@@ -61,7 +60,7 @@ impl CacheRegistry {
         Ok(self.insert(cache))
     }
 
-    /// Writes the settings that [`CacheRegistry::adopt`] has changed, and the keys that have ended.
+    /// Writes the settings that [`CacheRegistry::adopt`] has changed in memory, and the list of retired keys.
     ///
     /// **Errors**: file errors; the next call writes the rest.
     pub(crate) fn save_adopted(&self) -> Result<(), CacheError> {
@@ -84,8 +83,8 @@ impl CacheRegistry {
         !self.is_taken(name) && !self.dir.cache_key(name).exists()
     }
 
-    /// Re-shares a cache with the cluster this node had left, under its local name. The `left`
-    /// marker stays until [`CacheRegistry::finish_resharing`].
+    /// Shares a cache again with the cluster that this node had left, under its local name. `settings.left`, which has
+    /// its former id, stays set until its paths are reconciled and [`CacheRegistry::finish_resharing`] is called.
     ///
     /// **Errors**: file errors; the cache then stays local.
     pub(crate) fn reshare(
@@ -111,8 +110,8 @@ impl CacheRegistry {
         self.save(&old, settings).map(drop)
     }
 
-    /// Records a retention period of `seconds` as seen `at` (seconds since 1970), unless already
-    /// recorded. Returns when it was first seen.
+    /// Returns when this node first saw a retention period of `seconds`, and records `at` (Unix seconds) if it is new.
+    /// Paths expire under a new period only after the members have had time to report their reads.
     pub(crate) fn record_period(
         &self,
         name: &CacheName,
@@ -168,7 +167,7 @@ impl CacheRegistry {
         Ok(self.insert(successor(&old, settings, None)))
     }
 
-    /// Deletes the secret keys of a cache whose settings name the public one.
+    /// Deletes a cache's secret keys when this node may no longer sign. The settings must name the public key.
     pub(crate) fn delete_keys(&self, name: &CacheName) -> ChangeResult {
         let (_writer, old, settings) = self.begin_edit(name)?;
         remove_file(&self.dir.cache_old_keys(name))?;
@@ -181,6 +180,7 @@ impl CacheRegistry {
     /// **Errors**: file errors; the old key stays in use then.
     pub(crate) fn install_key(&self, name: &CacheName, secret: SecretKey) -> ChangeResult {
         let (_writer, old, mut settings) = self.begin_edit(name)?;
+        // `signing` marks re-signing as pending, and `held_keys` lists the keys that this node has signed with before.
         let previous_keys = &mut settings.signing.get_or_insert_default().held_keys;
         if let Some(before) = old.secret.as_ref().map(SecretKey::public) {
             previous_keys.retain(|key| *key != before);

@@ -26,7 +26,7 @@ pub(super) fn sign_verified(cache: &Cache, info: &mut PathInfo) {
     }
 }
 
-/// Refuses forged signatures.
+/// Refuses a signature that has the name of one of the cache's own or configured keys, but does not verify.
 pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     for signature in &info.signatures {
@@ -37,8 +37,8 @@ pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), Pub
     Ok(())
 }
 
-/// Refuses a path without a signature that the cache requires. Only pushes and shared builds are checked, as they get
-/// the cache's signature here. A copy has that signature already, and an upstream is trusted by its own keys.
+/// Refuses a path without a signature that the cache requires. This is for paths that get the cache's signature here. A
+/// copy from another member has that signature already, and an upstream cache is trusted by its own keys.
 pub(crate) fn check_required(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let required = &cache.required_keys;
@@ -76,7 +76,7 @@ pub(crate) fn may_show(cache: &Cache, info: &PathInfo) -> bool {
 
 /// Removes signatures that have a known key's name but do not verify with it.
 ///
-/// Attic names keys after caches, so another server's `ci` cache has a different key of the same name.
+/// They need not be forged: Attic names keys after caches, so another server's `ci` cache has a key of the same name.
 pub(crate) fn drop_invalid_signatures(cache: &Cache, info: &mut PathInfo) {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let is_invalid = |signature: &Signature| is_invalid(cache, &fingerprint, signature);

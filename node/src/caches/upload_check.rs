@@ -12,8 +12,8 @@ impl Publisher {
     /// Checks that a narinfo sent by `PUT` describes a body that was uploaded to this cache, or a
     /// NAR that the cache has already.
     ///
-    /// Knowing the hash of a NAR pushed to another cache is not enough. A NAR `fetched` for this
-    /// path from the cluster or an upstream counts as one that the cache has.
+    /// Knowing the hash of another cache's NAR is not enough, or a client could obtain private data. `fetched` is a NAR
+    /// that the node has fetched for this path from the cluster or an upstream; it counts as one that the cache has.
     pub(crate) fn check_upload(
         &self,
         cache: &Cache,
@@ -43,8 +43,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Resolves a narinfo's URL to an upload to this cache, or to the canonical name of a NAR this
-    /// cache has. Returns the hash of the NAR, and hash and length of the file.
+    /// Resolves a narinfo's URL to an upload to this cache, or else to a URL that this node has served, which contains
+    /// the NAR hash. Returns the hash of the NAR, and the hash and length of the file.
     fn resolve_upload(
         &self,
         cache: &Cache,

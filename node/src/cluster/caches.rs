@@ -1,5 +1,5 @@
-//! Manages the caches that a cluster shares. [`configs`] writes their settings and keys to this node's log. [`apply`]
-//! updates the local caches from the logs of all members, in the order that [`steps`] defines.
+//! Manages the caches that a cluster shares. [`configs`] writes their settings and keys to this node's *log*, its list
+//! of changes that all members replicate. [`apply`] updates the local caches from all logs, in the order of [`steps`].
 
 pub(crate) mod apply;
 pub(crate) mod configs;

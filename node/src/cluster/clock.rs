@@ -33,7 +33,7 @@ impl ProtocolClock {
     }
 }
 
-/// Wake-up times are capped at one year from now, in milliseconds.
+/// Wake-up times are capped at one year from now, so that a far-off time cannot overflow an `Instant`.
 const WAKE_MAX_MILLIS: u64 = 365 * 24 * 3600 * 1000;
 
 #[cfg(test)]

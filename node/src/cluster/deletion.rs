@@ -1,8 +1,9 @@
-//! Decides whether this node's logs and clock are reliable enough to delete something because of its age.
+//! Decides whether this node may delete something because of its age. With outdated copies of the members' logs it
+//! could miss a recent use, and with a clock that is ahead, everything would look too old.
 //!
-//! The jobs in `jobs/gc` call [`may_delete`] before they delete something for all members. The deletion of this
-//! node's own copies is decided by [`attic_p2p::copies::plan()`] instead. Eviction and local garbage collection skip
-//! this check: promises protect their paths, and a disconnected node must still be able to free its disk.
+//! The jobs in `jobs/gc` call [`may_delete`] before they delete something for all members. Deleting only this node's
+//! copy skips the check: a disconnected node must still be able to free its disk, and the copies that it has promised
+//! other members to keep are protected anyway ([`attic_p2p::copies::plan()`]).
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Stores the members' logs on disk, and queries the *directory*: the view of all caches, paths and members that is
-//! computed from those logs.
+//! Stores the members' signed logs of changes on disk ([`log`]), and queries the *directory*: the caches, paths and
+//! members that follow from those logs ([`view`]). [`events`] wakes tasks after a change, and [`provenance`] decides
+//! which cache is entitled to which stored bytes.
 
 pub(crate) mod events;
 pub(crate) mod log;

@@ -4,13 +4,13 @@
 //! cluster/genesis        the record that founded the cluster
 //! cluster/cluster.key    the cluster's key, 0600; only on administrators
 //! cluster/backup         that key as a finished backup, 0600; a purge keeps it
-//! cluster/invites        counted tickets of this node, 0600
-//! cluster/open-tickets   public keys and terms of the open tickets that it has printed, 0600
+//! cluster/invites        tickets (passwords for joining) whose uses this node counts, 0600
+//! cluster/open-tickets   public keys and terms of the tickets without a use limit that it has printed, 0600
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
 //! cluster/peers          addresses under which others were reached
-//! cluster/own-addresses  addresses that this node has had, where its original may run
-//! cluster/cloned         exists once a copy of this node has run
+//! cluster/own-addresses  addresses that this node has had; if it is a clone, its original may run there
+//! cluster/cloned         exists once a clone of this node has run
 //! cluster/joining        the ticket's addresses; exists until the first sync is complete
 //! cluster/names          the names of other nodes
 //! cluster/port           the port for members, if the default one was taken
@@ -22,9 +22,9 @@
 //! cluster/certificate    this node's certificate; the node is in a cluster when it is there
 //! ```
 //!
-//! The only other copy of an owner key is sealed to the cluster key. A node that leaves keeps the
-//! owner and reader keys of its own caches in `left/<cluster id>/owners` and `readers`, and
-//! restores them when it rejoins.
+//! An *owner key* signs a cache's configuration. Its only other copy, the *escrow*, is encrypted to the cluster key. An
+//! *epoch key* is one generation of a private cache's read key. A node that leaves keeps both keys of its own caches in
+//! `left/<cluster id>/owners` and `readers`, and restores them when it rejoins.
 //!
 //! Small files hold one line of base64 each. The certificate is written last and removed first: a
 //! crash in between leaves a node that is in no cluster.
@@ -173,11 +173,10 @@ impl ClusterFiles {
 
     /// Writes a backup file next to the cluster key, with the saved addresses of the peers, unless it is up to date.
     pub(crate) fn write_backup(&self, key: ClusterKey, genesis: ClusterGenesis) -> Result<()> {
-        let peers = self.list(PEERS);
         let backup = ClusterBackup {
             key,
             genesis: Some(genesis),
-            addresses: peers.lines().filter_map(|line| line.parse().ok()).collect(),
+            addresses: self.peers(),
         };
         let text = Zeroizing::new(backup.to_text());
         let file = self.path(BACKUP);
@@ -244,10 +243,8 @@ impl ClusterFiles {
     /// paths that were pushed before then.
     pub(crate) fn record_absence(&self, at: u64) -> Result<()> {
         // Callers repeat this while the absence lasts, so the file is rewritten at most once a day.
-        if self
-            .absent_until()
-            .is_none_or(|recorded| recorded.abs_diff(at) > 24 * 60 * 60)
-        {
+        let recorded = self.absent_until();
+        if recorded.is_none_or(|recorded| recorded.abs_diff(at) > 24 * 60 * 60) {
             self.write_text(ABSENT_UNTIL, &format!("{at}\n"))?;
         }
         Ok(())

@@ -1,4 +1,6 @@
-//! Updates this node's caches, keys and pins to match the directory, the state that follows from all members' logs.
+//! Updates this node's caches, keys and pins to match the *directory*: the state that follows from the logs in which
+//! all members publish their changes. `step_runner` runs the steps, `adopt` mirrors the cluster's caches locally,
+//! `keys` installs signing keys, `private` remembers private paths, and `rejoin` reconciles paths after an absence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,8 +83,8 @@ impl DirectoryApplier {
         self.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys])
     }
 
-    /// Publishes this node's default retention period for each owned cache that uses the default, if the cluster has
-    /// another value.
+    /// Publishes this node's default retention period for each cache that it owns and that has no period of its own, if
+    /// the cluster has another value. It skips caches that are still being reconciled after a rejoin (`settings.left`).
     pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
         // Without the lock, a period that is in the log but not yet saved locally would be mistaken for the default.
         let _editing = self.configs.editing.lock();

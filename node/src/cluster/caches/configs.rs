@@ -1,4 +1,6 @@
-//! Writes the configurations of the caches that this node owns to its log, and grants their keys to other members.
+//! Writes the configurations of the caches that this node owns to its *log*, the list of changes that all members
+//! replicate. `sharing` announces a new cache and `changes` changes one. `grants` sends members its keys, encrypted,
+//! and `escrow` deposits its owner key for the administrators.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,8 +32,8 @@ pub(crate) struct CacheConfigWriter {
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) retention: Arc<PathRetention>,
-    /// The highest version announced for each owned cache since startup. The directory lags, and if
-    /// a version were reused the newer record might not win.
+    /// The highest version announced for each owned cache since startup. `view` shows a change only once it is in the
+    /// log, and if a version were reused meanwhile, the newer record might not win.
     versions: Mutex<BTreeMap<CacheId, u64>>,
     /// A caller holds this lock from reading a configuration until the log has the changed one.
     pub(crate) editing: ReentrantMutex<()>,

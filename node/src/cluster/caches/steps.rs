@@ -1,5 +1,5 @@
-//! Defines the steps that update a member's caches, keys and pins from the cluster's logs, and which change of the logs
-//! makes which step due. This module does no I/O; `apply` runs the steps.
+//! Defines the steps that update a member's caches, keys and pins from the *directory* (the state that follows from all
+//! members' logs of changes), and which change needs which steps. This module does no I/O; `apply` runs them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +15,7 @@ pub(crate) enum ApplyStep {
     SyncLogs,
     /// Applies revocations and rights, which decide which keys and caches this node accepts.
     Members,
-    /// Installs the read keys of private caches, which unseal the records that all later steps read.
+    /// Installs the read keys of private caches, which decrypt the records that all later steps read.
     ReaderKeys,
     /// Announces the caches that a crash has kept out of the log.
     AnnounceCaches,
@@ -25,13 +25,13 @@ pub(crate) enum ApplyStep {
     SigningKeys,
     /// Writes a configuration that merges concurrent changes, and grants its key.
     MergeConfigs,
-    /// Grants the members their missing keys.
+    /// Sends members the keys that they are entitled to and do not have yet, each in an encrypted record (a *grant*).
     Grants,
     /// Remembers the paths and keys of private caches.
     PrivateHistory,
     /// Makes `Pins` due for each cache.
     AllPins,
-    /// Copies a cache's pins to the store. It precedes `AllPaths` because pins decide which paths are needed.
+    /// Copies a cache's pins, which protect paths from deletion, to the store. `AllPaths` depends on them.
     Pins(CacheId),
     /// Requests a comparison of all stored paths with their records.
     AllPaths,
@@ -41,7 +41,7 @@ pub(crate) enum ApplyStep {
 
 pub(crate) type ApplySteps = BTreeSet<ApplyStep>;
 
-/// Returns the steps that a change makes due. A change of a single path needs none, since the planner handles it.
+/// Returns the steps that a change needs. Changes of single paths and their copies are left to `PathPlanner`.
 pub(crate) fn steps_for(change: &ViewChange) -> ApplySteps {
     let settings = [
         ApplyStep::SyncLogs,
@@ -49,7 +49,7 @@ pub(crate) fn steps_for(change: &ViewChange) -> ApplySteps {
         ApplyStep::Caches,
         ApplyStep::SigningKeys,
     ];
-    // A cache that is created during a join may appear in the log after the new member.
+    // A new member needs keys, and so does a new cache, which may reach the logs after a member that joins meanwhile.
     let grants = [ApplyStep::MergeConfigs, ApplyStep::Grants];
     let mut steps = ApplySteps::new();
     match change {

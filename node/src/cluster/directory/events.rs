@@ -10,13 +10,13 @@ pub(crate) enum ClusterEvent {
     PeerConnected,
     /// A peer has connected, or the members have changed.
     PeersChanged,
-    /// A NAR may have other holders than before.
+    /// The set of members that store some NAR may have changed.
     HoldersChanged,
-    /// A member has withdrawn a promise to keep a path, or has gone.
+    /// A member has gone, or has withdrawn its promise to keep a path, so that paths may need new copies.
     CopiesChanged,
-    /// Changes of the directory were applied to the local caches.
+    /// Changes in the cluster's replicated state (the *directory*) were applied to the local caches.
     DirectoryApplied,
-    /// A keeper has announced that paths are in the bucket.
+    /// A member that writes the S3 bucket has announced that more paths are stored there.
     DurableChanged,
     /// Other members may need an update on the paths that this machine's Nix store offers.
     OfferChanged,
@@ -39,7 +39,7 @@ impl ClusterEvents {
         self.0[event as usize].0.send_replace(());
     }
 
-    /// The subscription also sees earlier events, so a task does not miss one that was sent before it started.
+    /// Clones the receiver that is never read, so that a task also sees an event that was sent before it subscribed.
     pub(crate) fn subscribe(&self, event: ClusterEvent) -> EventSubscription {
         EventSubscription(self.0[event as usize].clone())
     }

@@ -1,8 +1,8 @@
-//! Stores the signed log of each cluster member on disk. A log is a sequence of numbered *segments* of records.
+//! Stores the signed log of each cluster member on disk. A log is a sequence of numbered *segments* of records. A
+//! *checkpoint* is a segment that replaces all earlier ones, which are then forgotten.
 //!
-//! Each log is one file, `log/<peer id>.log`, whose format is described in [`file`](mod@file).
-//!
-//! This node's segments are synced before they are published. Other nodes' segments can be fetched
+//! Each log is one file, `log/<peer id>.log`, whose format is described in [`file`](mod@file). This node's segments are
+//! *staged*: written and synced before they count as appended and are published. Other nodes' segments can be fetched
 //! again, and are synced only when this node relies on them.
 //!
 //! Every CI job adds a log, so at most two files stay open: this node's log, and the last other log that grew.
@@ -39,6 +39,7 @@ pub(crate) struct LogFiles {
     dir: PathBuf,
     /// The id of this node.
     own: NodeId,
+    /// The free disk space that only this node's own records and removals may use.
     pub(crate) reserve: DiskReserve,
     logs: BTreeMap<NodeId, LogFile>,
     /// The other node whose file stays open until the next sync. Applying a segment to the directory reads its log
@@ -63,6 +64,7 @@ pub(crate) struct LogFiles {
 struct StagedWrite {
     seq: u64,
     bytes: Bytes,
+    /// Whether the other logs must be synced first, because the segment depends on them.
     relies_on_others: bool,
     result: Option<Result<(), LogError>>,
 }
@@ -114,11 +116,8 @@ impl LogFiles {
 
     /// Returns whether [`LogFiles::sync_due`] has work.
     pub(crate) fn is_sync_due(&self) -> bool {
-        self.is_sync_requested
-            || self
-                .staged
-                .as_ref()
-                .is_some_and(|staged| staged.result.is_none())
+        let staged = self.staged.as_ref();
+        self.is_sync_requested || staged.is_some_and(|staged| staged.result.is_none())
     }
 
     /// Returns whether [`LogFiles::sync_all`] has no work.
@@ -134,7 +133,7 @@ impl LogFiles {
         self.logs.values().map(|log| log.entries.len() as u64).sum()
     }
 
-    /// Opens or creates the log of `node`.
+    /// Opens or creates the log of `node`, and closes the other member's log that was open before.
     fn open_log(&mut self, node: NodeId) -> io::Result<&mut LogFile> {
         if node != self.own && self.open != Some(node) {
             self.close_other();
@@ -156,7 +155,7 @@ impl LogFiles {
         }
     }
 
-    /// Restores a corrupt or lost segment.
+    /// Restores a corrupt or lost segment: in place if its length matches, and otherwise in a copy of the whole file.
     fn repair_segment(&mut self, node: NodeId, seq: u64, segment: &[u8]) -> io::Result<()> {
         let log = self.logs.get_mut(&node).ok_or(io::ErrorKind::NotFound)?;
         if log.overwrite(seq, segment)? {
@@ -195,6 +194,7 @@ impl LogFiles {
     }
 }
 
+/// Returns a function that adds the log and the segment number to an I/O error.
 fn at(node: NodeId, seq: u64) -> impl Fn(io::Error) -> LogError {
     move |source| LogError { node, seq, source }
 }
@@ -228,6 +228,7 @@ impl LogStore for LogFiles {
         Ok(())
     }
 
+    /// Leaves the segment for `sync_due` to write, and returns `Pending`. A later call with it returns the result.
     fn stage(&mut self, segment: &Segment, relies_on_others: bool) -> Poll<Result<(), LogError>> {
         let bytes = segment.bytes();
         let staged = self.staged.take().filter(|staged| staged.bytes == *bytes);
@@ -280,14 +281,13 @@ impl LogStore for LogFiles {
         Ok(segment)
     }
 
-    /// Overwrites in place if the length matches, otherwise rewrites the file.
     fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         self.decoded.get_mut().remove(&(node, seq));
         self.repair_segment(node, seq, &bytes)
             .map_err(at(node, seq))
     }
 
-    /// Rewrites the file only if at least half of it is dropped.
+    /// Rewrites the file only if at least half of it is dropped, since a rewrite copies all the rest.
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
         let Some(log) = self.logs.get_mut(&node) else {
             return Ok(());
@@ -345,7 +345,7 @@ impl LogStore for LogFiles {
     }
 }
 
-/// Decoded segments are cached only briefly, so that corruption on disk is still detected.
+/// Decoded segments are cached only briefly, so that corruption on disk is still detected. The weight is in bytes.
 const DECODED_CACHE_BOUNDS: MapLimits = MapLimits {
     ttl: Duration::from_millis(250),
     len_max: 64,

@@ -7,17 +7,18 @@
 //! - A NAR request names a cache. It is served only if a local path of that cache has the NAR, or
 //!   the NAR is being downloaded for that cache.
 //! - A path is stored only if its bytes were supplied for its cache, by a push or by peers asked
-//!   for that cache. Local chunks and the bucket qualify only if the announcer could read all their
-//!   contents, or if a keeper, which follows the same rule, announced the path as durable.
+//!   for that cache. Local chunks and the S3 bucket qualify only if the announcer could read all their contents, or if
+//!   a *keeper* (a member that writes the bucket, by the same rule) has announced the path as *durable* (stored there).
 //!
 //! So a cache's readers get only data that a contributor had or could read. This needs no extra
 //! requests but costs bandwidth: if the announcer may not read every private cache on this node,
 //! even local chunks are fetched again. Proofs of possession would save the transfer, but both
 //! sides would have to read the chunks.
 //!
-//! Public data is not protected. Leftover chunks of a destroyed private cache are protected until
-//! collection only if the node has another private cache. Older versions name no cache in requests
-//! and serve from any cache that the requester may read, so they remain open to this attack.
+//! Public data is not protected. Leftover chunks of a destroyed private cache are protected until collection only if
+//! the node has another private cache. Older releases name no cache in requests, so they remain open to this attack.
+//!
+//! A *dot* is the id of a record in its author's log, and a *manifest* is the list of a NAR's chunks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -72,10 +73,10 @@ impl NarProvenance {
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
     pub(crate) fn mark_supplied(&self, object: NarObject) {
+        // Each entry has the weight 1, so the map is bounded by their number.
         self.supplied.lock().keep(object, (), 1, Instant::now());
     }
 
-    /// Returns whether `mark_supplied` was recently called for the object.
     pub(crate) fn was_supplied(&self, object: &NarObject) -> bool {
         self.supplied.lock().find(object, Instant::now()).is_some()
     }
@@ -90,7 +91,7 @@ impl NarProvenance {
             || (self.belongs_to(cache, &object) && has_manifest(&self.local, &object))
     }
 
-    /// Returns whether a locally stored NAR may be used for the announced cache. This call blocks.
+    /// Like `may_reuse`, for taking a complete local NAR, whose manifest does not matter. This call blocks.
     pub(crate) fn may_take(&self, announced: &AnnouncedNar) -> bool {
         let cache = announced.cache;
         let object = announced.object();
@@ -100,8 +101,8 @@ impl NarProvenance {
 
     /// Returns whether a member that may sign for every cache has announced these compressed frames from its own store.
     ///
-    /// All caches share one frame for each chunk. So any other writer could change the bytes that another cache serves,
-    /// by compressing a chunk in its own way. This call blocks.
+    /// All caches share one zstd frame for each chunk, so any other writer could change the bytes that another cache
+    /// serves. No member may sign for a cache that is local to this node, so with one this is false. This call blocks.
     pub(crate) fn has_trusted_frames(&self, record: &PathRecord) -> bool {
         let caches = self.local.caches.snapshot();
         if caches
@@ -221,7 +222,8 @@ pub(crate) fn is_upstream(local: &LocalNode, cache: &Cache, info: &PathInfo) -> 
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
-/// Returns whether `author` received the push itself. A member also repeats others' records without having the bytes.
+/// Returns whether `author` received the push itself; a member also repeats others' records without having the bytes.
+/// The record must say so, or else re-sign (`renews`) no other record and name its author as a direct pusher.
 fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
     let mut pushers = record.pushers.iter();
     matches!(record.origin, PathOrigin::Push(_))

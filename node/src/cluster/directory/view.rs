@@ -1,5 +1,5 @@
-//! Queries this node's replica of the *directory*: the cluster's caches, paths and members, as computed from the
-//! members' logs. Each submodule adds the queries for one subject.
+//! Queries the *directory*: the cluster's caches, paths and members, as computed from the signed logs of changes that
+//! all members write. The *replica* keeps this node's copy of both. Each submodule adds the queries for one subject.
 //!
 //! A query may read record bodies from the log files, but it never waits for an fsync, because the replica's lock is
 //! not held during one.
@@ -84,7 +84,7 @@ impl DirectoryView {
         query(replica.directory(), replica.log())
     }
 
-    /// Makes all segments that the directory reflects durable, without blocking queries during the fsync.
+    /// Writes all logs to disk, including the parts that a full disk left in memory. Queries continue during the fsync.
     pub(crate) fn sync_logs(&self) -> Result<(), LogError> {
         self.replica().log_mut().write_back()?;
         if self.logs().is_synced() {

@@ -1,5 +1,9 @@
-//! Creates, updates and deletes local caches to match the cluster's. To *adopt* a cache is to create or update the
-//! local cache that represents it on this node.
+//! Creates, updates and deletes local caches to match the *directory*, the cluster's state as all members' logs
+//! describe it. To *adopt* a cache is to create or update the local cache that represents it on this node.
+//!
+//! A cache is *detached* (made local, with `settings.left` set) when this node leaves, and *reattached* when it
+//! rejoins. The local settings *lead*, that is, override the directory, only on the cache's creator: if an older
+//! release wrote the configuration, or if this node is rejoining and nobody else has changed the cache.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,10 +20,7 @@ use crate::cluster::files::ClusterFileError;
 use crate::cluster::replica::change_error::ShareError;
 
 impl DirectoryApplier {
-    /// Updates the local caches to match the directory.
-    ///
-    /// A cache whose name is taken locally gets a permanent distinct name ([`fallback_names`]). A cache
-    /// that was detached when this node left the cluster is reattached.
+    /// Updates the local caches. One whose name is taken locally gets a permanent distinct name ([`fallback_names`]).
     ///
     /// **Errors**: returns the first error, after it has tried all caches. Changed settings take effect even if they
     /// cannot be saved.
@@ -67,6 +68,7 @@ impl DirectoryApplier {
         let Some(mut config) = self.view.cache(id) else {
             return Ok(());
         };
+        // An older release omits these two fields when it changes a cache, so they may be in an earlier configuration.
         config.required = self.view.directory().required_keys(id).cloned();
         config.tenant = self.view.directory().tenant_mark(id);
         let known = self.local.caches.find_shared(&id);
@@ -80,11 +82,8 @@ impl DirectoryApplier {
         match (known, self.find_detached(id, &config)?) {
             (None, Some(left)) => {
                 let config = self.record_ended_keys(&left, &config);
-                self.local
-                    .caches
-                    .ended_keys
-                    .save()
-                    .map_err(CacheError::from)?;
+                let ended_keys = &self.local.caches.ended_keys;
+                ended_keys.save().map_err(CacheError::from)?;
                 let updated = self.reattach(&left, &config)?;
                 self.record_retired_keys(id, &left, &updated);
             }
@@ -99,7 +98,8 @@ impl DirectoryApplier {
         Ok(())
     }
 
-    /// Records which keys of a cache have ended in the cluster. Returns the configuration without any ended key.
+    /// Records which keys of a cache the cluster has retired for good ("ended"), and returns `config` without them.
+    /// Older releases write no key history. A missing key then counts as ended, unless this node has been away.
     fn record_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut ended = cache.own_keys.keys().to_vec();
         if config.has_history() {
@@ -139,12 +139,8 @@ impl DirectoryApplier {
         let is_new = self.local.caches.find_shared(&id).is_none();
         let founded = &config.genesis.name;
         let fallbacks = fallback_names(founded, id);
-        let is_own_change = !is_new
-            && self
-                .view
-                .directory()
-                .last_config_authors(id)
-                .contains(&self.view.me);
+        let authors = self.view.directory().last_config_authors(id);
+        let is_own_change = !is_new && authors.contains(&self.view.me);
         let follow = |here: &CacheName, settings: &mut CacheSettings| {
             // If this node has announced its default period, the local setting stays unset and so follows the default.
             let has_default_period = is_own_change && settings.retention_period.is_none();
@@ -185,7 +181,7 @@ impl DirectoryApplier {
         let can_reattach = |cache: &Arc<Cache>| {
             let settings = &cache.settings;
             let key_fits = if leads {
-                // The secret key may be in another local cache that could not be reattached.
+                // The cache must know the cluster's current key. Its secret may be in another local cache, though.
                 current.is_some_and(|key| {
                     cache.public_key().as_ref() == Some(key)
                         || settings.old_public_keys.contains(key)

@@ -1,4 +1,5 @@
-//! Installs the caches' signing keys that were granted to this node, and removes the signatures of retired keys.
+//! Installs the caches' signing keys that were granted to this node, and removes the signatures of retired keys. A
+//! *grant* is a record in the cluster's logs with a secret key that is *sealed* (encrypted) to one recipient.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::sealing::OpeningKey;
@@ -29,21 +30,20 @@ impl DirectoryApplier {
         let Some(CacheConfig { genesis, .. }) = self.view.cache(cache.id) else {
             return Ok(());
         };
-        let gate_view = self.members.view();
-        let is_withdrawn = gate_view
-            .rights_of(&self.view.me)
-            .is_some_and(|rights| !rights.scopes.may_sign(&genesis.name));
+        let me = self.view.me;
+        let members = self.members.view();
+        let rights = members.rights_of(&me);
+        let is_withdrawn = rights.is_some_and(|rights| !rights.scopes.may_sign(&genesis.name));
+        // Without its secret, a cache can be loaded only if its settings name the public key.
         if is_withdrawn && cache.secret.is_some() && cache.settings.public_key.is_some() {
             self.local.caches.delete_keys(&cache.name)?;
             tracing::info!(cache = %cache.name, "this node may no longer sign for a cache");
         }
         // Clients trust only the key named in the cache's configuration.
         let is_current_key = |secret: &SecretKey| Some(secret.public()) == cache.public_key();
-        // The grant may date from an earlier membership with other rights.
+        // A grant may date from an earlier membership, so the rights are checked. A *keyless* writer gets no keys.
         if self.members.may_write(&genesis.name)
-            && !self
-                .members
-                .is_keyless(&self.view.directory(), self.view.me)
+            && !self.members.is_keyless(&self.view.directory(), me)
             && !cache.secret.as_ref().is_some_and(is_current_key)
             && let Some(secret) = self.granted_keys(cache.id).find(is_current_key)
         {

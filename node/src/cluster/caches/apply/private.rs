@@ -1,6 +1,7 @@
-//! Copies the paths and keys of private caches from the cluster's logs to this node's persistent history of them.
+//! Copies the paths and keys of private caches from the cluster's logs (the members' replicated lists of changes) to
+//! this node's permanent history, which keeps those paths from being made public by accident.
 //!
-//! The history is needed because the logs forget an expired path at the next checkpoint, and an ended key at once.
+//! The logs alone are not enough: they forget an expired path when they are compacted, and a retired key at once.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ impl DirectoryApplier {
         })
     }
 
-    /// Adds each private cache to the history, with its keys and the paths that `paths_of` returns for it.
+    /// Adds each private cache to the history: its keys, the paths from `paths_of`, and whether an outsider owns it.
     ///
     /// **Errors**: the history file cannot be written. The history in memory is complete even then.
     fn remember_private(

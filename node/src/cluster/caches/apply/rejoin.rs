@@ -1,4 +1,5 @@
-//! Reconciles the paths of caches that this node had before it left the cluster and came back.
+//! Reconciles the caches that this node had before it left the cluster, and has *reattached* (shared again) on its
+//! return. Meanwhile, members may have removed paths, and this node may have changed paths, settings and keys.
 
 use crate::cluster::caches::apply::DirectoryApplier;
 use crate::cluster::caches::apply::adopt::is_rejoining;
@@ -23,6 +24,8 @@ impl DirectoryApplier {
             };
             let mut local_config = config.clone();
             self.configs.copy_local_settings(cache, &mut local_config);
+            // `leads` is true on the cache's creator if nobody else has changed the cache. `announce_change` then
+            // publishes the local settings by itself, so the closure is empty.
             if self.configs.leads(&config, true)?
                 && self.writer.may_write(id)
                 && local_config != config
@@ -32,9 +35,11 @@ impl DirectoryApplier {
                     self.local.caches.request_resigning(&cache.name)?;
                 }
             }
+            // After a long absence, the cluster may have forgotten removals that this node has missed.
             if let Some(at) = left_long_ago(cache) {
                 self.members.files.record_absence(at)?;
             }
+            // This deletes and announces the paths, and clears the mark that `is_rejoining` tests.
             self.planner.rejoin(cache)?;
             self.configs.retention.copy_pins_to_store(id)?;
             tracing::info!(cache = %cache.name, "reconciled a reattached cache");

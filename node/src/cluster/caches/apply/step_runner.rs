@@ -1,4 +1,5 @@
-//! Runs the [steps](crate::cluster::caches::steps) that apply the cluster's logs to this node, and retries failed ones.
+//! Runs the [steps](crate::cluster::caches::steps) that update this node's caches, keys and pins from the cluster's
+//! logs (the members' replicated lists of changes). A step that fails or has to wait stays *due*, and is retried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +76,7 @@ impl DirectoryApplier {
     /// Runs the steps that `changes` make due, in the same way as [`run_or_retry`](Self::run_or_retry).
     pub(crate) fn apply_changes(&self, changes: &[ViewChange]) -> ApplySteps {
         let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
+        // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
         if self.view.replica().log().has_unwritten() {
             self.mark_due(ApplySteps::from([ApplyStep::SyncLogs]));
         }
@@ -136,6 +138,7 @@ impl DirectoryApplier {
                 events.send(ClusterEvent::PeersChanged);
             }
             ApplyStep::ReaderKeys => {
+                // A new read key has decrypted records of a private cache, so all later steps must run again.
                 if self.writer.keys.install_granted()? {
                     pass.remaining
                         .extend(steps_for(&ViewChange::Everything).range(ApplyStep::Caches..));
@@ -153,6 +156,7 @@ impl DirectoryApplier {
                         ApplyStep::Rejoin,
                     ]);
                 }
+                // Retention periods may have changed, which decide what paths are needed and when they expire.
                 retention.invalidate_path_sets();
                 self.local.period_changed.notify_one();
                 adopted?;
@@ -160,6 +164,7 @@ impl DirectoryApplier {
             ApplyStep::SigningKeys => {
                 let generation = self.local.caches.generation();
                 let installed = self.install_signing_keys();
+                // The generation counts changes of the caches. Only a node that has a key can grant it to others.
                 if self.local.caches.generation() != generation {
                     pass.remaining
                         .extend([ApplyStep::MergeConfigs, ApplyStep::Grants]);
@@ -177,10 +182,9 @@ impl DirectoryApplier {
             ApplyStep::Pins(cache) => retention.copy_pins_to_store(cache)?,
             ApplyStep::AllPaths => {
                 events.send(ClusterEvent::HoldersChanged);
-                self.planner
-                    .promises
-                    .queue
-                    .request_sweep(SweepDepth::Records);
+                // The sweep compares all stored paths with their records, and `retry_due` resends announcements.
+                let queue = &self.planner.promises.queue;
+                queue.request_sweep(SweepDepth::Records);
                 if self.view.is_writable() {
                     self.planner.announcer.retry_due.notify_one();
                 }

@@ -1,7 +1,8 @@
 //! Changes the configuration of a cache, which its creator and every administrator may do.
 //!
-//! A change goes into the log first, and the local settings follow it as on any other member. So a crash
-//! loses no key, and concurrent changes are merged by [`Directory::merged_cache`].
+//! A change goes into this node's replicated log first, and the local settings follow it as on any other member. So a
+//! crash loses no key, and concurrent changes are merged by [`Directory::merged_cache`]. A configuration has a
+//! *history* of its keys' periods, unless an older release wrote it. A key has *ended* once it is retired for good.
 //!
 //! [`Directory::merged_cache`]: attic_p2p::directory::Directory::merged_cache
 
@@ -90,13 +91,11 @@ impl CacheConfigWriter {
         if !self.writer.may_write(id) {
             return Err(ShareError::NotOwner);
         }
-        let cache = self
-            .local
-            .caches
-            .find_shared(&id)
-            .ok_or(ShareError::NotInLog)?;
+        let caches = &self.local.caches;
+        let cache = caches.find_shared(&id).ok_or(ShareError::NotInLog)?;
         let logged = self.view.cache(id).ok_or(ShareError::NotInLog)?;
         let leads = self.leads(&logged, cache.settings.left.is_some())?;
+        // The creator runs an older release, which would ignore a change by anybody else.
         if !leads && !logged.has_history() && self.has_present_creator(id) {
             return Err(ShareError::OldOwner);
         }
@@ -113,6 +112,7 @@ impl CacheConfigWriter {
         next.begin_history();
         next = self.without_ended_keys(&cache, &next);
         change(&mut next);
+        // The limit is on the old keys, and the list also has the current one.
         if next.public_keys.len() > KEYS_MAX + 1 {
             return Err(CacheError::TooManyKeys(next.public_keys.len() - 1).into());
         }
@@ -121,11 +121,10 @@ impl CacheConfigWriter {
         }
         versions.insert(id, next.version);
         drop(versions);
-        // The grants come first, so that the log never names a key that it does not have.
+        // Grants send the secret key to the members that may sign. They come first, so that a crash cannot lose it.
         if let Some(secret) = secret.or(cache.secret.as_ref()) {
-            self.writer
-                .append(self.signing_grants(&next, secret, &seed, |_| true))
-                .detach();
+            let grants = self.signing_grants(&next, secret, &seed, |_| true);
+            self.writer.append(grants).detach();
         }
         let signed = Signed::new(next, &Identity::from_seed(seed));
         Ok(self.writer.append_for(&cache, vec![Record::Cache(signed)]))
@@ -133,10 +132,8 @@ impl CacheConfigWriter {
 
     fn has_present_creator(&self, id: CacheId) -> bool {
         let creators = self.view.directory().config_authors(id);
-        self.view
-            .members()
-            .iter()
-            .any(|member| creators.contains(&member.node))
+        let members = self.view.members();
+        members.iter().any(|member| creators.contains(&member.node))
     }
 
     /// Updates `config` to match the local settings of `cache`, including its keys.
@@ -157,6 +154,7 @@ impl CacheConfigWriter {
             config.public_keys = current.iter().chain(old).cloned().collect();
             config.begin_history();
         }
+        // Replays local rotations, oldest first. Each gets its own version, because the history orders keys by version.
         for key in old.iter().chain(&current) {
             let is_next = Some(key) == current.as_ref() && config.public_keys.first() != Some(key);
             if !config.has_had_key(key) || (is_next && !config.has_dropped_key(key)) {
@@ -167,6 +165,7 @@ impl CacheConfigWriter {
         for retiring in &settings.retiring {
             config.end_key(&retiring.key, UnixTime(retiring.until));
         }
+        // This drops the keys that were retired locally. `drop_key` never removes the current key.
         for key in config.public_keys.clone() {
             if !old.contains(&key) {
                 config.drop_key(&key);

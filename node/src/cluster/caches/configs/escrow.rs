@@ -1,11 +1,11 @@
 //! Implements key escrow, which lets administrators own every cache, and caches survive the loss of all nodes.
 //!
-//! The node that creates a cache stores its owner key, and also publishes it sealed to the cluster key.
-//! Administrators open it from there when they need it. *Keepers*, the members that write the S3 bucket, copy the log
-//! to the bucket, from where `cluster rebuild` takes it.
+//! A cache's *owner key* signs its configuration. The node that creates the cache stores that key, and also publishes
+//! it in its replicated log, encrypted to the cluster key that administrators have: this record is the *escrow*.
+//! *Keepers*, the members that write the S3 bucket, copy the log there, from where `cluster rebuild` takes it.
 //!
-//! A cache that predates escrow is added when its creator starts. Paths of a private cache are not
-//! reported as durable to waiting clients until the bucket has its escrow record.
+//! A cache that predates escrow is added when its creator starts. A private cache cannot be rebuilt without its escrow,
+//! so its paths are not reported as safe in the bucket (*durable*) until the bucket has that record.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::private::{open_escrow, put_into_escrow};
@@ -21,12 +21,10 @@ impl CacheConfigWriter {
     pub(crate) fn owner_seed(&self, id: &CacheId) -> Result<Option<[u8; 32]>, ClusterFileError> {
         let from_escrow = || {
             let key = self.members.admin_key().ok()?;
-            let grant = Signed::clone(
-                self.view
-                    .directory()
-                    .grants(*id, key.public(), CacheRight::Own)
-                    .first()?,
-            );
+            let directory = self.view.directory();
+            let grants = directory.grants(*id, key.public(), CacheRight::Own);
+            let grant = Signed::clone(grants.first()?);
+            drop(directory);
             Some(*open_escrow(&grant, &key, self.members.cluster())?.owner_seed)
         };
         Ok(self.members.files.owner_seed(id)?.or_else(from_escrow))
@@ -53,7 +51,7 @@ impl CacheConfigWriter {
         self.view.has_grant(cache, cluster, CacheRight::Own, epoch)
     }
 
-    /// Returns whether the bucket has the cache's current escrow record.
+    /// Returns whether the bucket has the cache's current escrow record. `dot` is the id of such a record.
     pub(crate) fn is_escrow_durable(&self, cache: CacheId) -> bool {
         let epoch = self.writer.keys.epoch(cache);
         let directory = self.view.directory();

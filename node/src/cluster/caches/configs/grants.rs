@@ -1,5 +1,6 @@
 //! Grants the keys of caches to members. A grant is a log record with a key that is sealed (encrypted) to one
-//! recipient. Its *epoch* numbers the cache's keys, so that a grant of an older key is known to be outdated.
+//! recipient. Its *epoch* numbers the cache's keys, so that a grant of an older key is known to be outdated. Grants are
+//! signed with the cache's owner key, which `seed` yields. Nobody waits for them to reach the log (`detach`).
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -15,8 +16,8 @@ use crate::cluster::replica::change_error::ShareError;
 use crate::sys::random::random;
 
 impl CacheConfigWriter {
-    /// Issues missing grants for owned caches: signing keys to writers, private cache keys to
-    /// readers, and both to the cluster key (see [`escrow`](super::escrow)).
+    /// Issues the missing grants for owned caches: signing keys to writers, read keys of private caches to readers, and
+    /// both to the cluster key, so that administrators can recover them ([`escrow`](super::escrow)).
     pub(in crate::cluster::caches) fn grant_missing_keys(&self) -> Result<(), ShareError> {
         for cache in self.local.caches.shared() {
             // A cache that is not in the log yet got its grants when it was shared.
@@ -66,16 +67,15 @@ impl CacheConfigWriter {
         } else {
             self.writer.keys.create_grants(&config.genesis, seed)?
         };
-        // Escrow comes first, so that a keeper with an epoch's key has also seen its escrow record.
+        // The escrow comes first, so that a member that writes the bucket never has a read key without its escrow.
         self.put_into_escrow(&config.genesis, seed);
         self.writer.append(grants).detach();
         // The version serves as the epoch because each key change raises it. Other changes only repeat the grant.
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let needs_grant = |node| !self.view.has_grant(id, node, CacheRight::Sign, epoch);
         if let Some(secret) = &cache.secret {
-            self.writer
-                .append(self.signing_grants(config, secret, seed, needs_grant))
-                .detach();
+            let grants = self.signing_grants(config, secret, seed, needs_grant);
+            self.writer.append(grants).detach();
         }
         Ok(())
     }
@@ -97,6 +97,7 @@ impl CacheConfigWriter {
         let owner = Identity::from_seed(*seed);
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let name = &config.genesis.name;
+        // A keyless member has others sign its pushes, and an excluded one has lost its access to the cache.
         let writers = self.view.key_recipients().into_iter().filter(|member| {
             member.scopes.may_sign(name)
                 && !self.members.is_keyless(&self.view.directory(), member.node)
@@ -131,6 +132,7 @@ impl CacheConfigWriter {
     }
 }
 
+/// Returns the data that a sealed key is bound to, so that it cannot be reused for another cache or recipient.
 pub(crate) fn secret_context(
     members: &MemberRegistry,
     cache: CacheId,

@@ -1,4 +1,8 @@
 //! Turns a local cache into a cache of the cluster, and revokes orphaned caches, which no member can change any more.
+//!
+//! A cache is announced in this node's *log*, which all members replicate. A random `seed` yields its owner key, which
+//! signs its configuration, and its *genesis*, the founding record that determines its id. Its paths are announced a
+//! *page* (batch) at a time. Its *escrow* is a copy of the owner key for the administrators.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -25,6 +29,7 @@ impl CacheConfigWriter {
             return Err(CacheError::TooLong(cache.name.clone()).into());
         }
         self.members.files.write_owner_seed(&id, &seed)?;
+        // A private cache needs a key that encrypts its records.
         if !cache.settings.public {
             self.writer.keys.init(id, &seed)?;
         }
@@ -34,7 +39,7 @@ impl CacheConfigWriter {
         let commit = self.announce_cache(&shared, self.initial_config(&shared, genesis), &seed)?;
         pages.announce_page(&shared, None, &|cache| self.retention.announce_pins(cache))?;
         drop(pages);
-        // After a restart, the log takes no records for some seconds. `reannounce_caches` repairs a crash in that time.
+        // Just after a restart, the log accepts no records, so this does not wait. `reannounce_caches` covers a crash.
         if self.view.is_writable() {
             commit.wait()?;
         }
@@ -48,7 +53,7 @@ impl CacheConfigWriter {
             .announce_next(&|cache| self.retention.announce_pins(cache))
     }
 
-    /// Announces a cache created by this node and grants its key to the writers.
+    /// Announces a new cache and its quarantines (paths banned from automatic pushes), and sends members its keys.
     fn announce_cache(
         &self,
         cache: &SharedCache,
@@ -102,10 +107,8 @@ impl CacheConfigWriter {
         if !self.is_orphaned(id) {
             return Err(ShareError::NotOwner);
         }
-        let revocation = self
-            .members
-            .sign_revocation(RevokeTarget::Cache(id))
-            .map_err(|_| ShareError::Orphaned)?;
+        let signed = self.members.sign_revocation(RevokeTarget::Cache(id));
+        let revocation = signed.map_err(|_| ShareError::Orphaned)?;
         let commit = self.writer.append(vec![Record::Revoke(revocation)]);
         Ok(commit.wait()?)
     }
@@ -143,7 +146,7 @@ impl CacheConfigWriter {
     }
 }
 
-/// Derives a cache's genesis deterministically from its name and seed.
+/// Derives a cache's genesis from its name and seed alone, so that `reannounce_caches` arrives at the same id.
 fn derive_genesis(name: &CacheName, seed: &[u8; 32]) -> CacheGenesis {
     let nonce = blake3::derive_key("attic-node nonce of a cache 1", seed);
     CacheGenesis {

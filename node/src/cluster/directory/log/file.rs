@@ -3,12 +3,10 @@
 //! **Shape**: an entry consists of the segment's length as u32 and its number as u64, both big-endian, then the first
 //! 8 bytes of the BLAKE3 of number and segment, and then the segment, which is a signed batch of records.
 //!
-//! **Damage**: a torn tail is truncated on open. A corrupt entry stays in the file, unreadable, and
-//! later entries are kept too: in a node's own log they are the only evidence of its length. Repair
-//! restores the segment in place.
-//!
-//! After a corrupt length field, the next entry must be found by scanning bytes that the author
-//! controls. A match counts only if it is a segment signed by the author.
+//! **Damage**: a *torn* tail, which an interrupted write leaves, is truncated on open. A corrupt entry stays in the
+//! file, unreadable, until a peer's copy repairs it. Later entries stay too: only they show how far this node's own log
+//! went. After a corrupt length field, the next entry is searched for in bytes that the log's author controls, so a
+//! match counts only if it is a segment signed by the author.
 //!
 //! This module never calls fsync. That is left to `sync.rs`.
 
@@ -33,7 +31,7 @@ pub(super) struct LogFile {
     pub(super) path: PathBuf,
     /// This is `None` while the log is [closed](LogFile::close).
     file: Option<Arc<File>>,
-    /// A segment that is already written after the last entry, but is not in `entries` yet.
+    /// A segment that is written after the last entry, but stays out of `entries` until it is synced and appended.
     pub(super) ahead: Option<Bytes>,
     /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in
     /// a compacted log.
@@ -167,7 +165,7 @@ impl LogFile {
         Ok(None)
     }
 
-    /// Returns whether this is the `seq`-th segment of this log, or of one that its author forked.
+    /// Returns whether the log's author has signed this as its `seq`-th segment.
     fn is_signed(&self, seq: u64, segment: Bytes) -> bool {
         Segment::decode(segment).is_ok_and(|segment| {
             let head = segment.head();
@@ -192,6 +190,7 @@ impl LogFile {
                 return Ok(true);
             }
         }
+        // An entry that fits into the file was written completely, so it is corrupt and not torn.
         if !reaches_end || u64::from(len) == remaining_len {
             return Ok(false);
         }
@@ -202,8 +201,8 @@ impl LogFile {
         Ok(checksum(seq, &rest) != written_checksum)
     }
 
-    /// Records the unreadable entries between `at` and the intact entry `seq` at `next`, assuming
-    /// consecutive numbers.
+    /// Records the unreadable entries between offset `at` and the intact entry `seq` at offset `next`. It assumes
+    /// consecutive numbers, but no more entries than headers fit into the gap.
     fn index_corrupt_range(&mut self, at: u64, next: u64, seq: u64) -> io::Result<()> {
         let entries_max = (next - at) / HEAD_LEN as u64;
         let first = if self.entries.is_empty() {
@@ -219,7 +218,7 @@ impl LogFile {
         self.index_unreadable(at, next, first.max(seq.saturating_sub(entries_max))..seq)
     }
 
-    /// Works like [`LogFile::index_corrupt_range`] when no intact entry follows. It records at least one entry.
+    /// Records the unreadable entries at the end of the file: one, and one more for each consecutive header after it.
     fn index_corrupt_tail(&mut self, at: u64, end: u64) -> io::Result<()> {
         let first = self.last_seq() + 1;
         let mut after = first + 1;
@@ -238,16 +237,13 @@ impl LogFile {
     /// Records `seqs` as unreadable. Repairs a single entry in which only the length is corrupt.
     fn index_unreadable(&mut self, at: u64, next: u64, seqs: Range<u64>) -> io::Result<()> {
         let offset = at + HEAD_LEN as u64;
-        // The boundaries between several entries are unknown.
+        // The boundaries between several entries are unknown, so each gets the length 0.
         let single_seq = (seqs.end - seqs.start == 1).then_some(seqs.start);
-        let len = if single_seq.is_some() {
-            next.checked_sub(offset)
-                .and_then(|len| u32::try_from(len).ok())
-                .filter(|len| *len <= SEGMENT_LEN_MAX)
-                .unwrap_or(0)
-        } else {
-            0
-        };
+        let len = next
+            .checked_sub(offset)
+            .and_then(|len| u32::try_from(len).ok())
+            .filter(|len| single_seq.is_some() && *len <= SEGMENT_LEN_MAX)
+            .unwrap_or(0);
         self.entries
             .extend(seqs.map(|seq| (seq, SegmentSpan { offset, len })));
         if let Some(seq) = single_seq

@@ -1,10 +1,11 @@
-//! Keeps some disk space free, so that this node can still log its own records and removals on a nearly full disk.
+//! Keeps some disk space free, so that on a nearly full disk this node can still write its *log* (the list of its
+//! changes that the cluster replicates) and record the removals of paths that free space.
 
 use std::io;
 
 use attic_store::Store;
 
-/// The free space that other members' logs and this node's checkpoints must not use. The default reserves nothing.
+/// The free space that other members' logs and checkpoints (summaries of a log) must not use. The default is none.
 #[derive(Clone, Default)]
 pub(crate) struct DiskReserve {
     store: Option<Store>,
@@ -13,7 +14,7 @@ pub(crate) struct DiskReserve {
 }
 
 impl DiskReserve {
-    /// Sizes the reserve for the store's disk. The store refuses pushes long before the reserve is reached.
+    /// Reserves 8 MiB, or 1/32 of a small disk. The store refuses pushes long before the reserve is reached.
     pub(crate) fn for_store(store: &Store) -> Self {
         let disk = store.disk_space().map_or(0, |(disk, _)| disk);
         Self {

@@ -1,7 +1,9 @@
-//! Syncs the log files to disk while other threads keep reading and appending to them.
+//! Syncs the files of the members' logs to disk while other threads keep reading and appending to them. The *staged*
+//! segment is this node's next batch of records, which must be on disk before it is published. A *rewritten* log is a
+//! compacted or repaired copy, which replaces the original file once it is synced.
 //!
-//! Each function calls `lock` to get the logs, and releases them before it waits for the disk. The caller must ensure
-//! that only one of these functions runs at a time.
+//! Each function calls `lock` to get the logs, and releases them before it waits for the disk. Only one of them may run
+//! at a time. `at(node, seq)` labels an error with a log and a segment, or with 0 for no particular segment.
 
 use std::fs::{self, File};
 use std::mem::take;
@@ -54,7 +56,7 @@ fn write_staged<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) {
     if result.is_err()
         && let Some(log) = logs.logs.get_mut(&logs.own)
     {
-        // The next write tries again.
+        // This cuts the failed segment off the file. If that fails too, the next write does it.
         let _ = log.discard_ahead();
     }
     if let Some(staged) = &mut logs.staged
@@ -84,7 +86,8 @@ fn write_own<G: DerefMut<Target = LogFiles>>(
     Ok(())
 }
 
-/// Returns false if a rewritten copy was rewritten again meanwhile, so that the synced file no longer exists.
+/// Syncs all changed files, then installs rewritten copies, then deletes forgotten logs. Returns false if a copy was
+/// rewritten again meanwhile, so that the synced file no longer exists.
 fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result<bool, LogError> {
     let logs = lock();
     if logs.is_synced() {
@@ -110,7 +113,7 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
     // The directory is synced too, because a file may be new.
     dir.sync_all().map_err(at(own, 0))?;
 
-    // The originals may be replaced only now, because a checkpoint in a copy depends on the other logs.
+    // The originals are replaced only now, because a compacted copy is useless without the logs that it refers to.
     if !rewritten.is_empty() {
         let mut logs = lock();
         if rewritten

@@ -1,5 +1,6 @@
-//! Directory queries about the S3 bucket. A *keeper* is a member that may write the bucket, and a *durable* path is one
-//! that a keeper has written there. A *dot* is a [`RecordId`]: the position of a record in its author's log.
+//! Queries the cluster's replicated state about the S3 bucket. A *keeper* is a member that may write the bucket, and a
+//! *durable* path is one that a keeper has written there. A *dot* is a [`RecordId`]: the position of a record in its
+//! author's log. A record is *live* until it is removed or replaced, and its *manifest* lists the chunks of its NAR.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -41,7 +42,7 @@ impl DirectoryView {
         self.directory().is_active_keeper(node)
     }
 
-    /// Returns whether a node's journals and durability claims are trusted. This is also true of a former keeper.
+    /// Returns whether a node is or was a keeper and is not revoked, so that what it wrote to the bucket is trusted.
     pub(crate) fn is_keeper(&self, node: NodeId) -> bool {
         self.directory().is_keeper(node)
     }
@@ -49,11 +50,10 @@ impl DirectoryView {
     /// Returns whether the bucket has a path: a keeper has said so, and this node has no reason to doubt it. This is
     /// not certain enough to justify deleting a local copy.
     pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let bucket = self.bucket.get();
+        // After a sign that the bucket has lost data, the local index of its contents must be refreshed first.
         self.may_be_durable(cache, hash)
-            && self
-                .bucket
-                .get()
-                .is_none_or(|bucket| bucket.losses.is_index_current())
+            && bucket.is_none_or(|bucket| bucket.losses.is_index_current())
     }
 
     /// Works like `is_durable`, but is also true while this node is still checking a suspected loss in the bucket.
@@ -63,6 +63,7 @@ impl DirectoryView {
             && !self.is_missing_in_bucket(cache, hash)
     }
 
+    /// Returns whether the index of the bucket lacks the path. It is consulted only while a loss is suspected.
     fn is_missing_in_bucket(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let Some(bucket) = self.bucket.get() else {
             return false;
@@ -100,7 +101,7 @@ impl DirectoryView {
         })
     }
 
-    /// Finds a live record that a keeper declared durable in these segments of its log, searching the latest first.
+    /// Finds the latest live record that a keeper declared durable in this part of its log, to spot-check the bucket.
     pub(crate) fn find_durable_record(
         &self,
         keeper: NodeId,
@@ -188,7 +189,7 @@ impl DirectoryView {
         count
     }
 
-    /// Returns whether a non-durable record with the same content supersedes this one, as after re-signing.
+    /// Returns whether a non-durable record has the same manifest, as after re-signing, and so needs this one's data.
     pub(crate) fn is_reannounced(&self, dot: RecordId) -> bool {
         let Some(path) = self.path_at(dot) else {
             return false;

@@ -1,4 +1,5 @@
-//! Directory queries about the cluster's caches, and about the keys that members were granted for them.
+//! Queries the *directory* (the cluster's replicated state) about caches and their *grants*: records that carry one of
+//! a cache's keys, sealed (encrypted) to one member. A grant's *epoch* grows whenever that key is replaced.
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{CacheConfig, CacheRight};
@@ -20,7 +21,7 @@ impl DirectoryView {
         self.directory().cache(cache).cloned()
     }
 
-    /// Returns whether a cache is gone for good: its owner destroyed it, or the cluster key ended it.
+    /// Returns whether a cache is gone for good: its owner destroyed it, or an administrator revoked it.
     pub(crate) fn is_gone(&self, cache: CacheId) -> bool {
         let directory = self.directory();
         directory.cache(cache).is_some_and(|cache| cache.destroyed) || directory.is_ended(cache)

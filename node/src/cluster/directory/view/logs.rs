@@ -1,4 +1,5 @@
-//! Directory queries about this node's copies of the members' logs: how complete they are, and what they contain.
+//! Queries how complete this node's copies of the members' logs are. A log is a member's list of changes, in numbered
+//! *segments*. The *journal* is the copy of all logs in the S3 bucket.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ impl DirectoryView {
         if self.replica().is_catching_up() {
             return LogSyncState::CatchingUp;
         }
+        // A writer of the bucket can withhold segments, so logs that came from there must be compared with a peer's.
         let is_confirmed = self.has_caught_up() && !self.replica().has_new_from_bucket();
         if self.is_writable() && (is_confirmed || self.is_only_member()) {
             LogSyncState::CaughtUp
@@ -44,7 +46,7 @@ impl DirectoryView {
                 .may_have_missed_removals(self.me, UnixTime(unix_now()))
     }
 
-    /// Returns whether the state of this node's own log is known, so that it accepts records.
+    /// Returns whether this node may append to its log. After a start, peers may have segments that its disk has lost.
     pub(crate) fn is_writable(&self) -> bool {
         !self.replica().is_starting()
     }
@@ -54,7 +56,7 @@ impl DirectoryView {
         self.replica().lag(peer)
     }
 
-    /// Returns whether the local copy of a log ends before `seq`. This is false for excluded and forgotten nodes.
+    /// Returns whether segments of a log up to `seq` are still to come. None come from a banned node or a dropped log.
     pub(crate) fn is_missing(&self, node: NodeId, seq: u64) -> bool {
         let end = self.directory().seq(node);
         end < seq && !self.is_excluded(node) && !self.is_forgotten(node)
@@ -70,7 +72,7 @@ impl DirectoryView {
         self.replica().is_too_long(node)
     }
 
-    /// Reads the segments after the positions in `journaled`, up to about `len_max` bytes.
+    /// Reads about `len_max` bytes of segments that the journal lacks. `journaled` has its last segment of each log.
     pub(crate) fn unjournaled_segments(
         &self,
         journaled: &BTreeMap<NodeId, u64>,
@@ -121,7 +123,7 @@ impl DirectoryView {
     }
 }
 
-/// Log segments that are not yet in the *journal*, the copy of the logs that keepers write to the bucket.
+/// Log segments that are not in the journal yet.
 pub(crate) struct UnjournaledSegments {
     pub(crate) segments: Vec<Vec<u8>>,
     /// The position of each log after these segments.

@@ -1,4 +1,5 @@
-//! Directory queries about current and former members, and about the status that each has announced.
+//! Queries the *directory* (the state that follows from all members' signed logs) about current and former members. A
+//! member's *presence* is the daily heartbeat in which it announces its status and abilities.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
@@ -24,7 +25,7 @@ impl DirectoryView {
             .collect()
     }
 
-    /// Works like `members`, but includes CI jobs that seem to have been killed: one with a wrong clock needs keys too.
+    /// Like `members`, but with the CI jobs that seem killed: one may only have a wrong clock, and still need keys.
     pub(crate) fn key_recipients(&self) -> Vec<Certificate> {
         let directory = self.directory();
         directory
@@ -48,7 +49,7 @@ impl DirectoryView {
             .all(|member| member.node == self.me)
     }
 
-    /// Returns whether a member runs an older release that reads neither notes nor tombstones.
+    /// Returns whether a member's release is too old to write a presence, or to read re-signing and removal records.
     pub(crate) fn has_legacy_member(&self) -> bool {
         let directory = self.directory();
         let mut members = directory.current_members().map(|member| member.node);
@@ -76,7 +77,7 @@ impl DirectoryView {
         self.directory().is_temporary(node)
     }
 
-    /// Returns whether a node forked its log.
+    /// Returns whether a node has *forked* its log: signed two different continuations, as a cloned machine does.
     pub(crate) fn has_forked(&self, node: NodeId) -> bool {
         self.directory().has_forked(node)
     }
@@ -109,14 +110,12 @@ impl DirectoryView {
 
     /// Returns whether a member has asked to be used only if no other can help.
     pub(crate) fn is_paused(&self, node: NodeId) -> bool {
-        self.directory()
-            .presence(node)
-            .is_some_and(|presence| presence.is_paused)
+        let presence = self.directory().presence(node);
+        presence.is_some_and(|presence| presence.is_paused)
     }
 
     pub(crate) fn is_wireless(&self, node: NodeId) -> bool {
-        self.directory()
-            .presence(node)
-            .is_some_and(|presence| presence.is_wireless)
+        let presence = self.directory().presence(node);
+        presence.is_some_and(|presence| presence.is_wireless)
     }
 }

@@ -1,7 +1,8 @@
-//! Directory queries about path records, and about the *holders*: the members that have a path's NAR.
+//! Queries the *directory* (the state that follows from all members' logs) about the records that announce paths, and
+//! about *holders*: the members that have a path's NAR. A record is *live* until it is removed or replaced.
 //!
 //! A *dot* is a [`RecordId`]: the position of a record in its author's log. A *version* is a path with one specific
-//! NAR.
+//! NAR, which a [`NarTag`], a short form of its hash, identifies.
 
 use attic_p2p::directory::{PathStatus, PushInvolvement};
 use attic_p2p::ids::{CacheId, NodeId, RecordId};
@@ -80,7 +81,7 @@ impl DirectoryView {
         self.directory().live_dots(cache, *hash)
     }
 
-    /// Returns the records that announce exactly this object for the path that [`Self::nar_path`] finds.
+    /// Returns the live records that announce this NAR with this list of chunks, for the path that `nar_path` finds.
     pub(crate) fn dots_of_object(&self, cache: CacheId, object: &NarObject) -> Vec<RecordId> {
         let Some(path) = self.nar_path(cache, &object.nar) else {
             return Vec::new();
@@ -111,7 +112,7 @@ impl DirectoryView {
         }
     }
 
-    /// Returns the segment in which this node last announced a path, even if it was removed since.
+    /// Returns the number of the log segment in which this node last announced a path, even if it was removed since.
     pub(crate) fn announced_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         self.directory().announced_at(self.me, cache, *hash)
     }
@@ -153,7 +154,7 @@ impl DirectoryView {
         self.directory().push_time(cache, *hash, now)
     }
 
-    /// Returns whether a record from a peer's reply may be served before the directory has it.
+    /// Returns whether a record from a peer's reply may be served before the logs have it: no known removal covers it.
     pub(crate) fn accepts_reply(&self, record: &PathRecord) -> bool {
         self.directory().may_serve_peer_record(record)
     }
@@ -166,11 +167,10 @@ impl DirectoryView {
     }
 
     pub(crate) fn each_path(&self, cache: CacheId, mut visit: impl FnMut(&PathRecord)) {
-        let records = self
-            .hashes(cache)
-            .filter_map(|hash| self.path(cache, &hash));
-        for record in records {
-            visit(&record);
+        for hash in self.hashes(cache) {
+            if let Some(record) = self.path(cache, &hash) {
+                visit(&record);
+            }
         }
     }
 

@@ -1,5 +1,5 @@
-//! Directory queries about the lifetime of paths: their pins, their last use, and the *tombstones* that record their
-//! removal.
+//! Queries the *directory* (the state that follows from all members' logs) about the lifetime of paths: the *pins* that
+//! protect them from expiry, their last use, and the *tombstones* that record their removal.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +41,8 @@ impl DirectoryView {
         self.read(|directory, log| directory.removal_targets(log, key, now))
     }
 
-    /// Returns a path's live records that only repeat a removed push, or are under quarantine.
+    /// Returns a path's records that only repeat a removed push, or that a *quarantine* (a ban on the path) covers.
+    /// They are not served, but older releases do not know that, so they should be removed.
     pub(crate) fn stale_renewals(&self, cache: CacheId, hash: &StorePathHash) -> Vec<StaleRenewal> {
         let found = self.read(|directory, log| directory.stale_renewals(log, cache, *hash));
         found.unwrap_or_else(|error| {
@@ -101,7 +102,7 @@ impl DirectoryView {
         pins.map(|view| (view.dot, view.pin.clone())).collect()
     }
 
-    /// Returns the valid revisions of one pin.
+    /// Returns the revisions of one pin that still count, and the records that set them.
     pub(crate) fn pins_named(&self, cache: CacheId, name: &str) -> Vec<(RecordId, Pin)> {
         let directory = self.directory();
         let pins = directory.pins_named(cache, name).into_iter();

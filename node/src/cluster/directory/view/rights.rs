@@ -1,4 +1,5 @@
-//! Directory queries about access rights: which member may read, write or sign for a cache, and who revoked a token.
+//! Queries the cluster's replicated state about rights: who may read, write or sign for a cache, and who revoked a
+//! token. A member's *scopes* are name patterns, which are matched against a cache's original name (`genesis.name`).
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::scopes::{CachePattern, Scopes};
@@ -65,7 +66,7 @@ impl DirectoryView {
                 .is_some_and(|scopes| scopes.write().contains(&CachePattern::any()))
     }
 
-    /// Returns whether a member was invited or set with `--no-key`.
+    /// Returns whether a member was given `--no-key`: it gets no signing keys, and other members sign its pushes.
     pub(crate) fn is_keyless_in_logs(&self, node: NodeId) -> bool {
         self.directory().is_keyless_member(node)
     }
@@ -81,7 +82,7 @@ impl DirectoryView {
             .is_some_and(|certificate| rights.value().exceeds(certificate))
     }
 
-    /// Returns the members that revoked a token or subject, and the revocation times.
+    /// Returns who revoked `mark`, and when. A mark identifies a token or a token's subject without revealing it.
     pub(crate) fn token_revokers(&self, mark: &TokenId) -> Vec<(NodeId, UnixTime)> {
         self.directory().token_revokers(mark.as_bytes())
     }
