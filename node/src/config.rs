@@ -3,7 +3,8 @@
 //! [`keys`] declares every key once. [`ConfigLayers`] tracks each value and its origin; [`Config`] is the validated
 //! result. An unknown key is refused with a suggestion of the nearest known name, so a typo is never ignored.
 //!
-//! Nothing here reads the process environment: the caller hands it in.
+//! `read` collects the settings as text in a `table`, `value` parses them, `show` prints them, and `s3` turns `[s3]`
+//! into client options. Nothing here reads the process environment: the caller hands it in.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -53,10 +54,10 @@ pub struct Config {
     pub(crate) cluster: ClusterConfig,
     /// `[nix-store]`
     pub nix_store: NixStoreConfig,
-    /// The error about a pattern of `nix-store.exclude` that cannot match any name. The node then offers no path, since
-    /// it cannot tell which were meant. It still starts, because Nix relies on it.
+    /// The error about a pattern of `nix-store.exclude` that cannot match any name. The node then shares no path of its
+    /// Nix store, since it cannot tell which were meant to stay secret. It still starts, because Nix relies on it.
     pub(crate) exclude_error: Option<ConfigError>,
-    /// The patterns that look like regular expressions, each with its key.
+    /// The glob patterns that look like regular expressions and so are probably mistakes, each with its key.
     pub regex_like: Vec<(&'static str, RegexLikePattern)>,
     pub(crate) build_once: BuildOnceConfig,
     pub(crate) s3: Option<S3Config>,
@@ -98,8 +99,8 @@ impl Config {
 }
 
 impl HttpConfig {
-    /// The public URL, unless it names the node's own plain port while that is open on loopback only.
-    /// Nix on this machine can rely on the loopback address then, but not on the name.
+    /// The public URL, if this machine's Nix should use it. It should not if the URL names the node's own HTTP port and
+    /// that listens on loopback only, because the URL's host name may resolve to another address.
     pub(crate) fn url_for_nix(&self) -> Option<&Url> {
         let is_own_port = |url: &Url| {
             url.scheme() == "http" && url.port_or_known_default() == Some(self.listen.port())
@@ -111,17 +112,15 @@ impl HttpConfig {
 
     /// The host names requests may use: the allowed hosts and the public URL's host.
     pub(crate) fn allowed_host_names(&self) -> Vec<String> {
-        let own = self
-            .public_url
-            .as_ref()
-            .and_then(Url::host_str)
-            .map(str::to_owned);
+        let own = self.public_url.as_ref().and_then(Url::host_str);
+        let own = own.map(str::to_owned);
         self.allowed_hosts.iter().cloned().chain(own).collect()
     }
 }
 
 impl UpstreamConfig {
-    /// Whether a cache looks up missing paths at this upstream.
+    /// Whether a cache looks up missing paths at this upstream (an external binary cache). By default the public caches
+    /// do. The paths of an upstream that needs a login reach a public cache only with `allow-public`.
     pub(crate) fn serves(&self, cache: &CacheName, is_public: bool) -> bool {
         match &*self.caches {
             [] => is_public,
@@ -135,10 +134,8 @@ impl UpstreamConfig {
     pub(crate) fn root_and_login(&self) -> (Url, Option<ServerLogin>) {
         let (root, source) = if self.url.scheme() == "s3" {
             let (root, region) = bucket_location(&self.url).expect("the configuration was checked");
-            let key_files = match (&self.access_key_id_file, &self.secret_access_key_file) {
-                (Some(id), Some(secret)) => Some((id.clone(), secret.clone())),
-                _ => None,
-            };
+            let id_file = self.access_key_id_file.clone();
+            let key_files = id_file.zip(self.secret_access_key_file.clone());
             (root, Some(LoginSource::S3 { region, key_files }))
         } else {
             let netrc = self.netrc_file.clone().map(LoginSource::Netrc);
@@ -289,7 +286,7 @@ impl ConfigLayers {
         single_key.default_data_dir = Some(PathBuf::new());
         let replaced = layers.replaced.iter().cloned();
         for setting in replaced.chain(layers.top.set.clone()) {
-            // Defaults are valid, so any error comes from this key.
+            // Parsing stops at the first error, so each key is parsed alone among the defaults, which are all valid.
             single_key.top.set = BTreeMap::from([setting]);
             let parsed = single_key.parse_values();
             errors.extend(parsed.map_or_else(Some, |config| config.exclude_error));
@@ -311,7 +308,8 @@ impl ConfigLayers {
         self.default_data_dir.is_some() || self.top.set.contains_key("data-dir")
     }
 
-    /// Uses `dir` as the data directory, unless a variable or a flag names one. An invalid value in the file is kept.
+    /// Uses `dir` as the data directory, unless a variable or a flag names one. An invalid value in the file is left in
+    /// place, so that `validate` still reports it.
     pub fn replace_data_dir(&mut self, dir: &Path) {
         match self.top.set.get_mut("data-dir") {
             None => self.default_data_dir = Some(dir.to_owned()),
@@ -324,7 +322,7 @@ impl ConfigLayers {
         }
     }
 
-    /// Checks every value, and that the values agree with each other.
+    /// Checks every value and that the values agree with each other, and fills in the fields that derive from them.
     pub fn validate(&self) -> Result<Config, ConfigError> {
         let mut config = self.parse_values()?;
         let top = &self.top;
@@ -338,17 +336,13 @@ impl ConfigLayers {
 
         let http = &mut config.http;
         let nix = &mut config.nix_store;
-        http.tls = if let Some(certificate) = &http.tls_certificate
-            && let Some(key) = &http.tls_key
-        {
-            Some(TlsConfig {
-                listen: http.tls_listen,
-                certificate: certificate.clone(),
-                key: key.clone(),
-            })
-        } else {
-            None
-        };
+        let tls_files = http.tls_certificate.clone().zip(http.tls_key.clone());
+        let listen = http.tls_listen;
+        http.tls = tls_files.map(|(certificate, key)| TlsConfig {
+            listen,
+            certificate,
+            key,
+        });
 
         for pattern in nix.exclude.clone() {
             if let Some(found) = RegexLikePattern::detect(&pattern) {
@@ -447,7 +441,7 @@ fn effective_proxies(
     match config.proxy.as_deref() {
         Some("off") => return ProxySettings::default(),
         Some(proxy) => (proxies.http, proxies.https) = (proxy.to_owned(), proxy.to_owned()),
-        // The environment's proxy is meant for the internet.
+        // The environment's proxy is meant for the internet, so this machine is reached without it.
         None => proxies
             .except
             .extend(["localhost", "127.0.0.0/8", "::1"].map(str::to_owned)),
@@ -462,21 +456,16 @@ fn parse_upstream(table: &SettingsTable) -> Result<UpstreamConfig, ConfigError> 
         "upstream.access-key-id-file",
         "upstream.secret-access-key-file",
     )?;
+    // An upstream has at most one kind of login, which must suit its URL. `unfit` lists the keys of the other kinds.
     let (unfit, expected) = if config.url.scheme() == "s3" {
-        (
-            &["upstream.netrc-file", "upstream.token-file"][..],
-            "access-key-id-file for an s3:// URL",
-        )
+        let unfit = &["upstream.netrc-file", "upstream.token-file"][..];
+        (unfit, "access-key-id-file for an s3:// URL")
     } else if config.netrc_file.is_some() {
-        (
-            &["upstream.token-file", "upstream.access-key-id-file"][..],
-            "netrc-file alone",
-        )
+        let unfit = &["upstream.token-file", "upstream.access-key-id-file"][..];
+        (unfit, "netrc-file alone")
     } else {
-        (
-            &["upstream.access-key-id-file"][..],
-            "netrc-file or token-file for an http URL",
-        )
+        let unfit = &["upstream.access-key-id-file"][..];
+        (unfit, "netrc-file or token-file for an http URL")
     };
     if let Some(key) = unfit.iter().find(|key| table.set.contains_key(**key)) {
         return Err(table.bad_value(key, "set", expected));
@@ -496,7 +485,7 @@ fn find_exclude_error(table: &SettingsTable, patterns: &[String]) -> Option<Conf
     Some(table.bad_value("nix-store.exclude", pattern, expected))
 }
 
-/// Parses section `[s3]`, if it names a bucket. Otherwise `grace` and `scrub-period` are not checked.
+/// Parses section `[s3]`. Without a bucket it returns `None`, but still checks all keys except the two durations.
 fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> {
     let table = &table.with_unquoted("s3.");
     if !table.set.contains_key("s3.bucket") {
@@ -506,13 +495,9 @@ fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> 
         return S3Config::read(&rest).map(|_| None);
     }
     let mut config = S3Config::read(table)?;
-    config.key_files = if let Some(id) = &config.access_key_id_file
-        && let Some(secret) = &config.secret_access_key_file
-    {
-        Some((id.clone(), secret.clone()))
-    } else {
-        None
-    };
+    let id_file = config.access_key_id_file.clone();
+    config.key_files = id_file.zip(config.secret_access_key_file.clone());
+    // Only the form of the options is checked, so empty credentials suffice.
     let Err(error) = s3::options(&config, S3Credentials::new("", "")).check() else {
         return Ok(Some(config));
     };
@@ -529,6 +514,7 @@ fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> 
     Err(table.bad_value(key, value, expected))
 }
 
+/// Parses an `[[oidc]]` table, and merges its lists of cache patterns, one for each right, into one set of rights.
 fn oidc(table: &SettingsTable) -> Result<OidcConfig, ConfigError> {
     let mut config = OidcConfig::read(table)?;
     let mut entries = Vec::new();

@@ -6,16 +6,16 @@
 //! lock                held while a process uses the directory
 //! address             text: the TCP address of the running node
 //! node.sock           unix socket
-//! served              empty: a node has served on this directory
+//! served              empty: marks that the next start is not the first
 //! caches/<name>.toml  settings of a cache
 //! keys/<name>.key     its secret signing key in Nix's text form, 0600
-//! ended-keys          text: the public keys that have ended
+//! ended-keys          text: the public signing keys that were retired, and are never accepted again
 //! private-paths       text: the paths and keys that private caches have had, 0600
 //! removed/<name>      text: the paths that were removed from a cache outside a cluster
-//! store/              packs and index
+//! store/              the chunks of NARs in pack files, and their index
 //! queue/              paths that a post-build-hook left to be pushed
 //! cluster/            certificate, keys and logs of its cluster; absent while it is in none
-//! left/<cluster id>/  owner keys for the caches of a cluster that the node left, in case it rejoins, 0600
+//! left/<cluster id>/  keys that prove ownership of caches in a cluster that the node left, for a rejoin, 0600
 //! ```
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
@@ -60,6 +60,7 @@ impl DataDir {
                 continue;
             };
             let mode = metadata.mode();
+            // A file that is open to all users is no secret, so only those that are open to just the group are closed.
             if mode & 0o070 != 0 && mode & 0o007 == 0 && !metadata.is_symlink() {
                 let _ = fs::set_permissions(&path, Permissions::from_mode(mode & 0o700));
             }
@@ -116,7 +117,7 @@ impl DataDir {
         self.root.join("lock")
     }
 
-    /// Name prefix of the files that record pushes by token subject.
+    /// Name prefix of the files that record the pushes of each token subject (the user whom a token names).
     pub fn pushers(&self) -> PathBuf {
         self.root.join("pushers.jsonl")
     }
@@ -146,7 +147,7 @@ impl DataDir {
         self.root.join("served")
     }
 
-    /// The hash of the last ticket from `mesh.ticket-file` that was used.
+    /// The hash of the last ticket (password for joining a cluster) from `mesh.ticket-file`, so that it is used once.
     pub(crate) fn used_ticket(&self) -> PathBuf {
         self.root().join("used-ticket")
     }
@@ -161,7 +162,6 @@ impl DataDir {
         self.root.join("damaged-store-paths.json")
     }
 
-    /// The lists of removed paths, each under the name of its cache.
     pub(crate) fn removed(&self) -> PathBuf {
         self.root.join("removed")
     }
@@ -207,7 +207,6 @@ impl DataDir {
         self.root.join("keys")
     }
 
-    /// The public keys that have ended.
     pub(crate) fn ended_keys(&self) -> PathBuf {
         self.root.join("ended-keys")
     }
@@ -221,7 +220,7 @@ impl DataDir {
         self.caches().join(format!("{name}.toml"))
     }
 
-    /// Copy of a cache's settings. Earlier versions leave it alone.
+    /// Backup of a cache's settings, which is read if the main file is damaged. Earlier releases do not update it.
     pub fn cache_settings_copy(&self, name: &CacheName) -> PathBuf {
         self.caches().join(format!("{name}.toml.copy"))
     }

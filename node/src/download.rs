@@ -1,12 +1,12 @@
 //! Downloads the NARs that this node does not have, from any source.
 //!
-//! A source describes a NAR as a [`RemoteNar`]. All requests for that NAR share one download, and each request has a
-//! [`DownloadHandle`]. A download has three steps:
+//! A *source* (members, the S3 bucket or an upstream cache) describes a NAR as a [`RemoteNar`]. All requests for it
+//! share one [`active`] download in the [`table`], and each has a [`DownloadHandle`]. A download has three steps:
 //!
-//! 1. The source's [`NarTransfer`](remote::NarTransfer) delivers blocks, which wait on disk in the [`spool`].
+//! 1. The source's [`NarTransfer`](remote::NarTransfer) delivers [`block`]s, which wait on disk in the [`spool`].
 //! 2. [`verify`] checks the blocks. Clients read meanwhile, but a [`DownloadReader`](reader::DownloadReader) withholds
 //!    the end until the complete NAR is verified.
-//! 3. If the NAR is to be kept, the [`store_queue`] stores it and its paths are published. No client waits for that.
+//! 3. If the NAR is to be kept, the [`store_queue`] stores it and [`publish`] adds its paths. No client waits for that.
 //!
 //! A *pass-through* skips the spool and the third step: its blocks stay in memory until its only reader has taken them.
 //! It serves NARs for which there is no disk space, and large NARs from members that are not to be kept.
@@ -63,7 +63,7 @@ pub(crate) struct Downloads {
     table: Mutex<DownloadTable>,
     storage: Arc<BlockStorage>,
     store_queue: StoreQueue,
-    /// Limits the concurrent publications. Each takes a thread that may wait for the log, which needs a thread too.
+    /// Limits concurrent publications. Each blocks a thread until the cluster's log is written, which needs one too.
     publish_permits: Semaphore,
     /// Limits the memory of all pass-throughs together, with one permit for each byte.
     pass_through_memory: Arc<Semaphore>,
@@ -133,7 +133,8 @@ impl Downloads {
         nar: Arc<dyn RemoteNar>,
     ) -> Result<DownloadHandle, DownloadError> {
         let spec = nar.spec();
-        // An upstream's file cannot be resumed, so a client that repeats its request has to join the same download.
+        // The spool is needed for a NAR that is kept, or that clients may read only once it is verified. An upstream's
+        // file cannot be resumed, so a client that repeats its request has to be able to join the same download.
         let needs_spool = spec.keep_as.is_some()
             || spec.withheld == WithheldBytes::Everything
             || spec.key.origin == Origin::Upstream;
@@ -148,7 +149,7 @@ impl Downloads {
         spec.keep_as.is_some() && self.has_space_with_spooled(spec).await
     }
 
-    /// Returns whether there is space for a client's NAR in addition to all NARs that are in the spool.
+    /// Returns whether a client's NAR fits beside those in the spool. Only a NAR that is kept needs space in the store.
     pub(crate) async fn has_space(&self, spec: &DownloadSpec) -> bool {
         let mut spec = *spec;
         if !self.storage.is_kept(&spec) {
@@ -211,12 +212,8 @@ impl Downloads {
         nar: Arc<dyn RemoteNar>,
     ) -> Result<DownloadHandle, DownloadError> {
         let window = PassThroughWindow::reserve(&self.pass_through_memory, &nar.spec()).await;
-        self.start(
-            &mut self.table.lock(),
-            &nar,
-            DownloadPurpose::Client,
-            Some(window),
-        )
+        let mut table = self.table.lock();
+        self.start(&mut table, &nar, DownloadPurpose::Client, Some(window))
     }
 
     /// Joins a download that is under way or not stored yet.
@@ -339,10 +336,11 @@ impl DownloadTask {
                 download.set_stored(stored);
             }
             Err(error) => {
-                // Cancellations are not logged, because every race with two running sides cancels one of them.
+                // Cancellations are not logged. They are routine when two sources race for a NAR and one loses.
                 if !matches!(error, DownloadError::Cancelled) {
                     tracing::info!(%nar, cause = chain(&error), "download NAR");
                 }
+                // The chunks that did arrive are stored, so that the next attempt need not fetch them.
                 downloads.store_queue.salvage(download).await;
             }
         }
@@ -359,7 +357,7 @@ impl DownloadTask {
         }
     }
 
-    /// Waits until the download has had no handle for a while, and closes it to new ones.
+    /// Waits until no handle is open and a disconnected client has had time to return, then closes it to new handles.
     async fn until_abandoned(&self) {
         let Self(downloads, download) = self;
         loop {
@@ -380,10 +378,8 @@ impl DownloadTask {
         verified: NarProof,
     ) -> Result<(), DownloadError> {
         let Self(downloads, download) = self;
-        downloads
-            .store_queue
-            .store(download, source, verified)
-            .await?;
+        let queue = &downloads.store_queue;
+        queue.store(download, source, verified).await?;
         // Requests may add paths until the download has left the table.
         loop {
             let Some(nar) = downloads.table.lock().next_path(download) else {
@@ -391,9 +387,8 @@ impl DownloadTask {
             };
             let publication = downloads.stop.run_until_cancelled(nar.publication()).await;
             if let Some(publication) = publication.ok_or(DownloadError::Cancelled)? {
-                let permit = downloads
-                    .stop
-                    .run_until_cancelled(downloads.publish_permits.acquire());
+                let permit = downloads.publish_permits.acquire();
+                let permit = downloads.stop.run_until_cancelled(permit);
                 let _permit = permit.await.ok_or(DownloadError::Cancelled)?;
                 publication.publish().await;
             }
@@ -418,7 +413,7 @@ impl Drop for DownloadTask {
 const SPOOLED_MAX: usize = 8192;
 const PUBLISHING_MAX: usize = 32;
 const PASS_THROUGH_MEMORY_MAX: usize = 128 << 20;
-/// A stop must end before the service manager kills the node.
+/// A flush is part of stopping the node, which must be over before the service manager kills it.
 const FLUSH_MAX: Duration = Duration::from_secs(4);
-/// Nix waits five minutes for a response, and remembers a miss for an hour.
+/// How long a lookup waits for a NAR to be stored. Nix waits five minutes, but would remember a miss for an hour.
 const STORE_FOR_CLIENT_MAX: Duration = Duration::from_secs(60);

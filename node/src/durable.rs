@@ -1,9 +1,15 @@
 //! Makes the cluster's paths *durable* by storing them in the S3 bucket, where they survive the loss of all nodes.
 //!
-//! A *keeper* is a member that may write to the bucket. It [uploads paths in the background](write_behind) as
-//! [packs](packing), and records them and the cluster's logs in its [`journal`]. It [collects](collect) the packs that
-//! no path needs, and [`scrub`]s the others. Every member with a bucket maintains an [`index`] of it, and reads the
-//! [logs](journal_logs) from it while some keepers are unreachable. The shared reads are in [`bucket`](crate::bucket).
+//! A *keeper* is a member that may write to the bucket. It [uploads](write_behind) its [`backlog`] of paths as
+//! [packs](packing) (bundles of chunks), sized by `upload_size`, after `missing_nars` has fetched the NARs that it does
+//! not store. Clients can [`wait`] for that. Its [`journal`], a series of objects in the bucket, lists the packs and
+//! has a copy of the cluster's *logs*, the members' signed records.
+//!
+//! A keeper also [collects](collect) the packs that no path needs, once the server has passed a [`check`], and
+//! [`scrub`]s the others for corruption. `lost_paths`, `reupload_list` and `rewrite` detect, list and repair losses.
+//!
+//! Every member with a bucket maintains an [`index`] of it. While some keepers are unreachable, it reads the
+//! [logs](journal_logs) from it, buffered in `missing_segments`. The shared reads are in [`bucket`](crate::bucket).
 
 use std::sync::Arc;
 

@@ -1,4 +1,11 @@
-//! Sends this node's requests to other members: for paths, NARs, build logs, signatures and claims on Nix builds.
+//! Sends this node's requests to other members of the cluster.
+//!
+//! - `finder` looks up paths. `startup_sync` and `push_notices` tell it how long to wait before it reports a miss.
+//! - `pull` streams a NAR from a peer, `blobs` fetches build logs and realisations, `bucket_delegate` finds a member
+//!   that reads the S3 bucket for this node, and `delta_bases` chooses an older NAR to transfer a difference against.
+//! - `remote_signing` and `countersign` get signatures from a member that has a cache's key.
+//! - `private_paths` and `nix_store_access` find out which paths are secret, and which members may learn of a path.
+//! - `claims` keeps two members from building the same derivation at once.
 
 pub(crate) mod blobs;
 pub(crate) mod bucket_delegate;

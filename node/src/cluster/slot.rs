@@ -8,8 +8,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 
-/// Contains one cluster component while the node is in a cluster, and is empty otherwise. The services, the resolver
-/// and the background jobs each have a slot, because they outlive every join and leave.
+/// Contains one cluster component while the node is in a cluster, and is empty otherwise. The request handlers and the
+/// background jobs reach the cluster through slots, because they outlive every join and leave.
 pub(crate) struct ClusterSlot<T>(watch::Sender<ClusterPhase<T>>);
 
 enum ClusterPhase<T> {
@@ -54,7 +54,7 @@ impl<T: Clone> ClusterSlot<T> {
         }
     }
 
-    /// Makes `get_once_started` wait. It must be called only once, before `set`.
+    /// Begins the startup phase, in which `get_once_started` waits. It must be called only once, before `set`.
     pub(crate) fn set_starting(&self) {
         let deadline = Instant::now() + START_WAIT_MAX;
         self.0.send_replace(ClusterPhase::Starting(deadline));

@@ -1,4 +1,8 @@
 //! Starts this node as a member of a cluster: loads its logs and keys, starts the network, and creates the components.
+//!
+//! Each member writes its changes as records to its own signed *log*. The *replica* stores all logs, exchanges them in
+//! batches called *segments*, and derives the cluster's state from them, the *directory* (read through a `view`). The
+//! *reactor* is the event loop that reacts to the directory's changes and to peers' requests.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU64;
@@ -70,6 +74,10 @@ pub(crate) struct StartedCluster {
 }
 
 /// The components that write to this node's log or apply the directory. Each depends only on earlier fields.
+///
+/// `promises` commits this node to keeping paths, `announcer` publishes paths, `attachments` their build logs and
+/// realisations, and `retention` pins and expires them. `planner` decides what to do with each stored path. `configs`
+/// publishes the settings of caches, and `applier` makes the local caches follow the directory.
 #[derive(Clone)]
 pub(crate) struct LogComponents {
     pub(crate) writer: Arc<LogWriter>,
@@ -102,16 +110,10 @@ impl LogComponents {
         );
         let promises = PromiseLedger::new(context.clone(), writer.clone(), is_temporary);
         let promises = Arc::new(promises);
-        let announcer = Arc::new(PathAnnouncer::new(
-            outbox,
-            members.clone(),
-            promises.clone(),
-        ));
-        let retention = Arc::new(PathRetention::new(
-            local.clone(),
-            view.clone(),
-            announcer.clone(),
-        ));
+        let announcer = PathAnnouncer::new(outbox, members.clone(), promises.clone());
+        let announcer = Arc::new(announcer);
+        let retention = PathRetention::new(local.clone(), view.clone(), announcer.clone());
+        let retention = Arc::new(retention);
         let configs = CacheConfigWriter::new(
             local.clone(),
             view.clone(),
@@ -121,11 +123,8 @@ impl LogComponents {
         );
         let configs = Arc::new(configs);
         let attachments = Arc::new(AttachmentTracker::new(promises.clone()));
-        let planner = Arc::new(PathPlanner::new(
-            announcer.clone(),
-            attachments.clone(),
-            retention.clone(),
-        ));
+        let planner = PathPlanner::new(announcer.clone(), attachments.clone(), retention.clone());
+        let planner = Arc::new(planner);
         Self {
             applier: Arc::new(DirectoryApplier::new(configs.clone(), planner.clone())),
             member_records: Arc::new(member_records),
@@ -144,16 +143,16 @@ impl LogComponents {
 pub(crate) enum StartReason {
     /// The node has just founded the cluster.
     Founded,
-    /// The node has never caught up with the logs, and knows these addresses of members. It creates no local caches for
-    /// the cluster's until [`DirectoryApplier::start_adopting`] is called.
+    /// The node has never caught up with the logs, and knows these addresses of members. It does not *adopt* the
+    /// cluster's caches, that is, create them locally, until [`DirectoryApplier::start_adopting`] is called.
     Joining(Vec<Multiaddr>),
-    /// The node has restored all logs from the bucket. Its caches wait as in `Joining`.
+    /// The node has restored all logs from the S3 bucket. As with `Joining`, it adopts no caches yet.
     Rebuilt,
     /// The node was a member before this process started.
     Resumed,
 }
 
-/// Starts the network and the replica.
+/// Loads the member's state, starts the network, creates the components, and spawns the replica and its helpers.
 pub(crate) async fn start(
     local: &Arc<LocalNode>,
     credentials: Credentials,
@@ -188,6 +187,7 @@ pub(crate) async fn start(
     let is_temporary = keys.members.files.is_temporary();
     let mut options = network_options(config, &topic, is_temporary);
     options.listen = listen.map(listen_addresses).unwrap_or_default();
+    // A founder may write its log at once. A joiner first waits for a peer, since it may have had a log before.
     match reason {
         StartReason::Founded => keys.view.replica().start_first_log(),
         StartReason::Joining(members) => {
@@ -198,6 +198,7 @@ pub(crate) async fn start(
     }
     options.remembered = addresses.remembered();
     options.members = Arc::new(list);
+    // The handshake admits only members, and detects a second process with this node's identity (a clone).
     let gate = Arc::new(CloneGate {
         inner: MemberGate::new(MemberGateState(Arc::clone(&keys.members))),
         clones: Arc::clone(&keys.members.clones),
@@ -273,7 +274,7 @@ fn network_options(
     }
 }
 
-/// Loads the logs, the keys and the membership. Blocks on the disk.
+/// Loads the logs, the membership, private caches' keys, and the *outbox* of paths to announce. Blocks on the disk.
 fn load(
     local: &LocalNode,
     credentials: Credentials,
@@ -298,15 +299,13 @@ fn load(
         seed: u64::from_le_bytes(random()),
     });
     let replica = replica.map_err(|error| ClusterError::Log(error.source))?;
-    let members = Arc::new(MemberRegistry::of_member(
-        identity,
-        files.clone(),
-        credentials,
-    )?);
+    let members = MemberRegistry::of_member(identity, files.clone(), credentials)?;
+    let members = Arc::new(members);
     members.apply_directory(replica.directory());
     // Peers would refuse an administrator whose certificate expired while it was offline.
     members.renew_own_if_due()?;
     let view = DirectoryView::new(replica, identity.node_id());
+    // The cluster forgets old removals. A node that was away that long must not announce its old paths again.
     if view.may_have_missed_removals() {
         files.record_absence(unix_now())?;
     }

@@ -20,7 +20,7 @@ impl ClusterTasks {
         self.tasks.lock().spawn(work);
     }
 
-    /// Starts a background job. It is dropped in the middle of a step when the node leaves or stops.
+    /// Starts a recurring job. It has no stop signal (`None`), and is dropped mid-step when the node leaves or stops.
     pub(crate) fn start_worker(&self, worker: impl Worker) {
         self.spawn(worker::run(worker, self.failures.clone(), None));
     }

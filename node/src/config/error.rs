@@ -46,6 +46,7 @@ impl SettingOrigin {
         ConfigError { line, message }
     }
 
+    /// Creates the error for a key `name` with an invalid `value`. The value may be a URL, so its secrets are hidden.
     pub(super) fn refuse(&self, name: &str, value: &str, expected: &str) -> ConfigError {
         let value = redact_url(value);
         self.error(&format!("`{name}` is `{value}`, wanted {expected}"))

@@ -1,7 +1,8 @@
 //! Declares every configuration key once, with its description, type, default and check.
 //!
-//! The file format, the environment variables, `config show` and the typed sections all follow from
-//! this table.
+//! The file format, the environment variables, `config show` and the typed sections all follow from this table. In it,
+//! the *mesh* is the cluster of nodes (its *members*), a *keeper* is a member that may write to the S3 bucket, a *pack*
+//! is a file of many NAR chunks, and a *ticket* is the password with which a node joins.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,9 +23,9 @@ use crate::config::value::{self, UnixSocket};
 
 /// Declares a struct for each section, and all keys in the order in which they are shown.
 ///
-/// A key is `field: Type = default => check;`. Its name is the field's with `-` for `_`, its comment
-/// is the text that users see, and `check` is a method of `ConfigEntry`. The field after `derives` is not
-/// a key: it is filled in from other keys afterwards.
+/// A key is `field: Type = default => check;`. Its name is the field's with `-` for `_`, its comment is the text that
+/// users see, and `check` is a method of `ConfigEntry`. A default is parsed like a user's text, and the text in `Unset`
+/// is only an example. The field after `derives` is not a key: it is filled in from other keys afterwards.
 macro_rules! sections {
     ($(struct $name:ident in $section:literal {$(
         $(#[doc = $doc:literal])+

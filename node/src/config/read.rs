@@ -19,7 +19,7 @@ use crate::sys::text::{decode, invisible_space_hint};
 type SpanLocator<'a> = &'a dyn Fn(Range<usize>) -> SettingOrigin;
 
 impl ConfigLayers {
-    /// Fails if the file cannot be parsed, and collects all other errors.
+    /// Reads the three layers, of which later ones win. Fails if the file cannot be parsed, and collects other errors.
     pub(super) fn read_all(sources: &ConfigSources) -> Result<Self, ConfigError> {
         let mut layers = Self::default();
         layers.top.home = sources.env_path("HOME");
@@ -76,6 +76,7 @@ impl ConfigLayers {
         Ok(())
     }
 
+    /// Reads the entries of `section` (empty at the top level). Each is a key, a `[[table]]` list or a `[section]`.
     fn read_table(&mut self, section: &str, table: &DeTable<'_>, locate: SpanLocator<'_>) {
         for (name, value) in table {
             let (name, origin) = (full_name(section, name.get_ref()), locate(name.span()));
@@ -161,7 +162,7 @@ fn setting_from_toml(
     setting.ok_or_else(|| refuse("text, a number or a list of texts"))
 }
 
-/// Whether the key accepts an unquoted number or boolean. Free-text keys do not.
+/// Whether the key accepts an unquoted number or boolean, which is inferred from the form of its default or example.
 fn may_be_unquoted(key: &KeyDefinition) -> bool {
     let (KeyDefault::Text(text) | KeyDefault::Unset(text)) = key.default else {
         return false;

@@ -1,4 +1,4 @@
-//! Turns the `[s3]` section into options for a client.
+//! Turns the `[s3]` section into options for an S3 client, which trusts only the system's TLS certificates.
 
 use attic_store::bucket::s3::{S3Credentials, S3Options, S3RetryPolicy};
 

@@ -12,12 +12,13 @@ impl ConfigLayers {
     ///
     /// **Errors**: the first invalid value.
     pub fn show(mut self) -> Result<String, ConfigError> {
-        // Showing needs no data directory.
+        // Showing needs no data directory, so an empty default keeps `validate` from failing without one.
         self.default_data_dir.get_or_insert_default();
         let error = self.validate()?.exclude_error;
         error.map_or_else(|| Ok(redact(&self.text())), Err)
     }
 
+    /// Formats the single keys by section, then each `[[table]]`. A kind of table that is absent gets a template.
     pub(super) fn text(&self) -> String {
         let mut blocks = Vec::new();
         let mut section = "";

@@ -67,10 +67,10 @@ pub(super) fn toml_list(items: &[String]) -> String {
     format!("[{}]", items.join(", "))
 }
 
-/// The settings of all single sections, or of one `[[table]]`.
+/// The unparsed settings of one repeatable `[[table]]`, or of all the other sections together.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SettingsTable {
-    /// By the key's full name.
+    /// The keys that are set, by their full name, such as `http.listen`.
     pub(super) set: BTreeMap<String, (RawSetting, SettingOrigin)>,
     /// The first line of a `[[table]]`.
     pub(super) origin: SettingOrigin,
@@ -83,7 +83,7 @@ impl SettingsTable {
         let name = full_name(section, &field.replace('_', "-"));
         let text = match (self.set.get(&name), default) {
             (Some((RawSetting::Text(text), _)), _) => Some(text.clone()),
-            // The parser of a single value refuses a list in this form.
+            // If the key takes a single value, its parser refuses this text, and the error shows the list.
             (Some((RawSetting::List(items), _)), _) => Some(toml_list(items)),
             (None, KeyDefault::Text(text) | KeyDefault::ListOf(text)) => Some(text.to_owned()),
             (None, KeyDefault::EmptyList | KeyDefault::Unset(_)) => None,
@@ -95,7 +95,7 @@ impl SettingsTable {
         }
     }
 
-    /// Returns a copy in which the values of the keys that begin with `prefix` are [unquoted](unquote).
+    /// Returns a copy without quotes around the values of keys with this `prefix`. Docker's `--env-file` keeps them.
     pub(super) fn with_unquoted(&self, prefix: &str) -> Self {
         let mut table = self.clone();
         for (name, (setting, _)) in &mut table.set {
@@ -129,7 +129,8 @@ impl SettingsTable {
     }
 }
 
-/// One key of a table. Its methods parse the value, and are the checks that `keys.rs` names.
+/// One key of a table. Its methods parse the value, and are the checks that `keys.rs` names. Their `expected` describes
+/// the valid values, for the error message if the key is missing.
 pub(super) struct ConfigEntry<'a> {
     table: &'a SettingsTable,
     name: String,
@@ -204,6 +205,7 @@ impl ConfigEntry<'_> {
     pub(super) fn data_dir(&self) -> ConfigResult<Option<PathBuf>> {
         self.optional(|text| {
             let dir = std::path::absolute(value::path(text, self.home())?).or(Err("a path"))?;
+            // Only the root directory has no parent, and it is refused.
             dir.parent().ok_or("a folder of its own")?;
             Ok(dir)
         })

@@ -12,7 +12,7 @@ use attic_store::{CacheName, PublicKey};
 use hyper::Uri;
 use url::{Host, Url};
 
-/// The parsed value, or a phrase for the error message that describes which values are accepted.
+/// The parsed value, or the accepted values as a phrase that completes the message "`key` is `text`, wanted …".
 pub(super) type ParseResult<T> = Result<T, String>;
 
 fn require<T>(value: T, is_valid: bool, expected: &str) -> ParseResult<T> {
@@ -106,7 +106,7 @@ pub(crate) fn threads(text: &str) -> ParseResult<usize> {
     }
 }
 
-/// Nix reads priorities as signed numbers.
+/// Reads the priority of a substituter. Nix reads it as a signed number, which sets the upper limit.
 pub(crate) fn priority(text: &str) -> ParseResult<i32> {
     Ok(count(text, 0, i32::MAX as usize)? as i32)
 }
@@ -315,7 +315,7 @@ pub(crate) fn has_credentials(url: &Url) -> bool {
     !url.username().is_empty() || url.password().is_some()
 }
 
-/// Reads the URL of a span collector. Spans are sent without TLS.
+/// Reads the URL of an OpenTelemetry collector. It must be `http://`, because spans are sent without TLS.
 pub(crate) fn collector_url(text: &str) -> ParseResult<String> {
     let url = server_url(text)
         .ok()
@@ -329,7 +329,7 @@ pub(crate) fn public_url(text: &str) -> ParseResult<Url> {
     Url::parse(&format!("{text}/")).map_err(|error| error.to_string())
 }
 
-/// Reads an identity provider's URL, without adding a trailing `/`.
+/// Reads the URL of an OpenID Connect provider, and keeps its spelling. Plain HTTP is allowed only on this machine.
 pub(crate) fn issuer(text: &str) -> ParseResult<String> {
     let text = text.trim();
     let url = Url::parse(text).ok().filter(Url::has_host);
@@ -339,7 +339,7 @@ pub(crate) fn issuer(text: &str) -> ParseResult<String> {
         .ok_or_else(|| "an https URL, \"https://token.actions.githubusercontent.com\"".to_owned())
 }
 
-/// Reads a required claim, `name=pattern`.
+/// Reads a claim that an OpenID Connect token must have, as `name=pattern`.
 pub(crate) fn claim(text: &str) -> ParseResult<(String, String)> {
     let parts = text
         .split_once('=')
@@ -352,10 +352,8 @@ pub(crate) fn claim(text: &str) -> ParseResult<(String, String)> {
 pub(crate) fn upstream_url(text: &str) -> ParseResult<Url> {
     let expected = "the URL of a binary cache, \"https://cache.nixos.org\"";
     let is_known = |url: &Url| is_http(url) || (url.scheme() == "s3" && url.has_host());
-    let mut url = Url::parse(text.trim())
-        .ok()
-        .filter(is_known)
-        .ok_or(expected)?;
+    let url = Url::parse(text.trim()).ok().filter(is_known);
+    let mut url = url.ok_or(expected)?;
     if has_credentials(&url) {
         return Err(format!("{expected}: put the credentials into netrc-file"));
     }
@@ -481,7 +479,7 @@ const FRACTION_DIGITS_MAX: usize = 18;
 const DAY_MILLIS: u64 = 86_400_000;
 /// Linux's `TCP_CA_NAME_MAX`, without the NUL.
 const ALGORITHM_LEN_MAX: usize = 15;
-/// Words a user may mean as a switch rather than a path or a name.
+/// Words that a user may mean as on or off. They are refused where they would be taken for a path or a name.
 const SWITCHES: [&str; 8] = ["on", "off", "true", "false", "yes", "no", "none", "null"];
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 

@@ -1,5 +1,9 @@
-//! One running download of a NAR: the state that its transfer, its handles and its task share.
-//! The *spool* buffers its blocks on disk. A *pass-through* is a download that stays in memory and is not stored.
+//! One running download of a NAR: the state that its transfer, its readers and the task that stores it share.
+//!
+//! The NAR arrives in *blocks*, either in order, or as *chunks* in any order if its list of chunks (the [`ChunkMap`])
+//! is known. The *spool* buffers them on disk. A *pass-through* is a download that stays in a memory *window* and is
+//! not stored. Each user has a *handle* that keeps the download running. Readers may begin before the NAR's hash is
+//! verified, but its end is *withheld* until then, so that nobody receives a complete wrong NAR.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,7 +27,7 @@ use crate::download::state::DownloadState;
 /// All progress is published through one watch channel. The outcomes of verifying and storing are each set once.
 pub(crate) struct Download {
     pub(crate) spec: DownloadSpec,
-    /// Protects the chunks and the NAR from collection while the download is referenced.
+    /// Protects the chunks and the NAR from the store's garbage collection while the download is referenced.
     pub(crate) lease: Lease,
     /// Counts the bytes that have arrived, as they were transferred (usually compressed).
     pub(crate) wire_bytes: Arc<AtomicU64>,
@@ -36,7 +40,7 @@ pub(crate) struct Download {
     pub(super) state: watch::Sender<DownloadState>,
 }
 
-/// The memory that a pass-through has reserved, with one permit for each byte.
+/// The memory that a pass-through has reserved, one permit per byte. If all is withheld, the entire NAR must fit.
 pub(super) struct PassThroughWindow(OwnedSemaphorePermit);
 
 impl PassThroughWindow {
@@ -126,7 +130,7 @@ impl Download {
             .send_if_modified(|state| !std::mem::replace(&mut state.is_available, true));
     }
 
-    /// Records whether a source is sending chunks, to this download or to another one.
+    /// Records whether a source is sending chunks, even if for another download. This one then only waits for its turn.
     pub(crate) fn set_queued(&self, is_queued: bool) {
         self.state.send_if_modified(|state| {
             std::mem::replace(&mut state.is_queued, is_queued) != is_queued
@@ -156,13 +160,11 @@ impl Download {
         self.state.borrow().first_needed_chunk() as u32
     }
 
+    /// Returns the priority of the most urgent handle. `Copy`, for background copies, is the lowest.
     pub(crate) fn urgency(&self) -> DownloadUrgency {
         let handles = &self.state.borrow().handles;
-        handles
-            .iter()
-            .map(|purpose| purpose.urgency())
-            .min()
-            .unwrap_or(DownloadUrgency::Copy)
+        let urgencies = handles.iter().map(|purpose| purpose.urgency());
+        urgencies.min().unwrap_or(DownloadUrgency::Copy)
     }
 
     pub(crate) fn take_requesters(&self) -> Vec<NodeId> {
@@ -176,6 +178,7 @@ impl Download {
         self.chunk_map.get()
     }
 
+    /// Returns which *sections* (runs of consecutive chunks) have arrived, and so can be served to peers.
     pub(crate) fn available_sections(&self) -> SectionAvailability {
         match &self.state.borrow().sections {
             Some(sections) if sections.is_full() => SectionAvailability::Complete,
@@ -240,6 +243,7 @@ impl Download {
         }
     }
 
+    /// Changes the state, frees the blocks that are no longer needed, and wakes all waiters, unlike `update_silently`.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut DownloadState) -> T) -> T {
         let result = self.update_silently(|state| {
             let result = change(state);

@@ -1,4 +1,5 @@
 //! The blocks of a NAR that is being downloaded, and their storage in memory, the spool (temporary files) or the store.
+//! A block is either *plain* (uncompressed) or a *frame*, which is one chunk of the NAR compressed with zstd.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -104,17 +105,17 @@ impl BlockStorage {
     }
 
     pub(super) fn has_client_within(&self, time: Duration) -> bool {
-        self.client_active_at
-            .lock()
-            .is_some_and(|at| at.elapsed() < time)
+        let active_at = *self.client_active_at.lock();
+        active_at.is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Returns whether the rest of the cache should be left to blocks that are not checked yet.
+    /// Returns whether the cache is so full that its rest should be left to blocks that still have to be verified.
     pub(super) fn is_cache_low(&self) -> bool {
         self.cache.available_permits() < CACHE_MAX / 4
     }
 
-    /// Returns whether `len` bytes fit into the spool and, if the NAR is kept, into the store as well.
+    /// Returns whether `len` bytes fit. A NAR that is kept (`keep_as`) needs them twice, in the spool and in the store,
+    /// unless it is stored already. Any other NAR may take half of the free space, or less on a CI job's node.
     pub(super) fn has_space(&self, spec: &DownloadSpec, len: u64) -> Result<bool, StoreError> {
         let free = self.spool.free_bytes();
         let fits_twice = free / 2 >= len;
@@ -188,10 +189,8 @@ impl BlockStorage {
             BlockLocation::Memory(bytes) => bytes.clone(),
             BlockLocation::Spool(extent) => extent.read()?,
             BlockLocation::Store(entry) => {
-                let frame = self
-                    .store
-                    .frame(&entry.id)?
-                    .filter(|frame| matches_entry(frame, entry));
+                let frame = self.store.frame(&entry.id)?;
+                let frame = frame.filter(|frame| matches_entry(frame, entry));
                 frame.ok_or(DownloadError::Lost(entry.id))?
             }
         };

@@ -1,4 +1,5 @@
-//! The chunks of a NAR whose manifest is known, and their division into *sections* (runs of consecutive chunks).
+//! The chunks of a NAR whose manifest is known, and their division into *sections*: runs of consecutive chunks, by
+//! which peers tell each other what they have. A `chunk: u32` is a position in the manifest.
 
 use std::collections::HashMap;
 use std::sync::Arc;

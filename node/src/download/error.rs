@@ -1,4 +1,5 @@
-//! The errors with which the download of a NAR fails. They are cloned to every request that shares the download.
+//! The errors with which the download of a NAR fails. They are cloned to every request that shares the download. The
+//! *announcement* is the metadata that the path was found with, and the *manifest* lists the NAR's chunks.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub(crate) enum DownloadError {
     TooMany,
     #[error("chunk {0} is no longer in the store")]
     Lost(ChunkId),
-    /// The node stops or has left its cluster, or no handle is left.
+    /// The node stops or has left its cluster, or no request needs the download any more.
     #[error("the download was cancelled")]
     Cancelled,
     #[error("use the spool")]

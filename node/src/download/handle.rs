@@ -13,9 +13,10 @@ pub(crate) struct DownloadHandle {
 }
 
 impl DownloadHandle {
-    /// Opens a handle. The caller must have another handle or hold the table's lock, because a download without handles
-    /// may otherwise end at the same time.
+    /// Opens a handle. The caller must have another handle or hold the lock of the table of downloads, because a
+    /// download without handles may otherwise end at the same time.
     pub(super) fn new(download: Arc<Download>, purpose: DownloadPurpose) -> Self {
+        // Storing NARs pauses while clients are active. Peers and jobs make it urgent instead, which skips that pause.
         if purpose.is_for_client() {
             download.storage.record_client_activity();
         }

@@ -1,4 +1,8 @@
 //! Adds the path of a downloaded and stored NAR to its cache, and tells the cluster that this node has it.
+//!
+//! Members *announce* paths in records, which reach this node's `view` of the cluster by gossip. The `finder` can get a
+//! record sooner by querying a peer. The `planner` makes the stored paths follow the records, and so deletes a path
+//! that has none. A *version* of a path is that path with one particular NAR.
 
 use std::sync::Arc;
 
@@ -25,7 +29,7 @@ pub(crate) struct PathPublication {
 }
 
 pub(crate) enum PublicationKind {
-    /// The path is new to the cache: it is signed and announced.
+    /// The path is new to the cache, so it is signed and announced. `PathArrival` tells where it came from.
     New(Publisher, PathArrival),
     /// The cluster has a record of the path, and this node becomes one more holder (a node that has the NAR).
     Replica {
@@ -45,10 +49,8 @@ impl PathPublication {
         let name = cache.name.clone();
         let published = match kind {
             PublicationKind::New(publisher, arrival) => {
-                blocking(move || publisher.publish(&cache, vec![info], arrival))
-                    .await
-                    .into_iter()
-                    .collect()
+                let added = blocking(move || publisher.publish(&cache, vec![info], arrival));
+                added.await.into_iter().collect()
             }
             PublicationKind::Replica {
                 record,
@@ -91,14 +93,14 @@ fn add_replica(
     let id = cache.id;
     let hash = record.info.path.hash();
     let nar = &record.info.nar_hash;
-    let is_announced = view
-        .version(id, hash, NarTag::of(nar))
-        .is_some_and(|current| current.info.nar_hash == *nar);
+    let current = view.version(id, hash, NarTag::of(nar));
+    let is_announced = current.is_some_and(|current| current.info.nar_hash == *nar);
     if !(is_announced || finder.was_found_by_query(record)) || planner.writer().has_stopped() {
         return Ok(());
     }
     if !is_announced {
-        // The path is marked as expected before the check, so that a removal clears the mark whenever it arrives.
+        // The mark makes the planner spare the path until its record arrives. It is set before the check for a record
+        // or a removal, so that one that arrives in between still clears it.
         planner.expected_records.add((id, *hash));
         let status = view.status((id, *hash), nar, record.pushed_at());
         if !matches!(status, PathStatus::Unrecorded | PathStatus::Expired) {
@@ -110,6 +112,7 @@ fn add_replica(
         used_at,
     };
     let mut replaced = None;
+    // A stored other version is replaced only if it awaits no announcement and the cluster has chosen the new one.
     let is_new = local.publisher.keep(cache, info, (times, None), |other| {
         replaced = Some(other.clone());
         !planner.announcer.is_pending(id, hash)
@@ -120,12 +123,13 @@ fn add_replica(
     if is_new {
         planner.announcer.announce_nar(cache, nar);
         if let Some(replaced) = replaced {
+            // If this node has promised the cluster to keep the old version, that promise now covers the new one.
             planner
                 .promises
                 .transfer_promise(cache, replaced, PathVersion::of(&record.info))?;
         }
     }
-    // A removal or new signatures that arrived during the download found no row to change, so they are applied now.
+    // A removal or new signatures that arrived during the download found no stored path, so they are applied now.
     planner.plan_changed_paths(id, &[*hash]);
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Reads a NAR while it is downloaded.
 //!
 //! The end of a NAR is withheld until the NAR is verified. So whatever the source, a client that receives a complete
-//! NAR has the signed bytes. Each source decides how much more is withheld, with [`WithheldBytes`].
+//! NAR has the signed bytes. The source chooses what else waits, with [`WithheldBytes`]: nothing (`NarEnd`), the end of
+//! each requested range (`RangeEnd`), or all bytes.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,8 +20,8 @@ use crate::download::state::DownloadState;
 use crate::metrics::Origin;
 use crate::sys::task::blocking;
 
-/// Reads a range of a NAR for one client or peer. A slow reader's backlog stays in the spool, or slows down a
-/// pass-through (a download that is not stored).
+/// Reads a range of a NAR for one client or peer. A slow reader's backlog stays in temporary files, or slows down a
+/// *pass-through*, which is a download that stays in memory and is not stored.
 pub(crate) struct DownloadReader {
     handle: DownloadHandle,
     id: u64,
@@ -86,7 +87,7 @@ impl DownloadReader {
         self.ready.is_empty() && self.readable(&self.handle.state.borrow()).next().is_none()
     }
 
-    /// Returns the blocks that may be read now, each with its range in the NAR.
+    /// Returns the blocks that may be read now, each with its range. An end of `len - 1` withholds the last block.
     fn readable<'a>(
         &self,
         state: &'a DownloadState,
@@ -135,6 +136,7 @@ impl DownloadReader {
                 .readable(state)
                 .map(|(range, block)| (range, block.clone()))
                 .collect();
+            // Once bytes have been handed out, the download can no longer restart with another sender.
             state.was_read |= !blocks.is_empty();
             blocks
         }))
@@ -162,6 +164,7 @@ impl DownloadReader {
         }
     }
 
+    /// Tells the download where this reader is, so that it fetches those blocks first and frees the earlier ones.
     fn report_position(&self) {
         if self.handle.purpose == DownloadPurpose::Client {
             self.handle.storage.record_client_activity();
@@ -185,5 +188,5 @@ impl Drop for DownloadReader {
 
 /// A reader takes this many bytes at a time, rounded up to the end of a block.
 const READ_LEN: u64 = 1 << 20;
-/// This is shorter than the timeouts of common proxies.
+/// The HTTP status is sent after this time even without bytes, because it must come before common proxies time out.
 const STATUS_AFTER: Duration = Duration::from_secs(20);

@@ -1,4 +1,5 @@
-//! The traits that a source implements so that its NARs can be downloaded.
+//! The traits that a *source* (other members, the S3 bucket or an upstream cache) implements so that its NARs can be
+//! downloaded. A NAR may arrive as zstd *frames*, one for each chunk that its *manifest* lists.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ pub(crate) trait RemoteNar: Send + Sync {
         Vec::new()
     }
 
-    /// Returns whether every cache may serve the frames that the NAR's file hash names. This blocks the thread.
+    /// Returns whether the frames may be stored unchanged. A stored frame is served for every cache, so the author of
+    /// the manifest must be trusted for all of them. This blocks the thread.
     fn has_trusted_frames(&self) -> bool {
         false
     }
@@ -34,7 +36,7 @@ pub(crate) trait RemoteNar: Send + Sync {
         false
     }
 
-    /// Describes how the path enters its cache. This is called when the NAR is stored.
+    /// Describes how the path enters its cache once the NAR is stored. With `None`, no path is added.
     fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         Box::pin(async { None })
     }

@@ -1,4 +1,5 @@
-//! The description of a download: what a source states about a NAR before it is fetched.
+//! The description of a download: what a *source* (other members, the S3 bucket or an upstream cache) states about a
+//! NAR before it is fetched. Each user of a download has a *handle*, which keeps it running.
 
 use std::time::Duration;
 
@@ -48,10 +49,11 @@ impl DownloadSpec {
 pub(crate) struct DownloadKey {
     pub(crate) origin: Origin,
     pub(crate) nar: NarHash,
-    /// This is set if a cache may get only the bytes that were supplied for that cache.
+    /// The cluster's cache that the download is for, if it must not get bytes that were supplied for another cache.
     pub(crate) cache: Option<CacheId>,
-    /// The local id of the private cache that an upstream supplies the bytes for.
+    /// The local id of the private cache that an upstream supplies the bytes for. No other cache shares that download.
     pub(crate) private_cache: Option<u32>,
+    /// The id of the NAR's list of chunks, if it is fetched in chunks.
     pub(crate) manifest: Option<ManifestId>,
 }
 
@@ -66,7 +68,7 @@ impl DownloadKey {
         }
     }
 
-    /// Returns the key for a NAR of the cluster's caches.
+    /// Returns the key for a NAR that is fetched in chunks from the cluster. `object` is how peers name it in requests.
     pub(crate) fn from_object(object: &NarObject) -> Self {
         Self {
             cache: object.cache,

@@ -1,7 +1,7 @@
-//! Buffers downloaded blocks on disk until their NAR is stored or served.
+//! The *spool* buffers the parts (*blocks*) of downloads on disk until their NAR is stored or served.
 //!
-//! Blocks are appended to files without a name. A file disappears with its last block, or with the
-//! process, so nothing needs to be cleaned up. Small NARs share files.
+//! Blocks are appended to files without a name. A file disappears with its last block, or with the process, so nothing
+//! needs to be cleaned up. Small NARs share files.
 
 use std::fs::File;
 use std::io;
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 /// Appends blocks to unnamed temporary files. The spool has only a weak reference to a file; its extents keep it open.
 pub(super) struct Spool {
     dir: PathBuf,
+    /// The length in bytes at which a new file is begun.
     file_len: u64,
     /// The file that is appended to, and its length.
     current: Mutex<(Weak<File>, u64)>,

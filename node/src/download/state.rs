@@ -1,4 +1,7 @@
-//! The progress of one download: its blocks, handles and readers. This module does no I/O.
+//! The progress of one download of a NAR, which arrives in parts called *blocks*. This module does no I/O.
+//!
+//! Each user has a *handle* that keeps the download running, and may open a *reader*. Blocks are either appended in
+//! order, or are the chunks that a *manifest* lists. Offsets exist in two encodings: plain, and as zstd frames.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +17,7 @@ use crate::download::spec::{DownloadPurpose, NarEncoding, WithheldBytes};
 /// The mutable state of a download, which `Download` shares through a watch channel.
 ///
 /// The slots are in the order of the NAR. Blocks may arrive in any order, but are checked and released from the front.
-/// A *pass-through* is a download that is not stored, so releasing a block discards it.
+/// A *pass-through* is a download that is not stored, so releasing a block discards it. Otherwise it stays on disk.
 pub(super) struct DownloadState {
     slots: Vec<BlockSlot>,
     /// The sections (runs of chunks) that have arrived completely, once the manifest is known.
@@ -25,7 +28,7 @@ pub(super) struct DownloadState {
     pub(super) is_available: bool,
     /// Whether a source is sending chunks, so that this download only waits for its turn.
     pub(super) is_queued: bool,
-    /// The number of leading blocks that are checked.
+    /// The number of leading blocks that the verification has processed.
     pub(super) checked: usize,
     /// Whether a pass-through skips the chunks before its reader. The rest is then checked only against the manifest.
     pub(super) is_partial: bool,
@@ -38,7 +41,7 @@ pub(super) struct DownloadState {
     pub(super) readers_opened: u64,
     /// The number of earliest readers that are known not to reconnect.
     pub(super) readers_given_up: u64,
-    /// Whether a reader has taken a block, which cannot be undone.
+    /// Whether a reader has taken a block. The download can then no longer restart.
     pub(super) was_read: bool,
     /// The peers that requested this NAR from this node, and so download it too.
     pub(super) requesters: Vec<NodeId>,
@@ -93,20 +96,16 @@ impl DownloadState {
     pub(super) fn create_slots(&mut self, map: &ChunkMap) {
         let mut plain_end = 0;
         let mut frames_end = 0;
-        self.slots = map
-            .manifest
-            .chunks()
-            .iter()
-            .map(|entry| {
-                plain_end += u64::from(entry.raw_len);
-                frames_end += u64::from(entry.frame_len);
-                BlockSlot {
-                    plain_end,
-                    frames_end,
-                    block: None,
-                }
-            })
-            .collect();
+        let slots = map.manifest.chunks().iter().map(|entry| {
+            plain_end += u64::from(entry.raw_len);
+            frames_end += u64::from(entry.frame_len);
+            BlockSlot {
+                plain_end,
+                frames_end,
+                block: None,
+            }
+        });
+        self.slots = slots.collect();
         self.sections = Some(SectionSet::empty(map.layout.sections()));
     }
 
@@ -198,9 +197,8 @@ impl DownloadState {
         if self.is_pass_through {
             return self.released_blocks;
         }
-        let positions = self
-            .reader_indices()
-            .chain(self.is_awaiting_reader().then_some(0));
+        let start = self.is_awaiting_reader().then_some(0);
+        let positions = self.reader_indices().chain(start);
         let first = positions
             .filter_map(|from| (from.max(self.checked)..).find(|at| self.block(*at).is_none()))
             .min();
@@ -211,6 +209,7 @@ impl DownloadState {
         self.handles.iter().any(|purpose| purpose.is_for_client())
     }
 
+    /// Returns whether a client has yet to open its reader. It is expected to begin at the first block.
     fn is_awaiting_reader(&self) -> bool {
         self.readers_opened == 0 && self.has_client()
     }
@@ -229,6 +228,7 @@ impl DownloadState {
         };
         let read = self.reader_indices().min().unwrap_or(unread);
         let is_chunked_pass_through = self.is_pass_through && self.sections.is_some();
+        // If the first read is of a later range, the chunks before it are skipped, so the NAR cannot be hashed.
         self.is_partial |= is_chunked_pass_through && !self.was_read && read > self.checked;
         let end = if self.is_partial {
             read

@@ -1,9 +1,9 @@
 //! Puts downloaded and verified NARs into the store.
 //!
-//! Frames are stored as they came if [their source is trusted](RemoteNar::has_trusted_frames). All
-//! other chunks are compressed here, which takes more processor time than their download.
+//! A NAR arrives as a plain stream, or as chunks that are each a zstd *frame*. Frames are stored as they came if
+//! [their source is trusted](RemoteNar::has_trusted_frames). The rest is compressed here, which costs processor time.
 //!
-//! Storing pauses while clients read downloads, unless a caller waits for the NAR to be stored or the queue grows long.
+//! So storing pauses while clients read downloads, unless a caller waits for it (`is_urgent`) or the queue grows long.
 
 use std::collections::HashSet;
 use std::io::{self, Read};
@@ -104,6 +104,7 @@ impl StoreTask {
         self.yield_to_clients()?;
         let listing = match verified {
             NarProof::ByHash(listing) => listing,
+            // Only the chunks were checked so far. All caches share the store, so the NAR's hash must be right too.
             NarProof::ByManifest => self.verify_hash()?,
         };
         let spec = &self.download.spec;
@@ -122,7 +123,7 @@ impl StoreTask {
         Ok(())
     }
 
-    /// Compares the NAR with its hash, and returns its listing.
+    /// Compares the NAR with its hash, and returns its listing (the index of its files), which the store keeps with it.
     fn verify_hash(&self) -> Result<Option<NarListing>, DownloadError> {
         let mut hasher = NarHasher::new(&self.download);
         let blocks = self.download.state.borrow().all_blocks();
@@ -160,6 +161,8 @@ impl StoreTask {
         Ok(())
     }
 
+    /// Stores a NAR that arrived in chunks. The store calls `frame_at` only for chunks that it does not have. Untrusted
+    /// ones are recompressed and stored first, so such a call then means that a chunk was lost.
     fn import_chunks(
         &self,
         source: &dyn RemoteNar,
@@ -179,9 +182,8 @@ impl StoreTask {
                 Some(_) | None => Err(DownloadError::Lost(map.entry(position as u32).id)),
             }
         };
-        storage
-            .store
-            .import_verified(lease, (&map.manifest, listing), &mut frame_at)
+        let store = &storage.store;
+        store.import_verified(lease, (&map.manifest, listing), &mut frame_at)
     }
 
     fn import(&self) -> Result<ImportedNar, DownloadError> {
@@ -243,7 +245,7 @@ impl Read for BlockStreamReader<'_> {
 
 const BACKGROUND_MAX: usize = 4;
 const URGENT_MAX: usize = 16;
-/// This is longer than Nix takes to finish one large NAR and request the next.
+/// Clients count as idle after this time. It is longer than Nix takes to finish one large NAR and request the next.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 const POLL_EVERY: Duration = Duration::from_millis(20);
 /// Under steady load, a NAR is stored after this long.

@@ -1,4 +1,6 @@
-//! The table of a node's running downloads, with their limits and statistics.
+//! The table of a node's running NAR downloads, with their limits and statistics. A download begins with its
+//! *transfer*, which fetches the bytes. They then wait in the *spool* (temporary files) until the NAR is stored and its
+//! paths are *published*, that is, added to their caches.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -107,6 +109,7 @@ impl DownloadTable {
         Ok(())
     }
 
+    /// Queues a path to publish with its NAR's download, unless the same cache and path (`keep_as`) is queued already.
     pub(super) fn add_path(&mut self, nar: Arc<dyn RemoteNar>) {
         let spec = nar.spec();
         if let Some(SpooledDownload { paths, .. }) = self.entries.get_mut(&spec.key)
@@ -136,7 +139,7 @@ impl DownloadTable {
         if verified.is_ok() {
             stats.completed += 1;
         } else {
-            // The loser of a race is cancelled, which says nothing about its source.
+            // When two sources race for a NAR, the loser is cancelled. That is not a failure of its source.
             stats.failed += u64::from(!matches!(verified, Err(DownloadError::Cancelled)));
             self.remove(download);
         }
@@ -168,5 +171,5 @@ impl DownloadTable {
 const TRANSFERS_MAX: usize = 256;
 /// Limits the transfers from one kind of source that only background copies use.
 pub(crate) const COPIES_MAX: usize = 32;
-/// Limits the paths that one download publishes. Further paths are served, and a later request keeps them.
+/// Limits the paths that one download publishes. Further paths are only served, and are added on a later request.
 const PATHS_MAX: usize = 1024;

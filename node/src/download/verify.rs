@@ -1,7 +1,8 @@
-//! Runs the transfer of a download, and hashes and parses its blocks as they arrive.
+//! Runs the transfer that fetches a NAR, and hashes and parses its parts (*blocks*) as they arrive.
 //!
-//! If a NAR is [vouched for](RemoteNar::is_vouched_for), hashing is postponed until it is stored. Its signed manifest
-//! already exposes a sender of wrong bytes, and Nix computes the hash itself.
+//! A NAR is [vouched for](RemoteNar::is_vouched_for) if a writer of its cache has signed its *manifest*, the list of
+//! its chunks' hashes. Hashing is then postponed until it is stored, because the transfer checks each chunk against the
+//! manifest, and Nix computes the NAR's hash itself.
 
 use std::sync::Arc;
 
@@ -19,9 +20,9 @@ use crate::sys::task::blocking;
 
 /// The check that a downloaded NAR has passed.
 pub(super) enum NarProof {
-    /// The NAR's hash is right. The listing is present if the store will need it and the NAR is well-formed.
+    /// The hash is right. The listing (index of files) is present if the store needs it and the NAR is well-formed.
     ByHash(Option<NarListing>),
-    /// Each chunk matches the manifest. That suffices for readers, but the store of all caches needs the hash.
+    /// Each chunk matches the manifest. That suffices for readers, but the store, shared by all caches, needs the hash.
     ByManifest,
 }
 
@@ -46,7 +47,7 @@ pub(super) async fn transfer_and_verify(
     }
 }
 
-/// Computes the hash of a NAR and, if the store will need it, its listing.
+/// Computes the hash of a NAR. If it arrives compressed (`spec.file`) and may be stored, it also computes its listing.
 pub(super) struct NarHasher {
     digest: Sha256,
     parser: Option<NarParser>,
@@ -97,7 +98,7 @@ async fn verify_blocks(
         len += plain_len(&blocks);
         let count = blocks.len();
         if hasher.is_none() {
-            // A damaged chunk in the store must fail this download, so that the next one fetches it.
+            // Chunks reused from the local store are still read: a damaged one must fail, so that a retry fetches it.
             blocks.retain(Block::is_stored);
         }
         let is_quick = plain_len(&blocks) <= QUICK_LEN_MAX
@@ -128,8 +129,8 @@ async fn verify_blocks(
     })
 }
 
-/// Decides whether to postpone the hash. That costs a lookup in the logs and a second decoding, so it is done only if
-/// it saves a client time.
+/// Decides whether to postpone the hash. That costs a lookup of the manifest's author and a second decoding, so it is
+/// done only if it saves a client time.
 async fn may_hash_later(download: &Download, source: &Arc<dyn RemoteNar>) -> bool {
     let spec = &download.spec;
     if spec.key.manifest.is_none() || spec.nar_size <= QUICK_LEN_MAX || !download.has_client() {
@@ -143,7 +144,8 @@ fn plain_len(blocks: &[Block]) -> u64 {
     blocks.iter().map(|block| u64::from(block.plain_len)).sum()
 }
 
-/// Returns the next blocks to check, or `None` while there are none. `Some(None)` means that the NAR cannot be hashed.
+/// Returns the next blocks to check, or `None` while there are none. `Some(None)` means that the NAR cannot be hashed,
+/// because only a range of it is fetched.
 fn next_unchecked_blocks(state: &DownloadState) -> Option<Option<Vec<Block>>> {
     if state.is_partial {
         return Some(None);

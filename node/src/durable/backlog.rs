@@ -1,4 +1,6 @@
-//! Queues the paths that a keeper (a member that may write to the bucket) has yet to upload, and tracks its progress.
+//! Queues the paths that a *keeper* (a member that may write to the S3 bucket) has yet to upload, and tracks its
+//! progress. An uploaded path is *durable*. The same worker copies the cluster's new records to the keeper's *journal*,
+//! a series of objects in the bucket, so requests to write the journal early go through here too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,7 +24,7 @@ use crate::sys::work_queue::WorkQueue;
 /// The queue of paths that may need an upload to the bucket, with the progress and the last error of the uploads.
 ///
 /// The `WriteBehindWorker` drains it; `status` and waiting pushes read its progress. The queue is bounded and only in
-/// memory, because a periodic scan of the directory finds every path that is not durable.
+/// memory, because a periodic scan of the cluster's paths finds every one that is not durable.
 pub(crate) struct UploadBacklog {
     pub(crate) queue: WorkQueue<PathKey>,
     /// `s3 adopt` notifies this when it has made the configured bucket the cluster's.
@@ -49,7 +51,7 @@ impl Default for UploadBacklog {
 }
 
 impl UploadBacklog {
-    /// Requests that the new log segments are written to the journal soon. Returns the number of this request.
+    /// Requests that the new records are written to the journal soon. Returns the number of this request.
     pub(crate) fn request_journal_write(&self) -> u64 {
         let request = self.journal_requests.fetch_add(1, Ordering::SeqCst) + 1;
         self.queue.wake();
@@ -76,7 +78,7 @@ impl UploadBacklog {
         }
     }
 
-    /// Journals the remaining log segments, and tells the worker to stop.
+    /// Writes the remaining records to the journal, and tells the worker to stop.
     pub(crate) async fn finish(&self) {
         self.flush_journal().await;
         self.is_ending.store(true, Ordering::Relaxed);
@@ -91,6 +93,7 @@ impl UploadBacklog {
         self.state.lock().progress.packed += 1;
     }
 
+    /// Returns the progress. The rate is measured from the start of the oldest batch within [`RATE_SPAN`].
     pub(crate) fn progress(&self) -> BacklogProgress {
         let state = self.state.lock();
         let mut progress = state.progress.clone();
@@ -136,23 +139,21 @@ impl UploadBacklog {
         self.state.lock().progress.written += written as u64;
         self.state.lock().progress.packed = 0;
         if self.state.lock().progress.error.take().is_some() {
-            bucket
-                .outage
-                .record_success(&bucket.name, BucketAccess::Write);
+            let outage = &bucket.outage;
+            outage.record_success(&bucket.name, BucketAccess::Write);
             self.retry_now();
         }
     }
 
-    /// Records a write failure and logs it once.
+    /// Records a write failure and logs it once. A transient one is left to `outage`, which tracks unreachable buckets.
     pub(crate) fn record_failure(&self, bucket: &SharedBucket, error: &WriteError) {
         let cause = chain(error);
         let before = self.state.lock().progress.error.replace(cause.clone());
         match error {
             WriteError::Bucket(error) if error.is_transient() => {
-                bucket
-                    .outage
-                    .record_failure(&bucket.name, BucketAccess::Write, error);
-                // The indexer polls the bucket until it recovers.
+                let outage = &bucket.outage;
+                outage.record_failure(&bucket.name, BucketAccess::Write, error);
+                // This wakes the worker that indexes the bucket, which then polls it until it recovers.
                 bucket.refresh_due.notify_one();
             }
             _ if before.as_ref() == Some(&cause) => {}
@@ -196,6 +197,7 @@ pub(crate) enum WriteError {
         "nothing is written, because no cluster could be restored from this server: use another one"
     )]
     BadListing(#[source] BucketError),
+    /// A *condemnation* announces the deletion of objects. While one is unreadable, no upload is known to be safe.
     #[error("condemnations {0} cannot be read")]
     Condemnations(String),
     #[error(transparent)]

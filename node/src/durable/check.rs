@@ -1,4 +1,5 @@
-//! Tests whether the bucket's S3 server gives the consistency guarantees that garbage collection relies on.
+//! Tests whether the bucket's S3 server gives the consistency guarantees that garbage collection relies on: on every
+//! connection, a written object is at once readable and listed, and a deleted one is neither.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,11 +36,8 @@ impl BucketChecker {
         if let Some(error) = &report.write_error {
             return Err(collection_failure(error));
         }
-        let Some(step) = report
-            .steps
-            .iter()
-            .find(|step| step.status != CheckStatus::Holds)
-        else {
+        let mut steps = report.steps.iter();
+        let Some(step) = steps.find(|step| step.status != CheckStatus::Holds) else {
             return Ok(());
         };
         if !is_conclusive(&report) {
@@ -84,11 +82,10 @@ impl BucketChecker {
     }
 }
 
+/// Returns whether every step has shown its guarantee to hold or to be broken, rather than failing to find out.
 fn is_conclusive(report: &ConsistencyReport) -> bool {
-    report
-        .steps
-        .iter()
-        .all(|step| !matches!(step.status, CheckStatus::Unknown { .. }))
+    let mut steps = report.steps.iter();
+    steps.all(|step| !matches!(step.status, CheckStatus::Unknown { .. }))
 }
 
 /// Converts a collection's bucket error to a failure. Any failed write gets the hint about quotas, because not every
@@ -106,10 +103,8 @@ pub(super) fn collection_failure(error: &BucketError) -> Failure {
             ..
         } => {
             let cause = error.to_string();
-            Failure::new(
-                ErrorKind::Conflict,
-                format!("{}. {AT_QUOTA}", cause.trim_end_matches('.')),
-            )
+            let message = format!("{}. {AT_QUOTA}", cause.trim_end_matches('.'));
+            Failure::new(ErrorKind::Conflict, message)
         }
         _ => bucket_failure(error),
     }

@@ -1,5 +1,6 @@
-//! Writes the records about this member to its log: its certificate, its periodic heartbeat, its
-//! departure, and the tokens that it has revoked.
+//! Writes the records about this member to its *log*, the signed list of its changes that all members replicate: its
+//! certificate, its heartbeat (`Presence`), its departure, and the tokens that it has revoked. The *directory* is the
+//! state that results from all logs, so it shows what is published already.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,15 +19,15 @@ use crate::sys::interfaces;
 
 /// Publishes this node's membership records, and skips those that the log has already.
 ///
-/// The reactor, the jobs in `jobs/member/` and the membership commands call it. After it has announced a departure, it
-/// announces no more presence. The methods block, so async code calls them through [`HasLogWriter::blocking`].
+/// The cluster's event loop, the jobs in `jobs/member/` and the membership commands call it. After a departure, it
+/// sends no more heartbeats. The methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct MemberRecords {
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) members: Arc<MemberRegistry>,
     pub(crate) view: DirectoryView,
+    /// Whether this member is short-lived, like the node of a CI job.
     pub(crate) is_temporary: bool,
     local: Arc<LocalNode>,
-    /// Whether this node has announced that it is leaving.
     has_left: AtomicBool,
 }
 
@@ -54,7 +55,7 @@ impl MemberRecords {
         let Some(certificate) = self.members.certificate() else {
             return;
         };
-        // Until the log is writable, peers may have segments of it that this node is missing.
+        // Just after a start, peers may have a newer part of this node's log, with which a new record would conflict.
         if self.has_left.load(Ordering::Relaxed) || !self.view.is_writable() {
             return;
         }
@@ -67,6 +68,7 @@ impl MemberRecords {
         }
         let config = &self.local.config.cluster;
         let is_paused = self.local.nix_store.switch.is_paused();
+        // A member that saves its bandwidth is only a last resort as a relay, unless it is configured to be one.
         let is_limited = is_paused || config.upload_rate_max.is_some();
         let abilities = match self.local.bucket.get() {
             Some(_) => MemberAbilities::CURRENT.with(MemberAbilities::SHARES_BUCKET),
@@ -85,6 +87,7 @@ impl MemberRecords {
             last.matches_except_time(&presence)
                 && last.at.0.abs_diff(presence.at.0) < PRESENCE_EVERY.as_secs()
         });
+        // Members ignore all records of a node that has forked its log, that is, signed two conflicting versions of it.
         if !is_current && !directory.has_forked(me) {
             records.push(Record::Presence(presence));
         }
@@ -99,7 +102,7 @@ impl MemberRecords {
             .append(vec![Record::Left(DepartureRecord { at: now() })])
     }
 
-    /// Announces local token revocations that this node has not announced yet.
+    /// Announces the local token revocations that this node has not announced yet. A `mark` is the id of a token.
     pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenStore) -> PendingCommit {
         let is_announced = |mark: &TokenId, at: u64| {
             let mut revokers = self.view.token_revokers(mark).into_iter();

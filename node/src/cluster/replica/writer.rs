@@ -1,4 +1,7 @@
-//! Appends records to this node's log, and lets the caller wait until they are on disk.
+//! Appends records to this node's *log*, the signed list of its changes that all members replicate.
+//!
+//! The *replica* is the task that writes this log and receives the others, in signed batches called *segments*. It
+//! applies all records to the *directory*, the cluster's state as this node knows it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +23,9 @@ use crate::sys::task::blocking;
 /// The handle through which all components append to this node's log.
 ///
 /// It queues records for the replica's task in the order of the calls, and returns a [`PendingCommit`] for each call.
-/// `append_for` seals the records of a private cache, so that only its readers can open them. The methods that are not
-/// async may block, so async code calls them through [`HasLogWriter::blocking`].
+/// `append_for` encrypts (*seals*) the records of a private cache, so that only its readers can open them. The methods
+/// that are not async may block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct LogWriter {
-    /// The keys with which the records of private caches are sealed.
     pub(crate) keys: PrivateCacheKeys,
     records: mpsc::Sender<RecordBatch>,
     segments: mpsc::Sender<BucketSegments>,
@@ -32,7 +34,6 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    /// `records` and `segments` are the channels to the replica's task.
     pub(crate) fn new(
         keys: PrivateCacheKeys,
         records: mpsc::Sender<RecordBatch>,
@@ -71,11 +72,11 @@ impl LogWriter {
         }
     }
 
-    /// Announces that the bucket has the paths of the records that `dots` identify. It does not wait, because the
-    /// keeper repeats a lost announcement.
-    pub(crate) fn append_durable(&self, dots: &[RecordId]) {
-        for dots in dots.chunks(DURABLE_MAX) {
-            self.append(vec![Record::Durable(dots.to_vec())]).detach();
+    /// Announces that the S3 bucket has the paths that these records published. It does not wait for the log, because
+    /// the member that uploads to the bucket repeats a lost announcement.
+    pub(crate) fn append_durable(&self, ids: &[RecordId]) {
+        for ids in ids.chunks(DURABLE_MAX) {
+            self.append(vec![Record::Durable(ids.to_vec())]).detach();
         }
     }
 
@@ -102,7 +103,7 @@ impl LogWriter {
         PendingCommit(vec![outcome])
     }
 
-    /// Passes log segments from the bucket to the replica, and waits until it has applied those that fit.
+    /// Passes segments that were read from the S3 bucket to the replica, and waits until it has applied those it can.
     pub(crate) async fn apply_segments(&self, segments: Vec<Bytes>) {
         let (applied, done) = oneshot::channel();
         let found = BucketSegments { segments, applied };
@@ -123,7 +124,7 @@ impl LogWriter {
         config.is_none_or(|config| self.keys.members.may_write(&config.genesis.name))
     }
 
-    /// Returns whether the log cannot be written and the queue is filling up, so that `append` might wait indefinitely.
+    /// Returns whether `append` might wait forever: the replica's backlog is full, and the channel to it half full.
     pub(crate) fn is_stuck(&self) -> bool {
         self.records.capacity() < self.records.max_capacity() / 2
             && self.keys.view.replica().backlog().queued_bytes >= UNWRITTEN_MAX
@@ -140,7 +141,7 @@ impl LogWriter {
     }
 }
 
-/// Records that are queued for the log. The caller either waits for them, or detaches.
+/// Queued records that the caller must wait for or detach. Each receiver yields whether the log accepted its batch.
 #[must_use = "a change is done only when the log has it"]
 #[derive(Default)]
 pub(crate) struct PendingCommit(Vec<oneshot::Receiver<bool>>);

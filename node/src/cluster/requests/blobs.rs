@@ -1,7 +1,7 @@
 //! Fetches *blobs*, which are build logs and realisations, from the members that have them, and serves this node's.
 //!
-//! Blobs carry no signature of the cache. So a reply is accepted only if it comes from a member that may
-//! write the cache, or if it matches the hash that such a member has announced.
+//! Blobs carry no signature of the cache. So a reply is accepted only if it comes from a member that may write the
+//! cache, or matches the hash that such a member has announced to the cluster in an *attachment* record.
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -16,9 +16,10 @@ use crate::cluster::replica::change_error::log_failure;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
-    /// Returns the blob from the first member that has it. The lookup may take longer than `mesh.deadline` only if the
-    /// blob was announced.
+    /// Returns the blob from the first member that has it. The search ends after `mesh.deadline`, unless the blob was
+    /// announced and so is known to exist. It then goes on for as long as the connections make progress.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
+        // A large cluster has no full mesh, so a member that should have the blob may have to be dialed first.
         if self.network.is_dialing_on_demand() {
             let context = self.clone();
             let key = key.clone();
@@ -35,6 +36,7 @@ impl ClusterContext {
             let (writers, mut readers): (Vec<_>, Vec<_>) = peers
                 .into_iter()
                 .partition(|node| view.may_write(*node, cache));
+            // A mere reader is queried only if there is an announced hash to check its reply against.
             readers.retain(|node| !records.is_empty() && view.may_read(*node, cache));
             (records, writers, readers)
         });
@@ -56,14 +58,11 @@ impl ClusterContext {
         if records.is_empty() {
             return timeout(deadline, first_reply).await.ok()?;
         }
-        self.network
-            .links()
-            .wait(&queried, deadline, first_reply)
-            .await
-            .ok()?
+        let links = self.network.links();
+        links.wait(&queried, deadline, first_reply).await.ok()?
     }
 
-    /// Returns the other members that have promised to keep the path to which a blob is attached. This call blocks.
+    /// Returns the other members that have promised to keep the blob's path, and so also fetch the blob. This blocks.
     fn promisers_of_blob(&self, cache: CacheId, key: &str) -> Vec<NodeId> {
         self.view.read(|directory, log| {
             let mut nodes = Vec::new();
@@ -89,6 +88,6 @@ impl ClusterContext {
     }
 }
 
-/// A longer build log stays on the node that it was pushed to.
+/// A blob must fit into one reply. A longer build log stays on the node that it was pushed to.
 pub(crate) const BLOB_LEN_MAX: usize = 1 << 20;
 const _: () = assert!(BLOB_LEN_MAX + 16 <= RESPONSE_LEN_MAX);

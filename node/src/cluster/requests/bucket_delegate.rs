@@ -17,7 +17,7 @@ use crate::cluster::network::query::BucketServeRequest;
 use crate::exchange::announced::AnnouncedNar;
 
 impl ClusterContext {
-    /// Returns the first member that agrees. Nearer members get a head start. This is cancel safe.
+    /// Returns the first member that agrees to serve the NAR. They are tried one by one, nearest first. Cancel safe.
     pub(crate) async fn find_bucket_delegate(&self, nar: &AnnouncedNar) -> Option<NodeId> {
         let request = BucketServeRequest {
             cache: nar.cache,
@@ -38,7 +38,7 @@ impl ClusterContext {
         }
     }
 
-    /// Lists the other members that would read a cache from the bucket. Its *keepers*, which write it, come first.
+    /// Lists the other members that would read a cache from the bucket. *Keepers*, which write the bucket, come first.
     pub(crate) fn bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
         let directory = self.view.directory();
         let mut nodes: Vec<NodeId> = directory
@@ -50,11 +50,13 @@ impl ClusterContext {
             .collect();
         drop(directory);
         self.view.retain_readers(&mut nodes, cache);
+        // Rendezvous hashing gives each node its own order, which spreads the load.
         let mut nodes = rank(self.me.as_bytes(), nodes);
         nodes.sort_by_cached_key(|node| !self.view.acts_as_keeper(*node));
         nodes
     }
 
+    /// Connects to responsive bucket readers if needed, and returns those to try, by their network distance (`tier`).
     async fn reachable_bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
         let mut nodes = self.bucket_readers(cache);
         nodes.retain(|node| !self.network.link(*node).is_asleep());
@@ -83,6 +85,7 @@ impl ClusterContext {
     }
 }
 
+/// A member has this long to agree before the next one is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(150);
 /// This is far longer than `mesh.deadline`, because the path is known to exist and Nix would build it after a miss.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,6 +1,7 @@
 //! Exchanges build claims with other members, so that two of them do not build the same derivation at the same time.
 //!
-//! A *claim* says that a member is running a build, and a [`ClaimReport`] lists all claims of its sender.
+//! A *claim* says that a member is running a build, and a [`ClaimReport`] lists all claims of its sender. A claim is
+//! first *proposed*. Members reply with their own reports, and one that claims the same build is an *objection*.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ pub(crate) struct BuildClaimExchange {
     claims: Mutex<ClaimTable>,
     /// This wakes the [`BuildClaimSender`], because a report may be due.
     changed: Notify,
+    /// This wakes `propose` whenever a member has replied.
     replies: watch::Sender<()>,
 }
 
@@ -138,6 +140,7 @@ impl Worker for BuildClaimSender {
         };
         let audience = exchange.audience(cache).await;
         let mut claims = exchange.claims.lock();
+        // The table was unlocked while the audience was computed. If its cache has changed since, the step is repeated.
         if claims.cache() != Some(cache) {
             return Ok(Duration::ZERO);
         }

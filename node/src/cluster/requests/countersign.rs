@@ -1,6 +1,7 @@
-//! Signs paths on demand with a cache's newest key, if the nodes that re-sign them have been offline since it changed.
+//! Signs paths on demand with a cache's newest key. After a key rotation, a path has only its old signature while the
+//! member that would re-sign it is offline, and a client that trusts only the new key would refuse it.
 //!
-//! A node with the key signs the paths it serves. A read-only node requests the signature from a node with the key.
+//! A *signer*, a member with the secret key, signs the paths that it serves. Other nodes request a signer's signature.
 //! Only paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
 
 use std::slice;
@@ -33,6 +34,7 @@ pub(crate) async fn with_newest_signature(
     if is_current(&info) {
         return info;
     }
+    // A peer's reply is untrusted, so only the signatures that verify against the cache's keys are taken from it.
     let accept = |reply: PathRecord| {
         let mut signed = info.clone();
         for signature in reply.info.signatures {
@@ -58,17 +60,12 @@ pub(crate) async fn with_newest_signature(
         }
         None
     };
-    let signed_info = context
-        .network
-        .links()
-        .wait(&signers, REPLY_TIMEOUT, first_signed)
-        .await
-        .ok()
-        .flatten();
-    signed_info.unwrap_or(info)
+    let links = context.network.links();
+    let signed_info = links.wait(&signers, REPLY_TIMEOUT, first_signed).await;
+    signed_info.ok().flatten().unwrap_or(info)
 }
 
-/// Connects to a member that may have the key of a cache. This is needed only in a large cluster.
+/// Connects to a member that may have the key of a cache. Only a cluster too large for a full mesh needs this.
 pub(crate) async fn reach_signer(context: &ClusterContext, id: CacheId) {
     let view = context.view.clone();
     let writers = blocking(move || {
@@ -79,7 +76,7 @@ pub(crate) async fn reach_signer(context: &ClusterContext, id: CacheId) {
     context.network.reach(&writers.await).await;
 }
 
-/// Returns the connected members that may have the key of a cache, and may be told about this path.
+/// Returns a few connected signers. `audience` drops those that must not learn of the path, which may be private.
 async fn connected_signers(
     context: &ClusterContext,
     id: CacheId,
@@ -96,7 +93,7 @@ async fn connected_signers(
     .await
 }
 
-/// Replies to a peer with the directory's records for these paths, signed with the local keys. This call blocks.
+/// Replies to a peer with the cluster's records of these paths, signed with the local keys. This call blocks.
 pub(crate) fn sign_for_peer(
     context: &ClusterContext,
     from: NodeId,

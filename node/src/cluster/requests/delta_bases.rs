@@ -3,8 +3,8 @@
 //!
 //! A delta, and even its length, reveals data about its base. And the sender of a delta can have any bytes of the
 //! receiver's base copied into the result. So each side uses only a base that the other could fetch from it
-//! *through the request's cache*: a path of that cache, or one that its Nix store offers for it. A sender treats any
-//! other base exactly like a missing one.
+//! *through the request's cache*: a path of that cache, or one that it shares from its machine's Nix store with that
+//! cache's readers. A sender treats any other base exactly like a missing one.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -85,8 +85,8 @@ impl BaseCandidate {
     }
 }
 
-/// Returns the older versions of `path` that at least one of `members` may be told about. Those in the cache come
-/// first, then those in the Nix store, each from new to old. This call blocks.
+/// Returns the other versions of the package of `path` (its *family*), each with those of `members` that may be told
+/// about it. Those in the cache come first, then those in the Nix store, each from new to old. This call blocks.
 pub(crate) fn find_candidates(
     context: &ClusterContext,
     id: CacheId,
@@ -113,13 +113,13 @@ pub(crate) fn find_candidates(
             info,
         });
     }
-    // A stored path is fetched only for repair, so it cannot be its own base.
+    // The path itself is fetched only if its stored copy is damaged, so that copy cannot be the base.
     candidates.retain(|candidate| candidate.info.path != *path);
     candidates
 }
 
-/// Compares the first few candidates that some member has, and returns the one with the most `shared_chunks`, or on a
-/// tie the nearest in size. Its `members` are reduced to those that have it.
+/// Compares the first few candidates that some member has, and returns the one that has the most chunks in common with
+/// the requested NAR, or on a tie the nearest in size. Its `members` are reduced to those that have it.
 pub(crate) fn choose_base(
     mut candidates: Vec<BaseCandidate>,
     nar_size: u64,
@@ -127,10 +127,9 @@ pub(crate) fn choose_base(
     shared_chunks: impl Fn(&BaseCandidate) -> usize,
 ) -> Option<BaseCandidate> {
     candidates.retain_mut(|candidate| {
-        candidate
-            .members
-            .retain(|member| has_path(*member, &candidate.info));
-        !candidate.members.is_empty()
+        let members = &mut candidate.members;
+        members.retain(|member| has_path(*member, &candidate.info));
+        !members.is_empty()
     });
     candidates.truncate(COMPARED_MAX);
     candidates.into_iter().min_by_key(|candidate| {

@@ -1,10 +1,11 @@
-//! Finds a path in the cluster: in this node's directory first, then by a query to the peers.
+//! Finds a path in the cluster: first in the *directory*, this node's copy of the records that members spread by
+//! gossip, and then by a query to the peers.
 //!
-//! The directory covers all paths received by gossip. If the path is missing there, or no *holder* (a member with its
-//! NAR) is connected, peers are queried. Concurrent callers share one query per path, and their queries share one
-//! request per peer. At the deadline the caller gets a miss, but the query continues so that a retry sees its result.
-//! A distant peer that is [quiet](PushNotices) is still queried, but a miss does not wait for it. Nor does it wait for
-//! a peer that keeps replying late, except just after a push to that peer.
+//! Peers are queried if the directory does not have the path, or no *holder* (a member with its NAR) is connected.
+//! Concurrent callers share one query per path, and their queries share one request per peer. At the deadline the
+//! caller gets a miss, but the query continues so that a retry sees its result. A miss does not wait for a distant peer
+//! that is [*quiet*](PushNotices), which means that it has reported no recent push, so that the directory should have
+//! all its paths. Nor does it wait for a peer that keeps replying late, except just after a push to that peer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -37,9 +38,8 @@ use crate::sys::task::{blocking, spawn};
 /// the cache has signed it, and hides paths that were just removed on this node.
 pub(crate) struct PathFinder {
     pub(crate) context: ClusterContext,
-    /// No miss is reported until the startup sync is over.
+    /// Delays misses just after startup, until this node has contacted the other members.
     pub(crate) sync: StartupSync,
-    /// The time limit for each lookup.
     pub(crate) deadline: Duration,
     pub(crate) notices: Arc<PushNotices>,
     pub(crate) state: Arc<Mutex<FinderState>>,
@@ -96,10 +96,9 @@ impl PathFinder {
             let versions = blocking(move || view.versions(cache, &hash)).await;
             announced.extend(versions.into_iter().map(Arc::new));
         }
-        let mut known = announced
-            .iter()
-            .cloned()
-            .chain(self.found_by_query(cache, &hash));
+        // A path can have several versions with different NARs. The first that can be fetched now is taken.
+        let queried = self.found_by_query(cache, &hash);
+        let mut known = announced.iter().cloned().chain(queried);
         if let Some(record) = known.find(|record| self.is_offered(&record.info.nar_hash)) {
             return Some(record);
         }
@@ -203,7 +202,7 @@ impl PathFinder {
         holders
     }
 
-    /// Returns whether a holder replies but cannot send the NAR, like a member of an older release behind a relay.
+    /// Returns whether a holder has a connection (`is_open`) that cannot carry NARs, like an older release via a relay.
     pub(crate) fn is_out_of_reach(&self, nar: &NarHash) -> bool {
         let context = &self.context;
         context
@@ -218,8 +217,8 @@ impl PathFinder {
         !self.filter_responsive(nar, self.holders(nar)).is_empty()
     }
 
-    /// Returns the holders that are worth a connection in a large cluster. Each node has its own order, so a closure
-    /// needs few connections, and the nodes spread over the holders.
+    /// Returns the holders that are worth dialing in a cluster too large for a full mesh, paused and Wi-Fi ones last.
+    /// Each node ranks them in its own fixed order, so a closure needs few connections, and the load is spread.
     pub(crate) fn holders_to_dial(&self, nar: &NarHash) -> Vec<NodeId> {
         let context = &self.context;
         let mut holders = self.filter_responsive(nar, context.view.holders(nar));
@@ -230,15 +229,12 @@ impl PathFinder {
             holders.retain(|node| context.is_connected(node));
         }
         let mut holders = rank(context.me.as_bytes(), holders);
-        holders.sort_by_cached_key(|node| {
-            (
-                context.view.is_paused(*node),
-                context.view.is_wireless(*node),
-            )
-        });
+        let view = &context.view;
+        holders.sort_by_cached_key(|node| (view.is_paused(*node), view.is_wireless(*node)));
         holders
     }
 
+    /// Drops the holders that have been silent for long (`is_asleep`), or have recently failed to deliver this NAR.
     fn filter_responsive(&self, nar: &NarHash, mut holders: Vec<NodeId>) -> Vec<NodeId> {
         holders.retain(|node| !self.context.network.link(*node).is_asleep());
         let undelivered = &self.state.lock().undelivered;
@@ -344,7 +340,7 @@ impl PathFinder {
             .rfind(|reply| reply.at.elapsed() < CACHED_TTL && is_match(&reply.record))?;
         let record = Arc::clone(&result.record);
         drop(state);
-        // A removal may have arrived since.
+        // The path may have been removed or quarantined since the reply.
         self.context.view.accepts_reply(&record).then_some(record)
     }
 
@@ -384,7 +380,7 @@ struct PathQuery {
     key: PathKey,
     /// The peers whose reply is still awaited.
     open: Vec<NodeId>,
-    /// Whether the directory has the path. If so, even a quiet peer may have a copy that its log does not show yet.
+    /// Whether the directory has the path. If so, even a quiet peer may have fetched a copy and not announced it yet.
     is_announced: bool,
     /// This is taken when the callers get their result.
     done: Option<watch::Sender<Option<Arc<PathRecord>>>>,
@@ -411,6 +407,7 @@ impl QuerySender {
         }
     }
 
+    /// Sends one request to each peer. It also records which peers reply late, so that later misses need not wait.
     async fn send(self, cache: CacheId, batch: Vec<PathQuery>) {
         let context = self.context.clone();
         let mut batch = blocking(move || assign_peers(&context, batch)).await;
@@ -429,10 +426,8 @@ impl QuerySender {
         let mut requests: FuturesUnordered<_> = hashes
             .into_iter()
             .map(|(node, hashes)| async move {
-                (
-                    node,
-                    context.call(node, LookUpPaths { cache, hashes }).await,
-                )
+                let reply = context.call(node, LookUpPaths { cache, hashes }).await;
+                (node, reply)
             })
             .collect();
         let mut timer = pin!(sleep(self.late_after));
@@ -502,7 +497,7 @@ impl QuerySender {
     }
 }
 
-/// Assigns to each query the nearest peers that may be told about its path. This call blocks.
+/// Assigns to each query the nearest peers that can send NARs (`supports_bulk`) and may learn of its path. It blocks.
 fn assign_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQuery> {
     let mut peers = context.network.peers();
     peers.retain(|peer| peer.supports_bulk);
@@ -563,5 +558,5 @@ const QUERIES_MAX: usize = 1024;
 const CACHED_TTL: Duration = Duration::from_secs(30);
 const MISSED_TTL: Duration = Duration::from_secs(600);
 const UNDELIVERED_TTL: Duration = Duration::from_secs(60);
-/// At most this many replies are cached.
+/// At most this many replies are cached, and this many paths of one removal are hidden.
 const CACHED_MAX: usize = 1024;

@@ -1,4 +1,7 @@
 //! Decides which members may learn of a path in a shared Nix store, and which paths must not come from one.
+//!
+//! A member can *offer* the paths in its machine's `/nix/store` to a cache's readers, without pushing them. That must
+//! neither reveal a private path, nor bring back one that was removed or *quarantined* (removed as harmful).
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::RemovalReason;
@@ -22,8 +25,8 @@ pub(crate) fn paths_offered_to(
     local.nix_store.all_offered(&local.caches, &cache, &hashes)
 }
 
-/// Returns the `members` with which this node may talk about a path in a Nix store. They are the path's
-/// [audience](ClusterContext::audience), or none if it is [barred](is_barred_from_stores). This call blocks.
+/// Returns the `members` with which this node may talk about a path in a Nix store: those that may read both the cache
+/// and the path, or none if the path is [barred](is_barred_from_stores). This call blocks.
 pub(crate) fn store_audience(
     context: &ClusterContext,
     path: PathKey,

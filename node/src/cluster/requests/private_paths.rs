@@ -1,8 +1,8 @@
-//! Queries other members for which paths belong to private caches, when this node cannot tell itself, and replies to
-//! such queries.
+//! Queries other members for which paths belong to private caches, and replies to such queries. A node cannot tell that
+//! itself while it has not read the cluster's records yet, or is still missing the key that decrypts a private cache's.
 //!
-//! A path is named only to a member that may read everything that the requester may. A reply covers only the
-//! caches that the requester may read, so a member without that right learns nothing from it.
+//! A path is named only to a *trusted* member, one that may read everything that the requester may. A reply covers only
+//! the caches that the requester may read, so a member without that right learns nothing from it.
 
 use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::NodeId;
@@ -63,7 +63,7 @@ impl ClusterContext {
         member: NodeId,
         hashes: &[StorePathHash],
     ) -> Option<PrivateMatches> {
-        // A member whose Nix uses a tenant's cache reads that cache's log itself.
+        // `&[]` leaves out the caches of tenants (outsiders). A member that uses one reads its records itself.
         let snapshot = self.local.privacy.for_client(&[]);
         // Without the member's certificate, the reply would wrongly say that nothing is private.
         let are_rights_known = self.view.member(member).is_some();
@@ -72,21 +72,18 @@ impl ClusterContext {
         }
         let mut matches = PrivateMatches::default();
         for hash in hashes {
+            // `stored_in` lists the private caches that ever had the path. With an `unknown_cause`, it may miss some.
             let known = snapshot.unsigned_inputs(hash);
             if known.unknown_cause.is_some() {
                 return None;
             }
-            matches
-                .paths
-                .extend(known.stored_in.into_iter().map(|cache| (*hash, cache)));
+            let paths = known.stored_in.into_iter().map(|cache| (*hash, cache));
+            matches.paths.extend(paths);
         }
         matches.keys = snapshot.keys;
-        matches
-            .paths
-            .retain(|(_, cache)| self.may_read(member, cache));
-        matches
-            .keys
-            .retain(|(cache, _)| self.may_read(member, cache));
+        let PrivateMatches { paths, keys } = &mut matches;
+        paths.retain(|(_, cache)| self.may_read(member, cache));
+        keys.retain(|(cache, _)| self.may_read(member, cache));
         Some(matches)
     }
 }

@@ -1,12 +1,11 @@
 //! Reads a complete NAR from one peer, in order, when its manifest (the list of its chunks) is not known.
 //!
-//! It is used for an upstream's NAR that another member downloads
-//! ([`delegate`](crate::source::upstream::delegate)), and by a signing node for a NAR that was
-//! pushed to another ([`signing`](crate::service::push::signing)). The sender is
-//! [`provider::upstream`](crate::provider::upstream).
+//! It is used when another member downloads a NAR from an upstream cache [for this
+//! node](crate::source::upstream::delegate), and when this node has to [sign](crate::service::push::signing) a path
+//! that was pushed to a member without the key. The sender is [`provider::upstream`](crate::provider::upstream).
 //!
-//! The frames are not trusted, so the caller must hash the NAR. A peer that is still downloading for its
-//! own clients gets more time ([`TimeLimit`]), as a second download may be just as slow.
+//! Each chunk arrives as a zstd *frame*. The frames are not trusted, so the caller must hash the NAR. A peer that is
+//! still downloading the NAR itself gets more time ([`TimeLimit`]), as a second download may be just as slow.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,7 +23,7 @@ use crate::sys::pipe::PipeMessage;
 /// The parameters for reading one NAR from one peer.
 pub(crate) struct NarPull<'a> {
     pub(crate) node: NodeId,
-    /// The first request.
+    /// The first request. Its `from` is an offset in the uncompressed NAR, which advances with each reply.
     pub(crate) pull: PullRequest,
     pub(crate) nar_size: u64,
     /// This channel receives the compressed frames.
@@ -128,9 +127,8 @@ impl PullProgress {
         if is_peer_waiting || offset > self.offset {
             self.last_progress_at = now;
         }
-        let is_excused = self
-            .limit
-            .is_none_or(|limit| now - self.started_at < limit.peer_download);
+        let elapsed = now - self.started_at;
+        let is_excused = self.limit.is_none_or(|limit| elapsed < limit.peer_download);
         if is_peer_waiting && is_excused {
             self.caught_up = (now, offset);
         }
@@ -141,7 +139,8 @@ impl PullProgress {
         now - self.last_progress_at > STALLED_MAX
     }
 
-    /// Returns whether the bytes outstanding at the last catch-up would take longer than the limit.
+    /// Returns whether the bytes that were outstanding at the last catch-up would take longer than the limit, at the
+    /// speed since then. There is no decision during a grace period, in which that speed is measured.
     fn is_too_slow(&self, now: Instant) -> bool {
         let (since, from) = self.caught_up;
         let Some(limit) = self.limit else {
@@ -164,7 +163,7 @@ impl PullProgress {
     }
 }
 
-/// A peer that has nothing new replies after two seconds.
+/// A peer that has nothing new delays its reply by two seconds, so the grace period after a catch-up must be longer.
 const CAUGHT_UP_GRACE: Duration = Duration::from_secs(3);
 /// The delay after an empty reply.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -1,8 +1,9 @@
 //! Lets a path lookup report a miss without waiting for distant members, yet still find a path right after its push.
 //!
-//! A peer knows more than this node's directory only while a push to it is ahead of gossip. So a node with misses
-//! *watches* its distant peers, and a push completes only after the watchers were sent a *notice*. A watched peer that
-//! has sent no notice recently is *quiet*. A member of an older release refuses the watch, and is never quiet.
+//! Members spread the records of their paths by gossip. So a peer has paths unknown to this node only briefly after a
+//! push to it. A node with misses therefore *watches* its distant peers, and a push completes only after the watchers
+//! were sent a *notice*. A watched peer that has sent no notice recently is *quiet*, and a miss need not wait for it. A
+//! member of an older release refuses the watch, and is never quiet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,20 +54,17 @@ impl PushNotices {
         }
     }
 
-    /// Returns whether a peer is distant, and the directory has everything pushed to it. This also starts the watch.
+    /// Returns whether a peer is distant and quiet, and this node has all its records. This also starts the watch.
     pub(super) fn is_quiet(self: &Arc<Self>, node: NodeId) -> bool {
         let connected_at = match self.context.network.status().peer(&node) {
             Some(peer) if peer.tier.is_far() => peer.since,
             Some(_) | None => return false,
         };
-        let has_log = self
-            .context
-            .view
-            .lag(node)
-            .is_some_and(|lag| lag.behind == 0);
+        let lag = self.context.view.lag(node);
+        let has_log = lag.is_some_and(|lag| lag.behind == 0);
         let mut watches = self.watches.lock();
         watches.retain(|_, watch| watch.requested_at.elapsed() < WATCH_TTL);
-        // A peer that has restarted has forgotten its watchers.
+        // A watch from before this connection is renewed, since a peer that has restarted has forgotten its watchers.
         if let Some(watch) = watches.get(&node)
             && watch.requested_at >= connected_at
         {
@@ -109,7 +107,7 @@ impl PushNotices {
         }
     }
 
-    /// Registers a peer as a watcher. Returns whether a push to this node may be ahead of gossip.
+    /// Registers a peer as a watcher. Returns whether a push was so recent that gossip may not have delivered it yet.
     pub(crate) fn add_watcher(&self, node: NodeId) -> bool {
         let mut own = self.own.lock();
         own.drop_expired();
@@ -147,7 +145,7 @@ impl PeerPushWatch {
 }
 
 impl LocalPushState {
-    /// Returns the watchers that need a notice.
+    /// Records a push, and returns the watchers whose last notice is too old to cover it.
     fn record_push(&mut self, now: Instant) -> Vec<NodeId> {
         self.latest = Some(now);
         self.drop_expired();

@@ -17,9 +17,9 @@ use crate::cluster::network::query::SignReply;
 pub(crate) struct RemoteSigningState {
     /// The signing tasks that this node is running for peers.
     tasks: Mutex<BTreeMap<SigningTaskKey, watch::Receiver<SignReply>>>,
-    /// Reference counts of the NARs that each signer may read.
+    /// Counts the live [`NarReadGrant`]s for each signer and NAR, since several pushes may need the same one.
     granted: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
-    /// Path records that are too long for a request, by their hash.
+    /// Encoded path records (narinfos) that are too long for a request. The request has only their hash, the key here.
     long_paths: Mutex<BTreeMap<[u8; 32], Weak<Bytes>>>,
     /// Each client request that needs remote signing takes one permit.
     pub(crate) requests: Arc<Semaphore>,
@@ -53,10 +53,8 @@ impl RemoteSigningState {
         let hash = *blake3::hash(&message).as_bytes();
         let mut paths = self.long_paths.lock();
         paths.retain(|_, path| path.strong_count() > 0);
-        let handle = paths
-            .get(&hash)
-            .and_then(Weak::upgrade)
-            .unwrap_or_else(|| Arc::new(message));
+        let existing = paths.get(&hash).and_then(Weak::upgrade);
+        let handle = existing.unwrap_or_else(|| Arc::new(message));
         paths.insert(hash, Arc::downgrade(&handle));
         (hash, handle)
     }
@@ -67,8 +65,8 @@ impl RemoteSigningState {
         Some(Bytes::clone(&handle))
     }
 
-    /// Runs a blocking task and publishes its reply. It always removes the task's entry, which would otherwise
-    /// report `Working` forever.
+    /// Runs a signing task for a peer, and sends its reply to `status`. Even after a panic it removes the task's entry,
+    /// because the peer would otherwise be told forever that the task is still `Working`.
     pub(crate) async fn run(
         &self,
         key: SigningTaskKey,

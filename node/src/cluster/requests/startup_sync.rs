@@ -1,4 +1,5 @@
-//! Delays misses during a member's first seconds, until its peers are connected and its logs have caught up.
+//! Delays misses during a member's first seconds, until its peers are connected and it has caught up with the *logs*,
+//! the replicated lists of records in which members announce their paths.
 //!
 //! A path that another node has must not be reported missing in this phase, because Nix caches the miss for an hour.
 
@@ -41,11 +42,11 @@ impl StartupSync {
     }
 }
 
-/// Waits until known members are connected and the logs have caught up, also from the bucket. Then it sets `done`.
+/// Sets `done` once the known members are dialed, the logs have caught up, and the peers' peers have been tried too.
 pub(crate) async fn run_startup_sync(context: ClusterContext, done: watch::Sender<bool>) {
     let ClusterContext { network, view, .. } = &context;
     let is_alone = view.is_only_member();
-    // Members whose addresses changed are discovered, or dial in, a moment later.
+    // A failed dial is not final: members whose addresses changed are discovered, or dial in, a moment later.
     let synced = async {
         network
             .until(move |status: &NetworkStatus| {
@@ -65,7 +66,8 @@ pub(crate) async fn run_startup_sync(context: ClusterContext, done: watch::Sende
     done.send_replace(true);
 }
 
-/// Returns whether the bucket may have unread log segments from an offline *keeper*, a member that writes the bucket.
+/// Returns whether the logs still have to be read from the S3 bucket. *Keepers*, the members that write the bucket,
+/// copy the logs into *journals* there. Those matter only if a keeper is not connected, and so cannot send them itself.
 fn is_awaiting_bucket(context: &ClusterContext) -> bool {
     let bucket = context.view.bucket.get();
     let keepers = context.view.other_keepers_with_bucket();
