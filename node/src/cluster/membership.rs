@@ -1,5 +1,6 @@
-//! Manages membership of the cluster: joining, admitting other nodes, this node's certificate, its keys of private
-//! caches, and the detection of clones of this node.
+//! Manages this node's membership of the cluster. [`join`] gets it admitted with a ticket, and [`server_probe`]
+//! explains a failed dial. [`members`] keeps its certificate and admits other nodes, [`reader_keys`] has the keys that
+//! decrypt private caches, and [`clones`] detects a second process with this node's identity.
 
 pub(crate) mod clones;
 pub(crate) mod join;

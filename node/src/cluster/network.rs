@@ -1,4 +1,8 @@
-//! Tracks the connected members with their names and addresses, and defines and sends the requests between them.
+//! Tracks the other members of the cluster, and sends requests to them. [`context`] has the handles that all share.
+//!
+//! [`request`] has a type for each request, and [`call`] sends it. [`query`], [`nix_store_query`] and [`path_version`]
+//! define the wire format. [`member_list`] tells the network whom to dial, [`addresses`] and [`peer_exchange`] find out
+//! where, [`port`] chooses this node's own port, and [`names`] remembers the members' display names.
 
 pub(crate) mod addresses;
 pub(crate) mod call;

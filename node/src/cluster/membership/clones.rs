@@ -1,8 +1,9 @@
 //! Detects that a second process runs with this node's identity, as on a cloned machine.
 //!
-//! Other members mistake each copy's connection for a restart of the other copy, so neither stays connected. Those
-//! repeated handshakes carry the proof of a clone: see [`StartTracker`]. Older members do not pass the proof on, so a
-//! node without a lasting connection also dials its own former addresses, where the original may run.
+//! Other members mistake each copy's connection for a restart of the other copy, so neither stays connected. In each
+//! handshake a node signs a note about its current start, and members hand such notes back. From them, [`StartTracker`]
+//! proves that two starts overlap. Older members do not hand notes back, so a node without a lasting connection also
+//! dials its own former addresses, where the original may run.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -84,8 +85,10 @@ impl CloneTracker {
 pub(crate) struct CloneWatcher {
     clones: Arc<CloneTracker>,
     network: NetworkHandle,
+    /// This node's current and former addresses, the newest first. `is_saved` is whether [`OWN_ADDRESSES`] has them.
     known: Vec<Multiaddr>,
     is_saved: bool,
+    /// Whether this process has written the [`CLONED`] file.
     is_marked: bool,
 }
 
@@ -121,7 +124,7 @@ impl Worker for CloneWatcher {
                 .known
                 .iter()
                 .filter(|address| is_vacated(address, &status));
-            // The results are ignored, because only the handshake matters.
+            // Handshakes happen but no connection lasts, which suggests a clone. Only these dials' handshakes matter.
             join_all(former.map(|address| self.network.dial(address.clone()))).await;
         }
         if !self.is_marked && clones.is_clone_running() {
@@ -130,17 +133,15 @@ impl Worker for CloneWatcher {
         }
         if !self.is_saved {
             let lines = self.known.iter().map(|address| format!("{address}\n"));
-            clones
-                .files
-                .save_text(OWN_ADDRESSES, lines.collect())
-                .await?;
+            let text: String = lines.collect();
+            clones.files.save_text(OWN_ADDRESSES, text).await?;
             self.is_saved = true;
         }
         Ok(until_next_second())
     }
 }
 
-/// Wraps the handshake of another gate, and exchanges the signed notes of [`StartTracker`] in its messages.
+/// Wraps the *gate* that admits or refuses peers in the handshake, and adds the signed notes to its messages.
 pub(crate) struct CloneGate<G> {
     pub(crate) inner: G,
     pub(crate) clones: Arc<CloneTracker>,

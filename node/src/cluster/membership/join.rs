@@ -1,8 +1,8 @@
-//! Redeems a ticket for credentials at a member that admits this node.
+//! Redeems a *ticket*, which is the password for joining a cluster and names some members, for a member's credentials.
 //!
-//! The newcomer dials the ticket's addresses from a temporary network with no listeners. Admission
-//! happens in the handshake, so a successful dial makes the node a member. A newcomer that reaches
-//! nobody can listen as well, for a member that dials it.
+//! The newcomer dials the ticket's addresses from a temporary network with no listeners. Its *gate* requests admission
+//! in the handshake, so a successful dial makes the node a member. A newcomer that reaches nobody can listen as well,
+//! for a member that dials it. A ticket with limited uses is accepted only by its *issuer*, the node that printed it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub(crate) struct AdmissionGrant {
 
 /// Dials the members that `ticket` names, and requests admission to their cluster.
 ///
-/// Dropping the future is safe. At most it leaves a counted use of the ticket, and a second attempt is not counted.
+/// Dropping the future is safe. It may spend one use of the ticket, but the same node's next attempt spends no other.
 pub(crate) async fn request_admission(
     identity: &Identity,
     files: &ClusterFiles,
@@ -101,6 +101,7 @@ pub(crate) async fn await_admission(
     outcome
 }
 
+/// Waits until a member has dialed and admitted this node. Refusals that another member may not repeat do not end it.
 async fn await_member(
     network: &NetworkHandle,
     members: &MemberRegistry,
@@ -126,6 +127,7 @@ async fn await_member(
     Err(error)
 }
 
+/// Builds the gate's state. Only a ticket with unlimited uses lets the newcomer make its own certificate in advance.
 fn newcomer_state(
     identity: &Identity,
     files: &ClusterFiles,
@@ -211,7 +213,7 @@ async fn dial_all(
     Err(JoinError::Unreachable(join_all(described).await))
 }
 
-/// Dials again for a while if the member is too busy for the handshake.
+/// Dials one address, and repeats that for up to [`RETRY_FOR`] while the member is too busy for the handshake.
 async fn dial(
     network: &NetworkHandle,
     address: NodeAddress,
@@ -265,20 +267,15 @@ pub(crate) const LISTEN_FOR: Duration = Duration::from_secs(60);
 const TIMED_OUT: &str = "timed out";
 const REDIAL_AFTER: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
 /// How long one address is dialed before the next is dialed as well.
 const HEAD_START: Duration = Duration::from_secs(1);
-
 const DIAL_TIMEOUT: Duration = Duration::from_secs(6);
-
-/// How long a busy member is dialed again.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_millis(500),
     max: Duration::from_secs(4),
 };
-
-/// The maximum number of addresses that are tried for one ticket.
+/// The maximum number of addresses that are tried for one ticket, including those that refusals name.
 const ADDRESSES_MAX: usize = 12;
 
 /// The reason why this node was not admitted to a cluster.

@@ -1,5 +1,9 @@
 //! Keeps this node's certificate and its view of the members' rights. The transport's *gate* uses this state to admit
-//! or refuse peers in the handshake, and an administrator uses it to issue certificates, tickets and revocations.
+//! or refuse peers in the handshake. An *administrator*, or issuer, is a member that has the cluster key, with which it
+//! signs certificates, tickets (passwords for joining), revocations and later changes of a member's *rights*.
+//!
+//! Rights are a role and *scopes*, which name the caches that a member may read and write. Each member publishes such
+//! statements as records in its replicated *log*, and the *directory* is the state that follows from all logs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -116,7 +120,6 @@ impl MemberRegistry {
         }
     }
 
-    /// Returns the record that founded the cluster.
     pub(crate) fn genesis(&self) -> ClusterGenesis {
         self.view().genesis.clone()
     }
@@ -164,8 +167,8 @@ impl MemberRegistry {
                 .is_some_and(|own| own.scopes.may_write(name))
     }
 
-    /// Returns whether `node` must not get signing keys. Unlike [`Directory::is_keyless_member`], it also considers
-    /// rights and certificates that are not in a log yet.
+    /// Returns whether `node` must not get the caches' signing keys, so that other members sign its pushes. Unlike
+    /// [`Directory::is_keyless_member`], it also considers rights and certificates that are not in a log yet.
     pub(crate) fn is_keyless(&self, directory: &Directory, node: NodeId) -> bool {
         let view = self.view();
         if let Some(rights) = view.rights_of(&node) {
@@ -186,7 +189,6 @@ impl MemberRegistry {
         self.cluster_key.read().clone()
     }
 
-    /// Returns the cluster key, if this node is an administrator.
     pub(crate) fn admin_key(&self) -> Result<ClusterKey, IssueError> {
         let key = self.cluster_key().ok_or(IssueError::NotAnIssuer)?;
         if !self.is_admin() {
@@ -245,6 +247,7 @@ impl MemberRegistry {
         })
     }
 
+    /// Changes the gate's view, and then recomputes whether this node is an administrator.
     fn change_view<T>(&self, change: impl FnOnce(&mut GateSnapshot) -> T) -> T {
         let key = self.cluster_key.read();
         let mut view = self.view.write();
@@ -254,7 +257,6 @@ impl MemberRegistry {
         outcome
     }
 
-    /// Drains the records that arose in handshakes.
     pub(crate) fn take_unlogged(&self) -> Vec<Record> {
         std::mem::take(&mut self.unlogged.lock())
     }
@@ -336,17 +338,17 @@ impl MemberRegistry {
         is_new.unwrap_or(false)
     }
 
-    /// Copies the revocations, rights, departures and used open tickets from the directory into the gate's view.
+    /// Copies the revocations, rights, departures (also of CI jobs whose logs were dropped) and used open tickets from
+    /// the directory into the gate's view.
     pub(crate) fn apply_directory(&self, directory: &Directory) {
         for revocation in directory.revocations() {
             self.add_revocation(revocation);
         }
         self.change_view(|view| {
             for rights in directory.all_rights() {
-                let known = view
-                    .rights
-                    .entry(rights.value().node)
-                    .or_insert_with(|| rights.clone());
+                let node = rights.value().node;
+                let known = view.rights.entry(node).or_insert_with(|| rights.clone());
+                // Rights that were just signed here may be newer than those in the logs.
                 if known.rank() < rights.rank() {
                     *known = rights.clone();
                 }
@@ -424,6 +426,7 @@ impl MemberRegistry {
         let cluster_key = &self.admin_key()?;
         let Some(uses) = uses else {
             let ticket = open_ticket(cluster_key, self.genesis(), terms.clone(), addresses)?;
+            // The lock serializes the changes of the file that lists the printed open tickets.
             let _invites = self.invites.upgradable_read();
             let mut printed = self.files.open_tickets()?;
             printed.retain(|_, terms| now() <= terms.not_after);
@@ -464,27 +467,20 @@ impl MemberRegistry {
         sealing_key: SealingKey,
     ) -> Result<Signed<Certificate>, AdmissionRefusal> {
         let (mut terms, is_first_use) = self.count_ticket_use(invite, joiner)?;
-        if self
-            .view()
-            .rights_of(&joiner)
-            .is_some_and(|rights| rights.scopes.is_keyless())
-        {
-            terms.scopes = terms
-                .scopes
-                .keyless()
-                .map_err(|_| AdmissionRefusal::Malformed)?;
+        let view = self.view();
+        let earlier = view.rights_of(&joiner);
+        // A node that was denied signing keys cannot get them by joining again.
+        if earlier.is_some_and(|rights| rights.scopes.is_keyless()) {
+            let keyless = terms.scopes.keyless();
+            terms.scopes = keyless.map_err(|_| AdmissionRefusal::Malformed)?;
         }
         // A node that comes back must not keep the rights of its earlier membership.
         if is_first_use
             && self.view().rights_of(&joiner).is_some()
             && let Ok(key) = self.admin_key()
         {
-            let rights = self.sign_rights(
-                &key,
-                joiner,
-                (terms.role, terms.scopes.clone()),
-                std::convert::identity,
-            );
+            let granted = (terms.role, terms.scopes.clone());
+            let rights = self.sign_rights(&key, joiner, granted, std::convert::identity);
             self.queue_record(Record::Rights(rights));
         }
         let subject = CertificateSubject {
@@ -512,7 +508,8 @@ impl MemberRegistry {
         self.certify_self(UnixTime(u64::MAX))
     }
 
-    /// Replaces this node's certificate if that is due for renewal at `due_at`.
+    /// Replaces this node's certificate if it is due for renewal at `due_at`, or allows less than the node's rights.
+    /// The new one never allows less than the old, because older releases check all past records against it.
     fn certify_self(&self, due_at: UnixTime) -> Result<(), ClusterFileError> {
         let (Some(old), Ok(key)) = (self.certificate(), self.admin_key()) else {
             return Ok(());
@@ -541,7 +538,7 @@ impl MemberRegistry {
     }
 }
 
-/// Exposes the membership state to the transport's gate.
+/// Exposes the membership state to the transport's gate, which calls these methods during handshakes.
 pub(crate) struct MemberGateState(pub(crate) Arc<MemberRegistry>);
 
 impl GateState for MemberGateState {
@@ -640,7 +637,7 @@ pub(crate) fn open_ticket(
     Ticket::new(genesis, addresses, key, kind)
 }
 
-/// Creates the credentials of a cluster's founder, which is a keeper with all scopes.
+/// Creates the credentials of a cluster's founder, which has all scopes and is a keeper (it may write the S3 bucket).
 pub(crate) fn founder(
     identity: &Identity,
     genesis: ClusterGenesis,

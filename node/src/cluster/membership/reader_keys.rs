@@ -1,8 +1,8 @@
 //! Stores and distributes the keys of private caches.
 //!
-//! Records of a private cache are sealed ([`attic_p2p::private`]). The cache's owners derive its
-//! keys from the owner seed, grant the newest to every member with read or write scope, and
-//! rotate it when a recipient loses access. Members find their grants in the log, sealed to them.
+//! Every member has the replicated logs of all members, so the records of a private cache are *sealed* (encrypted) in
+//! them. The cache's owners derive its keys from the secret *owner seed*. They log a *grant*, which is the newest key
+//! sealed to one recipient, for every member that may read or write, and rotate the key when a recipient loses access.
 //!
 //! A new key is used at once, so that a full disk cannot hide private paths. It is saved afterwards, so that records
 //! can be unsealed after a restart. Each rotation starts a new *epoch*, which numbers the keys of a cache.
@@ -32,8 +32,9 @@ use crate::sys::random::random;
 /// The read keys of the private caches that this node may read.
 ///
 /// The `LogWriter` owns it and seals records with it. The `DirectoryApplier` installs granted keys, and the
-/// `CacheConfigWriter` creates grants. The replica always gets the same keyring. All methods block.
+/// `CacheConfigWriter` creates grants. The *replica*, which stores the logs, gets the same keyring. All methods block.
 pub(crate) struct PrivateCacheKeys {
+    /// This node's secret key, which decrypts the grants that are sealed to it.
     pub(crate) opening_key: OpeningKey,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<MemberRegistry>,
@@ -94,6 +95,7 @@ impl PrivateCacheKeys {
     pub(crate) fn install_granted(&self) -> Result<bool, ReaderKeyError> {
         let cluster = self.members.cluster();
         let mut has_unsealed = false;
+        // An administrator derives read keys from the *escrow*: the owner seeds that are sealed to the cluster key.
         if let Ok(cluster_key) = self.members.admin_key() {
             for grant in &self.newer_grants(cluster_key.public(), CacheRight::Own) {
                 if let Some(key) =
@@ -117,12 +119,9 @@ impl PrivateCacheKeys {
 
     /// Returns the grants to the recipient `to` whose epoch is newer than this node's key.
     fn newer_grants(&self, to: NodeId, right: CacheRight) -> Vec<Signed<KeyGrant>> {
-        let mut grants: Vec<_> = self
-            .view
-            .directory()
-            .grants_to(to, right)
-            .cloned()
-            .collect();
+        let directory = self.view.directory();
+        let mut grants: Vec<_> = directory.grants_to(to, right).cloned().collect();
+        drop(directory);
         grants.retain(|grant| self.epoch(grant.value().cache) < grant.value().epoch);
         grants
     }
@@ -137,16 +136,15 @@ impl PrivateCacheKeys {
         let cache = genesis.cache_id();
         let owner = Identity::from_seed(*owner_seed);
         let key = self.current_key(genesis, owner_seed)?;
-        let given = self.recent_grantees(cache, key.epoch());
+        let epoch = key.epoch();
+        let given = self.recent_grantees(cache, epoch);
         let mut records = Vec::new();
         for reader in self.view.key_recipients() {
             let node = reader.node;
             let name = &genesis.name;
             let has_key = node == self.view.me
                 || given.contains(&node)
-                || self
-                    .view
-                    .has_grant(cache, node, CacheRight::Read, key.epoch());
+                || self.view.has_grant(cache, node, CacheRight::Read, epoch);
             if has_key || !reader.scopes.may_decrypt(name) || self.is_excluded(node, name) {
                 continue;
             }
@@ -154,7 +152,7 @@ impl PrivateCacheKeys {
                 Ok(grant) => {
                     tracing::info!(%node, cache = %name, "made a node a reader");
                     let mut given = self.given.lock();
-                    given.entry((cache, key.epoch())).or_default().insert(node);
+                    given.entry((cache, epoch)).or_default().insert(node);
                     records.push(Record::Grant(grant));
                 }
                 Err(error) => tracing::warn!(%node, %error, "a member cannot be given a key"),
@@ -163,14 +161,14 @@ impl PrivateCacheKeys {
         Ok(records)
     }
 
-    /// Returns the key to grant to readers, after rotating it if necessary.
+    /// Returns the key to grant to readers: the newest known one or, if one of its recipients is excluded, the next.
     fn current_key(
         &self,
         genesis: &CacheGenesis,
         owner_seed: &[u8; 32],
     ) -> Result<EpochKey, ReaderKeyError> {
         let cache = genesis.cache_id();
-        // Every CI job has a grant, so a grant's signature is verified only if it affects the result.
+        // `grantees` is unverified, newest first, and long: every CI job has a grant. So `is_signed` is checked last.
         let grantees = self.view.directory().grantees(cache, CacheRight::Read);
         let is_signed = |epoch, node| self.view.has_grant(cache, node, CacheRight::Read, epoch);
         let is_excluded = |node| self.is_excluded(node, &genesis.name);
@@ -180,10 +178,8 @@ impl PrivateCacheKeys {
             .map(|(epoch, _)| *epoch);
         let installed = self.keyring.read().newest(cache).map(EpochKey::epoch);
         let epoch = logged.max(installed).unwrap_or(1);
-        let lost = self
-            .recent_grantees(cache, epoch)
-            .into_iter()
-            .any(is_excluded)
+        let recent = self.recent_grantees(cache, epoch);
+        let lost = recent.into_iter().any(is_excluded)
             || grantees
                 .iter()
                 .any(|(of, node)| *of == epoch && is_excluded(*node) && is_signed(epoch, *node));
@@ -209,6 +205,7 @@ impl PrivateCacheKeys {
         Ok(!self.view.replica().set_keys(current.clone())?.is_empty())
     }
 
+    /// Returns the nodes that were granted this key since startup, except ended CI jobs whose logs were dropped.
     fn recent_grantees(&self, cache: CacheId, epoch: u32) -> BTreeSet<NodeId> {
         let mut given = self.given.lock();
         let nodes = given.entry((cache, epoch)).or_default();
@@ -220,10 +217,8 @@ impl PrivateCacheKeys {
     /// log may not have arrived yet.
     pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
         let gate_view = self.members.view();
-        gate_view
-            .revocations
-            .get(RevokeTarget::Node(node))
-            .is_some()
+        let revocations = &gate_view.revocations;
+        revocations.get(RevokeTarget::Node(node)).is_some()
             || gate_view
                 .rights_of(&node)
                 .is_some_and(|rights| !rights.scopes.may_decrypt(name))

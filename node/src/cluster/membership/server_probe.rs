@@ -1,4 +1,4 @@
-//! Identifies the server that listens at a ticket's address instead of a member, for the error of a failed join.
+//! Identifies the server that listens where a joining node has expected a member, so that the error can name it.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Describes the server at `address` in words. Returns `None` if nothing responds, or the protocol is unknown.
+/// Describes the server at `address` in words. Returns `None` for a relayed address, silence or an unknown protocol.
 pub(super) async fn identify_server(address: &Multiaddr) -> Option<&'static str> {
     if is_circuit(address) {
         return None;

@@ -1,4 +1,5 @@
-//! Remembers the addresses of peers, and selects the addresses that this node publishes in tickets and in its log.
+//! Remembers the addresses of peers, and selects the addresses that this node publishes: in *tickets*, with which new
+//! machines join, and in its replicated log, which all members read. A *circuit* is an address behind a relay.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,8 +19,8 @@ use crate::cluster::network::query::with_peer_id;
 use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, AddressRank};
 
-/// The address at which each peer was last reached, for up to [`ADDRESSES_MAX`] peers. The reactor fills it, and a job
-/// saves it to `cluster/peers`, so that the peers can be dialed after a restart.
+/// The address at which each peer was last reached, for up to [`ADDRESSES_MAX`] peers. Each new one notifies `added`,
+/// and a job then saves the book to `cluster/peers`, so that the peers can be dialed after a restart.
 pub(crate) struct AddressBook {
     addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
     /// The addresses with a host name, which still lead to a node after its IP address has changed.
@@ -35,10 +36,8 @@ impl AddressBook {
             .filter_map(|full_address| {
                 let text = full_address.to_string();
                 let (address, node) = text.rsplit_once("/p2p/")?;
-                Some((
-                    node.parse::<NodeId>().ok()?,
-                    address.parse::<Multiaddr>().ok()?,
-                ))
+                let node = node.parse::<NodeId>().ok()?;
+                Some((node, address.parse::<Multiaddr>().ok()?))
             })
             .partition(|(_, address)| is_named(address));
         Self {
@@ -89,7 +88,7 @@ impl AddressBook {
 
 /// Returns this node's addresses, the best first, because tickets and contact records can carry only a few. The
 /// configured ones come first, then one public address of each IP version, then those that other machines most likely
-/// reach. The addresses of container bridges are left out if there are others.
+/// reach. *Minor* addresses, such as those of container bridges, are left out if there are other direct ones.
 pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     let announced = parse_all(&context.local.config.cluster.announce);
     // The network's list includes the announced addresses.
@@ -99,10 +98,8 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     let rank = |address: &Multiaddr| ip_of(address).and_then(|ip| ranks.get(&ip).copied());
     // An address that belongs to no interface is on a relay, or was confirmed by peers.
     others.sort_by_cached_key(|address| {
-        (
-            rank(address).unwrap_or(AddressRank::EXTERNAL),
-            is_circuit(address),
-        )
+        let rank = rank(address).unwrap_or(AddressRank::EXTERNAL);
+        (rank, is_circuit(address))
     });
     let mut all = keep_widest_scope([announced.clone(), others].concat());
     let is_minor = |address: &Multiaddr| {
@@ -134,7 +131,7 @@ fn public_addresses(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
     by_kind.into_values().collect()
 }
 
-/// Returns this node's current name and addresses, as a record for its log.
+/// Returns this node's log record with its name, its addresses, and whether it is a *hub*, which relays for others.
 pub(crate) fn own_contact(context: &ClusterContext) -> MemberContact {
     let config = &context.local.config.cluster;
     let addresses = own_addresses(context);
@@ -149,12 +146,13 @@ pub(crate) fn own_contact(context: &ClusterContext) -> MemberContact {
 }
 
 /// Returns the addresses for a ticket: this node's best ones, those of other members, and this node's remaining ones.
-/// Any of these nodes can redeem an open ticket. Members that outsiders can reach come before other members.
+/// Any member can redeem a ticket with unlimited uses. Members that outsiders can reach come before other members.
 pub(crate) fn ticket_addresses(
     context: &ClusterContext,
     book: &AddressBook,
 ) -> Vec<(NodeId, Multiaddr)> {
     let mut others = Vec::new();
+    // Each connected peer contributes its best direct address (or its public ones), and one circuit.
     for peer in context.network.peers() {
         let (circuits, direct): (Vec<_>, _) =
             peer_addresses(&peer).into_iter().partition(is_circuit);
@@ -174,6 +172,7 @@ pub(crate) fn ticket_addresses(
             others.push((Reachability::of(&peer, &circuit), peer.node, vec![circuit]));
         }
     }
+    // A temporary member is a CI job, which will be gone when the ticket is used.
     others.retain(|(_, node, _)| !context.view.is_temporary(*node));
     // One offline member with a public address is included too, because it may only be restarting.
     let offline = context.view.members().into_iter().find_map(|member| {
@@ -181,13 +180,8 @@ pub(crate) fn ticket_addresses(
         if context.is_open(&node) || context.view.is_temporary(node) {
             return None;
         }
-        let reached_at = book
-            .addresses
-            .lock()
-            .get(&node)
-            .cloned()
-            .filter(is_public)?;
-        let mut known = vec![reached_at];
+        let reached_at = book.addresses.lock().get(&node).cloned();
+        let mut known = vec![reached_at.filter(is_public)?];
         if let Some(contact) = context.view.directory().contact(node) {
             known.extend(contact.addresses.iter().cloned());
         }

@@ -4,8 +4,9 @@
 //! once, use [`ClusterContext::call_each`]. To query them one after the other, order them with
 //! [`ClusterContext::connected_first`].
 //!
-//! A call dials, waits for a slot and retries as its [`SendPolicy`](super::request::SendPolicy) says. It then waits for
-//! as long as the link makes progress. Callers never add a retry, and add a timeout only if a client is waiting.
+//! A call dials, waits for one of the peer's request slots and retries as its
+//! [`SendPolicy`](super::request::SendPolicy) says. It then waits for as long as the link makes progress. Callers never
+//! add a retry, and add a timeout only if a client is waiting.
 
 use std::time::Duration;
 
@@ -88,7 +89,7 @@ fn pause_before_retry(
     took: Duration,
     failures: u32,
 ) -> Option<Duration> {
-    // A request that fails late was cut off by an older member, and would be again.
+    // A busy member drops a request at once. A late failure is an older member's time limit, which would strike again.
     let was_turned_away = error == RequestError::Failed && took < REQUEST_DEADLINE;
     match retry {
         RetryRule::IfDropped if was_turned_away && failures < 5 => Some(BACKOFF.pause(failures)),

@@ -1,5 +1,6 @@
 //! Defines the handles that all components of a member share, and their queries about connected members: which ones are
-//! near, and which ones may learn of a private path.
+//! near, and which ones may learn of a private path. The *directory* (`view`) is the cluster's state according to the
+//! members' replicated logs. A *keeper* is a member that may write the cluster's S3 bucket.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub(crate) struct ClusterContext {
     pub(crate) view: DirectoryView,
     pub(crate) events: ClusterEvents,
     pub(crate) local: Arc<LocalNode>,
-    /// The unconnected members that the last peer exchange reported, each with the peer that reported it.
+    /// The members that a peer has last reported as connected to it, but that this node misses, each with that peer.
     pub(crate) sightings: Arc<Mutex<BTreeMap<NodeId, NodeId>>>,
 }
 
@@ -32,12 +33,8 @@ impl ClusterContext {
     /// Returns the connected members that can transfer paths. An older member behind a relay cannot.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let status = self.network.status();
-        status
-            .peers
-            .iter()
-            .filter(|peer| peer.supports_bulk)
-            .map(|peer| peer.node)
-            .collect()
+        let capable = status.peers.iter().filter(|peer| peer.supports_bulk);
+        capable.map(|peer| peer.node).collect()
     }
 
     pub(crate) fn is_connected(&self, node: &NodeId) -> bool {
@@ -49,7 +46,8 @@ impl ClusterContext {
         self.network.status().peer(node).is_some()
     }
 
-    /// Counts the members that this node should always be connected to, but is not. Returns `None` in a full mesh.
+    /// Counts the members that this node should always be connected to, but is not. Returns `None` in a cluster that is
+    /// small enough for all members to connect to each other.
     pub(crate) fn persistent_peers_offline(&self) -> Option<u64> {
         let persistent = self.network.status().persistent_peers.clone()?;
         let offline = persistent
@@ -58,13 +56,11 @@ impl ClusterContext {
         Some(offline.count() as u64)
     }
 
-    /// Returns the network distance of a connected member.
+    /// Returns the network distance of a member, or `None` unless it is connected and can transfer paths.
     pub(crate) fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         let status = self.network.status();
-        status
-            .peer(node)
-            .filter(|peer| peer.supports_bulk)
-            .map(|peer| peer.tier)
+        let peer = status.peer(node)?;
+        peer.supports_bulk.then_some(peer.tier)
     }
 
     /// Returns the round-trip time of the latest ping to a member, or zero if there was none.
@@ -76,15 +72,12 @@ impl ClusterContext {
 
     /// Returns a connected peer that was recently connected to `node`, which this node does not reach.
     pub(crate) fn seen_by(&self, node: &NodeId) -> Option<NodeId> {
-        self.sightings
-            .lock()
-            .get(node)
-            .copied()
-            .filter(|peer| self.is_open(peer))
+        let peer = *self.sightings.lock().get(node)?;
+        self.is_open(&peer).then_some(peer)
     }
 
     /// Returns those of `nodes` that are connected, each with its rank as a source of NARs. The rank is the member's
-    /// network distance, made worse if it is paused or on Wi-Fi.
+    /// network distance, made worse if it is on Wi-Fi, or is paused (it asks to be used only if no other can help).
     pub(crate) fn source_tiers(&self, nodes: &[NodeId]) -> Vec<(NodeId, SourceTier)> {
         let mut tiers: Vec<_> = nodes
             .iter()
@@ -132,7 +125,6 @@ impl ClusterContext {
             .any(|node| self.view.may_sign(node, cache))
     }
 
-    /// Returns whether this node has a bucket and may write to it.
     pub(crate) fn is_keeper(&self) -> bool {
         self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
     }
@@ -151,6 +143,7 @@ impl ClusterContext {
             Audience::ReadersOf(caches) => {
                 nodes.retain(|node| caches.iter().any(|cache| self.may_read(*node, cache)));
             }
+            // The path may be in a private cache whose records this node cannot read yet.
             Audience::Unknown(UnknownCause::MissingReadKey | UnknownCause::LogsNotRead) => {
                 self.retain_trusted(&mut nodes)
             }
@@ -159,13 +152,11 @@ impl ClusterContext {
         nodes
     }
 
-    /// Returns whether a member may read a private cache, or could if that cache still existed.
+    /// Returns whether a member may read a private cache, even a destroyed one. A cache without an id is not shared.
     pub(crate) fn may_read(&self, node: NodeId, cache: &PrivateCache) -> bool {
         let directory = self.view.directory();
-        cache.id.is_some()
-            && directory
-                .scopes(node)
-                .is_some_and(|scopes| scopes.may_decrypt(&cache.name))
+        let scopes = directory.scopes(node);
+        cache.id.is_some() && scopes.is_some_and(|scopes| scopes.may_decrypt(&cache.name))
     }
 
     /// Keeps the members that may read every private cache that this node may read.

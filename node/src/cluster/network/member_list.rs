@@ -1,4 +1,5 @@
-//! Derives the list of members from the directory and passes it to the network, which decides from it whom to dial.
+//! Derives the list of members from the *directory*, which is the cluster's state according to the members' replicated
+//! logs, and passes it to the network, which decides from it whom to dial.
 
 use std::convert::Infallible;
 use std::env;
@@ -64,7 +65,9 @@ impl Worker for MemberListUpdater {
     }
 }
 
-/// Builds the network's member list from the directory. Blocks.
+/// Builds the list, with the traits for which a member is worth a connection: it relays (`hub`), may write the S3
+/// bucket (`is_keeper`), copies every path, or could take over this node's paths, because it has all of this node's
+/// rights and stores more than its own pushes. A temporary member is a CI job. Blocks.
 pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
     let mut list = MemberList {
         is_complete: view.has_caught_up(),
@@ -115,7 +118,7 @@ pub(crate) fn peer_limits() -> PeerLimits {
     PeerLimits::default()
 }
 
-/// Returns whether `node` is a member, or its log may still arrive. Blocks.
+/// Returns whether `node` is a member, or may be one: this node is still fetching logs, and has none of it yet. Blocks.
 pub(crate) fn may_be_member(view: &DirectoryView, list: &MemberList, node: &NodeId) -> bool {
     if list.members.contains_key(node) {
         return true;
@@ -124,7 +127,7 @@ pub(crate) fn may_be_member(view: &DirectoryView, list: &MemberList, node: &Node
     !list.is_complete && directory.seq(*node) == 0 && !directory.is_revoked(*node)
 }
 
-/// The list is also rebuilt at this interval, because neither catching up nor a disconnect sends an event.
+/// The list is also rebuilt at this interval, because no event reports a disconnect, or that all logs are fetched.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// This pause lets one rebuild of the list cover several changes.
 const DEBOUNCE: Duration = Duration::from_millis(100);

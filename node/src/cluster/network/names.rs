@@ -33,7 +33,7 @@ pub(crate) struct NodeLabel {
 }
 
 impl NodeNames {
-    /// Parses the saved names, skipping invalid lines.
+    /// Parses the saved names, skipping invalid lines. A line is `ID NAME`, then a version and a time after tabs.
     pub(crate) fn parse(text: &str) -> Self {
         let labels = text.lines().filter_map(|line| {
             let (node, rest) = line.split_once(' ')?;
@@ -139,6 +139,7 @@ impl NodeLabel {
         }
     }
 
+    /// Returns whether the node runs 0.1.0, which supports neither administrators nor lasting certificates.
     pub(crate) fn runs_first_version(&self) -> bool {
         is_first_version(self.version.as_deref())
     }
@@ -159,7 +160,6 @@ pub(crate) fn agent_string(name: Option<&str>) -> String {
     format!("{PROGRAM}{} {name}", env!("CARGO_PKG_VERSION"))
 }
 
-/// Returns the sanitized host name.
 pub(crate) fn host_name() -> String {
     let name = rustix::system::uname();
     sanitize_name(&name.nodename().to_string_lossy()).unwrap_or_else(|| "node".to_owned())

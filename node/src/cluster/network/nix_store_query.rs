@@ -1,5 +1,6 @@
 //! Defines the messages with which a member fetches paths straight from the Nix store of another member, the *sharer*.
-//! NARs travel in *pieces* of 512 KiB. A member of an older version drops these messages.
+//! The sharer *offers* a set of paths, and describes it with a *filter*, which works like a Bloom filter. NARs travel
+//! in *pieces* of 512 KiB. A member of an older version drops these messages.
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::CacheId;
@@ -19,9 +20,9 @@ use crate::nix_store::rules::OfferScope;
 pub(crate) enum StoreQuery {
     /// Tells the receiver that the set of paths that the sender offers may have changed.
     Changed,
-    /// Requests summaries of the sets of paths that are offered to the sender.
+    /// Requests the filters' summaries: one for each set of paths, public or private, that is offered to the sender.
     Offer,
-    /// Requests a part of the filter that a [`FilterSummary`] names.
+    /// Requests a part of the filter whose hash, from a [`FilterSummary`], is `name`.
     Filter { name: [u8; 32], piece: u64 },
     /// Requests a path's `PathInfo`, as JSON.
     Path { cache: CacheId, hash: StorePathHash },
@@ -31,7 +32,8 @@ pub(crate) enum StoreQuery {
         hash: StorePathHash,
         nar: NarHash,
         piece: u64,
-        /// A base allows the reply [`StoreReply::Delta`]. Older versions ignore the fields from here on.
+        /// A byte range of an older NAR that the sender has. It allows the reply [`StoreReply::Delta`], which is
+        /// compressed against that range. Older versions ignore the fields from here on.
         #[serde(default, deserialize_with = "or_default")]
         base: Option<(DeltaBaseId, BaseRegion)>,
         /// [`CheckLevel::Size`] allows the reply [`StoreReply::Unhashed`].
@@ -43,14 +45,14 @@ pub(crate) enum StoreQuery {
     },
     /// Requests whether a path is offered, and if not, why.
     Explain { cache: CacheId, hash: StorePathHash },
-    /// Requests those of the given paths that are offered, and some of their closure: see [`encode_paths`]. It is sent
-    /// only to a member that has announced this ability.
+    /// Requests the narinfos of those paths that are offered, and of some of their closure: see [`encode_paths`]. It is
+    /// sent only to a member whose log says that it understands this request.
     Paths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Makes the sharer hash a path and reply [`StoreReply::Intact`]. It is sent only to a member that has replied
-    /// [`StoreReply::Unhashed`].
+    /// Makes the sharer hash a path, and reply [`StoreReply::Intact`] if it matches `nar`. It is sent only to a member
+    /// that has replied [`StoreReply::Unhashed`].
     Hash {
         cache: CacheId,
         hash: StorePathHash,
@@ -69,7 +71,7 @@ pub(crate) enum StoreReply {
     Explanation(PathOfferStatus),
     /// A piece of a NAR, as a delta against the query's region.
     Delta(Bytes),
-    /// A piece of a path that the sharer has not hashed, as one zstd frame.
+    /// A piece of a path whose size the sharer has checked, but not its hash, as one zstd frame.
     Unhashed(Bytes),
     Intact,
     /// A piece of a NAR, as a delta against a region that the sharer has chosen.

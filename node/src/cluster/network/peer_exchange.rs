@@ -1,13 +1,12 @@
 //! Finds the addresses of unconnected members through the connected ones.
 //!
-//! A ticket names only a few nodes, and mDNS covers one network. While some members are unconnected, a node requests
-//! the listen addresses of its peers' peers. It queries each new peer, and a random one after membership changes and
-//! with a backoff. The addresses are dialed like mDNS results, and saved on success. If they do not lead to a member,
-//! the network tries to reach it through relays.
+//! The ticket with which a node joins names only a few members, and mDNS covers one network. While some members are
+//! unconnected, a node requests the listen addresses of its peers' peers. It queries each new peer, and a random one
+//! after membership changes and with a backoff. The addresses are dialed like mDNS results, and saved on success. If
+//! they do not lead to a member, the network *seeks* it: it tries relayed addresses, which are called *circuits*.
 //!
-//! Replies are untrusted. Only members' addresses are accepted, up to a limit, and
-//! loopback or link-local ones only from a peer on this host. A false address costs an occasional
-//! failed handshake. It causes no ban, since addresses go stale.
+//! Replies are untrusted. Only members' addresses are accepted, up to a limit, and loopback or link-local ones only
+//! from a peer on this host. A false address costs a failed handshake, but causes no ban, since addresses go stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -33,6 +32,7 @@ pub(crate) struct PeerExchange {
     context: ClusterContext,
     changes: EventSubscription,
     has_changed: bool,
+    /// The peers of the last round, each with the start of its connection, so that a reconnect counts as new.
     queried: BTreeMap<NodeId, Instant>,
     received: ReceivedAddresses,
     /// The number of rounds since the peers last changed, which sets the backoff.
@@ -81,24 +81,18 @@ impl Worker for PeerExchange {
 
 /// Waits until this node has tried every way to reach the members that its oldest peer is connected to.
 ///
-/// CI jobs are not awaited: they hand their paths to other members, and often start together.
+/// Temporary members (CI jobs) are not awaited: they hand their paths to other members, and often start together.
 pub(crate) async fn wait_for_members(context: &ClusterContext) {
-    let Some(peer) = context
-        .network
-        .peers()
-        .into_iter()
-        .min_by_key(|peer| peer.since)
-    else {
+    let peers = context.network.peers();
+    let Some(peer) = peers.into_iter().min_by_key(|peer| peer.since) else {
         return;
     };
     let mut sought = query_peer(context, &peer, &mut ReceivedAddresses::default()).await;
     sought.retain(|node| !context.view.is_temporary(*node));
-    context
-        .network
-        .until(move |status: &NetworkStatus| {
-            !status.is_seeking || sought.iter().all(|node| status.peer(node).is_some())
-        })
-        .await;
+    let is_search_over = move |status: &NetworkStatus| {
+        !status.is_seeking || sought.iter().all(|node| status.peer(node).is_some())
+    };
+    context.network.until(is_search_over).await;
 }
 
 /// Requests the peers of `peer`, and has the network dial those that this node is missing. Returns those members.
@@ -122,18 +116,18 @@ async fn query_peer(
         .map(|other| other.node)
         .filter(|node| missing.contains(node))
         .collect();
+    // These sightings say through which peer a member is known to be online.
     *context.sightings.lock() = seen.iter().map(|node| (*node, peer.node)).collect();
     if !seen.is_empty() {
-        context
-            .network
-            .suggest_addresses(received.accept_reply(peer, &listed, &missing))
-            .await;
+        let addresses = received.accept_reply(peer, &listed, &missing);
+        context.network.suggest_addresses(addresses).await;
         context.network.seek(seen.clone()).await;
     }
     seen
 }
 
-/// Returns the unconnected members that this node should be connected to, or has no address to dial on demand. Blocks.
+/// Returns the unconnected members whose addresses are needed. A large cluster dials most members only on demand, and
+/// those count only if their log has no addresses. Banned members and those with a forked log never count. Blocks.
 fn missing_members(context: &ClusterContext) -> BTreeSet<NodeId> {
     let status = context.network.status();
     let members = context.view.members().into_iter().map(|member| member.node);
@@ -207,11 +201,8 @@ impl ReceivedAddresses {
         peers: &[PeerAddresses],
         missing: &BTreeSet<NodeId>,
     ) -> Vec<Multiaddr> {
-        let is_on_this_host = sender.relay.is_none()
-            && sender
-                .addresses
-                .first()
-                .is_some_and(|address| AddressScope::of(address) == AddressScope::Host);
+        let scope = sender.addresses.first().map(AddressScope::of);
+        let is_on_this_host = sender.relay.is_none() && scope == Some(AddressScope::Host);
         self.0.retain(|_, report| missing.contains(&report.member));
         let mut accepted = Vec::new();
         for peer in peers.iter().filter(|peer| missing.contains(&peer.node)) {
@@ -231,11 +222,8 @@ impl ReceivedAddresses {
         if self.0.contains_key(address) {
             return true;
         }
-        let by_sender = self
-            .0
-            .values()
-            .filter(|report| report.first_sender == sender)
-            .count();
+        let senders = self.0.values().map(|report| report.first_sender);
+        let by_sender = senders.filter(|first| *first == sender).count();
         if self.0.len() >= RECEIVED_MAX || by_sender >= PER_PEER_MAX {
             return false;
         }

@@ -44,7 +44,8 @@ pub(crate) fn replaced_default(local: &LocalNode) -> Option<u16> {
     Some(replaceable_address(local)?.port())
 }
 
-/// Returns the default listen address, unless the operator or a service manager relies on its port.
+/// Returns the listen address if its port may be replaced: it is the default, no address is configured to be announced
+/// to members, and the node is not a system service.
 fn replaceable_address(local: &LocalNode) -> Option<SocketAddr> {
     let config = &local.config.cluster;
     if config.is_listen_set || !config.announce.is_empty() || local.config.is_system_service() {

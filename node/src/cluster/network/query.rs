@@ -2,6 +2,9 @@
 //!
 //! **Shape**: postcard, which encodes variants and fields by position, so their order must not change. An unknown
 //! request gets no reply, which the sender treats as a failure. A *hash* of a path is the hash part of its name.
+//!
+//! Each member writes records to a *log* that all members replicate, and lists its *abilities* there: the newer
+//! requests that it understands. A *keeper* is a member that may write the S3 bucket, which stores chunks in *packs*.
 
 use std::fmt::Display;
 
@@ -34,7 +37,7 @@ pub(crate) enum PeerQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Requests that the peer fetches these paths. Only older versions, whose logs have no promises, send or get it.
+    /// Requests that the peer fetches these paths. Only versions that predate [`KeepRequest`] send or get it.
     LegacyFetchPaths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -46,7 +49,7 @@ pub(crate) enum PeerQuery {
     },
     /// Requests the peer's own peers and their listen addresses.
     Peers,
-    /// Requests chunks of an upstream NAR.
+    /// Requests chunks of a NAR that the peer gets from an upstream cache, or has asked the sender to sign.
     Pull(PullRequest),
     /// Requests the peer's time.
     Clock,
@@ -80,7 +83,7 @@ pub(crate) enum PeerQuery {
     Redeem(SecretText),
     /// Queries whether the peer is about to leave the cluster.
     IsLeaving,
-    /// Reports what the sender is building. The reply reports what the peer is building.
+    /// Reports which derivations the sender is building, and the reply does the same, so that none is built twice.
     Claims(ClaimReport),
     /// Requests that the peer keeps paths, and fetches those that it is missing.
     Keep(KeepRequest),
@@ -97,17 +100,18 @@ pub(crate) enum PeerQuery {
     },
     /// Requests that the peer serves a NAR's chunks from its bucket, if it has that ability.
     FromBucket(BucketServeRequest),
-    /// Requests a `Pushing` message when the peer receives its next push.
+    /// Requests a `Pushing` message at the peer's next push. Until then, lookups of unknown paths can skip the peer.
     WatchPushes,
     /// Reports that the sender is receiving pushes.
     Pushing,
-    /// Reports that the sender is fetching publicly signed paths, and queries how many of its neighbours do so too.
+    /// Joins the queue of the neighbours that fetch a public cache's paths from the peer. They share an internet line,
+    /// so they take turns to test whether that cache is faster. The reply is the sender's position.
     EnterCrowd,
-    /// Queries to how many other members the receiver is sending NARs.
+    /// Queries to how many other members the peer is sending NARs, to tell a busy peer from a slow one.
     OtherRecipients,
 }
 
-/// Names a NAR whose chunks the receiver should read from its bucket and serve to the sender.
+/// Names a NAR, and its list of chunks (`manifest`), which the receiver should serve to the sender from its bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BucketServeRequest {
     pub(crate) cache: CacheId,
@@ -152,9 +156,7 @@ pub(crate) enum PeerReply {
     Renew(Option<Bytes>),
     /// At most [`PEERS_MAX`] peers.
     Peers(Vec<PeerAddresses>),
-    /// The next chunks of the NAR.
     Pull(PullReply),
-    /// The peer's time, in Unix seconds.
     Clock(u64),
     /// For each path, whether it will be kept.
     LegacyPromise(Vec<bool>),
@@ -219,7 +221,6 @@ pub(crate) struct PeerAddresses {
 }
 
 impl PeerAddresses {
-    /// Keeps only the first [`PEER_ADDRESSES_MAX`] of `addresses`.
     pub(crate) fn new(node: NodeId, addresses: &[Multiaddr]) -> Self {
         let addresses = addresses.iter().take(PEER_ADDRESSES_MAX);
         Self {
@@ -301,7 +302,7 @@ impl PeerReply {
     }
 }
 
-/// A request for the next chunks of a NAR that the peer gets from an upstream, or wants the requester to sign.
+/// A request for the next chunks of a NAR, which the peer may still be receiving itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PullRequest {
     pub(crate) cache: CacheId,
@@ -365,7 +366,7 @@ pub(crate) struct SignRequest {
     pub(crate) replaces: bool,
 }
 
-/// The status of a signing request.
+/// The status of a signing request. The *signer* is the member that has received it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SignReply {
     /// The signer is still working, so the request should be repeated.

@@ -1,6 +1,7 @@
 //! Defines one type for each request that a member can send to another, with its response type and its send policy.
 //!
-//! [`call`](super::call) sends the requests, and [`query`](super::query) defines their wire format.
+//! [`call`](super::call) sends the requests. [`PeerQuery`] defines their wire format, and documents those that have no
+//! comment here. A peer takes only a limited number of requests at a time, so each request needs one of its *slots*.
 
 use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::copies::KeepReply;
@@ -51,7 +52,7 @@ pub(super) enum RetryRule {
 }
 
 impl SendPolicy {
-    /// This policy is for a command or a job that needs this particular member.
+    /// This policy is for a command or a job that needs this particular member. It waits for any slot.
     const DIALING: SendPolicy = SendPolicy {
         dials: true,
         slot: SlotPolicy::Any,
@@ -62,7 +63,7 @@ impl SendPolicy {
         dials: false,
         ..SendPolicy::DIALING
     };
-    /// This policy is for a path that probably does not exist. Nix requests many, so they must not fill a queue.
+    /// This policy is for a path that probably does not exist. Nix requests many, so they fail if no slot is free.
     const LIKELY_MISS: SendPolicy = SendPolicy {
         slot: SlotPolicy::IfFree,
         ..SendPolicy::CONNECTED_ONLY
@@ -72,10 +73,12 @@ impl SendPolicy {
         retry: RetryRule::IfDropped,
         ..SendPolicy::CONNECTED_ONLY
     };
+    /// This policy is for a part of a NAR from a member's Nix store. Transfers may use only some of the slots.
     const PIECE: SendPolicy = SendPolicy {
         slot: SlotPolicy::Transfer,
         ..SendPolicy::LIKELY_HIT
     };
+    /// This policy is for a long poll, which the member keeps open until it has more chunks of a NAR.
     const PULL: SendPolicy = SendPolicy {
         slot: SlotPolicy::Poll,
         retry: RetryRule::Twice,
@@ -87,7 +90,7 @@ impl SendPolicy {
     };
 }
 
-/// Implements [`PeerRequest`] for a type. `send` builds the query, and each `receive` matches an accepted reply.
+/// Implements [`PeerRequest`] for `Request => Response, POLICY`. `send` builds the query; `receive` matches a reply.
 macro_rules! request {
     (
         $request:ty => $response:ty, $class:ident;
@@ -116,7 +119,6 @@ macro_rules! request {
     };
 }
 
-/// Carries a message of the log replication protocol.
 #[derive(Clone)]
 pub(crate) struct SyncLogs(pub(crate) Bytes);
 request! {
@@ -201,7 +203,6 @@ request! {
     receive PeerReply::Paths(messages) => decode_records(messages).pop();
 }
 
-/// Requests a build log or a realisation.
 #[derive(Clone)]
 pub(crate) struct FetchBlob {
     pub(crate) cache: CacheId,
@@ -305,7 +306,7 @@ request! {
     receive PeerReply::Keep(decisions) => decisions;
 }
 
-/// Queries which of these path versions a keeper finds intact in the bucket now. The response lists their paths.
+/// Queries which of these NARs a keeper (a member that writes the S3 bucket) finds intact there. It returns the paths.
 #[derive(Clone)]
 pub(crate) struct FindInBucket {
     pub(crate) cache: CacheId,

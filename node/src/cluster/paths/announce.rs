@@ -1,17 +1,19 @@
-//! Announces this node's paths, and their removal, by appending records to its log.
+//! Announces this node's paths, and their removal, by appending records to its *log*, which all members replicate. The
+//! *directory* (`view`) is the state that follows from all logs. With a path goes a *promise* to keep a copy.
 //!
-//! A path is added to the [outbox](Outbox), committed to the store, announced, and cleared from the outbox once the
-//! log has it. A node without write access announces nothing, since peers would ignore it. Paths of a
-//! private cache stay in the outbox until its key is available.
+//! A path is added to the [outbox](Outbox), a file of pending announcements, then committed to the store, announced,
+//! and cleared from the outbox once the log has it. A node without write access announces nothing, since peers would
+//! ignore it. Paths of a private cache stay in the outbox until the key that encrypts their records is available.
 //!
 //! Pushing an existing path announces it again, even if this node announced it before. A concurrent removal may cover
 //! all earlier records, and the new push must survive it. So each push gets its own record, unless that of an earlier
-//! push is still unwritten. A record takes 350 to 550 bytes in the log and in gossip, and supersedes this node's
-//! previous one, which the next checkpoint drops. The paths of one push plan share one outbox write, which is synced
-//! before the response, and their records share segments. A client that pushes faster than the log is written waits.
+//! push is still unwritten. A record takes 350 to 550 bytes, and supersedes this node's previous one, which the log's
+//! next compaction drops. The paths of one push plan share one outbox write, which is synced before the response, and
+//! their records are written together. A client that pushes faster than the log is written waits.
 //!
 //! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
-//! neither the path nor a removal since its push.
+//! neither the path nor a removal since its push. The submodules announce a newly shared cache ([`paged`]), removals
+//! and the list of stored NARs, and connect local caches to the announcer (`publishing`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -44,7 +46,7 @@ mod publishing;
 mod removal;
 mod stored_nars;
 
-/// Writes this node's path records. Caches call it for each push through `ClusterLink`, the planner calls it to
+/// Writes this node's path records. Caches call it for each push through `ClusterLink`, the `PathPlanner` calls it to
 /// repeat or delete paths, and `jobs/member/announce.rs` retries what is left in the outbox.
 ///
 /// A pushed path is in the outbox until the log has its record. The methods block, so call them on the blocking pool.
@@ -106,17 +108,17 @@ impl PathAnnouncer {
             }
         }
         let end = self.view.log_end();
+        // A path that is announced here must stay here, even if another member was about to take it over.
         self.promises.cancel_handover(cache, hashes);
         let quarantines = match cause {
             AnnounceCause::Pushed => self.lifted_quarantines(cache, hashes)?,
             AnnounceCause::Repeated => BTreeMap::new(),
         };
-        self.outbox
-            .lock()
-            .add(cache, hashes, end, cause, &quarantines)
+        let mut outbox = self.outbox.lock();
+        outbox.add(cache, hashes, end, cause, &quarantines)
     }
 
-    /// Returns the times of the quarantines that a push of these paths lifts.
+    /// Returns the times of the *quarantines* (removals that block automatic pushes) that a push of these paths lifts.
     fn lifted_quarantines(
         &self,
         cache: CacheId,
@@ -160,9 +162,8 @@ impl PathAnnouncer {
             }
             let mut paths = Vec::new();
             for hash in group {
-                let cause = self
-                    .pending_cause(cache.id, hash)
-                    .map_or(cause, |pending| pending.max(cause));
+                let pending = self.pending_cause(cache.id, hash);
+                let cause = pending.map_or(cause, |pending| pending.max(cause));
                 match self.record_to_announce(cache, hash, cause) {
                     Ok(record) => paths.extend(record),
                     Err(error) => {
@@ -198,6 +199,7 @@ impl PathAnnouncer {
             };
             return Ok(Some(record));
         }
+        // After a long absence, a repeat could bring back a path whose removal the cluster has forgotten.
         if self.view.may_have_missed_removals() {
             return Ok(None);
         }
@@ -206,9 +208,11 @@ impl PathAnnouncer {
         let key = (cache.id, *hash);
         match self.view.status(key, &record.info.nar_hash, pushed_at) {
             PathStatus::Expired | PathStatus::Unrecorded => return Ok(Some(record)),
+            // The cluster has the record, and only needs to learn that this node has the NAR too.
             PathStatus::Alive(_) | PathStatus::Unverified => {
                 self.announce_nar(cache, &record.info.nar_hash)
             }
+            // Another NAR of this path has won, but neither a member nor the bucket has it, so this one returns.
             PathStatus::Replaced(_, rival) if !self.promises.rival(&rival).is_kept => {
                 record.used_at = record.used_at.max(rival.used_at);
                 return Ok(Some(record));
@@ -224,7 +228,7 @@ impl PathAnnouncer {
         Ok(None)
     }
 
-    /// Appends the records of paths to the log, preceded by this node's promise to keep them.
+    /// Appends the records of paths to the log, after a `Have` that lists their NARs and a promise to keep them.
     fn append_paths(&self, cache: &SharedCache, paths: Vec<PathRecord>) {
         let mut nars = Vec::new();
         let mut versions = Vec::new();
@@ -241,7 +245,7 @@ impl PathAnnouncer {
             self.oversized.lock().remove(&(cache.id, hash));
             let known = self.view.directory().versions(cache.id, hash);
             if known.iter().any(|other| *other != nar) {
-                // The push may have replaced another version of the path that this node has promised.
+                // The push may have replaced another NAR of the path. A sweep (a scan) withdraws the promise for that.
                 self.promises.queue.request_sweep(SweepDepth::Store);
             }
             nars.push(nar);
@@ -258,9 +262,8 @@ impl PathAnnouncer {
             batch.extend(parts);
             if is_long {
                 // A group of long paths could overflow the replica's queue.
-                self.writer
-                    .append_for(cache, std::mem::take(&mut batch))
-                    .detach();
+                let group = std::mem::take(&mut batch);
+                self.writer.append_for(cache, group).detach();
             }
         }
         self.writer.append_for(cache, batch).detach();
@@ -392,13 +395,13 @@ impl PathAnnouncer {
         self.pending.read().added_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
     }
 
-    /// Returns whether this node has a live record for the path.
+    /// Returns whether this node has a live record for the path. A *dot* is the id of a record.
     pub(crate) fn is_announced_here(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let dots = self.view.dots(cache, hash);
         dots.iter().any(|dot| dot.node == self.view.me)
     }
 
-    /// Clears a path that was logged since it was added to the outbox.
+    /// Clears a path's outbox entry if the log has a record of it after the position that the entry has saved.
     pub(crate) fn clear_if_logged(&self, cache: CacheId, hash: &StorePathHash) {
         if self.pending.read().added_at(cache, hash).is_none() {
             return;

@@ -1,6 +1,7 @@
 //! Announces and tracks *attachments*: the build logs and realisations that belong to the cluster's paths.
 //!
-//! A writer announces each attachment with its hash. Every member that has promised to keep the path fetches it, and
+//! A member that may write the cache announces each attachment, with its hash, in its replicated log. The *directory*
+//! is the state of all such logs. Every member that has *promised* there to keep the path fetches the attachment, and
 //! any member may serve it. An attachment is deleted with its path.
 
 use std::collections::VecDeque;
@@ -20,8 +21,8 @@ use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
 use crate::local::attachments::is_attachment;
 
-/// Compares this node's attachments with those in the directory, and announces them. The planner and
-/// `jobs/copies/attachments.rs` call it; the latter does the transfers. The methods block on the disk.
+/// Compares this node's attachments with those in the directory, and announces them. The `PathPlanner`, which handles
+/// queued paths, and `jobs/copies/attachments.rs`, which does the transfers, call it. The methods block on the disk.
 pub(crate) struct AttachmentTracker {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<PromiseLedger>,
@@ -78,6 +79,7 @@ impl AttachmentTracker {
             for hash in hashes {
                 let stored = local.store.attachments(&cache.name, &hash)?;
                 let is_listed = local.store.listed_path(&cache.name, &hash)?.is_some();
+                // A path that is kept here should have exactly the announced attachments, and any other path none.
                 let is_due =
                     if self.is_promised_here(&cache, &hash)? || (is_listed && !stored.is_empty()) {
                         let announced = self.announced(&cache, &hash)?;
@@ -98,7 +100,7 @@ impl AttachmentTracker {
         Ok(())
     }
 
-    /// Announces those stored attachments of a live path that have no matching record yet.
+    /// Announces a live path's stored attachments that have no record yet, unless they are too long to send.
     pub(crate) fn announce(
         &self,
         cache: &SharedCache,
@@ -147,7 +149,6 @@ impl AttachmentTracker {
         Ok(records)
     }
 
-    /// Returns whether this node stores the path, and has promised it.
     pub(crate) fn is_promised_here(
         &self,
         cache: &SharedCache,

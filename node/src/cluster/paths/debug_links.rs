@@ -1,7 +1,8 @@
 //! Announces and finds the links from an ELF build id to its debug information. All functions here block.
 //!
-//! A link can be derived from its build id and its store path, so members exchange only its record, which lives as
-//! long as the path. Members that run an older release ignore such records.
+//! A link is the small JSON object `debuginfo/<build id>.debug` (its `key`), which names a file in a NAR. It can be
+//! derived from its build id and its store path, so members exchange only an `Attachment` record in their replicated
+//! logs, which lives as long as the path. Members that run an older release ignore such records.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::{Attachment, Record};
@@ -23,8 +24,8 @@ pub(crate) fn find_link(view: &DirectoryView, cache: CacheId, key: &str) -> Opti
     Some(DebugLink::conventional(key, &path.info.nar_hash)?.to_bytes())
 }
 
-/// Announces an uploaded link, unless the cluster already has it. Returns `None` if the caller must retry later,
-/// because the link's path has not arrived or this node cannot write the cache yet.
+/// Announces an uploaded link. The commit is empty if the link is malformed or already announced. Returns `None` if the
+/// caller must retry later, because the link's path has not arrived or this node cannot write the cache yet.
 pub(crate) fn announce_link(
     context: &ClusterContext,
     writer: &LogWriter,

@@ -1,7 +1,8 @@
 //! Decides which paths this node may evict. [`may_evict`] is the rule, and the other functions gather its inputs.
 //!
-//! The store itself picks the least recently used unpinned paths, and checks each through `jobs/eviction_guard.rs`.
-//! A member that has *promised* a path has recorded in its log that it keeps a copy.
+//! The store itself picks the least recently used unpinned paths, and checks each through `jobs/eviction_guard.rs`. A
+//! member that has *promised* a path has recorded in its replicated log that it keeps a copy, until another member or
+//! the cluster's S3 bucket has one. A path that an *upstream* cache has signed can always be fetched again.
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
@@ -17,7 +18,7 @@ use crate::local::LocalNode;
 /// The role that this node's copy of a path has in the cluster.
 #[derive(Clone, Copy, Debug)]
 enum CopyRole {
-    /// The cluster is starting, or the cache has not been reconciled since this node rejoined.
+    /// The cluster is starting, or this node has rejoined and not yet compared the cache with it (`settings.left`).
     Unknown,
     /// The path's record and promise are not in the log yet.
     Unannounced,
@@ -27,7 +28,7 @@ enum CopyRole {
     Spare,
 }
 
-/// This function is pure. `is_upstream` verifies a signature, so it is called only when the result depends on it.
+/// Allows evicting a copy that is spare or exists elsewhere. `is_upstream` verifies a signature, so it is called last.
 fn may_evict(copy: CopyRole, is_upstream: impl FnOnce() -> bool) -> EvictPermit {
     match copy {
         CopyRole::Spare | CopyRole::Needed(EvictPermit::Granted) => EvictPermit::Granted,
@@ -45,6 +46,7 @@ pub(crate) fn eviction_clearance(
     hash: &StorePathHash,
 ) -> EvictPermit {
     let cache = local.caches.find(cache.as_str());
+    // A cache that is not shared with the cluster has no copies to protect.
     let Some(cache) = cache.and_then(|cache| SharedCache::from_cache(&cache)) else {
         return EvictPermit::Granted;
     };
@@ -67,7 +69,7 @@ fn copy_role(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyRole 
     if is_standalone(&promises.context) {
         CopyRole::Spare
     } else if announcer.is_pending(id, &hash) {
-        // The outbox must be checked before the promises, because a path leaves it once its promise is logged.
+        // This is checked before the promises, because a path stops being pending once its promise is logged.
         CopyRole::Unannounced
     } else if promises.must_keep(id, row) {
         CopyRole::Needed(promises.bucket_copies.clearance((id, hash)))

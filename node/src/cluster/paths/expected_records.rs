@@ -1,6 +1,6 @@
-//! Remembers the paths that were downloaded from another member before gossip delivered their record.
+//! Remembers the paths that were downloaded from another member before the log record that announces them arrived.
 //!
-//! The planner may delete a stored path that no log mentions. It spares these paths for a while.
+//! The `PathPlanner` may delete a stored path that no member's log mentions. It spares these paths for a while.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ impl Default for ExpectedRecords {
 }
 
 impl ExpectedRecords {
-    /// Call this before the path is stored.
+    /// Adds a path, with a weight of 1 towards [`EXPECTED_MAX`]. Call this before the path is stored.
     pub(crate) fn add(&self, path: PathKey) {
         self.0.lock().keep(path, (), 1, Instant::now());
     }

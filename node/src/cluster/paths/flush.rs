@@ -1,4 +1,5 @@
-//! Waits until other members have received this node's log, or until this node has received theirs.
+//! Waits until other members have received this node's *log*, or until this node has received theirs. A log lists one
+//! member's changes (records) in numbered *segments*; its *tip* is the latest segment that a node has of it.
 //!
 //! A node must deliver its last records before it stops or leaves, because peers cannot request them afterwards.
 //! The last record of a leaving node announces its departure, so that the members no longer wait for it.
@@ -21,8 +22,8 @@ use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::sys::clock::unix_now_millis;
 
-/// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns
-/// at once if nothing was announced lately.
+/// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns at once if nothing
+/// was written lately, or if this node is alone and its log does not accept writes yet.
 pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
     if is_standalone(context) && !context.view.is_writable() {
         return;
@@ -31,6 +32,7 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
         tracing::warn!("this node's latest changes are not in its log");
         return;
     }
+    // This is the timestamp of this node's latest segment, in Unix milliseconds.
     let written_at = context.view.directory().hlc(context.me);
     let has_spread = unix_now_millis().saturating_sub(written_at) > SPREAD_MILLIS;
     if has_spread || context.network.peers().is_empty() {
@@ -47,8 +49,7 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
     }
 }
 
-/// Announces the departure and waits briefly until some peers, if any, have it. The node
-/// publishes no membership records afterwards.
+/// Announces the departure, and waits briefly until some peers have it. No membership records are published afterwards.
 pub(crate) async fn announce_departure(records: &Arc<MemberRecords>, context: &ClusterContext) {
     let commit = records.blocking(MemberRecords::announce_departure).await;
     let is_written = timeout(WRITE_TIMEOUT, commit.wait_unbounded()).await == Ok(Ok(()));
@@ -123,6 +124,7 @@ async fn log_reaches(
     seq: u64,
     time_limit: Duration,
 ) -> bool {
+    // Tips are requested for groups of nodes, and only this node's group is of interest.
     let groups = group_mask(&context.me);
     let request = SyncLogs(SyncRequest::Tips { groups }.encode());
     let link = context.network.link(peer);
@@ -170,10 +172,10 @@ pub(crate) async fn deliver_log(
 /// At most this many peers are polled. Each forwards the records to the others.
 const CONFIRMERS_MAX: usize = 8;
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(3);
-/// After a start without peers, the log takes no records for three seconds.
+/// This exceeds the three seconds for which a starting node waits for peers before it writes to its log.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this long, peers have compared logs and fetched what gossip lost.
+/// After this long, peers have this node's records anyway, because they compare logs periodically.
 const SPREAD_MILLIS: u64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,7 @@
-//! Gathers a path's state from the store and the directory, as the input of [`attic_p2p::copies::plan()`].
+//! Gathers a path's state as the input of [`attic_p2p::copies::plan()`], which decides whether to announce, copy or
+//! delete it. The state compares the store with the *directory*, which is what the members' replicated logs say. A
+//! *version* is the path with one particular NAR, and a *promise* is a member's record that it keeps a version.
+//! *Attachments* are build logs and realisations, and a *dot* is the id of a record.
 
 use attic_p2p::copies::{
     PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
@@ -50,6 +53,7 @@ impl PathInspector<'_> {
             missing_attachments = self.attachments.announced(self.cache, &hash)?;
             missing_attachments.retain(|record| attached.iter().all(|blob| blob.key != record.key));
         }
+        // A shortfall describes a version that has too few promised copies.
         let shortfalls = view.read(|directory, log| {
             let versions = directory.versions(id, hash).into_iter();
             versions
@@ -75,15 +79,14 @@ impl PathInspector<'_> {
     fn inspect_stored(&self, row: &PathRow) -> Result<StoredPath, ShareError> {
         let ClusterContext { local, view, .. } = self.context();
         let members = &self.counter.members;
-        let PathVersion { hash, nar } = PathVersion::of(&row.info);
+        let version = PathVersion::of(&row.info);
+        let PathVersion { hash, nar } = version;
         let push = (&row.info, UnixTime(row.pushed_at));
         let mismatch = view
             .read(|directory, log| members.compare(directory, log, push, self.trigger.depth()))?
             .map(|status| self.mismatch(row, status))
             .transpose()?;
-        let copies = self
-            .counter
-            .copies(&view.directory(), PathVersion { hash, nar });
+        let copies = self.counter.copies(&view.directory(), version);
         Ok(StoredPath {
             has_successors: members.has_successors(&copies),
             is_intact: !local.store.is_damaged(&row.info.nar_hash),
@@ -94,6 +97,7 @@ impl PathInspector<'_> {
         })
     }
 
+    /// Adds to `status` the inputs that the plan needs for it. A *rival* is another version that has won over this one.
     fn mismatch(&self, row: &PathRow, status: PathStatus) -> Result<PathMismatch, StoreError> {
         let cache = self.cache;
         let PathVersion { hash, nar } = PathVersion::of(&row.info);
@@ -129,6 +133,8 @@ impl PathInspector<'_> {
         })
     }
 
+    /// Tells whether a path is from before or after this node left the cluster. Returns `None` unless the node is just
+    /// rejoining, and for an old path whose removal the cluster may have forgotten.
     fn rejoin_origin(&self, row: &PathRow) -> Option<RejoinOrigin> {
         if self.trigger != PlanTrigger::Rejoin || left_long_ago(self.cache) >= Some(row.pushed_at) {
             None
@@ -153,8 +159,7 @@ fn left_at(cache: &SharedCache) -> Option<u64> {
     cache.settings.left?.at
 }
 
-/// Returns whether a record of a stored path is on its way: from the outbox, or from the member that sent or signed the
-/// path.
+/// Returns whether a stored path's record is on its way: from this node, or from the member that sent or signed it.
 pub(super) fn is_awaiting_record(
     announcer: &PathAnnouncer,
     expected_records: &ExpectedRecords,

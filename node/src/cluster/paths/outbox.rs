@@ -1,15 +1,16 @@
 //! A file that lists the locally published paths that may not have been announced to the cluster yet.
 //!
-//! A path is added before its commit and cleared once the log has it, so a crash loses no
-//! announcement. A local path with neither a live record nor an outbox entry has been removed.
+//! To announce a path is to write its record to this node's replicated *log*. A path is added here before its commit to
+//! the store, and cleared once the log has it, so a crash loses no announcement. A local path with neither a live
+//! record nor an outbox entry has been removed.
 //!
-//! Each entry stores the end of this node's log when it was added. Only a later record clears it,
-//! because a removal in flight may cover the earlier ones.
+//! Each entry stores the end of this node's log when it was added. Only a later record clears it, because a removal in
+//! flight may cover the earlier ones. A *quarantine* is a removal that also blocks automatic pushes.
 //!
 //! **Shape** of `cluster/outbox`: one change on each line. A partially written last line is ignored.
 //!
 //! - `+<cache id> <hash part> <end of the log>` adds a path. The line ends with ` seen=<time>` if the push lifts a
-//!   quarantine, or with ` renewed` if it is not a push (older releases still take it for one).
+//!   quarantine, or with ` renewed` if it only repeats an earlier push (older releases take it for a new one).
 //! - `-<cache id> <hash part>` clears a path.
 //! - `*<cache id>` marks all paths of a cache as pending, and `*<cache id> <hash part>` only those after that path.
 
@@ -76,7 +77,6 @@ impl Outbox {
         let mut file = open_to_append(path)?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        // Corrupt lines are ignored.
         let text = String::from_utf8_lossy(&bytes);
         let mut outbox = Self {
             path: path.to_owned(),
@@ -119,11 +119,8 @@ impl Outbox {
             }
         }
         if !changed.is_empty() {
-            let lines: String = changed
-                .iter()
-                .map(|(key, entry)| entry.to_line(*key))
-                .collect();
-            self.write(&lines, changed.len())?;
+            let lines = changed.iter().map(|(key, entry)| entry.to_line(*key));
+            self.write(&lines.collect::<String>(), changed.len())?;
             self.file.sync_data()?;
             self.entries.write().paths.extend(changed.iter().copied());
         }
@@ -138,14 +135,14 @@ impl Outbox {
         Ok(())
     }
 
-    /// Narrows a cache-wide entry to the paths after `last`, without syncing.
+    /// Narrows a cache-wide entry to the paths after `last`. It does not sync, since a crash only repeats some work.
     pub(crate) fn advance_cursor(&mut self, cache: CacheId, last: StorePathHash) -> io::Result<()> {
         self.write(&format!("*{cache} {last}\n"), 1)?;
         self.entries.write().caches.insert(cache, Some(last));
         Ok(())
     }
 
-    /// Clears paths without syncing. After a crash they may be announced again.
+    /// Clears paths without syncing, so a crash may announce them again. It compacts a file of mostly obsolete lines.
     pub(crate) fn clear(&mut self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
         for hash in hashes {
             self.entries.write().paths.remove(&(cache, *hash));
@@ -155,18 +152,15 @@ impl Outbox {
             self.lines = 0;
             return Ok(());
         }
-        let lines: String = hashes
-            .iter()
-            .map(|hash| format!("-{cache} {hash}\n"))
-            .collect();
-        self.write(&lines, hashes.len())?;
+        let lines = hashes.iter().map(|hash| format!("-{cache} {hash}\n"));
+        self.write(&lines.collect::<String>(), hashes.len())?;
         if self.lines > LINES_MIN + 4 * self.read().paths.len() {
             self.rewrite()?;
         }
         Ok(())
     }
 
-    /// Clears the cache-wide entry.
+    /// Clears the cache-wide entry. No line can express that, so the file is rewritten.
     pub(crate) fn clear_cache(&mut self, cache: CacheId) -> io::Result<()> {
         self.entries.write().caches.remove(&cache);
         self.rewrite()
@@ -209,10 +203,8 @@ impl Outbox {
 impl OutboxEntries {
     /// Returns whether a path is pending, individually or with its cache.
     pub(crate) fn contains(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.caches
-            .get(&cache)
-            .is_some_and(|last| *last < Some(*hash))
-            || self.added_at(cache, hash).is_some()
+        let cursor = self.caches.get(&cache);
+        cursor.is_some_and(|last| *last < Some(*hash)) || self.added_at(cache, hash).is_some()
     }
 
     /// Returns the log position of the path's own entry, if it has one.
@@ -251,7 +243,7 @@ impl OutboxEntries {
         &self.caches
     }
 
-    /// Applies one line of the file. Returns `None` if the line is corrupt.
+    /// Applies one line of the file. Returns `None` if the line is corrupt, which the caller ignores.
     fn apply_line(&mut self, line: &str, end_now: u64) -> Option<()> {
         let (sign, rest) = line.split_at_checked(1)?;
         let mut words = rest.split(' ');
@@ -262,10 +254,8 @@ impl OutboxEntries {
             return Some(());
         }
         let key = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        let end = words
-            .next()
-            .and_then(|end| end.parse().ok())
-            .unwrap_or(end_now);
+        let position = words.next().and_then(|end| end.parse().ok());
+        let end = position.unwrap_or(end_now);
         let suffix = words.next();
         let seen = suffix
             .and_then(|word| word.strip_prefix(SEEN)?.parse().ok())

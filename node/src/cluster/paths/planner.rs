@@ -1,8 +1,9 @@
-//! Runs [`plan`] on this node's paths, and executes the resulting actions that need no other member.
+//! Runs [`plan`] on this node's paths, and executes the resulting actions that need no other member. A plan compares a
+//! stored path with the *directory*, the state that follows from the records in all members' replicated logs. A
+//! *promise* is this node's record that it keeps a path, and a *rival* is another NAR of the path that has won.
 //!
 //! Call [`PathPlanner::plan_changed_paths`] when paths have changed. It deletes and announces at once, and queues the
-//! paths that need the network. The [jobs](crate::jobs::copies) plan those again with [`PathPlanner::act`], and
-//! execute the remaining actions.
+//! paths that need the network. The [jobs](crate::jobs::copies) plan those again, and execute the remaining actions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -75,6 +76,7 @@ impl PathPlanner {
 
     /// Handles the directory's report that the records of these paths have changed.
     pub(crate) fn on_records_changed(&self, id: CacheId, hashes: &[StorePathHash]) {
+        // Pushes to this node get their copies first. They are picked out before the loop clears their pending state.
         let (pushed, others): (Vec<_>, Vec<_>) = hashes.iter().partition(|hash| {
             self.announcer.pending_cause(id, hash) == Some(AnnounceCause::Pushed)
         });
@@ -82,6 +84,7 @@ impl PathPlanner {
             self.announcer.complete_legacy_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
             self.expected_records.remove((id, *hash));
+            // Older members' confirmations of their copies may predate a removal.
             self.promises.older.forget((id, *hash));
         }
         let remaining = self.act(id, &pushed, PlanTrigger::Change);
@@ -100,6 +103,7 @@ impl PathPlanner {
     /// **Errors**: the store or a log fails. Changes that were already made remain.
     pub(crate) fn sweep(&self, depth: SweepDepth) -> Result<(), ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
+        // The deepest sweep compares every path with its record, and so spares none whose record is awaited.
         if depth == SweepDepth::Records {
             self.expected_records.clear();
         }
@@ -199,7 +203,7 @@ impl PathPlanner {
         (remaining, failure)
     }
 
-    /// Evicts paths that were handed over or found in the bucket, unless they are pinned or needed again.
+    /// Evicts paths that another member has taken over or the S3 bucket has, unless they are pinned or needed again.
     pub(crate) fn evict(&self, id: CacheId, hashes: &[StorePathHash]) -> Result<(), ShareError> {
         let Some(cache) = self.cache_to_plan(id) else {
             return Ok(());
@@ -225,7 +229,8 @@ impl PathPlanner {
         self.unrecorded.lock().len() as u64
     }
 
-    /// Returns `None` while the cluster ignores this node's log, or the cache still has to [`rejoin`](Self::rejoin).
+    /// Returns `None` while the cluster ignores this node's log (it has forked, or belongs to an ended CI job), or the
+    /// cache still has to [`rejoin`](Self::rejoin).
     fn cache_to_plan(&self, id: CacheId) -> Option<SharedCache> {
         let ClusterContext { local, view, .. } = &self.context;
         let cache = local.caches.find_shared(&id)?;
@@ -297,9 +302,8 @@ impl PathPlanner {
                 self.unrecorded.lock().insert((cache.id, hash));
             }
             (PathAction::RemoveRival(dot), _) => {
-                self.announcer
-                    .remove_records(&[dot], RemovalReason::Expired)
-                    .detach();
+                let reason = RemovalReason::Expired;
+                self.announcer.remove_records(&[dot], reason).detach();
             }
             (PathAction::Delete(status), Some(row)) => {
                 if !self.announcer.delete_row(cache, row, &status)? {

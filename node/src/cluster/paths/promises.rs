@@ -1,8 +1,9 @@
-//! Tracks this node's *promises*: records in its log by which it commits to keep a path until another member or the
-//! bucket has it. Only promised copies count towards a path's replicas; see [`attic_p2p::copies`].
+//! Tracks this node's *promises*: records in its replicated log by which it commits to keep a path until another member
+//! or the S3 bucket has it. Only promised copies count. The *directory* is the state that follows from all logs.
 //!
 //! A promise covers one *version* of a path, which is the path with one particular NAR. In a *handover*, another member
 //! (the *successor*) promises the version, so that this node can withdraw its own promise.
+//! A *sweep* is a background scan of all paths, which also finds promises that must be withdrawn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use crate::cluster::replica::writer::{CommitError, HasLogWriter, LogWriter, Pend
 use crate::local::rows::for_each_row;
 use crate::sys::task::spawn;
 
+// These modules define the types of the ledger's fields `bucket_copies`, `capacity`, `older` and `shortage`.
 pub(crate) mod bucket_copies;
 pub(crate) mod capacity;
 pub(crate) mod legacy_copies;
@@ -59,13 +61,13 @@ pub(crate) mod shortage;
 pub(crate) struct PromiseLedger {
     pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
-    /// Recent checks of the bucket. `jobs/eviction_guard.rs`, `handover.rs` and `leave.rs` use them.
+    /// Recent checks that the bucket has a path. `jobs/eviction_guard.rs`, `handover.rs` and `leave.rs` use them.
     pub(crate) bucket_copies: Arc<BucketCopyChecker>,
     /// The copies on members that log no promises. `requester.rs` adds them; `planner.rs` and `responder.rs` drop them.
     pub(crate) older: LegacyCopies,
     /// The paths to plan again. Any code may add to it, and the workers in `jobs/copies` take from it.
     pub(crate) queue: PathQueue,
-    /// The counts that `status` shows. `monitor.rs` and `lost.rs` update them.
+    /// The counts of paths with too few copies, which `status` shows. `monitor.rs` and `lost.rs` update them.
     pub(crate) shortage: ShortageStats,
     /// The capacity below the size cap. `responder.rs` and pushes reserve it, and `handover.rs` frees it.
     pub(crate) capacity: CapacityTracker,
@@ -102,7 +104,7 @@ impl CopyCounter<'_> {
         self.copies_within(directory, version, RECONFIRM_AFTER)
     }
 
-    /// Legacy members log no promises, so they are queried instead. A connected one's reply counts for `age_max`.
+    /// Members of older releases log no promises, so they are queried. A connected one's reply counts for `age_max`.
     fn copies_within(
         &self,
         directory: &Directory,
@@ -143,6 +145,7 @@ impl PromiseLedger {
             tiers: peers.iter().map(|peer| (peer.node, peer.tier)).collect(),
             replicas: local.config.cluster.replicas,
             policy: local.config.cluster.copies,
+            // A bucket that may have lost data does not count as a copy.
             has_bucket: bucket.is_some_and(|bucket| !bucket.losses.is_suspected()),
             now: now(),
         };
@@ -202,7 +205,7 @@ impl PromiseLedger {
         counter.members.must_keep(&directory, &copies)
     }
 
-    /// Builds the promise to log with the announcement of paths. Until then, the outbox protects them from eviction.
+    /// Builds the promise to log with the announcement of paths. Until it is logged, they are protected as unannounced.
     pub(crate) fn for_own_paths(
         &self,
         cache: CacheId,
@@ -251,6 +254,7 @@ impl PromiseLedger {
         let commit = self.append(cache, &new, Record::Promise);
         let id = cache.id;
         let logged = self.after_log_write(commit, move |unlogged| {
+            // This call no longer waits. An entry stays only while other calls do.
             for tag in tags {
                 if let Some(count @ 2..) = unlogged.promised.remove(&(id, tag)) {
                     unlogged.promised.insert((id, tag), count - 1);
@@ -275,8 +279,8 @@ impl PromiseLedger {
         self.withdraw_deleted(cache, &[replaced])
     }
 
-    /// Marks paths as being handed over, so that this node confirms none of them to another member. Returns only the
-    /// paths that were not marked yet, because the end of one handover must not clear the mark of another.
+    /// Marks promised paths as being handed over, so that this node confirms none of them to another member. Returns
+    /// only the paths that were not marked yet, because the end of one handover must not clear the mark of another.
     pub(crate) fn begin_handover(
         &self,
         cache: CacheId,
@@ -316,6 +320,8 @@ impl PromiseLedger {
                 continue;
             };
             handover.record_reply(*successor);
+            // The successor's promise must still count, which it does not after a long absence. `false` leaves out who
+            // pushed the path, since only the promise binds this node here.
             if !handover.must_keep(false, |node| members.is_counted(node))
                 && unlogged.withdraw(cache.id, version.tag())
             {

@@ -1,7 +1,8 @@
-//! Queues the paths that have to be planned again, and the requests for a *sweep*, which is a scan of all paths.
+//! Queues the paths for which this node must decide again whether to copy, announce or delete them. It also queues the
+//! requests for a *sweep*, which is a scan of all paths. A sweep's depth says how much it compares.
 //!
-//! The queue only makes work happen sooner. A sweep finds the same paths in the store and the
-//! directory, so nothing is lost when the queue is full or the node stops.
+//! The queue only makes work happen sooner. A sweep finds the same paths by comparing the store with the cluster's
+//! records, so nothing is lost when the queue is full or the node stops.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -71,7 +72,7 @@ impl PathQueue {
 }
 
 const PATHS_MAX: usize = 200_000;
-/// The limit is low in tests, so that they can fill the queue.
+/// The limit on untried paths above which a push is left to the sweep. It is low in tests, so that they can reach it.
 const PUSHED_MAX: usize = if cfg!(test) { 8 } else { 4096 };
 const REPEATED_MAX: usize = PUSHED_MAX / 8;
 /// A request for a copy waits this long, so that the path's record reaches the members first.

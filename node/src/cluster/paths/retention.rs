@@ -1,5 +1,6 @@
-//! Decides how long the cluster's paths stay. [`pins`] protect a path, and it expires when its last [use](uses) is
-//! older than the cache's retention period.
+//! Decides how long the cluster's paths stay. A pin ([`pins`]) is a name that protects a path and its closure. Any
+//! other path expires on all members when its last push or read ([`uses`]) is older than the cache's retention period.
+//! Members *announce* pins and uses to each other in their replicated logs.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ pub(crate) mod pins;
 pub(crate) mod uses;
 
 /// Sets pins, announces uses and expires paths for the shared caches. `jobs/gc/retention.rs` runs the expiry, and the
-/// planner checks here whether a path is still needed. The methods block, unless they say otherwise.
+/// `PathPlanner` checks here before it deletes a path. The methods block, unless they say otherwise.
 pub(crate) struct PathRetention {
     local: Arc<LocalNode>,
     view: DirectoryView,
@@ -31,7 +32,7 @@ pub(crate) struct PathRetention {
     /// list does not replace a newer one.
     lagging_pins: Mutex<BTreeSet<CacheId>>,
     cached_path_sets: Mutex<BTreeMap<(CacheId, RetentionReason), CachedPathSet>>,
-    /// The last unannounced use of each path that was evicted or never stored.
+    /// The Unix time of the last unannounced use of each path that was evicted or never stored.
     pub(crate) unstored_uses: Mutex<BTreeMap<PathKey, u64>>,
     /// This is notified when a client has read a path that is not stored.
     pub(crate) unstored_read: Notify,

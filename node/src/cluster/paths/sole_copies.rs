@@ -1,4 +1,5 @@
-//! Finds the paths of which this node has the only copy, or that no *server* (a member that keeps every path) has.
+//! Finds the paths of which this node has the only copy, or that no *server* (a member that keeps every path) has. The
+//! *directory*, the state of the members' replicated logs, tells which members have *promised* to keep a path.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +43,7 @@ impl SoleCopyFinder<'_> {
         self.members.target_copies() > 1
     }
 
-    /// Returns where the other copies of a path are. A path in the bucket counts as safe without this node.
+    /// Returns where the other copies of a path are. A path in the S3 bucket is `WithTeam`: safe without this node.
     pub(crate) fn copy_status(&self, hash: StorePathHash) -> CopyStatus {
         let view = &self.promises.context.view;
         let promised = view.with_directory(|directory| self.members.copy_status(directory, hash));
@@ -57,6 +58,7 @@ impl SoleCopyFinder<'_> {
         self.copy_status(hash) == CopyStatus::OnlyHere
     }
 
+    /// Returns whether an upstream cache has signed the path, by the node's or the cache's settings, and so has a copy.
     pub(crate) fn is_upstream(&self, info: &PathInfo) -> bool {
         let store_dir = &self.cache.settings.store_dir;
         is_upstream(&self.promises.context.local, &self.cache, info)
@@ -68,7 +70,6 @@ impl SoleCopyFinder<'_> {
         Some(store.path(&self.cache.name, hash).ok()??.info)
     }
 
-    /// Looks up a path of the cache in the local store, and then in the directory.
     fn known_info(&self, hash: &StorePathHash) -> Option<PathInfo> {
         let view = &self.promises.context.view;
         self.stored_info(hash)
@@ -102,7 +103,8 @@ impl SoleCopyFinder<'_> {
         self.sample(hashes, CopyStatus::NotOnServer, Self::known_info)
     }
 
-    /// Samples the paths with this `status`. It skips paths that an upstream has, and those that `find` does not find.
+    /// Samples the paths with this `status`, except those that an upstream has or `find` does not find. When the sample
+    /// is full, the rest is estimated from the share of paths that have matched so far.
     fn sample(
         &self,
         hashes: &[StorePathHash],

@@ -1,5 +1,6 @@
 //! Runs the *replica*, the state machine that stores and replicates the logs of all members. This task feeds it network
-//! events and new records, and performs the actions that it returns.
+//! events and new records, and performs the actions that it returns. A log lists one member's changes (records) in
+//! *segments*, which spread by gossip and through the S3 bucket. The *directory* is the state that follows from them.
 //!
 //! The replica is behind a lock that queries take as well. Handling an event reads and writes files, so events run on a
 //! blocking thread, one at a time and in order. Another thread flushes the logs to disk meanwhile.
@@ -33,7 +34,6 @@ use crate::sys::task::{blocking, joined};
 /// An event for the reactor, the task that applies the cluster's changes to this node.
 #[derive(Debug)]
 pub(crate) enum ReactorEvent {
-    /// The directory changed.
     DirectoryChanged(Vec<ViewChange>),
     PeerUp(NodeId),
     PeerDown(NodeId),
@@ -45,7 +45,7 @@ pub(crate) enum ReactorEvent {
         query: PeerQuery,
         reply: oneshot::Sender<Bytes>,
     },
-    /// The log now accepts records.
+    /// The replica has finished starting, so this node's log can now be written.
     LogWritable,
 }
 
@@ -79,6 +79,7 @@ pub(crate) struct BucketSegments {
 /// append records.
 pub(crate) struct ReplicaDriver {
     context: ClusterContext,
+    /// The chunk transfer service, which is used here only to ban peers.
     exchange: ChunkExchange,
     topic: GossipTopic,
     pending: PendingEvents,
@@ -96,6 +97,7 @@ pub(crate) struct ReplicaDriver {
     was_starting: bool,
     /// The bytes of the records that are queued in the replica.
     unwritten: usize,
+    /// The last seen counts of repairs to corrupt logs, so that only increases are reported.
     repairs: RepairStats,
     clock: ProtocolClock,
     counters: watch::Sender<ReplicationCounters>,
@@ -241,6 +243,7 @@ impl ReplicaDriver {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
                 self.handle(ReplicaEvent::PeerUp(node)).await;
+                // Downloads may now have a new source, and the peer must learn what this machine's Nix store offers.
                 self.context.events.send(ClusterEvent::HoldersChanged);
                 self.context.events.send(ClusterEvent::OfferChanged);
                 self.pending.push(ReactorEvent::PeerUp(node));
@@ -301,7 +304,8 @@ impl ReplicaDriver {
         self.handle_all(vec![event], None).await;
     }
 
-    /// Passes events to the replica and performs the resulting actions.
+    /// Passes events to the replica and performs the resulting actions. `token` identifies a gossip message, which the
+    /// network forwards only after a decision. If the replica reports none, the message is ignored.
     async fn handle_all(&mut self, events: Vec<ReplicaEvent>, mut token: Option<GossipToken>) {
         let now = self.clock.now();
         let view = self.context.view.clone();
@@ -371,10 +375,8 @@ impl ReplicaDriver {
                     self.update_counters(|counters| counters.gossip_rejected += 1);
                 }
                 if let Some(token) = token.take() {
-                    self.context
-                        .network
-                        .report_validation(token, decision)
-                        .await;
+                    let network = &self.context.network;
+                    network.report_validation(token, decision).await;
                 }
             }
             ReplicaAction::Request { to, id, bytes } => self.send_request(to, id, bytes),
@@ -386,7 +388,7 @@ impl ReplicaDriver {
                 }
             }
             ReplicaAction::Changed(changes) => {
-                // Downloads learn of new holders here, because the reactor may be waiting for the disk.
+                // Downloads learn here who has a NAR now, because the reactor may be waiting for the disk.
                 if changes
                     .iter()
                     .any(|change| matches!(change, ViewChange::Holders(_) | ViewChange::Everything))

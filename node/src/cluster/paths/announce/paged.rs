@@ -1,7 +1,8 @@
-//! Announces all paths of a cache that is new to the cluster, a page at a time.
+//! Announces all paths of a cache that is new to the cluster, by writing their records to this node's replicated log.
 //!
-//! The outbox stores the cursor, so a restart resumes the work. The caller announces the first page,
-//! and [`crate::jobs::member::announce`] announces the rest.
+//! It works a page at a time, in the order of hashes. The *outbox*, the file of pending announcements, stores the
+//! cursor, so a restart resumes the work. The caller announces the first page, and [`crate::jobs::member::announce`]
+//! the rest.
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
@@ -11,7 +12,7 @@ use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::change_error::ShareError;
 
-/// A callback that announces the pins of a cache. It is called with the first page.
+/// A callback that announces a cache's pins, which protect paths from deletion. It is called with the first page.
 pub(crate) type AnnouncePinsFn<'a> = &'a dyn Fn(&SharedCache) -> Result<(), ShareError>;
 
 /// A guard with exclusive access to the page cursors. `cluster/caches/configs/sharing.rs` announces pages through it.
@@ -42,6 +43,7 @@ impl PagedAnnouncer<'_> {
                 continue;
             };
             let waiting = announcer.pending.read().len_of(id);
+            // Paths whose record is too long for the log never leave the outbox, so they must not block paging.
             if waiting < PAGE_LEN + announcer.oversized.lock().len() {
                 self.announce_page(&cache, after, announce_pins)?;
             }
@@ -59,7 +61,7 @@ impl PagedAnnouncer<'_> {
         let announcer = self.announcer;
         let rows = announcer.local.store.paths(&cache.name, after, PAGE_LEN)?;
         let page: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
-        // An older release also marked all paths as pending when a key was retired, even on read-only members.
+        // A read-only member announces nothing, but may have a cursor that an older release has left.
         if announcer.writer.may_write(cache.id) {
             announcer.repeat(cache, &page)?;
         }
@@ -91,10 +93,8 @@ impl PathAnnouncer {
     /// Estimates how many paths no page has reached yet, from the fact that hash parts are evenly distributed.
     pub(crate) fn estimate_unpaged_paths(&self) -> u64 {
         let caches = self.pending.read().caches().clone();
-        caches
-            .keys()
-            .map(|id| self.estimate_unpaged_paths_in(*id))
-            .sum()
+        let ids = caches.into_keys();
+        ids.map(|id| self.estimate_unpaged_paths_in(id)).sum()
     }
 
     pub(crate) fn estimate_unpaged_paths_in(&self, id: CacheId) -> u64 {
@@ -104,6 +104,7 @@ impl PathAnnouncer {
         };
         let totals = self.local.store.totals(&cache.name);
         let paths = totals.map_or(0, |totals| totals.paths);
+        // The last two bytes of a hash come first in its order, so they give the cursor's position out of 2^16.
         let position = |hash: StorePathHash| {
             let [.., low, high] = *hash.as_bytes();
             u16::from_le_bytes([low, high])

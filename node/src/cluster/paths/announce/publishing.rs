@@ -1,4 +1,6 @@
 //! Implements [`ClusterLink`], the trait through which a local cache queries the cluster and announces pushed paths.
+//! The trait documents each method. The results come from the *directory* (`view`), the state of all members' logs. A
+//! *quarantine* is the removal of a path that also keeps automatic pushes from bringing it back.
 
 use std::io;
 
@@ -21,6 +23,7 @@ impl ClusterLink for PathAnnouncer {
     fn has_lost_right(&self, id: CacheId) -> bool {
         !self.writer.may_write(id)
             && self.view.cache(id).is_some_and(|config| {
+                // A node's records count in a cache if it has ever had the right to write it.
                 self.view
                     .directory()
                     .records_count(self.view.me, &config.genesis.name)
@@ -88,6 +91,7 @@ impl ClusterLink for PathAnnouncer {
     }
 
     fn is_awaiting_read_key(&self) -> bool {
+        // An administrator can derive the key of every private cache, and needs no grant.
         if self.view.count_unopened_caches() == 0 || self.members.is_admin() {
             return false;
         }
@@ -95,7 +99,8 @@ impl ClusterLink for PathAnnouncer {
             return false;
         };
         let directory = self.view.directory();
-        // A CI job starts without waiting for its keys, so it may have only some of them yet.
+        // An administrator grants all due keys as soon as it knows of a member. But a temporary member (a CI job)
+        // starts without waiting for them. Keys can be missing only if the node's rights may cover an unreadable cache.
         let has_all_grants =
             directory.is_known_to_admin(self.view.me) && !directory.is_temporary(self.view.me);
         !has_all_grants && directory.may_cover_undecrypted(&certificate.scopes)

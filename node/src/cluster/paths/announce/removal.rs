@@ -1,6 +1,8 @@
 //! Removes paths from the cluster when a user requests it, and deletes this node's copies of removed paths.
 //!
-//! A removal consists of a *tombstone*, which names the path and the time, and a `Remove` of the path's records.
+//! A removal is two records in this node's replicated log: a *tombstone*, which names the path and the time, so that
+//! members do not announce their copies again, and a `Remove`, which lists the ids (*dots*) of the path's records. A
+//! *quarantine* is a removal that also blocks automatic pushes. It names the path's known NARs, or *versions*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,8 +24,7 @@ use crate::local::removals::{QuarantineTimes, QuarantinedVersions};
 type VersionsByPath = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
 
 impl PathAnnouncer {
-    /// Removes paths from the cluster, and returns once the log has the removal. `rows` are this node's stored entries
-    /// for those paths.
+    /// Removes paths from the cluster, and returns once the log has the removal. `rows` are their local store entries.
     pub(crate) fn remove(
         &self,
         cache: &SharedCache,
@@ -103,11 +104,10 @@ impl PathAnnouncer {
                 }
             }
             drop(directory);
-            self.local.write_with_reserve(|| {
-                self.local
-                    .removals
-                    .add_quarantines(&cache.name, &quarantines, &versions)
-            })?;
+            let removals = &self.local.removals;
+            // The store's reserved space lets this succeed on a full disk.
+            let save = || removals.add_quarantines(&cache.name, &quarantines, &versions);
+            self.local.write_with_reserve(save)?;
         }
         Ok(())
     }
@@ -178,9 +178,8 @@ impl PathAnnouncer {
             && let Some(tombstones) = tombstones
             && let Some(cache) = self.local.caches.find_shared(&id)
         {
-            self.writer
-                .append_for(&cache, vec![Record::Tombstones(tombstones)])
-                .detach();
+            let record = Record::Tombstones(tombstones);
+            self.writer.append_for(&cache, vec![record]).detach();
         }
     }
 
@@ -206,6 +205,7 @@ impl PathAnnouncer {
             return Ok(false);
         }
         let removed = self.local.store.remove(&cache.name, &[*hash]);
+        // A removed path must not be served even if its deletion fails, so the store then hides it.
         if removed.is_err() && *status == PathStatus::Removed {
             self.local.store.withhold(&stored);
         }

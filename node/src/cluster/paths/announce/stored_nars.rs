@@ -1,5 +1,5 @@
-//! Announces which NARs this node stores. This tells members where they can download a NAR, but unlike a promise it
-//! does not oblige this node to keep it.
+//! Announces in this node's replicated log which NARs it stores: `Have` adds their short hashes (*tags*), and `Release`
+//! retracts them. This tells members where they can download a NAR, but does not oblige this node to keep it.
 
 use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError};
@@ -21,15 +21,13 @@ impl PathAnnouncer {
     pub(crate) fn announce_stored_nars(&self) -> Result<(), StoreError> {
         let shared = self.local.caches.shared().into_iter();
         let (public, private): (Vec<_>, Vec<_>) = shared.partition(|cache| cache.settings.public);
-        // NARs of public caches are announced once, to all members.
+        // NARs of public caches are announced once, to all members. A private cache's are encrypted with its key.
         let announced = || self.view.directory().stored_by(self.view.me);
         for record in self.corrections(&public, announced)? {
             self.writer.append(vec![record]).detach();
         }
-        for cache in private
-            .iter()
-            .filter(|cache| self.writer.keys.has_key_for(cache.id))
-        {
+        let keys = &self.writer.keys;
+        for cache in private.iter().filter(|cache| keys.has_key_for(cache.id)) {
             let announced = || self.view.directory().stored_under(cache.id, self.view.me);
             for record in self.corrections([cache], announced)? {
                 self.writer.append_for(cache, vec![record]).detach();
@@ -59,14 +57,11 @@ impl PathAnnouncer {
         stored.sort_unstable();
         stored.dedup();
         gone.retain(|tag| stored.binary_search(tag).is_err());
+        // This is read again, so that a NAR that was announced during the scan is not announced twice.
         let announced = announced();
         stored.retain(|tag| announced.binary_search(tag).is_err());
-        let haves = stored
-            .chunks(TAGS_MAX)
-            .map(|tags| Record::Have(tags.to_vec()));
-        let releases = gone
-            .chunks(TAGS_MAX)
-            .map(|tags| Record::Release(tags.to_vec()));
+        let haves = stored.chunks(TAGS_MAX).map(Vec::from).map(Record::Have);
+        let releases = gone.chunks(TAGS_MAX).map(Vec::from).map(Record::Release);
         Ok(haves.chain(releases).collect())
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks how much of the size cap is free for promises to keep paths, and frees space for incoming pushes.
+//! Tracks how much of the store's size cap is free for *promises*, by which this node commits to keep a copy of a path
+//! for the cluster, and frees space for incoming pushes. All sizes are in bytes.
 //!
 //! *Protected* bytes may not be evicted. The handover job frees them in *rounds*, by moving promises to other members.
 
@@ -11,12 +12,11 @@ use tokio::sync::Notify;
 
 use crate::sys::worker::CpuShare;
 
-/// Accounts for this node's storage. The promise responder reserves space here, pushes wait here for space, and the
-/// handover job reports its rounds. Each successful `reserve` needs one `end_reservation`. Non-async methods block.
+/// Accounts for this node's storage. The job that gives promises reserves space here, pushes wait here for space, and
+/// the handover job reports its rounds. Each successful `reserve` needs one `end_reservation`. Non-async methods block.
 pub(crate) struct CapacityTracker {
     store: Store,
     state: Mutex<CapacityState>,
-    /// This wakes the job that hands paths over.
     handover_needed: Notify,
     round_ended: Condvar,
 }
@@ -33,13 +33,12 @@ struct CapacityState {
     last_round: HandoverRound,
 }
 
-/// The result of one round of handing over.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct HandoverRound {
     pub(crate) freed_bytes: u64,
     /// The size of the paths that other members are still fetching.
     pub(crate) moving_bytes: u64,
-    /// Whether the round freed too little because only read-only members have capacity.
+    /// Whether the round freed too little because only read-only members have capacity. A handover needs a writer.
     pub(crate) is_missing_writer: bool,
 }
 
@@ -100,7 +99,7 @@ impl CapacityTracker {
         let Some(cap) = self.store.usage().size_cap else {
             return Ok(());
         };
-        // Such a push would not fit even after compression.
+        // Such a push would not fit even if it compressed to a quarter, so handing paths over is pointless.
         if len / 4 > cap {
             return Ok(());
         }
@@ -145,7 +144,6 @@ impl CapacityTracker {
         self.round_ended.notify_all();
     }
 
-    /// Returns whether paths cannot be handed over because only read-only members have capacity.
     pub(crate) fn is_missing_writer(&self) -> bool {
         self.state.lock().last_round.is_missing_writer
     }
@@ -158,6 +156,7 @@ impl CapacityTracker {
     /// Measures the capacity. If `len` more bytes fit even when all used bytes count as protected, it skips the scan.
     fn measure(&self, len: u64) -> Result<StorageCapacity, StoreError> {
         let usage = self.store.usage();
+        // The pack files contain the chunks, and the derived bytes are the store's indexes.
         let used = usage.pack_bytes + usage.derived_bytes;
         let (disk, free) = self.store.disk_space()?;
         let mut capacity = StorageCapacity {
@@ -203,6 +202,7 @@ struct ProtectedBytes {
 }
 
 impl ProtectedBytes {
+    /// Returns whether the count may be reused: a new scan would take too much CPU time, or the store is unchanged.
     fn is_fresh(&self, pack_bytes: u64) -> bool {
         let age = self.counted_at.elapsed();
         age < CpuShare::Unhurried.pause_after(self.took)
@@ -231,6 +231,6 @@ pub(crate) enum ReservationKind {
 }
 
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Without writes, only the promises of others and the bucket change what is protected.
+/// How long a count lasts while the store is unchanged. Only others' promises and the bucket can then affect it.
 const UNCHANGED_TTL: Duration = Duration::from_secs(30);
 const INCOMING_TTL: Duration = Duration::from_secs(10);

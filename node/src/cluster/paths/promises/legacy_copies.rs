@@ -1,7 +1,6 @@
-//! Remembers which paths *legacy* members keep. Such a member runs an older release that does not record in its log
-//! which paths it promises to keep.
-//!
-//! This node queries it instead, and trusts the reply for a while. Replies are not persisted.
+//! Remembers which paths *legacy* members keep. Other members *promise* to keep a path with a record in their
+//! replicated log. A legacy member runs an older release that cannot, so this node queries it, and trusts the reply for
+//! a while. Replies are not persisted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +25,7 @@ struct LegacyCopy {
 
 impl LegacyCopies {
     /// Returns the members that have confirmed a copy. The reply of a connected member counts only for `age_max`, since
-    /// it may hand the path over without telling this node.
+    /// it may drop the path without telling this node. That of an offline member lasts as long as a promise would.
     pub(super) fn confirmed(
         &self,
         key: PathKey,
@@ -58,8 +57,8 @@ impl LegacyCopies {
 
     /// Records that a member does not keep a path. Returns how long ago it was told to fetch it, if within a day.
     ///
-    /// A full member fetches every path that is requested, and then evicts it again. So each path is requested from it
-    /// only once a day.
+    /// A member whose store is full fetches every path that is requested, and then evicts it again. So each path is
+    /// requested from it only once a day.
     pub(crate) fn record_missing(&self, key: PathKey, node: NodeId) -> Option<Duration> {
         let mut all = self.0.lock();
         let copies = all.get_mut(&key)?;
@@ -91,8 +90,8 @@ impl LegacyCopies {
     }
 }
 
-/// A repair queries the member again before its reply expires. Otherwise this node's fetched copies would briefly look
-/// like last copies, and a full node would hand other paths over each time.
+/// After this long, the job that restores missing copies queries the member again. That is before the reply expires
+/// ([`CONFIRMATION_TTL`]), or else this node's copies would briefly look like last copies, which it may not evict.
 pub(super) const RECONFIRM_AFTER: Duration = Duration::from_secs(5 * 60);
 pub(super) const CONFIRMATION_TTL: Duration = Duration::from_secs(10 * 60);
 const REQUEST_AGAIN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);

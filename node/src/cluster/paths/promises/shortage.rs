@@ -1,4 +1,5 @@
-//! Stores the latest counts of paths that have too few copies, and the reasons, so that `status` need not scan.
+//! Stores the latest counts of paths that have too few copies in the cluster, and the reasons, so that the `status`
+//! command need not scan. A *repair* is a background attempt to have further members keep such paths.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +19,8 @@ pub(crate) struct ShortageStats {
     uncopied: Mutex<BTreeMap<CacheId, UncopiedPushes>>,
 }
 
-/// The paths pushed to this node that were not safe without it at the last count. `status` has to check only these
-/// and later pushes. A *server* is a member that keeps every path.
+/// The paths pushed to this node that were not safe without it at the last count. `status` has to check only these and
+/// later pushes. A *server* is a member that keeps every path (`copies = "all"`); if there is one, it must have them.
 #[derive(Clone, Default)]
 pub(crate) struct UncopiedPushes {
     pub(crate) listed: Vec<StorePathHash>,
@@ -29,7 +30,7 @@ pub(crate) struct UncopiedPushes {
     pub(crate) unlisted_not_on_server: u64,
     /// The servers at the time of the count.
     pub(crate) servers: Vec<NodeId>,
-    /// The end of this node's log before the count.
+    /// The position that this node's log of changes had before the count. Later pushes come after it.
     pub(crate) log_end: u64,
 }
 
@@ -47,7 +48,7 @@ pub(crate) struct UnderReplicatedCounts {
     pub(crate) paths: u64,
     /// The Unix time at which their number last fell, or rose from zero.
     pub(crate) since: u64,
-    /// The paths that this node has not promised although it has `copies = "all"`.
+    /// The paths that this node has not committed to keep, although it is a server.
     pub(crate) missed: u64,
     pub(crate) stuck: StuckRepairs,
 }
@@ -57,7 +58,7 @@ pub(crate) struct UnderReplicatedCounts {
 pub(crate) struct StuckRepairs {
     /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
     pub(crate) single_copy: u64,
-    /// Whether there are such paths, and all of them are on a member with `copies = "all"`.
+    /// Whether there are such paths, and all of them are on a server.
     pub(crate) is_single_on_server: bool,
     /// Why paths are left without their copies.
     pub(crate) reason: Option<CopyShortageCause>,
@@ -70,6 +71,7 @@ impl ShortageStats {
         *self.missing.lock()
     }
 
+    /// Stores new counts, and caps the last repair's counts by them, since those paths may have got copies meanwhile.
     pub(crate) fn set_under_replicated(&self, paths: u64, missed: u64) {
         let mut missing = self.missing.lock();
         if paths < missing.paths || missing.paths == 0 {
@@ -92,7 +94,7 @@ impl ShortageStats {
         *self.lost.lock() = lost;
     }
 
-    /// If no count has used these servers yet, `log_end` is 0, so that `status` checks every push in the log.
+    /// Returns the last count. If the servers have changed, it returns `log_end` 0, so that `status` checks every push.
     pub(crate) fn uncopied(&self, cache: CacheId, servers: &[NodeId]) -> UncopiedPushes {
         match self.uncopied.lock().get(&cache) {
             Some(uncopied) if uncopied.servers == servers => uncopied.clone(),

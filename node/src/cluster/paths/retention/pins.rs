@@ -1,12 +1,12 @@
 //! Sets and withdraws the pins of the cluster's caches. A *pin* names a path and protects its closure from deletion.
 //!
-//! The logs are authoritative. Each node copies a cache's pins into its store, which honours them
-//! during eviction and removal even while the cluster is down. A pin is set once it is on disk in this
-//! node's log.
+//! The members' replicated logs are authoritative, and a pin is set once it is on disk in this node's log. A *dot* is
+//! the id of a log record. Each node copies a cache's pins into its store, which honours them even while the cluster is
+//! down. Setting a name again adds a *generation*, and the newest `keep` generations stay.
 //!
-//! Another node may expire a pinned path before it receives the pin. A node with both the pin and
-//! the path then announces the path again ([`retention`](crate::jobs::gc::retention)). So for a path that is
-//! not local, the pin must reach the connected members that have it or, if only the bucket does, the bucket's keepers.
+//! Another node may expire a pinned path before it receives the pin. A node with both the pin and the path then
+//! announces the path again. So for a path that is not local, the pin must reach the connected members that have it
+//! (its *holders*) or, if only the S3 bucket does, the members that write the bucket (its *keepers*).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,15 +46,13 @@ impl PathRetention {
             .partition(|(_, old)| old.path == pin.path || Some(&old.path) == dropped);
         let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
         let gone: Vec<RecordId> = surplus.chain(same).map(|(dot, _)| *dot).collect();
-        self.writer
-            .append_for(cache, vec![Record::Pin(pin)])
-            .wait()?;
+        let record = Record::Pin(pin);
+        self.writer.append_for(cache, vec![record]).wait()?;
         self.withdraw(&gone).wait()?;
         Ok(self.copy_pins_to_store(cache.id)?)
     }
 
-    /// Withdraws all generations of a pin cluster-wide and returns their number.
-    /// If the store then fails, the pin is still withdrawn.
+    /// Withdraws all generations of a pin cluster-wide, even if the store then fails, and returns their number.
     pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, ShareError> {
         let _guard = self.expiry_lock.lock();
         let mut pins = self.view.pins_named(id, name);
@@ -74,7 +72,7 @@ impl PathRetention {
         commit
     }
 
-    /// Copies a cache's pins from the logs to the store.
+    /// Copies a cache's pins from the logs to the store. If that fails, the cache stays in `lagging_pins` for a retry.
     pub(crate) fn copy_pins_to_store(&self, id: CacheId) -> Result<(), StoreError> {
         let Some(local) = self.local.caches.find_shared(&id) else {
             return Ok(());
@@ -89,7 +87,8 @@ impl PathRetention {
         Ok(())
     }
 
-    /// Lists a cache's logged pins, or only those with `name`. Returns `None` while local pins may be missing there.
+    /// Lists a cache's logged pins, or only those with `name`. Returns `None` while the logs may be missing local pins,
+    /// because this node has just rejoined the cluster or shared the cache.
     pub(crate) fn logged_pins(
         &self,
         local: &Cache,
@@ -128,11 +127,8 @@ impl PathRetention {
             let is_known = known
                 .iter()
                 .any(|(_, other)| other.name == pin.name && other.path == pin.path);
-            !is_known
-                && !self
-                    .view
-                    .directory()
-                    .was_unpinned(cache.id, &pin.name, pin.path.hash())
+            let directory = self.view.directory();
+            !is_known && !directory.was_unpinned(cache.id, &pin.name, pin.path.hash())
         });
         if unannounced.is_empty() || !self.writer.may_write(cache.id) {
             return Ok(());
@@ -190,7 +186,6 @@ pub(crate) fn members_needing_pin(
     Ok(recipients)
 }
 
-/// The reason a pin is refused.
 #[derive(Debug, Error)]
 pub(crate) enum PinError {
     /// The path's holders may already have deleted it.

@@ -1,5 +1,6 @@
-//! Announces reads of paths in `Touch` records, and expires the paths that no member has used within the cache's
-//! retention period.
+//! Expires the paths that no member has used (pushed or read) within the cache's retention period. To that end, each
+//! member announces its reads in its replicated log, as *touches*: `Touch` records, which give the time in hours. Other
+//! times are in Unix seconds. A *pin* protects a closure from expiry, and a *dot* is the id of a log record.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use crate::local::rows::{for_each_page, for_each_row};
 use crate::sys::clock::unix_now;
 
 impl PathRetention {
-    /// Removes and returns the paths of a shared cache unused since `before`.
+    /// Removes and returns the paths of a shared cache that are unused since `before`, by the logs and by local reads.
     pub(crate) fn expire(
         &self,
         cache: &SharedCache,
@@ -43,6 +44,7 @@ impl PathRetention {
         })?;
         let pins = self.view.pins(cache.id);
         let pins = pins.iter().map(|(_, pin)| *pin.path.hash());
+        // The cache's scope says whether a use also protects the paths that the used one references.
         let unused = uses.unused_since(before, cache.settings.scope(), pins);
         if dry_run {
             return Ok(unused);
@@ -71,7 +73,8 @@ impl PathRetention {
         })
     }
 
-    /// Publishes the local reads that extend a path's known lifetime, for the shared caches that are due.
+    /// Publishes the local reads that extend a path's known lifetime, for the shared caches that `is_due` selects. It
+    /// also saves when this node first saw each period, because expiry waits until members have announced their reads.
     ///
     /// **Errors**: the store or a log fails. Records that were already appended stay published.
     pub(crate) fn announce_touches(
@@ -114,13 +117,12 @@ impl PathRetention {
         if let Err(error) = commit.wait() {
             tracing::warn!(%error, "reads cannot be announced");
         }
-        self.unstored_uses
-            .lock()
-            .retain(|path, at| pending.get(path) != Some(at));
+        let mut unstored = self.unstored_uses.lock();
+        unstored.retain(|path, at| pending.get(path) != Some(at));
         Ok(())
     }
 
-    /// Announces the uses that came long enough after the last known one.
+    /// Announces the uses that came long enough after the last known one. `touched_at` is a cheap first check of that.
     fn announce_uses(
         &self,
         cache: &SharedCache,
@@ -195,7 +197,7 @@ impl PathRetention {
             .is_none_or(|period| unix_now().saturating_sub(read_at) < period.as_secs())
     }
 
-    /// Returns whether local state shows that a path removed from the cluster is still needed.
+    /// Returns whether a path that the cluster has removed is still needed for `reason`, according to the local store.
     pub(crate) fn is_needed_here(
         &self,
         cache: &SharedCache,
@@ -209,7 +211,7 @@ impl PathRetention {
         if reason == RetentionReason::Pin && self.local.store.pins(&cache.name)?.is_empty() {
             return Ok(false);
         }
-        // A path that is newer than the cached set counts as used, but not as pinned.
+        // The set has the pinned paths for `Pin`, and the unused ones for `Use`. So a newer path is used, but unpinned.
         let is_needed =
             |paths: &HashSet<_>| paths.contains(hash) == (reason == RetentionReason::Pin);
         let mut path_sets = self.cached_path_sets.lock();
@@ -221,6 +223,7 @@ impl PathRetention {
             // Unpublished uses need no margin here, because re-announcing the path publishes its use.
             (RetentionReason::Use, Some(period)) => unix_now().saturating_sub(period.as_secs()),
             (RetentionReason::Use, None) => 0,
+            // No use is that late, so only pinned paths and those in use right now do not count as unused.
             (RetentionReason::Pin, _) => u64::MAX,
         };
         let reach = cache.settings.scope();
@@ -253,7 +256,6 @@ pub(crate) fn touch_interval(period: Duration) -> Duration {
     (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
 }
 
-/// Why an expiry run failed.
 #[derive(Debug, Error)]
 pub(crate) enum ExpireError {
     #[error(transparent)]
