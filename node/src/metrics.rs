@@ -1,7 +1,8 @@
 //! Declares the node's Prometheus metrics, and encodes them for `/metrics`.
 //!
-//! Every series exists from the start, at 0, so that rates and alerts work on an idle node.
-//! Hot-path counters are found by index, without a lock.
+//! Every series exists from the start, at 0, so that rates and alerts work on an idle node. Hot-path counters are found
+//! by index, without a lock. A [`ScrapedGauge`] is not kept current: other code sets it just before each scrape.
+//! `table` declares the groups without labels, and `cluster` the metrics of the peer-to-peer network.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -35,7 +36,7 @@ pub(crate) struct Metrics {
     pub(crate) narinfo_misses: Counter,
     /// Bytes of NARs sent, compressed as sent.
     pub(crate) nar_sent: Counter,
-    /// Bytes that members did not have to send, because they sent deltas.
+    /// Bytes that members did not have to send, because they sent only the difference to an older NAR.
     pub(crate) delta_saved: Counter,
     pub(crate) push: PushMetrics,
     pub(crate) gc: GcMetrics,
@@ -45,31 +46,31 @@ pub(crate) struct Metrics {
     pub(crate) nix_store: NixStoreMetrics,
     pub(crate) builds: BuildMetrics,
     pub(crate) connections: Gauge,
-    /// Set on scrape.
     pub(crate) members_away: ScrapedGauge,
-    /// Set on scrape.
+    /// It is 1 while the replication of the members' logs, their signed lists of changes, is stuck.
     pub(crate) logs_stalled: ScrapedGauge,
-    /// By the key of the configuration. Set on scrape.
+    /// For each configuration key, how many of the addresses and files that it names cannot be used.
     pub(crate) unmet_prerequisites: [(&'static str, ScrapedGauge); PREREQUISITE_KEYS.len()],
     pub(crate) connections_refused: Counter,
     rss: ScrapedGauge,
 }
 
+/// The metrics of one *upstream*, an external binary cache such as cache.nixos.org.
 #[derive(Clone, Default)]
 pub(crate) struct UpstreamMetrics {
     pub(crate) hits: Counter,
     /// NAR bytes received, as transferred.
     pub(crate) bytes: Counter,
     pub(crate) errors: Counter,
-    /// 1 during backoff. Set on scrape.
+    /// It is 1 while the upstream gets no requests because it has failed.
     pub(crate) unavailable: ScrapedGauge,
-    /// Set on scrape.
+    /// The mean time of a narinfo request, in seconds. It is set on scrape.
     pub(crate) latency: Gauge<f64, AtomicU64>,
     pub(crate) label: UpstreamLabel,
 }
 
-/// The value of the label `url`. Everybody can read the metrics, so a private upstream is named only by its position in
-/// the configuration.
+/// The value of the label `url`. Everybody can read the metrics, so a private upstream is named only by `index`, its
+/// position in the configuration from 1. Only `index` is compared, so a series survives a change of `public_url`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UpstreamLabel {
     index: usize,
@@ -250,26 +251,18 @@ impl Metrics {
         self.requests[route as usize][usize::from(status / 100).clamp(2, 5) - 2].inc();
     }
 
-    /// The number of requests so far that a build or a push has waited for.
+    /// Counts the requests so far that a build or a push has waited for. Background copying yields while this grows.
     pub(crate) fn client_requests(&self) -> u64 {
-        let routes = [
-            Route::Narinfo,
-            Route::Nar,
-            Route::Upload,
-            Route::Push,
-            Route::Attic,
-        ];
-        let counters = routes
-            .into_iter()
-            .flat_map(|route| &self.requests[route as usize]);
-        counters.map(Counter::get).sum()
+        use Route::{Attic, Nar, Narinfo, Push, Upload};
+        let routes = [Narinfo, Nar, Upload, Push, Attic];
+        let counters = routes.map(|route| &self.requests[route as usize]);
+        counters.into_iter().flatten().map(Counter::get).sum()
     }
 
     pub(crate) fn sent(&self, source: Origin) -> &Counter {
         &self.sent[source as usize]
     }
 
-    /// Narinfos found, at whatever source.
     pub(crate) fn narinfo_hits_total(&self) -> u64 {
         self.narinfo_hits.iter().map(Counter::get).sum()
     }
@@ -278,13 +271,13 @@ impl Metrics {
         &self.narinfo_hits[source as usize]
     }
 
-    /// All metrics in Prometheus' text format.
+    /// All metrics in Prometheus' text format. Unlike OpenMetrics, it declares counters with `_total`, and has no EOF.
     pub(crate) fn text(&self) -> String {
         redeclare_counters(&self.encoded(), "", "counter").replace("# EOF\n", "")
     }
 
-    /// All metrics as OpenMetrics. In that format, a counter `x_total` also claims the name `x`. The cluster's older
-    /// gauges have those names, so its counters are declared without a type.
+    /// All metrics as OpenMetrics. In that format, a counter `x_total` also claims the name `x`. For compatibility,
+    /// each `mesh_` counter has a gauge `x` too. To avoid that clash, those counters get the type `unknown`.
     pub(crate) fn open_metrics(&self) -> String {
         redeclare_counters(&self.encoded(), "attic_node_mesh_", "unknown")
     }
@@ -297,7 +290,7 @@ impl Metrics {
     }
 }
 
-/// Declares the counters that begin with `prefix` as `kind`, under their names with `_total`.
+/// Rewrites the HELP and TYPE lines of each counter that begins with `prefix`: `x` becomes `x_total`, of type `kind`.
 fn redeclare_counters(open_metrics: &str, prefix: &str, kind: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len() + (1 << 12));
     let mut lines = open_metrics.lines().peekable();
@@ -314,14 +307,13 @@ fn redeclare_counters(open_metrics: &str, prefix: &str, kind: &str) -> String {
             Some((name, help)) => {
                 text += &format!("# HELP {name}_total {help}\n# TYPE {name}_total {kind}\n");
             }
-
             None => text.extend([line, "\n"]),
         }
     }
     text
 }
 
-/// One counter per source, each registered.
+/// Registers a family with one counter for each [`Origin`], under the label `source`.
 fn sources(registry: &mut Registry, name: &str, help: &str) -> [Counter; Origin::NAMES.len()] {
     let family = register(registry, name, help);
     Origin::NAMES.map(|source| counter(&family, &[("source", source)]))

@@ -1,4 +1,5 @@
-//! Finds Nix's configuration files and reads the settings in them, without running Nix.
+//! Finds Nix's configuration files and reads the settings in them, without running Nix. [`syntax`] splits a file into
+//! lines and words, and [`installed`] checks that the lines which `attic-node install` wrote are still there.
 //!
 //! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in `users.cc`.
 
@@ -56,9 +57,8 @@ pub fn user_files() -> Vec<PathBuf> {
     if shared.is_empty() {
         shared.push("/etc/xdg".into());
     }
-    let dirs = [own]
-        .into_iter()
-        .chain(shared.iter().map(|dir| dir.join("nix")));
+    let shared = shared.iter().map(|dir| dir.join("nix"));
+    let dirs = [own].into_iter().chain(shared);
     dirs.map(|dir| dir.join("nix.conf")).collect()
 }
 
@@ -86,8 +86,8 @@ pub(crate) fn system_assignments() -> Option<Vec<SettingAssignment>> {
     assignments_in(&system_conf_dir().join("nix.conf"))
 }
 
-/// The lines of a file and of those that it includes; `None` if it exists and cannot be read. An
-/// unreadable include is skipped, as it usually has only `access-tokens`.
+/// The lines of a file and of those that it includes; `None` if it exists and cannot be read. An unreadable include is
+/// skipped, since such a file is usually hidden only because it has the secret `access-tokens`.
 pub(crate) fn assignments_in(file: &Path) -> Option<Vec<SettingAssignment>> {
     let mut all = Vec::new();
     match fs::read(file) {
@@ -148,6 +148,7 @@ fn read_assignments(file: &Path, depth: usize, all: &mut Vec<SettingAssignment>)
     }
 }
 
+/// Appends the settings in `text` to `all`, and follows includes. `file` is `None` for the variable `NIX_CONFIG`.
 fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<SettingAssignment>) {
     for (index, line) in lines(text).enumerate() {
         if let Some(included) = line.included() {

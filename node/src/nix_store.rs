@@ -1,8 +1,14 @@
 //! Offers the paths in this machine's own Nix store (`/nix/store`) to the other members, and reads their NARs.
 //!
-//! `catalog` lists the valid paths, `rules` chooses those to offer, and `inventory` encodes them as compact filters for
-//! the other members. Before a path is read, `checks` compares its files with Nix's record of it. All of this blocks on
-//! the disk, and never writes to the Nix store.
+//! A path is *offered* if members may fetch it from here. It needs the signature of a public upstream or of a cache, or
+//! must be a *local build*, which this node signs on request. Its *audience* says who may see it: everybody, or the
+//! readers of the private caches that have had it. All of this blocks on the disk, and never writes to the Nix store.
+//!
+//! - `catalog` looks up valid paths (`entry`, `reader`) in Nix's `database`, or else at its `daemon` (`session`).
+//! - `switch` turns sharing on, `rules` chooses the paths, and `inventory` lists them in a `filter` for the members.
+//! - `refresh` and `scan` keep that current. `build_count` and `missing_references` report on it.
+//! - `shared_builds` withholds the local builds that `push_policy` would not push, judging by their `derivation`.
+//! - `checks` verifies a path's files, `dump` and `archive` make its NAR, and `file_offsets` aligns two versions.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -95,7 +101,7 @@ impl LocalNixStore {
         self.switch.state() == ShareState::On
     }
 
-    /// The offered paths. The inventory is empty unless the store is shared now.
+    /// The offered paths. The inventory is empty while sharing is off or paused.
     pub(crate) fn inventory(&self) -> Arc<OfferInventory> {
         if self.is_shared() {
             Arc::clone(&self.inventory.read())
@@ -128,10 +134,8 @@ impl LocalNixStore {
         let privacy = self.privacy.now();
         let _guard = self.catalog.keep_open();
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
-        valid
-            .iter()
-            .filter_map(|details| self.offered_info(&rules, &privacy, cache, details))
-            .collect()
+        let offered = |details| self.offered_info(&rules, &privacy, cache, details);
+        valid.iter().filter_map(offered).collect()
     }
 
     /// The narinfo of a path, if it is offered to the readers of `cache`. A local build gets the cache's signature.
@@ -153,9 +157,12 @@ impl LocalNixStore {
             return None;
         }
         let mut info = details.parse()?;
+        // The rules went by the names of keys, which is fast. This second check verifies the signatures.
         if !is_for_readers(&privacy.of_path(&info), cache) {
             return None;
         }
+        // Signing a local build publishes it. So it needs the signatures that the cache requires of every push, and
+        // must be one that an automatic push would send.
         if rules.local_builds == Some(scope)
             && rules.is_local_build(&details.entry)
             && check_required(cache, &info).is_ok()
@@ -166,15 +173,14 @@ impl LocalNixStore {
             sign(cache, &mut info);
         }
         // The rules compare only key names, and a retired key may have the same name as a valid one.
-        if scope != OfferScope::AllMembers
-            && cache.settings.public
-            && !has_valid_signature(cache, &info)
-        {
+        let needs_valid_key = scope != OfferScope::AllMembers && cache.settings.public;
+        if needs_valid_key && !has_valid_signature(cache, &info) {
             return None;
         }
         self.may_serve(cache, &info).then_some(info)
     }
 
+    /// Whether an automatic push would leave this build out, or it was made with a private or quarantined input.
     fn withholds_build(
         &self,
         rules: &OfferRules,
@@ -184,13 +190,13 @@ impl LocalNixStore {
     ) -> bool {
         let is_offered =
             |referrer: &CatalogRecord| self.offered_info(rules, privacy, cache, referrer).is_some();
-        self.builds.is_left_out(&self.catalog, build, is_offered)
-            || self
-                .builds
-                .has_bad_input(&self.catalog, privacy, cache, build)
+        let (builds, catalog) = (&self.builds, &self.catalog);
+        builds.is_left_out(catalog, build, is_offered)
+            || builds.has_bad_input(catalog, privacy, cache, build)
     }
 
-    /// Applies the push policy to an output that Nix has yet to build. `None` if its inputs cannot be found.
+    /// Predicts whether an output that Nix has yet to build will reach the readers of `cache` by `route`. It evaluates
+    /// a placeholder with NarSize 0 that counts as built here (`is_ultimate`). `None` if its inputs cannot be found.
     pub(crate) fn decide_unbuilt(
         &self,
         cache: &Cache,
@@ -234,11 +240,8 @@ impl LocalNixStore {
                 details.entry.built_here
                     && self.withholds_build(&self.rules(caches), &privacy, cache, &details)
             };
-            [by_names]
-                .iter()
-                .chain(&by_contents)
-                .any(|audience| !is_for_readers(audience, cache))
-                || is_withheld()
+            let is_hidden = |audience: &Audience| !is_for_readers(audience, cache);
+            is_hidden(&by_names) || by_contents.iter().any(is_hidden) || is_withheld()
         };
         if !self.is_shared() {
             PathOfferStatus::NotShared
@@ -253,7 +256,7 @@ impl LocalNixStore {
         }
     }
 
-    /// Whether `cache` may serve a path from a Nix store. Both ends of a transfer check this.
+    /// Whether a path from a Nix store is validly signed for `cache`, and consistent. Both ends of a transfer check it.
     pub(crate) fn may_serve(&self, cache: &Cache, info: &PathInfo) -> bool {
         (self.is_publicly_signed(info) || is_signed(cache, info))
             && cache.settings.store_dir == StoreDir::default()
@@ -263,9 +266,8 @@ impl LocalNixStore {
     /// Whether one of `nix-store.public-keys` has signed the path.
     pub(crate) fn is_publicly_signed(&self, info: &PathInfo) -> bool {
         let fingerprint = info.fingerprint(&StoreDir::default());
-        self.public_keys
-            .verify(&fingerprint, &info.signatures)
-            .is_some()
+        let keys = &self.public_keys;
+        keys.verify(&fingerprint, &info.signatures).is_some()
     }
 
     /// Compares a path's files with `info`. It also protects the path from Nix's garbage collector for some seconds, so
@@ -366,21 +368,16 @@ impl LocalNixStore {
     /// The cache whose readers are currently offered this machine's builds, if any.
     pub(crate) fn builds_cache(&self, caches: &CacheRegistry) -> Option<Arc<Cache>> {
         let is_offered = self.is_shared() && self.errors.lock().unreadable.is_none();
-        let scope = self.rules(caches).local_builds?;
-        if !is_offered {
-            return None;
-        }
-        match scope {
-            OfferScope::ReadersOf(cache) => caches.find_shared(&cache).as_deref().cloned(),
-            OfferScope::AllMembers => None,
+        match self.rules(caches).local_builds? {
+            OfferScope::ReadersOf(id) if is_offered => caches.find_shared(&id).as_deref().cloned(),
+            OfferScope::ReadersOf(_) | OfferScope::AllMembers => None,
         }
     }
 
-    /// Whether any of these paths is withheld because of its name.
+    /// Whether any of these paths is not offered because its name matches `nix-store.exclude` or looks like a source.
     pub(crate) fn withholds_any(&self, paths: &[StorePath]) -> bool {
-        paths
-            .iter()
-            .any(|path| is_withheld_by_name(&self.config, path.name()))
+        let is_withheld = |path: &StorePath| is_withheld_by_name(&self.config, path.name());
+        paths.iter().any(is_withheld)
     }
 
     pub(crate) fn is_valid(&self, path: &StorePath) -> bool {
@@ -400,10 +397,8 @@ impl LocalNixStore {
         let closure: Vec<PathInfo> = closure.into_iter().map(|valid| valid.info).collect();
         let valid: BTreeSet<&StorePath> = closure.iter().map(|info| &info.path).collect();
         let references = closure.iter().flat_map(|info| &info.references);
-        let is_complete = paths
-            .iter()
-            .chain(references)
-            .all(|path| valid.contains(path));
+        let mut needed = paths.iter().chain(references);
+        let is_complete = needed.all(|path| valid.contains(path));
         is_complete.then_some(closure)
     }
 
@@ -415,6 +410,7 @@ impl LocalNixStore {
         OwnStoreStatus {
             state: self.switch.state(),
             pause: self.switch.pause(),
+            // The inventory lists all local builds, so those that are not known to be offered are subtracted.
             paths: inventory.len() as u64 - builds.saturating_sub(offered_builds),
             damaged: self.checks.damaged(),
             builds: self.switch.shares_builds(),
@@ -427,7 +423,8 @@ impl LocalNixStore {
         self.rules_with(caches, self.switch.shares_builds() == Some(true))
     }
 
-    /// Builds the rules from the caches in use. Others are omitted: the rules trust key names, which a tenant chooses.
+    /// Builds the rules. They trust the names of keys, and a *tenant* (an outsider with caches on this node) can choose
+    /// any name. So a tenant's cache is omitted, unless this machine's Nix trusts it or it signs the local builds.
     fn rules_with(&self, caches: &CacheRegistry, shares_builds: bool) -> OfferRules {
         let mut used: Vec<_> = caches.snapshot().values().cloned().collect();
         self.privacy.retain_used(&mut used);
@@ -449,7 +446,7 @@ pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OwnStoreStatus {
     }
 }
 
-/// The paths that a new node would offer. A running one adds those that its caches have signed.
+/// The paths that a new node would offer. It has no caches yet, so nothing is private, and builds count as for all.
 pub fn preview(config: &Config, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
     let builds = SharedBuildFilter::new(&DataDir::new(&config.data_dir));
     let config = &config.nix_store;
@@ -460,7 +457,7 @@ pub fn preview(config: &Config, with_builds: bool) -> io::Result<BTreeSet<StoreP
     })
 }
 
-/// Whether the readers of `cache` are within `audience`. A cache outside the cluster gets only public paths.
+/// Whether all readers of `cache` may see a path. A cache without a cluster-wide id (`shared_as`) needs a public path.
 fn is_for_readers(audience: &Audience, cache: &Cache) -> bool {
     match cache.settings.shared_as {
         Some(id) => audience.includes(id),
@@ -474,6 +471,7 @@ fn has_valid_signature(cache: &Cache, info: &PathInfo) -> bool {
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
+/// Lists the paths that `rules` offer, without the local builds that an automatic push would leave out.
 fn list_offered_paths(
     catalog: &PathCatalog,
     builds: &SharedBuildFilter,
@@ -505,4 +503,5 @@ fn list_offered_paths(
 
 /// The largest NAR that is searched for chunks or used as a delta base. A client waits while it is cut into chunks.
 pub(crate) const SEARCHED_LEN_MAX: u64 = 1 << 30;
+/// At most this many versions of a package (its *family*) are tried as a source of chunks or as a delta base.
 const FAMILY_LEN_MAX: usize = 4;

@@ -1,4 +1,5 @@
-//! Starts and stops a node: opens the data directory, binds the listeners, starts the workers and resumes the cluster.
+//! Starts and stops a node: opens the data directory, binds the `listeners`, starts the background workers, and rejoins
+//! the cluster if the node is a member of one. The *bucket* is the cluster's optional S3 storage.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -94,6 +95,7 @@ impl Node {
     async fn start_all(config: Config) -> Result<Self, StartError> {
         let open_files = raise_open_files();
         let (config, key_files) = blocking(move || {
+            // A missing address, certificate or secret only disables the part that needs it, until it appears.
             for UnmetPrerequisite { problem, .. } in unmet_prerequisites(&config) {
                 tracing::warn!(cause = problem.detail, "{}", problem.title);
             }
@@ -105,6 +107,7 @@ impl Node {
         let (lock, services, first_start) = blocking(move || prepare(config, keys)).await?;
         let http = &services.local.config.http;
         let data = services.local.data.clone();
+        // The store must consult the cluster before it evicts a path, since this node may have to keep its copy.
         jobs::eviction_guard::install_eviction_guard(&services.jobs);
         if let Some(s3) = services.local.config.s3.clone() {
             let opened = crate::bucket::s3::open(&s3).await?;
@@ -134,7 +137,8 @@ impl Node {
             services: Arc::clone(&services),
         };
         let connections_max = http.connections_max.min(connection_limit(open_files));
-        // The lock keeps `invite` and `join` from mistaking a member that is still loading its logs for a lone node.
+        // The listeners open before `resume` has loaded the cluster's state. Until then, the lock keeps `invite` and
+        // `join` from mistaking this member for a lone node, and `set_starting` makes requests wait a few seconds.
         let membership = services.membership.lock().await;
         services.set_starting();
         let server = HttpServer::new(&services);
@@ -153,6 +157,7 @@ impl Node {
             let socket = endpoint(SocketKind::Unix, None);
             node.serve(unix, socket, connections_max, || {});
         }
+        // On this socket, any local user may see the status and list public caches without a token.
         if let Some(path) = &http.guest_socket {
             match ListenerBinding::open(SocketPath(path.clone())).await {
                 Ok(guests) => {
@@ -165,6 +170,8 @@ impl Node {
         let local = &services.local;
         let upstreams = &services.resolver.upstreams;
         jobs::start(&services.jobs, &mut node.workers);
+        // These follow `/nix/store`, read the token keys, detect stalled replication, end idle push sessions, and fetch
+        // the priorities of the upstream caches.
         node.workers.spawn(NixStoreWatcher::new(Arc::clone(local)));
         node.workers.spawn(key_files);
         node.workers.spawn(LogWatcher(Arc::clone(&services)));
@@ -173,7 +180,8 @@ impl Node {
         resume(&services).await?;
         drop(membership);
         let declared = ConfigApplier(Arc::clone(&services));
-        // Without a cluster to wait for, the caches exist when the node is reported as ready.
+        // This creates the caches that the configuration declares, now if possible, so that they exist when the node is
+        // ready. A worker does it if the node must join a cluster with a ticket first, or if the attempt fails.
         if local.config.cluster.ticket_file.is_some() || !declared.apply().await {
             node.workers.spawn(declared);
         }
@@ -206,9 +214,8 @@ impl Node {
         self.first_start.as_ref()
     }
 
-    /// Stops accepting, finishes requests and work in flight within the configured bounds, hands
-    /// new paths over to the cluster, and makes everything durable. Dropping the future midway is
-    /// like dropping the node.
+    /// Stops accepting, finishes requests and work in flight within the configured bounds, has other members copy newly
+    /// pushed paths, and flushes everything to disk. Dropping the future midway is like dropping the node.
     ///
     /// **Errors**: state could not be made durable; no acknowledged write is lost.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), StopError>> {
@@ -216,7 +223,7 @@ impl Node {
     }
 
     async fn stop_all(mut self) -> Result<(), StopError> {
-        // Remove this first: once the port is closed, another process may take it.
+        // The address file goes first: once the port is closed, another process may take it and get admin tokens.
         let address_removed = remove_file(&self.data.address());
         self.services.set_running(false);
         self.services.end_join_waits();
@@ -224,6 +231,7 @@ impl Node {
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);
         self.servers.wait().await;
+        // NARs that were served but are not stored yet would be lost otherwise.
         self.services.store_downloads().await;
         if let Some(cluster) = self.services.cluster.get() {
             cluster.hand_over_pushes(&self.services.jobs).await;
@@ -287,7 +295,7 @@ fn write_address(local: &LocalNode, address: SocketAddr) {
     let path = local.data.address();
     let text = format!("{address}\n");
     let replaced = local.write_with_reserve(|| replace_file(&path, &text, FileMode::Public));
-    // Without any space, overwriting the existing file still works.
+    // Replacing needs space, which may be missing even with the store's reserve. Overwriting in place needs none.
     if let Err(error) = replaced
         && overwrite_file(&path, &text).is_err()
     {

@@ -28,7 +28,7 @@ impl OfflineStore {
         Ok(Self { store, _lock: lock })
     }
 
-    /// Throws away everything that can be rebuilt from the packs, rebuilds it, and opens the store.
+    /// Rebuilds the index from the *packs*, the files that contain the store's data, and opens the store.
     ///
     /// Access times are lost: every path counts as last used when it was published.
     ///
@@ -41,7 +41,7 @@ impl OfflineStore {
         Ok(Self { store, _lock: lock })
     }
 
-    /// Re-hashes everything; `repair` hides damaged data.
+    /// Re-hashes everything. With `repair`, damaged data is no longer served.
     pub fn verify(
         &self,
         repair: bool,
@@ -52,7 +52,7 @@ impl OfflineStore {
         Ok(verify_reply(&report, start.elapsed()))
     }
 
-    /// Collects garbage.
+    /// Collects garbage. `dry_run` only reports, and `full` rewrites every pack that has any unused bytes.
     pub fn gc(&self, dry_run: bool, full: bool) -> Result<GcReply, StartError> {
         let start = Instant::now();
         let report = self.store.collect(&CollectionOptions { dry_run, full })?;

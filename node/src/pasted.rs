@@ -1,4 +1,4 @@
-//! Extracts tickets, keys, tokens and path lists from pasted text.
+//! Extracts signing keys, access tokens, path lists and *tickets* (passwords for joining a cluster) from pasted text.
 //!
 //! Mail clients wrap long words and prefix lines with `>`. Chats and web pages add quotes, brackets
 //! and invisible characters. Files add labels. The text is therefore searched, and must contain
@@ -59,8 +59,8 @@ pub fn read_private(path: &Path) -> Result<String, FileError> {
     }
 }
 
-/// The ticket in `text`. Falls back to the first word with the ticket prefix, or the whole text, so
-/// the node can report the error.
+/// The ticket in `text`. If there is no valid one, returns the first word with the ticket prefix, or else the entire
+/// text, so that the node can report what is wrong with it.
 ///
 /// **Errors**: the number of distinct tickets, if there are several.
 pub fn ticket(text: &str) -> Result<String, usize> {
@@ -108,8 +108,8 @@ pub fn public_key(text: &str) -> Result<PublicKey, PastedKeyError> {
     }
 }
 
-/// Whether other words precede the key of this name on its line. They may have been meant as a part of
-/// the name, so the user must be warned.
+/// Whether other words precede the key of this name on its line. In `my cache:…` the name is read as `cache`, which may
+/// not be what was meant, so the user must be warned.
 pub fn has_text_before(name: &str, text: &str) -> bool {
     let visible = text.replace(is_invisible, "");
     let start = format!("{name}:");
@@ -124,6 +124,7 @@ pub fn has_text_before(name: &str, text: &str) -> bool {
 /// The only JSON web token or admin token in `text`, or else the trimmed text.
 pub fn token(text: &str) -> String {
     let words = words(text);
+    // This skips a label, as in `TOKEN=…`.
     let start_of = |word: &str| Some(word.rfind('=').map_or(0, |at| at + 1));
     let mut tokens = find_values(&words, start_of, |text| {
         is_token(text).then(|| text.to_owned())
@@ -134,7 +135,7 @@ pub fn token(text: &str) -> String {
     }
 }
 
-/// The cluster key in `text`, or else the trimmed text.
+/// The cluster key, which makes a node an administrator, if `text` is a backup of one. Otherwise the trimmed text.
 pub fn cluster_key(text: &str) -> String {
     match text.parse::<ClusterBackup>() {
         Ok(backup) => backup.key.to_text(),

@@ -27,7 +27,7 @@ pub struct UnmetPrerequisite {
     pub problem: Problem,
 }
 
-/// Runs all checks except that of the bucket's key, which the bucket's own status covers.
+/// Runs all checks except that of the access key for the S3 bucket, which the bucket's own status covers.
 pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
     let http = &config.http;
     let mut all = Vec::new();
@@ -47,10 +47,8 @@ pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
     {
         let title = "The folder of `http.unix-socket` does not exist";
         let hint = "Create it, and the node opens the socket. Or correct the setting, and restart the node.";
-        all.push((
-            "http.unix-socket",
-            Warning.of(title, folder.display().to_string(), hint),
-        ));
+        let problem = Warning.of(title, folder.display().to_string(), hint);
+        all.push(("http.unix-socket", problem));
     }
     let certificate = http.tls.as_ref().and_then(|tls| check_tls(config, tls));
     all.extend(certificate.map(|problem| ("http.tls-certificate", problem)));
@@ -60,9 +58,8 @@ pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
     for upstream in &config.upstreams {
         all.extend(check_upstream_secret(config, upstream).map(|problem| ("upstream", problem)));
     }
-    all.into_iter()
-        .map(|(key, problem)| UnmetPrerequisite { key, problem })
-        .collect()
+    let unmet = |(key, problem)| UnmetPrerequisite { key, problem };
+    all.into_iter().map(unmet).collect()
 }
 
 /// Why the node cannot read the files of the bucket's access key.
@@ -108,6 +105,7 @@ fn check_tls(config: &Config, tls: &TlsConfig) -> Option<Problem> {
 }
 
 fn check_token_key(config: &Config, file: &Path) -> Option<Problem> {
+    // The key is loaded into an empty set that is thrown away, only to see whether that works.
     let fault = add_key(&parking_lot::RwLock::default(), &config.auth, file).err();
     Some(Warning.of(
         "A key in `auth.token-keys` cannot be read",
@@ -138,6 +136,8 @@ fn fault_for_node(config: &Config, files: &[&Path], fault: Option<String>) -> Op
     let is_denied = |file: &&Path| {
         File::open(file).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     };
+    // A fault other than a denied permission would hit the node too. Otherwise the files' modes decide: the node cannot
+    // read a file if it is neither root (0) nor the owner, and neither group nor others may read (0o044).
     if fault.is_some() && !files.iter().any(is_denied) {
         return fault;
     }

@@ -1,6 +1,8 @@
 //! Serves NARs to the other members: the counterpart of [`source`](crate::source).
 //!
-//! Each submodule serves one kind of request. All of them share the limit `mesh.upload-rate-max`.
+//! [`chunks`] sends NARs from the node's store, and through [`bucket`] from S3. [`nix_store`] sends them from
+//! `/nix/store`, and [`upstream`] from external caches. [`deltas`] encodes data as the difference to an older NAR. All
+//! of them share the limit `mesh.upload-rate-max`.
 
 pub(crate) mod bucket;
 pub(crate) mod chunks;

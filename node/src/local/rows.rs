@@ -1,4 +1,5 @@
-//! Iterates over the store's rows for a cache, one row for each path, reading a page at a time.
+//! Iterates over the paths that this node stores for a cache. Each *row* is one path's metadata in the node's store.
+//! Rows are read a page at a time, in the order of their hashes, so a large cache takes little memory.
 
 use attic_store::StoreError;
 use attic_store::record::PathRow;
@@ -6,7 +7,6 @@ use attic_store::record::PathRow;
 use crate::caches::Cache;
 use crate::local::LocalNode;
 
-/// Runs `work` for every row of a cache.
 pub(crate) fn for_each_row(
     local: &LocalNode,
     cache: &Cache,
@@ -32,5 +32,5 @@ pub(crate) fn for_each_page<E: From<StoreError>>(
     }
 }
 
-/// Rows read at a time.
+/// The number of rows in a page.
 const PAGE: usize = 512;

@@ -1,4 +1,5 @@
-//! Takes chunks of a push or download from this machine's Nix store, so that they need not cross the network.
+//! *Seeding* copies chunks of a NAR that is being pushed or downloaded from this machine's `/nix/store` into the node's
+//! own store, so that they need not cross the network. It happens only while the operator shares that Nix store.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +10,9 @@ use crate::caches::Cache;
 use crate::local::LocalNode;
 
 impl LocalNode {
-    /// Stores those chunks of `path` that are missing from the node and that the Nix store has. Stops at the first
-    /// failure, since the network can supply the rest. Blocks on the disk.
+    /// Stores those of the chunks `ids` that the node is missing and finds in `path`, or in another version of its
+    /// package. `lease` keeps them from being collected. `None` means that it gave up: the network supplies the rest.
+    /// Blocks on the disk.
     pub(crate) fn seed(
         &self,
         cache: &Cache,
@@ -27,7 +29,7 @@ impl LocalNode {
             return None;
         }
         let find = self.nix_store.chunk_reader_for(&self.caches, cache, path)?;
-        // The store compresses each chunk itself, on all processors.
+        // The frames are left uncompressed here, because `put_frames` compresses them on all processors.
         let mut encoder = FrameEncoder::uncompressed();
         let in_time = |_: &_| started.elapsed() < TIME_MAX;
         for batch in missing.chunks(BATCH_LEN).take_while(in_time) {
@@ -37,10 +39,8 @@ impl LocalNode {
                     found.push((*id, chunk.len() as u32, encoder.encode(&chunk).ok()?));
                 }
             }
-            let frames: Vec<_> = found
-                .iter()
-                .map(|(id, len, frame)| (*id, *len, &frame[..]))
-                .collect();
+            let frames = found.iter().map(|(id, len, frame)| (*id, *len, &frame[..]));
+            let frames: Vec<_> = frames.collect();
             self.store.put_frames(lease, &frames).ok()?;
             let bytes = found.iter().map(|(_, len, _)| u64::from(*len)).sum();
             self.metrics.nix_store.reused_bytes.inc_by(bytes);

@@ -17,19 +17,20 @@ use crate::sys::file::{FileError, FileMode, read_file, replace_file};
 /// The counters that are summed over all runs of the node.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TrafficTotals {
-    /// When counting began.
+    /// When counting began, in seconds since 1970, like all times in this file.
     pub(crate) since: u64,
+    /// Bytes sent to clients such as Nix, by where the node got them.
     pub(crate) sent: SentBytes,
-    /// Bytes sent to members from the Nix store.
+    /// Bytes sent to other members of the cluster from this machine's `/nix/store`.
     pub(crate) served: u64,
-    /// Bytes of chunks that the Nix store has supplied.
+    /// Bytes of chunks that were found in `/nix/store`, and so did not have to be uploaded or downloaded.
     pub(crate) reused: u64,
-    /// Builds that were fetched from their builder.
+    /// Builds that this machine did not run, because it fetched the outputs from a member that was running them.
     #[serde(default)]
     pub(crate) builds_fetched: u64,
     #[serde(default)]
     pub(crate) build_seconds_saved: u64,
-    /// Bytes of downloads that deltas saved.
+    /// Bytes of downloads that were saved by fetching only the difference to an older NAR.
     #[serde(default)]
     pub(crate) delta_saved: u64,
 }
@@ -39,18 +40,18 @@ pub(crate) struct TrafficTotals {
 struct TrafficHistory {
     #[serde(flatten)]
     total: TrafficTotals,
-    /// By hours since 1970.
+    /// The bytes sent in each hour. The key is the number of hours since 1970.
     #[serde(default)]
     hours: BTreeMap<u64, SentBytes>,
-    /// By days since 1970.
+    /// The builds and downloads that Nix avoided on each day. The key is the number of days since 1970.
     #[serde(default)]
     days: BTreeMap<u64, FetchSavings>,
-    /// When `days` began. Older versions count none.
+    /// When counting by days began. It is `None` in the file of an older version, which had no `days`.
     #[serde(default)]
     days_since: Option<u64>,
 }
 
-/// Adds this run's metrics to the totals of earlier runs, and saves the sums.
+/// Adds this run's metrics to the totals `before_start`. `history` is current, and `saved` is what the file has.
 pub(crate) struct TrafficFile {
     file: PathBuf,
     before_start: TrafficTotals,
@@ -61,16 +62,10 @@ pub(crate) struct TrafficFile {
 impl TrafficFile {
     /// Reads the file. If it is missing or damaged, counting starts now.
     pub(super) fn open(file: PathBuf) -> Self {
-        let saved = read_file(&file)
-            .ok()
-            .and_then(|text| serde_json::from_str(&text).ok());
-        let mut history = saved.unwrap_or(TrafficHistory {
-            total: TrafficTotals {
-                since: unix_now(),
-                ..TrafficTotals::default()
-            },
-            ..TrafficHistory::default()
-        });
+        let mut empty = TrafficHistory::default();
+        empty.total.since = unix_now();
+        let text = read_file(&file).unwrap_or_default();
+        let mut history: TrafficHistory = serde_json::from_str(&text).unwrap_or(empty);
         history.days_since.get_or_insert_with(unix_now);
         Self {
             file,
@@ -81,31 +76,24 @@ impl TrafficFile {
     }
 
     pub(crate) fn total(&self, metrics: &Metrics) -> TrafficTotals {
-        let TrafficTotals {
-            since,
-            sent,
-            served,
-            reused,
-            builds_fetched,
-            build_seconds_saved,
-            delta_saved,
-        } = self.before_start;
-        let add = |before: u64, origin| before.saturating_add(metrics.sent(origin).get());
+        let before = &self.before_start;
+        let add = u64::saturating_add;
+        let sent = |origin| metrics.sent(origin).get();
+        let seconds_saved = metrics.builds.saved.get().round() as u64;
         TrafficTotals {
-            since,
+            since: before.since,
             sent: SentBytes {
-                local: add(sent.local, Origin::Local),
-                peers: add(sent.peers, Origin::Peer),
-                nix_stores: add(sent.nix_stores, Origin::NixStore),
-                bucket: add(sent.bucket, Origin::S3),
-                upstreams: add(sent.upstreams, Origin::Upstream),
+                local: add(before.sent.local, sent(Origin::Local)),
+                peers: add(before.sent.peers, sent(Origin::Peer)),
+                nix_stores: add(before.sent.nix_stores, sent(Origin::NixStore)),
+                bucket: add(before.sent.bucket, sent(Origin::S3)),
+                upstreams: add(before.sent.upstreams, sent(Origin::Upstream)),
             },
-            served: served.saturating_add(metrics.nix_store.served_bytes.get()),
-            reused: reused.saturating_add(metrics.nix_store.reused_bytes.get()),
-            builds_fetched: builds_fetched.saturating_add(metrics.builds.fetched.get()),
-            build_seconds_saved: build_seconds_saved
-                .saturating_add(metrics.builds.saved.get().round() as u64),
-            delta_saved: delta_saved.saturating_add(metrics.delta_saved.get()),
+            served: add(before.served, metrics.nix_store.served_bytes.get()),
+            reused: add(before.reused, metrics.nix_store.reused_bytes.get()),
+            builds_fetched: add(before.builds_fetched, metrics.builds.fetched.get()),
+            build_seconds_saved: add(before.build_seconds_saved, seconds_saved),
+            delta_saved: add(before.delta_saved, metrics.delta_saved.get()),
         }
     }
 
@@ -126,7 +114,7 @@ impl TrafficFile {
         days.entry(now / DAY_SECONDS).or_default().add(more);
     }
 
-    /// Call this when a build's time has become known after it was counted.
+    /// Takes one off the count of avoided builds whose duration is unknown. Call it when one has become known.
     pub(crate) fn remove_untimed_build(&self) {
         let days = &mut self.history.lock().days;
         if let Some(day) = days.values_mut().rfind(|day| day.untimed_builds > 0) {
@@ -166,10 +154,9 @@ impl TrafficFile {
         history.total = self.total(metrics);
         let after = history.total.sent;
         if after != before {
-            history
-                .hours
-                .retain(|hour, _| last_24_hours(now).contains(hour));
-            let hour = history.hours.entry(now / HOUR_SECONDS).or_default();
+            let hours = &mut history.hours;
+            hours.retain(|hour, _| last_24_hours(now).contains(hour));
+            let hour = hours.entry(now / HOUR_SECONDS).or_default();
             for (sum, added) in [
                 (&mut hour.local, after.local - before.local),
                 (&mut hour.peers, after.peers - before.peers),

@@ -1,4 +1,6 @@
-//! The `mesh_…` metrics, which describe this node's membership in a cluster.
+//! The `mesh_…` metrics, which describe this node's membership in a cluster. In the table, a *log* is one member's
+//! signed list of changes (*records*), which all members replicate in *segments*. The *directory* is the index of paths
+//! that is built from the logs. A *promise* is a member's record that it keeps a path until another has it.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +9,7 @@ use prometheus_client::registry::Registry;
 
 use crate::metrics::table::{ScrapedGauge, register};
 
-/// The gauge and the counter of each cluster metric. They are set on scrape, and are 0 outside a cluster.
+/// The gauge and counter of each metric, set on scrape and 0 outside a cluster. A `Current` one's counter is unused.
 pub(crate) struct ClusterMetrics([(ScrapedGauge, Counter); CLUSTER_METRICS.len()]);
 
 impl ClusterMetrics {
@@ -25,7 +27,7 @@ impl ClusterMetrics {
     pub(crate) fn set(&self, values: [u64; CLUSTER_METRICS.len()]) {
         for ((gauge, counter), value) in self.0.iter().zip(values) {
             gauge.set(value);
-            // After rejoining, the node counts from 0.
+            // The value is stored, not added: it is a total already, and restarts at 0 when the node joins again.
             counter.inner().store(value, Ordering::Relaxed);
         }
     }

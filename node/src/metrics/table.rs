@@ -1,4 +1,6 @@
 //! Declares the groups of metrics that have no labels. Each line gives a field, its type, its name and its help text.
+//! The *bucket* is the cluster's S3 storage, and a *pack* is a file of many chunks. A member *claims* a build so that
+//! the others wait for its outputs. A *filter* is a compact set of the paths that a member's Nix store offers.
 
 use std::sync::atomic::AtomicU64;
 
@@ -6,7 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry};
 
-/// A gauge that is set on scrape.
+/// A gauge that is not kept current, but is set just before Prometheus reads the metrics.
 pub(super) type ScrapedGauge = Gauge<u64, AtomicU64>;
 
 pub(super) fn register<M: Metric + Clone + Default>(

@@ -1,7 +1,8 @@
 //! Finds the settings that `attic-node install` wrote to nix.conf and that are gone, for example after a Nix upgrade.
 //!
-//! `install` keeps a copy of its lines in [`RECORD`], in nix.conf syntax. A second `post-build-hook` there names
-//! the operator's own hook, which called ours when root last checked it.
+//! `install` keeps a copy of its lines, the *record*, in [`RECORD`]. Its first `post-build-hook` is ours, which adds
+//! each build to the *queue*, the directory of paths that wait to be pushed. A second one names the operator's own
+//! hook, which called ours when root last checked it.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -42,6 +43,7 @@ impl LostSettings {
             match hooks(&present).pop().filter(|hook| !hook.is_empty()) {
                 None => lost.settings.push(HOOK.to_owned()),
                 Some(hook) if hook == *ours || hook.ends_with(JOB_HOOK) => {}
+                // Another hook is fine if it calls ours. If this user cannot read it, root's recorded check counts.
                 Some(hook)
                     if hook_fills_queue(&hook, ours, queue).unwrap_or(known.contains(&hook)) => {}
                 Some(hook) => lost.replaced_hook = Some((ours.clone(), hook)),
@@ -79,7 +81,7 @@ pub fn hook_fills_queue(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
     let queue = queue.to_string_lossy();
     let fills_queue = |text: &str| text.contains(" hook ") && text.contains(&*queue);
     let text = commands(hook)?;
-    // Also follow the scripts that it calls. Those from `queue hook` have "hook" in their names by default.
+    // The scripts that it calls count too. Only those with "hook" in their path are read, as ours have by default.
     let mut scripts = text
         .split(|char: char| char.is_whitespace() || "\"';&|".contains(char))
         .filter(|word| word.starts_with('/') && word.contains("hook"));
@@ -90,7 +92,8 @@ pub fn hook_fills_queue(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
     )
 }
 
-/// Whether a present line satisfies a recorded one. The operator may change a value, and add parameters to a URL.
+/// Whether a present line satisfies a recorded one. The operator may change an ordinary value. But an `extra-` list or
+/// the `build-hook` must still have each word that we wrote, apart from the parameters of a URL.
 fn is_equivalent(present: &SettingAssignment, recorded: &SettingAssignment) -> bool {
     let has = |word: &String| {
         let word = word.split('?').next();
@@ -106,7 +109,7 @@ fn hooks(lines: &[SettingAssignment]) -> Vec<String> {
     hooks.map(|line| line.value.join(" ")).collect()
 }
 
-/// This file is outside the data directory, because the node can write there.
+/// The record is outside the data directory, because root relies on it and the node's user can write there.
 pub const RECORD: &str = "/var/lib/attic-node-follow/nix-lines";
 /// The name of the hook of `ci start`, which replaces ours while a job runs.
 pub const JOB_HOOK: &str = "attic-node-ci-hook";

@@ -39,10 +39,8 @@ impl NixConfLine<'_> {
     /// The line without the differences that editors make: indentation, spacing, line break and byte order mark.
     pub fn normalised(&self) -> String {
         let text = String::from_utf8_lossy(self.raw);
-        text.trim_start_matches('\u{feff}')
-            .split_ascii_whitespace()
-            .collect::<Vec<_>>()
-            .join(" ")
+        let words = text.trim_start_matches('\u{feff}').split_ascii_whitespace();
+        words.collect::<Vec<_>>().join(" ")
     }
 }
 

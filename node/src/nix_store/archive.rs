@@ -1,4 +1,5 @@
 //! Reads any range of a store path's NAR directly from the path's files, without storing the NAR. Blocks on the disk.
+//! A NAR consists of the files' contents and of *framing*: the names, types, lengths and padding between them.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -39,7 +40,7 @@ enum NarSegment {
 }
 
 impl NarFileMap {
-    /// Lists the files below `root`, and reads none. `nar_size` is as for [`dump_framing`].
+    /// Lists the files below `root`, and reads none. `nar_size`, Nix's record, tells whether names have its case hack.
     pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<Self, DumpError> {
         let file_map = RefCell::new(Self {
             root: root.to_owned(),
@@ -141,7 +142,7 @@ impl NarFileMap {
     }
 }
 
-/// The memory for one segment, including its share of the [`FileOffsets`].
+/// The estimated memory for one segment, including its share of the [`FileOffsets`], which locate files for deltas.
 const PART_MEMORY_BYTES: usize = 200;
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Counts the local builds that other members can really fetch, for the node's status. Blocks on the disk.
 //!
-//! The inventory lists all local builds, and the push policy is applied to one only when a member requests it. Applying
-//! it to all takes seconds, so the count keeps its results, and does a short step after each refresh.
+//! The *inventory*, the list of paths that this machine's Nix store offers, has all local builds. Whether one may
+//! really leave the machine (the *push policy*) is checked only when a member requests it. Checking all takes seconds,
+//! so the count keeps its results, and does a short step after each refresh of the inventory.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -24,6 +25,7 @@ impl LocalNixStore {
         {
             let inputs = PolicyStateVersion::new(&self.privacy.now(), id);
             let version = Some((inputs, is_packages_only(&self.builds.queue)));
+            // The results are void if a path may have become private or quarantined, or `--packages-only` has changed.
             if count.version != version {
                 count.version = version;
                 let evaluated = std::mem::take(&mut count.is_offered);
@@ -36,7 +38,7 @@ impl LocalNixStore {
             {
                 let info = self.offered(caches, &cache, &build);
                 count.is_offered.insert(build, info.is_some());
-                // A withheld build is offered as soon as an offered one refers to it.
+                // A build that was withheld is offered once an offered one refers to it, so it is evaluated again.
                 for reference in info.iter().flat_map(|info| &info.references) {
                     if count.is_offered.get(reference.hash()) == Some(&false) {
                         count.pending.insert(*reference.hash());

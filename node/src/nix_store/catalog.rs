@@ -23,7 +23,7 @@ pub(super) struct PathCatalog {
     root: PathBuf,
     database: Mutex<DatabaseSlot>,
     session: Mutex<DaemonSession>,
-    /// Entries from the daemon that a visitor has marked as final. They are cached, since each takes a request.
+    /// The entries from the daemon that [`VisitResult::Final`] allows to cache, by path. Each would cost a request.
     final_entries: Mutex<HashMap<String, CatalogEntry>>,
 }
 
@@ -31,7 +31,8 @@ pub(super) struct PathCatalog {
 /// that the process has on that file.
 #[derive(Default)]
 struct DatabaseSlot {
-    /// The connection, and the version when it was opened. Without a write-ahead log, it would not see changes.
+    /// The connection, and the version when it was opened. If there was no write-ahead log, it treats the file as
+    /// immutable, so it is replaced when the version changes. It stays open only while a [`ConnectionGuard`] lives.
     connection: Option<(Connection, CatalogVersion)>,
     guard_count: usize,
 }
@@ -148,10 +149,8 @@ impl PathCatalog {
     /// The given paths that are valid. Prefer this to `find`: opening the database costs more than a query.
     pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<CatalogRecord>> {
         let from_daemon = |daemon: &mut NixDaemon| {
-            hashes
-                .iter()
-                .filter_map(|hash| daemon.find(hash).transpose())
-                .collect()
+            let found = hashes.iter().map(|hash| daemon.find(hash));
+            found.filter_map(Result::transpose).collect()
         };
         self.read(|database| database::find(database, hashes))
             .or_else(|error| self.request(from_daemon).map_err(|_| error))
@@ -166,7 +165,8 @@ impl PathCatalog {
         parse_store_path(derivations.ok()?.first()?)
     }
 
-    /// Visits every path except derivations at least once. Other threads can look up paths meanwhile.
+    /// Visits every path except derivations. If the database fails midway, it starts again with the daemon, so a path
+    /// may be visited twice. It reads a page at a time, so that other threads can look up paths meanwhile.
     pub(super) fn each(
         &self,
         visit: &mut dyn FnMut(&CatalogEntry) -> VisitResult,
@@ -245,6 +245,7 @@ impl PathCatalog {
             }
             Ok(rows)
         });
+        // A fair unlock lets a waiting lookup run before a scan takes the lock again for its next page.
         MutexGuard::unlock_fair(database);
         read.map_err(|cause| io::Error::other(format!("read {}: {cause}", file.display())))
     }

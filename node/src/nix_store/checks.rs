@@ -1,7 +1,8 @@
 //! Checks the files of a path in the Nix store against Nix's recorded NarSize or NarHash before the path is served, and
 //! caches the outcome. Blocks on the disk.
 //!
-//! A path is hashed once. After that, the checksum of each 512 KiB piece shows that it has not changed.
+//! Members fetch a NAR in *pieces* of 512 KiB. A path is hashed once, and each piece's checksum then shows that it has
+//! not changed. To save traffic, a NAR can also supply content-defined *chunks*, or be the *base* of a delta.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -86,7 +87,7 @@ impl VerifiedPath {
         (ChunkId::of(&bytes) == *id).then_some(bytes)
     }
 
-    /// The offset of a chunk that occurs once.
+    /// The offset of a chunk, by which a delta's base is aligned. `None` also if the chunk repeats, which is ambiguous.
     pub(crate) fn offset_of(&self, id: &ChunkId) -> Option<u64> {
         let span = self.chunk_span(id)?;
         (!span.is_repeated).then_some(span.range.start)
@@ -97,7 +98,7 @@ impl VerifiedPath {
         let piece = piece_range(number, self.file_map.len);
         let len = piece.end - piece.start;
         let start = self.files().start_in(base.files(), piece)?;
-        // `start` is already an offset in the base, so this only adds the margins.
+        // Equal sizes turn the scaling off, since `start` is an offset in the base already. Only margins are added.
         let size = base.file_map.len;
         Some(scaled_region(start..start + len, size, size))
     }
@@ -116,7 +117,7 @@ impl VerifiedPath {
         self.chunks.get_or_init(|| self.cut_into_chunks()).get(id)
     }
 
-    /// The approximate memory that this value takes, including the spans of its chunks.
+    /// Estimates the memory of this value: 1 KiB, the file map, and a thousandth of the NAR for its chunks' spans.
     fn memory_bytes(&self) -> usize {
         1024 + self.file_map.memory_bytes() + (self.info.nar_size >> 10) as usize
     }
@@ -164,7 +165,7 @@ pub(super) struct PathChecker {
 struct PathCheckerState {
     running: Vec<StorePathHash>,
     passed: ExpiringMap<StorePathHash, Arc<VerifiedPath>>,
-    /// Each damaged path with its stamp. A repair replaces the path, which changes the stamp.
+    /// Each damaged path with its inode, length and change time. A repair replaces the path, which changes these.
     damaged: BTreeMap<StorePath, FileStamp>,
 }
 
@@ -182,13 +183,11 @@ impl PathCheckerState {
 
 impl PathChecker {
     pub(super) fn open(file: PathBuf) -> Self {
-        let damaged = read_file(&file)
-            .ok()
-            .and_then(|text| serde_json::from_str(&text).ok());
+        let text = read_file(&file).unwrap_or_default();
         let state = PathCheckerState {
             running: Vec::new(),
             passed: ExpiringMap::new(PASSED_LIMITS),
-            damaged: damaged.unwrap_or_default(),
+            damaged: serde_json::from_str(&text).unwrap_or_default(),
         };
         Self {
             file,
@@ -197,6 +196,7 @@ impl PathChecker {
         }
     }
 
+    /// Returns the cached outcome if it is for the same NAR and at least as strict. Otherwise checks the files.
     pub(super) fn check(
         &self,
         catalog: &PathCatalog,
@@ -263,14 +263,12 @@ impl PathChecker {
         state.damaged.insert(path.clone(), stamp);
         let text = serde_json::to_string(&state.damaged).expect("a store path is a text");
         if let Err(error) = replace_file(&self.file, &text, FileMode::Secret) {
-            tracing::warn!(
-                cause = chain(&error),
-                "save the damaged paths of the Nix store"
-            );
+            let cause = chain(&error);
+            tracing::warn!(cause, "save the damaged paths of the Nix store");
         }
     }
 
-    /// Reads one piece. If it is unreadable or fails its checksum, the entire path is hashed again.
+    /// Reads one piece. If that fails, the entire path is hashed again, so that it is recorded as damaged if it is.
     pub(super) fn read_piece(
         &self,
         catalog: &PathCatalog,
@@ -299,8 +297,10 @@ impl PathChecker {
     }
 }
 
+/// At most this many checks run at once. A request waits `WAIT_MAX` for a running check of its own path.
 const RUNNING_MAX: usize = 16;
 const WAIT_MAX: Duration = Duration::from_millis(100);
+/// The limits of the cache of paths that have passed. The weight is memory in bytes.
 const PASSED_LIMITS: MapLimits = MapLimits {
     ttl: Duration::from_secs(24 * 3600),
     len_max: 16 << 10,

@@ -24,8 +24,8 @@ impl NixDaemon {
         Self::handshake(stream)
     }
 
-    /// Returns when the daemon's worker has exited, so that a process that waits for the worker's
-    /// locks gets them before the next worker does.
+    /// Closes the connection, and waits until the daemon's process for it has exited and released its lock on the
+    /// store. A Nix that waits for that lock then gets it before our next connection does.
     pub(super) fn close(mut self) {
         let _ = self.0.source.get_ref().shutdown(Shutdown::Write);
         let _ = io::copy(&mut self.0.source, &mut io::sink());
@@ -117,6 +117,7 @@ impl<S: Read + Write> NixDaemon<S> {
         self.0.source.get_mut().write_all(&message.bytes)
     }
 
+    /// Skips the log lines that precede each reply. Any other message, such as an error, fails the request.
     fn skip_log(&mut self) -> io::Result<()> {
         loop {
             match self.0.read_number()? {
@@ -158,7 +159,8 @@ pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<attic_store::PathInfo>
 
 const CLIENT_MAGIC: u64 = 0x6e69_7863;
 const DAEMON_MAGIC: u64 = 0x6478_696f;
-/// 1.35, the version of Nix 2.18 and of Lix.
+/// A protocol version is 256 × major + minor. We speak 1.35, as Nix 2.18 and Lix do. From the next two versions on, the
+/// daemon's handshake includes its release name and whether it trusts the client.
 const VERSION: u64 = 256 + 35;
 const SENDS_RELEASE: u64 = 256 + 33;
 const SENDS_TRUST: u64 = 256 + 35;

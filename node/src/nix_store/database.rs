@@ -17,7 +17,7 @@ use crate::sys::stamp::FileStamp;
 pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<ValidPath>> {
     read_consistently(file, |database| {
         let all = database.prepare("SELECT * FROM ValidPaths").ok()?;
-        // Determinate Nix adds a column with a path's provenance, which would be lost here.
+        // Determinate Nix adds a column that says where a path came from. A push would lose it if it read only ours.
         if all.column_count() != KNOWN_COLUMN_COUNT {
             return None;
         }
@@ -49,36 +49,30 @@ fn read_consistently<T>(file: &Path, query: impl FnOnce(&Connection) -> Option<T
 pub(super) fn referrers(database: &Connection, path: &str) -> Result<Vec<String>> {
     let query = "SELECT path FROM Refs JOIN ValidPaths ON referrer = id \
         WHERE reference = (SELECT id FROM ValidPaths WHERE path = ?)";
-    database
-        .prepare(query)?
-        .query_map([path], |row| row.get(0))?
-        .collect()
+    let mut statement = database.prepare(query)?;
+    statement.query_map([path], |row| row.get(0))?.collect()
 }
 
 /// The valid derivations that have this output.
 pub(super) fn derivations_of(database: &Connection, output: &str) -> Result<Vec<String>> {
     let query =
         "SELECT v.path FROM DerivationOutputs o JOIN ValidPaths v ON drv = v.id WHERE o.path = ?";
-    database
-        .prepare(query)?
-        .query_map([output], |row| row.get(0))?
-        .collect()
+    let mut statement = database.prepare(query)?;
+    statement.query_map([output], |row| row.get(0))?.collect()
 }
 
-/// The next 4,096 paths after the row id `after`, with their ids. Derivations are never offered, and are left out.
+/// The next 4,096 paths after the row id `after`, with their ids. Derivations are left out: members never get them.
 pub(super) fn read_page(database: &Connection, after: i64) -> Result<Vec<(i64, CatalogEntry)>> {
     let query = format!(
         "SELECT {ENTRY_COLUMNS} FROM ValidPaths WHERE id > ? AND substr(path, -4) <> '.drv' ORDER BY id LIMIT 4096"
     );
-    database
-        .prepare(&query)?
-        .query_map([after], parse_entry)?
-        .collect()
+    let mut statement = database.prepare(&query)?;
+    statement.query_map([after], parse_entry)?.collect()
 }
 
 /// The given paths that are valid.
 pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Vec<CatalogRecord>> {
-    // A range uses the index of `path`; "." follows "-".
+    // This finds the path that begins with `/nix/store/HASH-`. A range can use the index, and "." follows "-" in ASCII.
     let query = format!(
         "SELECT {ENTRY_COLUMNS}, hash, ifnull(narSize, 0), ifnull(deriver, ''), registrationTime FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
     );
@@ -117,4 +111,5 @@ fn parse_entry(row: &Row) -> Result<(i64, CatalogEntry)> {
 }
 
 const KNOWN_COLUMN_COUNT: usize = 9;
+/// These are columns 0 to 4 of each row that [`parse_entry`] gets. `ultimate` means that this machine built the path.
 const ENTRY_COLUMNS: &str = "id, path, ifnull(ultimate, 0), ifnull(sigs, ''), ifnull(ca, '')";

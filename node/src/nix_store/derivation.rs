@@ -1,17 +1,15 @@
 //! Extracts outputs, inputs and attributes from the text of a Nix derivation (a `.drv` file), without a full parser.
 //!
 //! **Shape**: `Derive([outputs],[input derivations],[sources],system,builder,[arguments],[variables])`.
+//! With *structured attributes*, all variables are JSON in the variable `__json`, so several checks try both spellings.
 
 use serde_json::Value;
 
 /// The output paths of a derivation that were known before the build.
 pub fn outputs(derivation: &str) -> Vec<String> {
-    output_fields(derivation)
-        .into_iter()
-        .map(|[_, path, ..]| path)
-        .filter(|path| !path.is_empty())
-        .map(str::to_owned)
-        .collect()
+    let outputs = named_outputs(derivation).into_iter();
+    let known = outputs.filter(|(_, path)| !path.is_empty());
+    known.map(|(_, path)| path.to_owned()).collect()
 }
 
 /// The name of each output, with its path if that was known before the build.
@@ -40,15 +38,12 @@ pub fn inputs(derivation: &str) -> Vec<(&str, Vec<&str>)> {
 
 /// The input paths of a derivation that no other derivation builds. They are the third list.
 pub fn sources(derivation: &str) -> impl Iterator<Item = &str> {
-    let list = derivation
-        .split("],[")
-        .nth(2)
-        .and_then(|rest| rest.split(']').next());
-    quoted(list.unwrap_or_default())
+    let rest = derivation.split("],[").nth(2).unwrap_or_default();
+    quoted(rest.split(']').next().unwrap_or_default())
 }
 
-/// Whether the derivation's output has the variables of a shell: `nix develop` has made it to record them, or it comes
-/// from `mkShell`. A package may have a `shellHook` too, but has more phases.
+/// Whether the derivation's output is the environment of a development shell. `nix develop` records that with its
+/// script `get-env.sh`. `mkShell` has a `shellHook` and one phase; a package with a `shellHook` has more phases.
 ///
 /// **Source**: `getDerivationEnvironment` in Nix's `develop.cc`, and `mkshell` in nixpkgs.
 pub fn is_shell(derivation: &str) -> bool {
@@ -143,10 +138,7 @@ pub fn allows_substitutes(derivation: &str) -> bool {
 fn output_fields(derivation: &str) -> Vec<[&str; 4]> {
     let list = derivation.split(']').next().unwrap_or_default();
     let texts: Vec<&str> = quoted(list).collect();
-    texts
-        .chunks_exact(4)
-        .filter_map(|fields| fields.try_into().ok())
-        .collect()
+    texts.as_chunks::<4>().0.to_vec()
 }
 
 fn quoted(text: &str) -> impl Iterator<Item = &str> {

@@ -5,8 +5,8 @@
 //! file's ancestor directories.
 //!
 //! With `use-case-hack`, Nix adds a suffix to names on disk that differ only in case, and leaves it out of the NAR.
-//! What counts is the setting of the process that wrote the path, which is unknown here. Instead, the NAR size that Nix
-//! has recorded shows whether such a suffix is part of a name.
+//! Whether the process that wrote a path had this setting is unknown here. So when a name has the suffix, the NAR size
+//! that Nix has recorded decides whether to strip it.
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
@@ -268,13 +268,11 @@ impl<S: FnMut(&[u8])> TreeWalk<'_, '_, S> {
 }
 
 impl CaseHack {
-    /// Decides by listing the entire tree. The suffix is longer than a name's padding, so it changes the NAR's size.
+    /// Turns the hack on unless the NAR has `nar_size` with all names as they are. The suffix is longer than a
+    /// name's padding, so it always changes the size.
     fn detect(root: &Path, nar_size: u64) -> Result<Self, DumpError> {
-        if dump_framing(root, None, &mut |_| {}, &mut |_, _| {})? == nar_size {
-            Ok(Self::Off)
-        } else {
-            Ok(Self::On)
-        }
+        let len = dump_framing(root, None, &mut |_| {}, &mut |_, _| {})?;
+        Ok(if len == nar_size { Self::Off } else { Self::On })
     }
 
     /// The name that a file has in the NAR.
@@ -307,7 +305,7 @@ fn describe(kind: FileType) -> &'static str {
     }
 }
 
-/// Levels below the root that Nix unpacks: 2.34.7 and later, and later versions of older lines.
+/// Nix refuses to unpack deeper trees, and longer names than the next limit, since 2.34.7 and its backports.
 ///
 /// **Source**: `narMaxDepth` and `narMaxName` in Nix's `archive.cc`.
 const DEPTH_MAX: usize = 64;
@@ -315,6 +313,5 @@ const NAME_LEN_MAX: usize = 255;
 const CASE_HACK_SUFFIX: &[u8] = b"~nix~case~hack~";
 const OWNER_EXECUTE: u32 = 0o100;
 
-/// Bytes per read: large enough to make system calls cheap, small enough to stay in the cache until
-/// the chunker has seen them.
+/// Bytes per read: enough to make system calls cheap, and few enough to stay in the CPU's cache for the sink.
 const READ_LEN: usize = 256 << 10;

@@ -7,7 +7,7 @@ use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 
 use crate::nix_store::reader::{PathRegistration, ValidPath};
 
-/// The fields that decide whether a path is offered.
+/// The fields that decide whether a path is offered to other members. A scan of the entire store reads only these.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CatalogEntry {
     pub(super) path: String,
@@ -21,10 +21,9 @@ pub(super) struct CatalogEntry {
 impl CatalogEntry {
     /// The names of the keys that have signed the path.
     pub(super) fn key_names(&self) -> Vec<&str> {
-        self.signatures
-            .split(' ')
-            .filter_map(|text| Some(text.split_once(':')?.0))
-            .collect()
+        let signatures = self.signatures.split(' ');
+        let names = signatures.filter_map(|text| Some(text.split_once(':')?.0));
+        names.collect()
     }
 
     pub(super) fn owned_key_names(&self) -> Vec<String> {

@@ -1,11 +1,12 @@
 //! Estimates where a 512 KiB piece of a NAR lies in an older version of the same package, by matching file names.
-//! That region of the older NAR can then serve as the base of a delta.
+//! A member that has the older NAR then needs only a *delta*: the piece, compressed against that region of this *base*.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
 /// The byte range of each non-empty file in one NAR.
+#[derive(Default)]
 pub(super) struct FileOffsets {
     /// The files in the order of the NAR.
     files: Vec<(FileKey, Range<u64>)>,
@@ -24,10 +25,7 @@ struct FileKey {
 impl FileOffsets {
     /// Takes the path of each file below the root, and the range of its contents in the NAR.
     pub(super) fn new<'a>(files: impl Iterator<Item = (&'a [u8], Range<u64>)>) -> Self {
-        let mut offsets = Self {
-            files: Vec::new(),
-            by_key: HashMap::new(),
-        };
+        let mut offsets = Self::default();
         let mut counts = HashMap::<u64, u32>::new();
         for (path, range) in files.filter(|(_, range)| !range.is_empty()) {
             let mut hasher = DefaultHasher::new();
@@ -36,10 +34,8 @@ impl FileOffsets {
             }
             let name_hash = hasher.finish();
             let count = counts.entry(name_hash).or_default();
-            let key = FileKey {
-                name_hash,
-                rank: *count,
-            };
+            let rank = *count;
+            let key = FileKey { name_hash, rank };
             *count += 1;
             offsets.by_key.insert(key, offsets.files.len());
             offsets.files.push((key, range));
@@ -60,6 +56,8 @@ impl FileOffsets {
             .take_while(|(_, file)| file.start < piece.end)
             .filter_map(|(key, file)| Some((file, &base.files[*base.by_key.get(key)?].1)))
             .max_by_key(|(file, _)| len(&overlap(file)))?;
+        // The file may have changed its size. So the middle of its overlap with the piece is mapped to the same
+        // fraction of the old file, and the piece's start lies as far before that point as it does here.
         let middle = overlap(new).start.midpoint(overlap(new).end);
         let in_old = u128::from(middle - new.start) * u128::from(len(old)) / u128::from(len(new));
         Some((old.start + in_old as u64).saturating_sub(middle - piece.start))

@@ -1,7 +1,8 @@
 //! A compact set of store paths, by which a member tells the others what its Nix store offers. It is a binary fuse
 //! filter of about 9 bits a path, plus the changes since that was built. One absent path in 256 is a false positive.
 //!
-//! The key of a path is its [`short_hash`](crate::caches::private_history::short_hash).
+//! Members download the filter once, by its hash. After small changes they need only a new [`FilterSummary`].
+//! The key of a path is the first 8 bytes of its hash.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -19,8 +20,8 @@ pub(crate) struct FilterSummary {
 #[derive(Clone)]
 pub(crate) struct PathFilterSet {
     summary: FilterSummary,
-    /// **Shape**: a seed of 8 bytes; the length of a segment, its mask, and the length of all
-    /// segments but two, 4 bytes each; a byte for each slot. Little-endian.
+    /// **Shape**, little-endian: a seed (8 bytes at 0); a segment's length (4 bytes at 8), its mask (at 12), and the
+    /// length of all segments but the last two, in which a lookup starts (at 16); then a byte for each slot.
     filter: Bytes,
 }
 
@@ -43,11 +44,8 @@ impl PathFilterSet {
     /// Represents `keys` as changes to this filter, which was built from `base`. `None` if there are too many changes.
     pub(super) fn with_changes(&self, base: &[u64], keys: &[u64]) -> Option<Self> {
         let only_in = |one: &[u64], other: &[u64]| {
-            let only: Vec<u64> = one
-                .iter()
-                .filter(|key| other.binary_search(key).is_err())
-                .copied()
-                .collect();
+            let is_absent = |key: &u64| other.binary_search(key).is_err();
+            let only: Vec<u64> = one.iter().copied().filter(is_absent).collect();
             (only.len() <= CHANGES_MAX).then_some(only)
         };
         let summary = FilterSummary {
@@ -92,6 +90,7 @@ impl PathFilterSet {
 }
 
 const HEAD_LEN: usize = BinaryFuse8::DESCRIPTOR_LEN;
+/// With more added or more removed keys than this, a new filter is built, so that a summary stays about 8 KiB at most.
 const CHANGES_MAX: usize = 512;
 
 #[cfg(test)]

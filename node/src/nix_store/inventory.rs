@@ -1,5 +1,6 @@
 //! A snapshot of the paths that this machine's Nix store offers to other members, in about 40 bytes a path.
-//! It has one compact filter for each group of members, and an index to find other versions of a package.
+//! For each *scope* (all members, or the readers of one cache) it has a compact probabilistic *filter*, which those
+//! members download. It also finds the other versions of a package, its *family*, which can be the bases of deltas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,13 +22,13 @@ pub(crate) struct OfferInventory {
     sets: BTreeMap<OfferScope, (PathFilterSet, Arc<[u64]>)>,
     /// All offered paths, sorted by [`StorePath::family`], and in each family from old to new.
     paths: Vec<(u64, StorePathHash)>,
-    /// The local builds among these. Each is withheld on request, unless an automatic push would send it.
+    /// The paths that are offered only as local builds. One is refused on request unless a push would send it.
     pub(super) local_builds: BTreeSet<StorePathHash>,
 }
 
 impl OfferInventory {
-    /// Builds a new inventory from the store. A filter is reused if few of its paths have changed and none has become
-    /// private: the old filter still has such a path, and the list of changes would name it.
+    /// Builds a new inventory from the store. If few paths have changed, the old filter is reused with a list of the
+    /// changes, which saves members a download. But not if a path has become private: both would reveal its key.
     pub(super) fn rebuilt(
         &self,
         catalog: &PathCatalog,
@@ -37,6 +38,7 @@ impl OfferInventory {
         let mut keys = BTreeMap::<OfferScope, Vec<u64>>::new();
         let mut paths = Vec::new();
         let mut local_builds = BTreeSet::new();
+        // These are the keys of the paths that not everybody may see.
         let mut restricted = BTreeSet::new();
         let audience_of = |hash: &StorePathHash, key_names: &[&str]| {
             let audience = privacy.audience_by_key_names(hash, key_names, || catalog.info(hash));
@@ -63,10 +65,8 @@ impl OfferInventory {
                 keys.binary_search(key).is_err()
                     && (restricted.contains(key) || privacy.was_private(*key))
             };
-            let old = self
-                .sets
-                .get(&scope)
-                .filter(|(_, base)| !base.iter().any(has_become_private));
+            let old = self.sets.get(&scope);
+            let old = old.filter(|(_, base)| !base.iter().any(has_become_private));
             let amended = old
                 .and_then(|(set, base)| Some((set.with_changes(base, &keys)?, Arc::clone(base))));
             let set = amended.or_else(|| Some((PathFilterSet::new(&keys)?, keys.into())))?;
@@ -103,7 +103,7 @@ impl OfferInventory {
     }
 }
 
-/// Visits each path that `rules` offer, at least once.
+/// Visits each path that `rules` offer, at least once. `audience_of` says who may see a path, given its keys' names.
 pub(super) fn visit_offered(
     catalog: &PathCatalog,
     rules: &OfferRules,
@@ -115,7 +115,7 @@ pub(super) fn visit_offered(
             return VisitResult::Revisit;
         };
         visit(path, entry, &scopes);
-        // Another signature may offer a path to more members.
+        // `Final` lets the catalog cache the entry. Any other is read again, as a new signature may add scopes.
         if scopes.contains(&OfferScope::AllMembers) {
             VisitResult::Final
         } else {

@@ -1,5 +1,6 @@
-//! Finds the paths that this machine's shared builds refer to, but that are neither shared nor in the cache.
-//! A member that fetches such a build has to get them elsewhere. Blocks on the disk.
+//! A diagnosis for a machine that *offers* its own builds to other members, straight from its Nix store. It finds the
+//! paths that those builds refer to, but that are neither offered nor in the cache that signs the builds. A member that
+//! fetches such a build has to get them elsewhere. Blocks on the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -28,6 +29,7 @@ impl LocalNixStore {
         }
         let _guard = self.catalog.keep_open();
         let privacy = self.privacy.now();
+        // The database lists paths from old to new, so the last ones are kept. `Revisit` means that none is cached.
         let mut newest = VecDeque::new();
         self.catalog.each(&mut |entry| {
             let offered = rules.apply(entry, |hash, signers| {
@@ -41,6 +43,7 @@ impl LocalNixStore {
             newest.drain(..newest.len().saturating_sub(BUILDS_MAX));
             VisitResult::Revisit
         })?;
+        // This maps each reference of a build that is really offered to one such build, for the report.
         let mut referrers = BTreeMap::<StorePath, StorePath>::new();
         for build in newest {
             let details = self.catalog.find(build.hash())?;

@@ -1,4 +1,5 @@
-//! The read access to a Nix store that the push policy needs. The node and the command line each implement it.
+//! The read access to a Nix store that is needed to decide which builds an automatic push may send. The node and the
+//! command line each implement it. A path is *valid* if Nix has registered it as complete.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -62,6 +63,7 @@ impl ValidPath {
         if self.info.ca.is_some() && self.info.signatures.is_empty() {
             return true;
         }
+        // Nix derives a source's path from this text: it takes the SHA-256, and folds that to 20 bytes with XOR.
         let text = format!(
             "source:sha256:{}:{store_dir}:{}",
             nar_hash.hex(),
@@ -74,8 +76,8 @@ impl ValidPath {
         StorePathHash::from_bytes(hash) == *path.hash()
     }
 
-    /// When the path was built; `None` if Nix has fetched it. The output of a remote builder counts as built: it is not
-    /// `ultimate`, but has no signature either.
+    /// When the path was built, or `u64::MAX` if that is unknown; `None` if Nix has fetched it from a cache. The output
+    /// of a remote builder counts as built: it is not `ultimate`, but has no signature either.
     pub fn built_at(&self) -> Option<u64> {
         let is_built = self.registration.is_ultimate || self.info.signatures.is_empty();
         is_built.then(|| self.registration.at.unwrap_or(u64::MAX))

@@ -1,4 +1,5 @@
-//! Keeps the inventory of offered paths up to date as the Nix store changes. A worker polls it. Blocks on the disk.
+//! Keeps the *inventory*, the list of paths that this machine's Nix store offers to other members, up to date. A worker
+//! calls `refresh` every second. It scans the store again when its [`ScanInputs`] change. Blocks on the disk.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,7 +10,7 @@ use crate::nix_store::scan::{ScanInputs, ScanRecord, ScanState};
 use crate::sys::worker::CpuShare;
 
 impl LocalNixStore {
-    /// Whether the store is shared, or there is a `nix-store.pause-when` command to run.
+    /// Whether the store is shared, or the operator's `nix-store.pause-when` command may end a pause of the sharing.
     pub(crate) fn needs_refresh(&self) -> bool {
         self.is_shared() || self.config.pause_when.is_some()
     }
@@ -27,6 +28,7 @@ impl LocalNixStore {
             self.catalog.release_session();
             return;
         }
+        // This is not a pause of the sharing, but the rest after each scan that limits the use of the processor.
         if !scan.is_paused() {
             self.rebuild_inventory(&mut scan, caches);
         }
@@ -34,6 +36,7 @@ impl LocalNixStore {
         self.catalog.tidy_session();
     }
 
+    /// Runs the pause command, and records for the status whether the Nix daemon refuses this user (`shut_out`).
     fn run_periodic_checks(&self) {
         if let Some(command) = &self.config.pause_when {
             self.switch.run_pause_command(command);
@@ -50,6 +53,8 @@ impl LocalNixStore {
             rules: self.rules(caches),
             privacy: privacy.version.clone(),
         };
+        // Equal inputs need no scan, unless this user cannot see Nix's database. New signatures then change no input,
+        // so the scan is repeated at intervals that grow with the time since `first_at`.
         let first_at = match scan.seen.as_ref().filter(|seen| seen.inputs == inputs) {
             Some(seen) if self.catalog.notices_signatures() || !seen.is_stale() => return,
             Some(seen) => seen.first_at,

@@ -1,4 +1,5 @@
-//! Decides which paths of this machine's Nix store are offered to other members, and to which of them. Does no I/O.
+//! Decides which paths of this machine's Nix store other members may fetch (are *offered*), and which members. No I/O.
+//! A path's [`Audience`] narrows that: one that a private cache has had is only for that cache's readers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,11 +28,12 @@ impl OfferScope {
     }
 }
 
-/// Offers a path to all members if a public key has signed it, and to a cache's readers if that cache's key has.
+/// Offers a path to all members if one of `nix-store.public-keys` has signed it, and to a cache's readers if that
+/// cache's key has. Local builds go to the readers of `nix-store.local-builds-cache`, if this node has its secret key.
 #[derive(Clone, PartialEq)]
 pub(super) struct OfferRules {
     config: NixStoreConfig,
-    /// The keys of the cluster's caches; of a public one, only those that are valid.
+    /// The keys of the cluster's caches (those with a `shared_as` id). A public cache's retired keys are left out.
     cache_keys: Vec<(PublicKey, OfferScope)>,
     /// If there are any, a build is shared only with a signature by one of them.
     required_keys: Vec<PublicKey>,
@@ -62,9 +64,8 @@ impl OfferRules {
             } else {
                 cache.own_keys.keys().to_vec()
             };
-            rules
-                .cache_keys
-                .extend(keys.into_iter().map(|key| (key, scope)));
+            let scoped_keys = keys.into_iter().map(|key| (key, scope));
+            rules.cache_keys.extend(scoped_keys);
             if shares_builds && config.local_builds_cache == cache.name && cache.secret.is_some() {
                 rules.local_builds = Some(scope);
                 rules.required_keys = cache.settings.require_signed_by.clone();
@@ -82,12 +83,8 @@ impl OfferRules {
     ) -> Option<(StorePath, BTreeSet<OfferScope>)> {
         let key_names = entry.key_names();
         let has_signed = |key: &PublicKey| key_names.contains(&key.name());
-        let mut scopes: BTreeSet<OfferScope> = self
-            .cache_keys
-            .iter()
-            .filter(|(key, _)| has_signed(key))
-            .map(|(_, scope)| *scope)
-            .collect();
+        let signing_keys = self.cache_keys.iter().filter(|(key, _)| has_signed(key));
+        let mut scopes: BTreeSet<OfferScope> = signing_keys.map(|(_, scope)| *scope).collect();
         if self.config.public_keys.iter().any(has_signed) {
             scopes.insert(OfferScope::AllMembers);
         }
@@ -140,24 +137,21 @@ impl OfferRules {
     }
 }
 
-/// Whether a path is not offered because of its name.
+/// Whether a path is not offered because of its name. Sources may be private code, so they need `share-sources`.
 pub(super) fn is_withheld_by_name(config: &NixStoreConfig, name: &str) -> bool {
     is_excluded(config, name) || (!config.share_sources && is_source(name))
 }
 
+/// Whether the name matches `nix-store.exclude`, or is that of a derivation or of the node's self-test path.
 fn is_excluded(config: &NixStoreConfig, name: &str) -> bool {
-    let mut patterns = config
-        .exclude
-        .iter()
-        .map(String::as_str)
-        .chain(["*.drv", samples::SAMPLE_NAME]);
+    let configured = config.exclude.iter().map(String::as_str);
+    let mut patterns = configured.chain(["*.drv", samples::SAMPLE_NAME]);
     patterns.any(|pattern| glob(pattern.as_bytes(), name.as_bytes()))
 }
 
 fn is_source(name: &str) -> bool {
-    SOURCE_PATTERNS
-        .iter()
-        .any(|pattern| glob(pattern.as_bytes(), name.as_bytes()))
+    let mut patterns = SOURCE_PATTERNS.iter();
+    patterns.any(|pattern| glob(pattern.as_bytes(), name.as_bytes()))
 }
 
 const SOURCE_PATTERNS: [&str; 7] = [

@@ -1,4 +1,5 @@
-//! The state that decides when the Nix store is scanned again for paths to offer. `refresh.rs` does the scanning.
+//! The state that decides when `refresh.rs` scans the Nix store again to rebuild the *inventory*, the list of paths
+//! that other members may fetch. A *probe* runs `nix-store.pause-when`, and tests access to the Nix daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,23 +14,24 @@ use crate::nix_store::shared_builds::PolicyStateVersion;
 #[derive(Default)]
 pub(super) struct ScanState {
     pub(super) seen: Option<ScanRecord>,
+    /// No scan starts before this time, so that scans take only a small share of a processor.
     pub(super) paused_until: Option<Instant>,
     pub(super) probed_at: Option<Instant>,
     pub(super) build_count: OfferedBuildCount,
 }
 
-/// Which local builds members can fetch, as far as they have been evaluated.
+/// Counts the local builds that members can fetch, for the status. That is slow, so `pending` ones are done in steps.
 #[derive(Default)]
 pub(super) struct OfferedBuildCount {
-    /// The state for which the results are valid, and whether `--packages-only` was set.
+    /// The private paths and quarantines for which the results hold, and whether `--packages-only` was set.
     pub(super) version: Option<(PolicyStateVersion, bool)>,
     pub(super) is_offered: BTreeMap<StorePathHash, bool>,
     pub(super) pending: BTreeSet<StorePathHash>,
 }
 
 impl OfferedBuildCount {
-    /// Takes the builds of a new inventory. If one was deleted, all are evaluated again, since it may have been the
-    /// referrer or the `src` of another.
+    /// Takes the builds of a new inventory. If one was deleted, all are evaluated again, since a build may be offered
+    /// only because another one refers to it, or because its `src` is in the store.
     pub(super) fn set_builds(&mut self, builds: &BTreeSet<StorePathHash>) {
         if self.is_offered.keys().any(|build| !builds.contains(build)) {
             self.is_offered.clear();
@@ -67,8 +69,8 @@ pub(super) struct ScanRecord {
 }
 
 impl ScanRecord {
-    /// Whether to scan again for new signatures. Most paths are signed soon after they were added, so the interval
-    /// grows while the store stays the same.
+    /// Whether to scan again for new signatures, which may change no input. Most paths are signed soon after they were
+    /// added, so the interval is half the time for which the store has stayed the same.
     pub(super) fn is_stale(&self) -> bool {
         self.last_at.elapsed() >= ((self.last_at - self.first_at) / 2).min(POLL_INTERVAL_MAX)
     }

@@ -50,6 +50,7 @@ impl DaemonSession {
     /// Whether there is a daemon that refuses this user. A daemon that has accepted a connection is not tested again,
     /// since it logs each one.
     pub(super) fn is_denied(&mut self) -> bool {
+        // These errors mean that there is no daemon, or that the socket's path is too long.
         let is_refusal =
             |error: io::Error| ![NotFound, ConnectionRefused, InvalidInput].contains(&error.kind());
         !self.is_admitted && self.request(|_| Ok(())).is_err_and(is_refusal)
@@ -62,7 +63,7 @@ impl DaemonSession {
         }
     }
 
-    /// Closes the connection, unless it protects paths that are in use. In that case it is replaced when it is old.
+    /// Closes the connection, unless it protects paths that are in use. An empty request then replaces it if it is old.
     pub(super) fn close_if_idle(&mut self) {
         self.roots.retain(|_, used| used.elapsed() < ROOT_IDLE_MAX);
         if self.roots.is_empty() {
@@ -96,11 +97,11 @@ impl DaemonSession {
     }
 
     fn is_old(&self) -> bool {
-        self.connection
-            .as_ref()
-            .is_some_and(|(_, opened)| opened.elapsed() >= CONNECTION_AGE_MAX)
+        let connection = self.connection.as_ref();
+        connection.is_some_and(|(_, opened)| opened.elapsed() >= CONNECTION_AGE_MAX)
     }
 }
 
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
+/// A path loses its protection when `protect` has not been called for it for this long.
 const ROOT_IDLE_MAX: Duration = Duration::from_secs(10);

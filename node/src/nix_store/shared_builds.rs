@@ -1,5 +1,6 @@
-//! Applies the policy for automatic pushes to the local builds in a shared Nix store: a build that would not be pushed
-//! is not offered to the other members either. Blocks on the Nix store.
+//! Other members can fetch this machine's builds straight from its Nix store. This withholds those that an automatic
+//! push would not send either: development shells, some builds that are not packages (they may contain secrets), and
+//! builds with a *bad input*, one that is private or was quarantined (removed as bad). Blocks on the Nix store.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,7 +20,7 @@ use crate::nix_store::push_policy::rules::{OmissionReason, PushAction};
 use crate::nix_store::reader::NixStoreReader;
 
 pub(super) struct SharedBuildFilter {
-    /// The directory of the service's queue.
+    /// The directory of the push queue, which records whether pushes use `--packages-only`.
     pub(super) queue: PathBuf,
     clean_builds: Mutex<CleanBuildCache>,
 }
@@ -60,8 +61,8 @@ impl SharedBuildFilter {
         }
     }
 
-    /// Whether a build is a shell, or is pushed only with a referrer and has none that `is_offered`. It is also true if
-    /// the store cannot be read.
+    /// Whether a push would leave the build out because of its kind. A build that is not a package may be sent only as
+    /// a reference of another, so it then needs a referrer that `is_offered`. True also if the store cannot be read.
     pub(super) fn is_left_out(
         &self,
         catalog: &PathCatalog,
@@ -88,6 +89,7 @@ impl SharedBuildFilter {
                 {
                     return Ok(true);
                 }
+                // This path is sent only with a referrer, so the search goes on upwards.
                 PushAction::LeaveOut(OmissionReason::NoPackage | OmissionReason::OfShell) => {
                     for referrer in catalog.referrers(&BTreeSet::from([path]))? {
                         if seen.insert(*referrer.hash()) {
@@ -113,6 +115,7 @@ impl SharedBuildFilter {
             return false;
         };
         let version = PolicyStateVersion::new(privacy, id);
+        // Following the inputs is slow, and without private caches and quarantines none can be bad.
         if !privacy.has_private_caches() && version.quarantine_times.is_empty() {
             return false;
         }

@@ -1,5 +1,5 @@
-//! The on/off switch for sharing this machine's Nix store. It combines the configuration, the choices that `attic-node
-//! share` saves in a file, and the result of the `nix-store.pause-when` command. Blocks on the disk.
+//! The switch that lets other members fetch from this machine's Nix store. It combines the configuration, the choices
+//! that `attic-node share` saves in a file, and the *hook*: the command `nix-store.pause-when`. Blocks on the disk.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -20,7 +20,7 @@ pub(crate) struct SharingSwitch {
     file: PathBuf,
     /// `nix-store.share`, which overrides the saved choice.
     configured: Option<bool>,
-    /// `nix-store.share-local-builds`.
+    /// `nix-store.share-local-builds`, which overrides the saved choice to share this machine's own builds too.
     always_shares_builds: bool,
     saved: RwLock<SavedSharingChoice>,
     paused_by_hook: AtomicBool,
@@ -32,20 +32,19 @@ struct SavedSharingChoice {
     #[serde(default)]
     builds: Option<bool>,
     paused: bool,
+    /// When the pause ends, in seconds since 1970. `None` means that it lasts until the operator resumes.
     until: Option<u64>,
 }
 
 impl SharingSwitch {
     /// Loads the saved choice. A damaged file counts as no choice, which shares nothing.
     pub(super) fn open(file: PathBuf, config: &NixStoreConfig) -> Self {
-        let saved = read_file(&file)
-            .ok()
-            .and_then(|text| serde_json::from_str(&text).ok());
+        let text = read_file(&file).unwrap_or_default();
         Self {
             file,
             configured: config.share,
             always_shares_builds: config.share_local_builds,
-            saved: RwLock::new(saved.unwrap_or_default()),
+            saved: RwLock::new(serde_json::from_str(&text).unwrap_or_default()),
             paused_by_hook: AtomicBool::new(false),
         }
     }
@@ -65,9 +64,8 @@ impl SharingSwitch {
         if saved.paused && saved.until.is_none_or(|until| unix_now() < until) {
             return Some(ShareState::Paused { until: saved.until });
         }
-        self.paused_by_hook
-            .load(Ordering::Relaxed)
-            .then_some(ShareState::PausedByHook)
+        let is_paused = self.paused_by_hook.load(Ordering::Relaxed);
+        is_paused.then_some(ShareState::PausedByHook)
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -109,8 +107,8 @@ impl SharingSwitch {
         Ok(())
     }
 
-    /// Runs `nix-store.pause-when`. Only the exit code 1 lets sharing go on, so a broken command
-    /// does not drain a battery unnoticed.
+    /// Runs `nix-store.pause-when`, which may test for battery power, for example. Exit code 0 pauses. So does any
+    /// result but 1, such as a timeout, so that a broken command does not drain a battery unnoticed.
     pub(super) fn run_pause_command(&self, command: &str) {
         self.paused_by_hook
             .store(exit_code(command) != Some(1), Ordering::Relaxed);

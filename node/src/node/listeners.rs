@@ -1,4 +1,4 @@
-//! Opens the sockets for clients. A socket whose IP address or folder is missing is opened when that appears.
+//! Opens the sockets for clients. If an IP address or folder is missing, as before a VPN is up, a worker retries later.
 
 use std::fmt::{Display, Formatter};
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
-//! Decides which NARs this node reads from its bucket for members that cannot.
+//! Decides which NARs this node reads from the *bucket*, the cluster's S3 storage, for members without access to it.
 //!
-//! Requests to the bucket are billed, so a NAR is offered only after a member has requested that. The server in
-//! [`chunks`](super::chunks) then sends it as if it were stored, and checks each peer's rights. Nothing is written to
-//! the disk, so the NAR may be larger than the size cap.
+//! Requests to the bucket are billed, so a NAR is *offered* only for a while after a member has requested that. The
+//! server in [`chunks`](super::chunks) then sends it as if it were stored, and checks each peer's rights. Nothing is
+//! written to the disk, so the NAR may be larger than this node's store.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -56,9 +56,9 @@ impl BucketProvider {
         if !self.bucket.can_deliver(nar.manifest, deadline).await {
             return false;
         }
-        self.offered
-            .lock()
-            .keep(nar.object(), (), 1, Instant::now());
+        let now = Instant::now();
+        // Each entry weighs 1, so only their number is limited.
+        self.offered.lock().keep(nar.object(), (), 1, now);
         true
     }
 
@@ -77,27 +77,23 @@ impl BucketProvider {
     /// Returns the NAR if the peer may read it. Knowing its hashes grants no access, because the bucket has the NARs of
     /// all caches. This blocks the thread.
     fn find_readable_nar(&self, peer: NodeId, request: BucketServeRequest) -> Option<AnnouncedNar> {
-        let BucketServeRequest {
-            cache,
-            nar,
-            manifest,
-        } = request;
+        let cache = request.cache;
         let view = &self.finder.context.view;
+        // A node that was out of touch for long may not know that the path has been removed.
         if !view.may_read(peer, cache) || view.may_have_missed_removals() {
             return None;
         }
         let object = NarObject {
             cache: Some(cache),
-            nar,
-            manifest,
+            nar: request.nar,
+            manifest: request.manifest,
         };
+        // Some member must have announced a path of this cache with this NAR and this manifest (its list of chunks).
         let record = view.path_at(view.dots_of_object(cache, &object).pop()?)?;
         let nar = AnnouncedNar::of(&record);
-        if self.finder.is_hidden(cache, record.info.path.hash()) || !self.provenance.may_reuse(&nar)
-        {
-            return None;
-        }
-        Some(nar)
+        let was_just_removed = self.finder.is_hidden(cache, record.info.path.hash());
+        // A writer could announce the hashes of another cache's private NAR. `may_reuse` rules that out.
+        (!was_just_removed && self.provenance.may_reuse(&nar)).then_some(nar)
     }
 }
 

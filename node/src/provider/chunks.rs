@@ -1,8 +1,9 @@
-//! Sends the chunks that peers request.
+//! Sends the chunks of NARs that peers request. An *object* is a NAR with its *manifest*, the list of its chunks. If a
+//! peer *offers* an older NAR that it has, a chunk may be sent as a *delta*: only the difference to that NAR.
 //!
-//! One task owns the [`ProviderScheduler`], which schedules the responses. Streams exchange frames with that
-//! task; lookups and reads run on blocking threads. NARs of the store and the bucket are read ahead in
-//! large runs, and those that are being downloaded chunk by chunk.
+//! One task owns the [`ProviderScheduler`], which does no I/O and decides what to look up, read and send. Each peer's
+//! `stream` exchanges frames with that task, and `reads` run on blocking threads. NARs in the store or the S3 bucket
+//! are read ahead in large *runs* of chunks. A NAR that this node is still downloading is read chunk by chunk.
 //!
 //! The memory for each peer is limited to [`QUEUE_MAX`] short frames plus the scheduler's allowance of unsent data. A
 //! peer that does not read its replies loses its stream. No frames are accepted while [`TASKS_MAX`] lookups and reads
@@ -53,7 +54,7 @@ pub(crate) struct ChunkProviderParts {
     pub(crate) exchange: ChunkExchange,
     pub(crate) permission: Arc<dyn PeerAccessControl>,
     pub(crate) deltas: Arc<DeltaEncoder>,
-    /// Reports the start of each download of chunks, and the sections (runs of chunks) that it gains.
+    /// Reports when this node starts a download or gains chunks of it, so that the scheduler can tell waiting peers.
     pub(crate) gained: mpsc::Receiver<ProviderEvent>,
     /// The streams that peers open. Each replaces any earlier stream of the same peer.
     pub(crate) streams: mpsc::Receiver<BulkStream>,
@@ -133,6 +134,7 @@ impl ChunkServer {
                 Some(done) = self.tasks.join_next() => self.on_task_done(joined(done)),
                 () = &mut tick => {
                     self.tick();
+                    // An idle server ticks together with the node's other timers, so the processor wakes once.
                     let pause = if self.open_nars.is_empty() { until_next_second() } else { TICK };
                     tick.set(sleep(pause));
                 }
@@ -163,7 +165,6 @@ impl ChunkServer {
             id,
             cluster: self.parts.cluster,
             exchange: self.parts.exchange.clone(),
-
             inbox: self.inbox.clone(),
         };
         let _task = AbortOnDropHandle::new(spawn(task.serve(stream, frames)));
@@ -218,6 +219,7 @@ impl ChunkServer {
         }
     }
 
+    /// Checks the peer's rights, and looks for the object in the store, the bucket and the downloads, in this order.
     fn look_up(&mut self, task: ProviderTaskId, peer: NodeId, object: NarObject) {
         let known = self.open_nars.get(&object).map(|(nar, _)| nar.clone());
         let store = self.parts.store.clone();
@@ -229,6 +231,7 @@ impl ChunkServer {
             let open = known.clone();
             let stored = run_on_thread(&threads, move || match permission.access(peer, &object) {
                 ObjectAccess::Denied => None,
+                // A stored copy belongs to other caches, so it counts as absent. Only a refusal is `None`.
                 ObjectAccess::DownloadsOnly => Some(None),
                 ObjectAccess::Full => Some(look_up(&store, &object, open)),
             });
@@ -242,6 +245,7 @@ impl ChunkServer {
             }
             let download = downloads.find(&DownloadKey::from_object(&object));
             if let Some(download) = &download {
+                // The peer fetches the same NAR, so our own download may get chunks from it.
                 download.add_requester(peer);
             }
             let found = found.or_else(|| OpenNar::from_download(download?));

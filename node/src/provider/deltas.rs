@@ -1,4 +1,5 @@
-//! Encodes chunks and pieces as deltas against a *base*: a similar NAR that the requesting member already has.
+//! Encodes a part of a NAR as a *delta*: its difference to a *base*, a similar NAR that the requesting member has too.
+//! The member's *offer* names that base, and the region of it that probably resembles the requested part.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -62,7 +63,7 @@ impl DeltaEncoder {
         .await
     }
 
-    /// Closes the bases that were opened a while ago, so that they can be garbage-collected.
+    /// Closes the bases that were opened over a second ago, because an open base cannot be garbage-collected.
     pub(super) fn close_idle(&self) {
         self.open_bases.lock().drop_expired(Instant::now());
     }
@@ -78,6 +79,7 @@ impl DeltaEncoder {
             Err(BaseError::Unusable) => None,
             Err(BaseError::Busy) => return Err(BaseError::Busy),
         };
+        // The weight is memory in bytes: an open base takes about a thousandth of its size.
         let weight = base.as_ref().map_or(0, |base| base.size >> 10) as usize;
         let mut open_bases = self.open_bases.lock();
         open_bases.keep(key, base.clone(), weight, Instant::now());

@@ -1,5 +1,7 @@
-//! Offers this machine's Nix store to the members, and replies to their queries. An *offer* summarises the filters that
-//! list the paths which a member may fetch. A NAR is sent in *pieces* of 512 KiB.
+//! Lets other members fetch from this machine's Nix store. A *filter* is a compact set of the paths that a member may
+//! fetch, and its *offer* lists the hashes and recent changes of those filters. A NAR is sent in *pieces* of 512 KiB,
+//! either compressed (`compression`) or as a *delta*: the difference to a region of a *base*, an older NAR that the
+//! member has. `narinfos` replies to queries for metadata, and checks who may have a path.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -63,11 +65,8 @@ impl Worker for NixStoreWatcher {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let local = Arc::clone(&self.local);
         let is_idle = !self.local.nix_store.needs_refresh();
-        if !is_idle
-            || self
-                .idle_since
-                .is_none_or(|at| at.elapsed() >= REPEAT_AFTER)
-        {
+        let is_due = |at: Instant| at.elapsed() >= REPEAT_AFTER;
+        if !is_idle || self.idle_since.is_none_or(is_due) {
             blocking(move || local.nix_store.refresh(&local.caches)).await;
             self.idle_since = is_idle.then(Instant::now);
         }
@@ -118,10 +117,8 @@ impl Worker for OfferAnnouncer {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         if !self.announced.is_empty() || self.provider.local.nix_store.is_shared() {
             let before = std::mem::take(&mut self.announced);
-            self.announced = self
-                .provider
-                .announce_changes(before, &mut self.requests)
-                .await;
+            let announcing = self.provider.announce_changes(before, &mut self.requests);
+            self.announced = announcing.await;
         }
         Ok(until_next_second())
     }
@@ -136,7 +133,9 @@ struct PieceRequest {
     access_key: PathAccessKey,
     nar: NarHash,
     number: u64,
+    /// Whether the path must be hashed first, or a check of its size is enough because the member verifies the NAR.
     check: CheckLevel,
+    /// The base and region that the member proposes for a delta. With `takes_any_region`, this node may pick another.
     offer: Option<DeltaOffer>,
     takes_any_region: bool,
 }
@@ -163,11 +162,13 @@ impl NixStoreProvider {
             local,
             context,
             exchange,
+            // The zstd level of each of up to 256 members is remembered for an hour.
             level_tuners: Mutex::new(expiring_map(Duration::from_secs(3600), 256)),
             deltas,
         }
     }
 
+    /// Notifies each member whose offer has changed, who has reconnected, or who was last notified long ago.
     async fn announce_changes(
         self: &Arc<Self>,
         mut before: AnnouncedOffers,
@@ -175,13 +176,9 @@ impl NixStoreProvider {
     ) -> AnnouncedOffers {
         let provider = Arc::clone(self);
         let offers = blocking(move || {
-            provider
-                .context
-                .network
-                .peers()
-                .into_iter()
-                .map(|peer| (provider.summaries(peer.node), peer))
-                .collect::<Vec<_>>()
+            let peers = provider.context.network.peers().into_iter();
+            let offers = peers.map(|peer| (provider.summaries(peer.node), peer));
+            offers.collect::<Vec<_>>()
         });
         let mut announced = AnnouncedOffers::new();
         for (offer, peer) in offers.await {
@@ -249,16 +246,13 @@ impl NixStoreProvider {
             }
             query => {
                 let provider = Arc::clone(self);
-                blocking(move || {
-                    provider
-                        .read(from, query)
-                        .unwrap_or(StoreReply::Unavailable)
-                })
-                .await
+                let reply = blocking(move || provider.read(from, query)).await;
+                reply.unwrap_or(StoreReply::Unavailable)
             }
         }
     }
 
+    /// Prepares a piece, waits for the upload rate limit, and counts the bytes. A long wait becomes `RetryLater`.
     async fn send_piece(self: &Arc<Self>, member: NodeId, request: PieceRequest) -> StoreReply {
         let prepare = reply_or_postpone(self.piece_reply(request));
         let frame_len = |reply: &StoreReply| reply.frame().map_or(0, |frame| frame.len() as u64);
@@ -273,6 +267,7 @@ impl NixStoreProvider {
         reply
     }
 
+    /// Sends a delta if the member has proposed a usable base and the encoder yields one. Otherwise it compresses.
     async fn piece_reply(self: &Arc<Self>, request: PieceRequest) -> StoreReply {
         let provider = Arc::clone(self);
         let Some(mut offer) = request.offer else {
@@ -366,6 +361,7 @@ impl NixStoreProvider {
         let Ok(frame) = compress(&piece.plain, level) else {
             return StoreReply::Unavailable;
         };
+        // The tuner is read again, because other pieces may have updated it while this one was being compressed.
         let mut level_tuners = self.level_tuners.lock();
         let mut tuner = current_tuner(&level_tuners);
         let now = Instant::now();
@@ -401,16 +397,15 @@ impl NixStoreProvider {
         })
     }
 
+    /// Says why a path is offered or not. A path that is private, excluded, removed or quarantined is reported as
+    /// absent, which is the default, so that the reply does not reveal it.
     fn explain(&self, member: NodeId, id: CacheId, hash: StorePathHash) -> PathOfferStatus {
         let local = &self.local;
         if !local.nix_store.is_shared() {
             return PathOfferStatus::NotShared;
         }
-        if is_barred_from_stores(&self.context.view, id, &hash) {
-            return PathOfferStatus::default();
-        }
-        let may_know = !self.context.audience((id, hash), vec![member]).is_empty();
-        if !may_know {
+        let may_know = || !self.context.audience((id, hash), vec![member]).is_empty();
+        if is_barred_from_stores(&self.context.view, id, &hash) || !may_know() {
             return PathOfferStatus::default();
         }
         local
@@ -422,10 +417,9 @@ impl NixStoreProvider {
     }
 
     fn summaries(&self, member: NodeId) -> Vec<(OfferScope, FilterSummary)> {
-        self.sets_for(member)
-            .into_iter()
-            .map(|(scope, set)| (scope, set.summary().clone()))
-            .collect()
+        let sets = self.sets_for(member).into_iter();
+        let summaries = sets.map(|(scope, set)| (scope, set.summary().clone()));
+        summaries.collect()
     }
 
     fn sets_for(&self, member: NodeId) -> Vec<(OfferScope, PathFilterSet)> {
@@ -445,8 +439,9 @@ async fn reply_or_postpone(reply: impl Future<Output = StoreReply>) -> StoreRepl
         .unwrap_or(StoreReply::RetryLater)
 }
 
-/// An unchanged offer is announced again after this time, in case a notification was lost.
+/// An unchanged offer is announced again after this time, in case a notification was lost. While the store is not
+/// shared, the watcher also refreshes only this often.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const REPLY_WITHIN: Duration = Duration::from_millis(250);
-/// On a fast link, small NARs wait for round trips rather than for the link.
+/// Up to this size, a NAR on a fast link gets zstd level 1 at most: round trips limit it, not bandwidth.
 const SMALL_LEN_MAX: u64 = 2 << 20;

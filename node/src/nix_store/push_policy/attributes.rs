@@ -1,14 +1,17 @@
 //! The inputs of the policy for automatic pushes: the options of a push, and the attributes of each of its paths.
 //! `gather.rs` fills them in, and `rules.rs` decides from them. Paths refer to each other by their index in one list.
+//!
+//! The policy keeps private and *quarantined* paths (removed as bad) from being published by accident: a build that
+//! needs one is *held back* in the queue. An *upstream* is an external binary cache, and a *shell* a development shell.
 
 /// The command that pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PushTool {
-    /// The service, or `queue`.
+    /// The background service that pushes the queue of this machine's builds, or the command `queue`.
     Queue,
     /// `watch-store`, which queues sources too.
     StoreWatcher,
-    /// `exec` or `ci`. Their user names both the build and the cache, and so may intend to use a private tool.
+    /// `exec` or `ci`. Their user names both the build and the cache, so a private input only causes a warning.
     Job,
 }
 
@@ -19,7 +22,7 @@ pub struct PushOptions {
     pub command: PushTool,
     /// Whether the cache is public.
     pub is_public: bool,
-    /// Whether `--packages-only` is set.
+    /// Whether `--packages-only` is set, which leaves out other builds unless a sent path refers to them.
     pub packages_only: bool,
 }
 
@@ -28,7 +31,7 @@ pub struct PushOptions {
 pub struct PathAttributes {
     /// The paths that it refers to.
     pub references: Vec<usize>,
-    /// The paths that it was built with. Empty if it is published.
+    /// The paths that it was built with. Empty if it is published, since they no longer matter then.
     pub inputs: Vec<usize>,
     /// The sort of path.
     pub kind: PathKind,
@@ -36,7 +39,8 @@ pub struct PathAttributes {
     pub is_small_text: bool,
     /// Whether it is an empty file or directory without references, as the result of a test is.
     pub is_empty: bool,
-    /// Whether it is small text with known inputs. It then counts as tooling, such as a setup hook, if those allow.
+    /// Whether it is small text with known inputs, such as a setup hook. Unless it was made from other unpublished
+    /// things, it is *tooling*, which many projects share, and which therefore holds no build back for being private.
     pub may_be_tooling: bool,
     /// Whether the derivation of a shell names it, perhaps through other builds that are not packages.
     pub is_used_by_shell: bool,
@@ -46,7 +50,7 @@ pub struct PathAttributes {
     pub privacy: PathPrivacy,
     /// Whether the cache has quarantined it.
     pub quarantined: QuarantineMatch,
-    /// Whether it is in the batch, and not only needed by such a path.
+    /// Whether it was queued for this push itself, and is not merely a reference or an input of such a path.
     pub is_queued: bool,
     /// Whether the push would have to upload it.
     pub is_missing: bool,
@@ -54,13 +58,13 @@ pub struct PathAttributes {
     pub is_published: bool,
     /// Whether `--exclude` or `--size-max` leaves it out.
     pub is_excluded: bool,
-    /// Whether it was built by a command that pushes it by itself.
+    /// Whether `exec` or `ci` has reserved it to push it itself, perhaps to a private cache.
     pub is_reserved: bool,
     /// Whether an earlier attempt has held a build back because of this input.
     pub has_blocked_build: bool,
     /// Whether it has a public upstream's verified signature.
     pub is_signed_by_upstream: bool,
-    /// Whether a path with that signature refers to it, and its contents match its name.
+    /// Whether a path with that signature refers to it, and it is content-addressed. Its contents are public then.
     pub is_source_of_upstream: bool,
 }
 
@@ -98,7 +102,7 @@ pub enum NoPackageReason {
 }
 
 impl NoPackageReason {
-    /// Whether a machine that has the derivation and its `src` might find a package.
+    /// Whether the build may be a package after all, and this store is only missing what would show that.
     pub fn is_uncertain(self) -> bool {
         matches!(self, Self::MissingSrc | Self::MissingDerivation)
     }

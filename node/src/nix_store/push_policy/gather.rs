@@ -1,4 +1,5 @@
-//! Gathers the [`PathAttributes`] of the paths of an automatic push and of their build inputs. Blocks on the Nix store.
+//! Gathers the [`PathAttributes`] from which an automatic push decides what to send. It must not publish a build that
+//! was made with a private or *quarantined* (removed as bad) path, so inputs are gathered too. Blocks on the Nix store.
 //!
 //! It works in rounds. The caller looks up the paths of a round at the node, by a request or directly, and passes a
 //! [`PathLookup`] for each. The inputs of the paths that are not published yet make the next round.
@@ -35,9 +36,9 @@ pub struct PathLookup {
 pub struct InputReader {
     /// The paths, with their attributes.
     pub inputs: InputGraph,
-    /// The keys of the public upstreams.
+    /// The keys of the public *upstreams*: external binary caches such as cache.nixos.org.
     pub upstream: UpstreamKeys,
-    /// The builds that another command will push.
+    /// The builds that `exec` or `ci` has reserved to push itself, perhaps to a private cache.
     pub reservations: Option<ExecReservations>,
     push: PushOptions,
     /// The paths at smaller indices are the closure of the push. The rest are only build inputs.
@@ -60,11 +61,10 @@ impl InputReader {
         }
     }
 
-    /// Adds what earlier attempts have found out about a path in the queue.
+    /// Adds a path's queue entry. Its `held_for` lists the bad inputs for which an earlier attempt did not send it.
     pub fn add_queue_entry(&mut self, path: &StorePath, entry: &QueueEntry) {
-        self.inputs
-            .saved_inputs
-            .insert(path.clone(), entry.held_for.clone());
+        let saved_inputs = &mut self.inputs.saved_inputs;
+        saved_inputs.insert(path.clone(), entry.held_for.clone());
         self.entries.insert(path.clone(), entry.clone());
     }
 
@@ -84,11 +84,8 @@ impl InputReader {
             input.attributes.privacy = lookup.privacy;
             input.attributes.is_published = lookup.is_published || input.is_from(&self.upstream);
             if let Some(quarantine) = lookup.quarantine {
-                let entry = if input.attributes.is_queued {
-                    self.entries.get(&input.path)
-                } else {
-                    None
-                };
+                let entry = self.entries.get(&input.path);
+                let entry = entry.filter(|_| input.attributes.is_queued);
                 input.attributes.quarantined =
                     QuarantineMatch::compare(quarantine, input.valid.as_deref(), entry);
             }
@@ -103,18 +100,15 @@ impl InputReader {
 
     /// Adds the attributes that come from the Nix store. Call it after the last round.
     pub fn finish<S: NixStoreReader>(&mut self, store: &S) -> Result<(), S::Error> {
-        let blocking_inputs: BTreeSet<&StorePath> = self
-            .entries
-            .values()
-            .flat_map(|entry| entry.held_for.keys())
-            .collect();
+        let entries = self.entries.values();
+        let blockers: BTreeSet<_> = entries.flat_map(|entry| entry.held_for.keys()).collect();
         let mut classifier = PathClassifier::for_inputs(store, &self.inputs);
         for (index, input) in self.inputs.paths.iter_mut().enumerate() {
             let valid = input.valid.as_ref();
             input.attributes.is_signed =
                 valid.is_some_and(|valid| !valid.info.signatures.is_empty());
-            input.attributes.has_blocked_build = blocking_inputs.contains(&input.path);
-            // Most paths are published packages, and reading them would slow each push.
+            input.attributes.has_blocked_build = blockers.contains(&input.path);
+            // Classifying reads files. Most paths are published packages, so those keep that default kind.
             let is_only_input = index >= self.closure_len && input.derivations().next().is_some();
             let may_skip =
                 input.is_from(&self.upstream) || (is_only_input && input.attributes.is_published);
@@ -122,6 +116,7 @@ impl InputReader {
                 classifier.classify(input);
             }
         }
+        // Otherwise this cannot matter: `exec` and `ci` send a shell's files, and `--packages-only` drops them anyway.
         if self.push.command != PushTool::Job && !self.push.packages_only {
             self.find_files_of_shells(store, classifier)?;
         }
@@ -141,15 +136,12 @@ impl InputReader {
 
     /// Returns a decision for each of the paths.
     pub fn decide(&self) -> Vec<PushDecision> {
-        let attributes: Vec<PathAttributes> = self
-            .inputs
-            .paths
-            .iter()
-            .map(|input| input.attributes.clone())
-            .collect();
+        let paths = self.inputs.paths.iter();
+        let attributes: Vec<_> = paths.map(|input| input.attributes.clone()).collect();
         decide(&attributes, self.push)
     }
 
+    /// Marks the queued builds that are not packages and that a development shell uses, so that they are left out too.
     fn find_files_of_shells<S: NixStoreReader>(
         &mut self,
         store: &S,
@@ -169,7 +161,9 @@ impl InputReader {
         Ok(())
     }
 
-    /// Verifies the upstream signatures that may change a decision. Verifying all would slow each push.
+    /// Marks the paths that an upstream has signed, and the content-addressed paths that those refer to, as public.
+    /// Verifying all would slow each push, so it is done only if the path or a reference is *suspect*: private,
+    /// quarantined, reserved, unpublished or a source tree.
     fn verify_upstream_signatures(&mut self, store: &impl NixStoreReader) {
         let store_dir = store.store_dir();
         let all = &mut self.inputs.paths;
@@ -183,12 +177,10 @@ impl InputReader {
         for index in 0..all.len() {
             let mut references = all[index].attributes.references.clone();
             references.retain(|reference| *reference != index);
+            let is_suspect_at = |index: &usize| is_suspect(&all[*index].attributes);
             if let Some(valid) = &all[index].valid
                 && all[index].attributes.is_signed
-                && references
-                    .iter()
-                    .chain([&index])
-                    .any(|index| is_suspect(&all[*index].attributes))
+                && (is_suspect_at(&index) || references.iter().any(is_suspect_at))
                 && !matches!(all[index].attributes.privacy, PathPrivacy::Private { .. })
                 && self.upstream.has_signed(&valid.info, &store_dir)
             {

@@ -1,5 +1,6 @@
-//! Finds the paths that builds were made with, so that the push policy can tell whether one was private or quarantined.
-//! References are not enough: a build may copy from an input, as a linker does, and keep none. Blocks on the Nix store.
+//! Finds the paths that builds were made with, so that an automatic push can keep a build in its queue (*hold it back*)
+//! if one was private or quarantined. References are not enough: a linker copies from an input and keeps none. The
+//! search ends at *published* paths, which the cache or an upstream has already. Blocks on the Nix store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -46,7 +47,7 @@ pub struct InputGraph {
 }
 
 impl GatheredPath {
-    /// The NAR hash. Unknown contents get a hash that no build has, so that no clean build vouches for them.
+    /// The NAR hash. Unknown contents get one that no NAR has, so that they never match a published or clean version.
     pub fn nar_hash(&self) -> NarHash {
         let valid = self.valid.as_ref();
         valid.map_or_else(|| NarHash::of(b""), |valid| valid.info.nar_hash)
@@ -95,9 +96,9 @@ impl InputGraph {
     /// Adds the inputs of the unpublished paths of a round, with their runtime closures. Returns the new indices, which
     /// are the next round.
     ///
-    /// An input with unknown contents can never be found to be published, so its own inputs are followed at once. The
-    /// exception is one that only a build on another machine has used, and that cannot be tooling: this store never
-    /// needed it.
+    /// An input with unknown contents can never be found to be published, so its own inputs are followed at once. That
+    /// is skipped if only a build on another machine has used it, since this store never needed it. But one with
+    /// `preferLocalBuild` is always followed: it may be a harmless script, which only its inputs can show.
     pub(super) fn follow_inputs<S: NixStoreReader>(
         &mut self,
         store: &S,
@@ -107,18 +108,16 @@ impl InputGraph {
         let is_open =
             |input: &GatheredPath| input.valid.is_some() && !input.attributes.is_published;
         let is_followed_at_once = |input: &GatheredPath| {
-            let is_local = || {
-                input
-                    .derivation_text(store)
-                    .is_some_and(|text| prefers_local(&text))
-            };
-            input.valid.is_none() && (input.built_at.is_some() || is_local())
+            let text = || input.derivation_text(store);
+            input.valid.is_none()
+                && (input.built_at.is_some() || text().is_some_and(|text| prefers_local(&text)))
         };
         let mut indices: Vec<usize> = round.filter(|index| is_open(&self.paths[*index])).collect();
         while !indices.is_empty() {
             let mut needs = Vec::new();
             for index in indices {
                 let input = &self.paths[index];
+                // If Nix has collected the derivation, the queue may still know the inputs from an earlier attempt.
                 let direct = match input.derivation_text(store) {
                     Some(text) => {
                         let direct = self.direct_inputs(store, &text);
@@ -143,7 +142,8 @@ impl InputGraph {
         Ok(first..self.paths.len())
     }
 
-    /// The direct inputs of derivations, and all that those refer to.
+    /// The direct inputs of derivations, minus `except`, with their closures. A push reports them as used, so that a
+    /// compiler does not expire from the cache while builds need it.
     pub fn used_by<S: NixStoreReader>(
         &mut self,
         store: &S,
@@ -166,13 +166,12 @@ impl InputGraph {
         Ok(used)
     }
 
+    /// Returns a derivation's sources, and the outputs that it uses, each with the derivation that makes it.
     fn direct_inputs(&mut self, store: &impl NixStoreReader, derivation: &str) -> DirectInputs {
         let store_dir = store.store_dir();
         let parse = |path: &str| StorePath::parse_full(&store_dir, path).ok();
-        let mut direct: DirectInputs = sources(derivation)
-            .filter_map(parse)
-            .map(|path| (path, None))
-            .collect();
+        let source_paths = sources(derivation).filter_map(parse);
+        let mut direct: DirectInputs = source_paths.map(|path| (path, None)).collect();
         for (input, names) in inputs(derivation) {
             let Some(input) = parse(input) else {
                 continue;
@@ -196,10 +195,8 @@ impl InputGraph {
         store: &S,
         paths: impl Iterator<Item = &'a StorePath>,
     ) -> Result<(), S::Error> {
-        let new: BTreeSet<StorePath> = paths
-            .filter(|path| !self.known.contains_key(path))
-            .cloned()
-            .collect();
+        let new = paths.filter(|path| !self.known.contains_key(path));
+        let new: BTreeSet<StorePath> = new.cloned().collect();
         if new.is_empty() {
             return Ok(());
         }
@@ -215,6 +212,7 @@ impl InputGraph {
     /// Adds an input of the build at `user`, and its runtime closure.
     fn add_input(&mut self, user: usize, path: StorePath, derivation: Option<StorePath>) {
         let used_at = self.paths[user].built_at;
+        // An input that became valid after the build may have other contents now, unless it is content-addressed.
         let is_replaced = |valid: &ValidPath| {
             valid.info.ca.is_none() && used_at.is_some() && valid.registration.at > used_at
         };
@@ -225,6 +223,7 @@ impl InputGraph {
         self.paths[user].attributes.inputs.push(index);
         let input = &mut self.paths[index];
         input.derivation = input.derivation.take().or(derivation);
+        // `paths` serves as the work list: each path that was just appended gets its references appended in turn.
         while let Some(input) = self.paths.get(next) {
             let valid = input.valid.clone();
             for reference in valid.iter().flat_map(|valid| &valid.info.references) {
@@ -260,10 +259,8 @@ impl InputGraph {
 
 /// Whether `direct` has every output that the derivation uses. A content-addressed input does not name its paths.
 fn has_all_outputs(direct: &DirectInputs, derivation: &str) -> bool {
-    let used: usize = inputs(derivation)
-        .iter()
-        .map(|(_, names)| names.len())
-        .sum();
+    let inputs = inputs(derivation);
+    let used: usize = inputs.iter().map(|(_, names)| names.len()).sum();
     direct.values().flatten().count() == used
 }
 

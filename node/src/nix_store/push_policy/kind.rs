@@ -1,5 +1,6 @@
-//! Classifies a store path as a package, source, download, shell or other build ([`PathKind`]), from its derivation and
-//! its files. The policy for automatic pushes has different rules for each. Blocks on the Nix store.
+//! Classifies a store path ([`PathKind`]) by its derivation and files, for automatic pushes. A *package* is built from
+//! source code, and is safe to send. A development *shell* or another build, such as a dotfile, may contain secrets.
+//! *Tooling* is small text, such as a setup hook, that blocks no build even if it is private. Blocks on the Nix store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -39,7 +40,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         let valid = input.valid.as_deref();
         let is_text = match valid {
             Some(valid) => self.is_small_text(&valid.info),
-            // Nix has collected the path. If it blocked a build before that, it was not tooling.
+            // Nix has collected the path, so this guesses from its derivation. Tooling never blocks a build.
             None => {
                 text.as_deref().is_some_and(prefers_local) && !input.attributes.has_blocked_build
             }
@@ -81,8 +82,8 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         }
     }
 
-    /// The derivations among these that a shell names, perhaps through builds that are not packages. Nix writes the
-    /// derivation of a shell before it builds the inputs, which may be pushed long before the shell.
+    /// The derivations among these that a shell has as inputs, perhaps through builds that are not packages. They can
+    /// be found before the shell is built, because Nix writes its derivation first.
     pub(super) fn named_by_shells(
         &mut self,
         derivations: BTreeSet<StorePath>,
@@ -91,6 +92,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         let mut todo = Vec::new();
         let mut seen = BTreeSet::new();
         let mut round = derivations.clone();
+        // First walk up through the referrers until shells are reached. A build that may be a package ends the walk.
         while !round.is_empty() {
             let mut users = self.store.referrers(&round)?;
             users.retain(|user| user.name().ends_with(".drv") && seen.insert(user.clone()));
@@ -111,6 +113,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
                 }
             }
         }
+        // Then walk down again from those shells, along the edges that were recorded.
         let mut named = BTreeSet::new();
         while let Some(derivation) = todo.pop() {
             todo.extend(inputs_of.remove(&derivation).unwrap_or_default());
@@ -135,7 +138,8 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         }
     }
 
-    /// Whether the path is a file into which its build has written its variables, as `mkShell` and its imitations do.
+    /// Whether the path is a file into which its build has dumped its variables, as `mkShell` and its imitations do.
+    /// Such a file refers to itself, through `out=`.
     fn has_build_variables(&self, info: &PathInfo) -> bool {
         let file = self.store.location(&info.path);
         if info.nar_size > SHELL_LEN_MAX
@@ -146,12 +150,8 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         }
         let bytes = fs::read(file).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
-        ["NIX_BUILD_TOP=", "NIX_STORE=", "out="]
-            .iter()
-            .all(|assignment| {
-                let mut words = text.split([' ', '\n']);
-                words.any(|word| word.starts_with(assignment))
-            })
+        let assigns = |prefix: &str| text.split([' ', '\n']).any(|word| word.starts_with(prefix));
+        assigns("NIX_BUILD_TOP=") && assigns("NIX_STORE=") && assigns("out=")
     }
 
     fn is_small_text(&self, info: &PathInfo) -> bool {
@@ -204,7 +204,7 @@ fn has_only_text(root: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// UTF-8, UTF-16 with its mark, or an encoding of single bytes.
+/// Accepts UTF-8 without NUL, UTF-16 with a byte order mark, and other bytes without unusual control characters.
 fn is_text(bytes: &[u8]) -> bool {
     if str::from_utf8(bytes).is_ok() {
         return !bytes.contains(&0);

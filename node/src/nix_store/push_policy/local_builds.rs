@@ -1,5 +1,6 @@
-//! Applies the policy for automatic pushes inside the node, to a build of its own machine. It reaches the decision that
-//! the service that pushes the queue would, but without requests. Blocks on the Nix store.
+//! Decides inside the node whether a build of this machine may be published, with the same rules as the service that
+//! pushes the *queue* of new builds. They keep back shells, and builds that were made with a private or *quarantined*
+//! (removed as bad) input. The node needs no requests for that. Blocks on the Nix store.
 
 use std::fs;
 use std::path::Path;
@@ -35,7 +36,7 @@ pub(crate) struct BuildEvaluator<'a> {
 }
 
 impl BuildEvaluator<'_> {
-    /// Decides by the kind of the build and by its inputs. The caller checks who may see the path itself.
+    /// Decides by the build's kind, such as package, and its inputs. The caller checks who may see the path itself.
     pub(crate) fn evaluate<S: NixStoreReader>(
         &self,
         store: &S,
@@ -49,8 +50,10 @@ impl BuildEvaluator<'_> {
         };
         let mut gatherer = InputReader::new(queued(build), push, upstream);
         if self.route == DeliveryRoute::Queue {
+            // The service leaves out the builds that `exec` has reserved for its own push. A shared store does not.
             gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
         }
+        // Each round looks up the inputs that the last one found. The first is the build, which needs no lookup.
         let mut lookups = vec![PathLookup::default()];
         while !lookups.is_empty() {
             gatherer.apply_lookups(store, lookups)?;
@@ -64,6 +67,7 @@ impl BuildEvaluator<'_> {
     }
 
     fn look_up(&self, input: &GatheredPath, upstream: &UpstreamKeys) -> PathLookup {
+        // Only a cache of the cluster has an id, and the lookups need one.
         let Some(id) = self.cache.settings.shared_as else {
             return PathLookup::default();
         };
@@ -78,6 +82,7 @@ impl BuildEvaluator<'_> {
     }
 
     fn privacy_of(&self, id: CacheId, input: &GatheredPath) -> PathPrivacy {
+        // A push to a private cache publishes nothing, so private inputs do not matter there.
         if self.route == DeliveryRoute::Queue && !self.cache.settings.public {
             return PathPrivacy::Public;
         }
@@ -107,16 +112,17 @@ pub(crate) fn evaluate_kind<S: NixStoreReader>(
     Ok(gatherer.decide()[0].action)
 }
 
-/// The cache and the options of the last worker of a queue. `None` until one has run.
+/// The cache and options that the last process to push this queue has saved in it. `None` until one has run.
 pub fn queue_target(queue: &Path) -> Option<QueuePushTarget> {
     serde_json::from_slice(&fs::read(queue.join(TARGET_FILE)).ok()?).ok()
 }
 
-/// Whether the last worker of a queue had `--packages-only`.
+/// Whether that process had `--packages-only`, which sends only downloads and builds from source code.
 pub(crate) fn is_packages_only(queue: &Path) -> bool {
     queue_target(queue).is_some_and(|target| target.packages_only)
 }
 
+/// The options of the queue's service, for a public cache, to which the strictest rules apply.
 fn push_options(queue: &Path) -> PushOptions {
     PushOptions {
         command: PushTool::Queue,

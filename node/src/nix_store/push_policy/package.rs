@@ -23,7 +23,7 @@ pub(super) struct PackageDetector<'a, S> {
     known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
 }
 
-/// How a direct input of a derivation came into the store.
+/// How a direct input of a derivation came into the store. `Evaluation` means that Nix copied it from local files.
 enum InputOrigin {
     Evaluation,
     Download,
@@ -38,8 +38,9 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
         PackageDetector { store, known }
     }
 
-    /// Succeeds if the derivation builds a package. It must not be a download.
+    /// Succeeds if the derivation builds a package. The caller must have ruled out a *download* (a fixed-output one).
     pub(super) fn check(&mut self, derivation: &str) -> Result<(), NoPackageReason> {
+        // Nixpkgs sets `preferLocalBuild` on trivial builds, such as those that write a configuration file.
         if prefers_local(derivation) {
             return Err(NoPackageReason::PrefersLocal);
         }
@@ -53,7 +54,7 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
         Ok(())
     }
 
-    /// Checks that `src`, which is a store path or a path inside one, is source code.
+    /// Checks that `src` is source code: a download or a directory. A single local file may well be a file of settings.
     fn check_src(&mut self, derivation: &str, src: &str) -> Result<(), NoPackageReason> {
         let (path, subpath) = self.split(src).ok_or(NoPackageReason::SrcIsNotSourceCode)?;
         let location = self.store.location(&path);
@@ -73,8 +74,8 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
         Ok(())
     }
 
-    /// Whether a build patches or trims a source tree or a download. An input that is among the output's `references`
-    /// does not count, since a folder of settings may link to a theme.
+    /// Whether a derivation that makes another's `src` only patches or trims a source tree or a download. An input
+    /// among the output's `references` does not count: it is only linked, as a folder of settings may link to a theme.
     fn prepares_source_code(&mut self, derivation: &str, references: &BTreeSet<StorePath>) -> bool {
         // A build from a package is usually a wrapper that adds settings.
         let may_be_package = !prefers_local(derivation) && !src_values(derivation).is_empty();
@@ -93,9 +94,8 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
 
     /// The sources of a derivation, and the downloads among its inputs.
     fn direct_inputs(&self, derivation: &str) -> BTreeSet<StorePath> {
-        let mut paths: BTreeSet<StorePath> = sources(derivation)
-            .filter_map(|path| self.parse(path))
-            .collect();
+        let source_paths = sources(derivation).filter_map(|path| self.parse(path));
+        let mut paths: BTreeSet<StorePath> = source_paths.collect();
         for (input, _) in inputs(derivation) {
             if let Some(input) = self.parse(input)
                 && let Some(text) = self.store.derivation(&input)
@@ -126,7 +126,8 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
         if !input_derivations.is_empty() {
             return InputOrigin::Evaluation;
         }
-        // With content-addressed inputs, Nix builds a resolved derivation, which lists all as sources.
+        // Without input derivations, this may be a *resolved* derivation, in which Nix has replaced content-addressed
+        // inputs by their outputs and lists them as sources. Only the path's deriver can tell.
         let Some(valid) = self.query(path) else {
             return InputOrigin::Unknown;
         };

@@ -1,5 +1,5 @@
-//! Decides whether this machine's copy of a quarantined path is the bad one, or has been built again since.
-//! Automatic pushes hold back the former and send the latter.
+//! A *quarantine* removes a bad path from a cache, and keeps automatic pushes from bringing it back. This decides
+//! whether this machine's copy is still the bad one, which is *held back* in the push queue, or a new build to send.
 
 use crate::api::quarantine::Quarantine;
 use crate::nix_store::push_policy::attributes::QuarantineMatch;
@@ -8,7 +8,8 @@ use crate::push_queue::QueueEntry;
 use crate::push_queue::hold_back::HoldBackCause;
 
 impl QuarantineMatch {
-    /// Compares this machine's copy with a quarantine. `entry` is the path's entry in the push queue, if it has one.
+    /// Compares this machine's copy, which is `None` if its contents are gone, with a quarantine. `No` means a new
+    /// build. `entry` is the path's entry in the push queue, if it has one.
     pub fn compare(
         quarantine: Quarantine,
         valid: Option<&ValidPath>,
@@ -22,28 +23,26 @@ impl QuarantineMatch {
     }
 }
 
+/// Whether the path was really built, by this Nix (`is_ultimate`) or a remote builder, and after the quarantine.
 fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quarantine) -> bool {
     let ValidPath { info, registration } = path;
     let may_be_new = match quarantine.is_of_these_contents {
         _ if registration.is_ultimate => true,
         // A remote builder may send the old copy that it has without building, so the contents must differ.
         Some(is_same) => !is_same,
-        // A remote builder's output is not `ultimate`, but it is unsigned, unlike a path that it has fetched.
+        // The bad contents are unknown. A queued output without signatures was built remotely, not substituted.
         None => entry.is_some_and(|entry| entry.derivation.is_some()) && info.signatures.is_empty(),
     };
     if !may_be_new {
         return false;
     }
+    let cause = |entry: &QueueEntry| entry.hold.map(|hold| hold.cause);
     match (registration.at, quarantine.at) {
         (Some(built_at), Some(quarantined_at)) if built_at != quarantined_at => {
             built_at > quarantined_at
         }
-        // Without times (an older node sends none), a queued path is new unless it was held back as quarantined.
-        _ => entry.is_some_and(|entry| {
-            entry
-                .hold
-                .is_none_or(|hold| hold.cause != HoldBackCause::Quarantined)
-        }),
+        // If the times are equal or missing, a queued path is new unless it was held back as quarantined before.
+        _ => entry.is_some_and(|entry| cause(entry) != Some(HoldBackCause::Quarantined)),
     }
 }
 

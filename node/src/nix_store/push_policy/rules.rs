@@ -1,7 +1,11 @@
 //! Decides whether an automatic push sends a path, leaves it out, or holds it back in the queue. Does no I/O.
 //!
-//! The aim is to publish nothing private or quarantined by accident, nor anything that refers to it or was built with
-//! it. Paths refer to each other by their index in the slice that [`decide`] gets.
+//! The aim is to publish nothing private or *quarantined* (removed as bad) by accident, nor anything that refers to it
+//! or was built with it. Paths refer to each other by their index in the slice that [`decide`] gets.
+//!
+//! A *package* is built from source code. Other builds, development *shells* and local source *trees* may contain
+//! secrets. A *job* is a push by `exec` or `ci`, whose user has named the build, so it is treated more leniently. A job
+//! *reserves* its builds against other pushers. An *upstream* is an external cache such as cache.nixos.org.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -49,9 +53,9 @@ pub enum PushAction {
 /// Why a path is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OmissionReason {
-    /// See [`PathAttributes::is_excluded`].
+    /// `--exclude` or `--size-max` matches it.
     Excluded,
-    /// See [`PathAttributes::is_reserved`].
+    /// A job has reserved it, and pushes it itself.
     Reserved,
     /// It is or needs a shell.
     Shell,
@@ -65,7 +69,7 @@ pub enum OmissionReason {
     UsesPrivate(usize),
     /// It belongs to a private cache, and no other path needs it.
     Private,
-    /// It is quarantined, and an upstream has the true path.
+    /// It is quarantined, but a public upstream vouches for these contents, so nothing is held back for it.
     Upstream,
     /// It is only an input, or is needed only by paths that are left out.
     Unneeded,
@@ -117,6 +121,7 @@ impl DecisionGraph<'_> {
         }
     }
 
+    /// Marks as tooling each candidate that no other kind of unpublished path reaches through unpublished paths.
     fn find_tooling(&mut self) {
         let paths = self.paths;
         let is_unpublished = |index: usize| !paths[index].is_public();
@@ -131,6 +136,7 @@ impl DecisionGraph<'_> {
         }
     }
 
+    /// Leaves out shells with all that refers to them, excluded paths, and quarantined paths that an upstream has.
     fn leave_out(&mut self) {
         let paths = self.paths;
         let mut referrers = VecDeque::new();
@@ -151,6 +157,7 @@ impl DecisionGraph<'_> {
         self.propagate(referrers);
     }
 
+    /// Shells are never sent, except by a job. A job leaves one out only if it would publish a local source tree.
     fn omission_of_shell(&self, path: &PathAttributes) -> Option<OmissionReason> {
         if path.kind != PathKind::Shell {
             None
@@ -178,12 +185,10 @@ impl DecisionGraph<'_> {
     }
 
     fn hold_back(&mut self) {
-        // Quarantine comes first: the hint for a private reference is to push the closure, which would lift it.
-        for cause in [
-            HoldBackCause::Quarantined,
-            HoldBackCause::Private,
-            HoldBackCause::Unknown,
-        ] {
+        use HoldBackCause::{Private, Quarantined, Unknown};
+        // The first cause wins. Quarantine comes first, because for a private reference the user is told to push the
+        // closure by hand, and that would lift a quarantine in it unnoticed.
+        for cause in [Quarantined, Private, Unknown] {
             let held_back = (0..self.paths.len())
                 .filter(|index| self.paths[*index].hold_back_cause(self.push) == Some(cause))
                 .map(|index| (index, hold_back_action(cause, index, false)));
@@ -200,9 +205,10 @@ impl DecisionGraph<'_> {
             .collect();
         bad.sort_by_key(|(_, cause)| *cause != HoldBackCause::Quarantined);
         let mut held_back = VecDeque::new();
-        // How many bad inputs each path has passed on.
+        // This counts the bad inputs that have reached each path. The walk stops at a path that has its maximum.
         let mut counts = vec![0; self.paths.len()];
         for (input, cause) in bad {
+            // A build is affected if one of its inputs is the bad path, refers to it, or was built with it.
             let parts = reachable_from([input], |part| {
                 let next = self.referrers[part].iter().chain(&self.users[part]);
                 next.filter(|next| counts[**next] < BAD_INPUTS_MAX)
@@ -213,6 +219,7 @@ impl DecisionGraph<'_> {
                 if bad_inputs.len() < BAD_INPUTS_MAX {
                     bad_inputs.push(input);
                 }
+                // A job may use a private tool on purpose, so only a quarantined input holds its builds back.
                 if cause == HoldBackCause::Quarantined || self.push.command != PushTool::Job {
                     held_back.push_back((*build, hold_back_action(cause, input, true)));
                 }
@@ -224,7 +231,7 @@ impl DecisionGraph<'_> {
         held_back
     }
 
-    /// Why a path that was built with this one must not be sent.
+    /// Why a path that was built with this one must not be sent. Unknown privacy only prolongs an earlier hold.
     fn cause_as_input(&self, index: usize) -> Option<HoldBackCause> {
         let path = &self.paths[index];
         match path.hold_back_cause(self.push)? {
@@ -245,7 +252,9 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Leaves out the paths that nothing needs. If a path is not sent, its packages still are, but not its sources.
+    /// Leaves out the paths that nothing needs. A path that is held back stays so only if it is `required`: a queued
+    /// path that is meant to be sent needs it. Any other path must be `reachable_by_sent`: it is in the closure of the
+    /// queue and is sent by itself, or a sent path refers to it. So a dropped path's packages go, but not its sources.
     fn drop_unneeded(&mut self) {
         let paths = self.paths;
         let action = |index: usize| self.decisions[index].action;
@@ -294,7 +303,7 @@ impl DecisionGraph<'_> {
         let omission = |(index, path): (usize, &PathAttributes)| match path.kind {
             PathKind::Package | PathKind::Download | PathKind::Shell => None,
             PathKind::Source | PathKind::Tree => {
-                // `watch-store` sees a source before the shell that names it.
+                // `watch-store` queues an unsigned source before it can see whether that belongs to a shell.
                 let is_intended =
                     path.is_queued && (command != PushTool::StoreWatcher || path.is_signed);
                 if is_intended {
@@ -319,8 +328,8 @@ impl DecisionGraph<'_> {
         matches!(self.decisions[index].action, PushAction::HoldBack { .. })
     }
 
-    /// The private path that a script or a profile uses. For a profile, an input counts too: it keeps no reference to a
-    /// package of which it links nothing.
+    /// The private path for which a script or a profile is held back. Such a build is left out instead, so nothing
+    /// fails. For a profile (`prefers_local`) an input counts too: it keeps no reference to a package that it omits.
     fn private_tool_of(&self, index: usize) -> Option<usize> {
         let path = &self.paths[index];
         let prefers_local = path.kind == PathKind::OtherBuild(NoPackageReason::PrefersLocal);
@@ -336,7 +345,7 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Why neither a queued path nor its closure is sent, unless another path needs it.
+    /// Why a queued path and its closure are not sent unless needed: a job pushes it, or it belongs to a private cache.
     fn left_to_other_cache(&self, index: usize) -> Option<OmissionReason> {
         let path = &self.paths[index];
         let decision = &self.decisions[index];
@@ -379,7 +388,7 @@ impl PathAttributes {
         }
     }
 
-    /// Whether the path counts as private. A reserved build does even before its `exec` has pushed it.
+    /// Whether the path counts as private. A reserved build does for a public cache: its job may push it privately.
     fn is_private(&self, push: PushOptions) -> bool {
         let awaits_private_push = self.is_reserved
             && !self.is_published
@@ -397,6 +406,8 @@ impl PathAttributes {
             || (self.is_published && !is_private)
     }
 
+    /// Whether the quarantine applies. It does not to contents that an upstream proves good: a content-addressed path
+    /// that one of its paths refers to, or a version that it has signed and that is not the quarantined one.
     fn is_quarantine_effective(&self) -> bool {
         match self.quarantined {
             QuarantineMatch::No => false,

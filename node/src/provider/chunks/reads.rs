@@ -1,5 +1,6 @@
-//! Opens and reads NARs for the chunk server, from the store, a running download or the bucket. Consecutive chunks are
-//! read together as a *run*, and cached for the requests that follow.
+//! Opens and reads NARs for the server that sends chunks to peers: from the store, a running download or the S3 bucket.
+//! An *object* is a NAR with its *manifest*, the list of its chunks. A *frame* is one chunk, compressed with zstd.
+//! Consecutive chunks are read together as a *run*, and cached for the requests that follow.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -21,7 +22,7 @@ use crate::download::block::decode_frame;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// A NAR opened for peers.
+/// A NAR opened for peers. `local_copy` tells the scheduler its manifest, its frames' offsets and which are available.
 #[derive(Clone)]
 pub(super) struct OpenNar {
     pub(super) local_copy: LocalCopy,
@@ -45,14 +46,14 @@ pub(super) enum ServerTaskResult {
     Encoded(ProviderEvent),
 }
 
-/// Decompresses a frame of this node. All such frames state their uncompressed length.
+/// Decompresses a chunk so that it can be encoded as a delta. All frames of this node state their uncompressed length.
 pub(super) fn decompress_chunk(frame: &[u8]) -> Option<Bytes> {
     let len = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
     let len = len.min(CHUNK_LEN_MAX as u64) as u32;
     Some(decode_frame(frame, len).ok()?.into())
 }
 
-/// Opens a stored NAR if it is complete and its manifest matches the object. This blocks on the disk.
+/// Opens a stored NAR if it is complete and has the object's manifest. `known` is an earlier result. This blocks.
 pub(super) fn look_up(
     store: &Store,
     object: &NarObject,
@@ -143,10 +144,8 @@ impl OpenNar {
         match self.location {
             NarLocation::Store(reader) => {
                 let layout = self.local_copy.layout;
-                run_on_thread(threads, move || {
-                    run.filled(|run| run.read(&reader, &layout))
-                })
-                .await
+                let read = move |run: &mut ChunkRun| run.read(&reader, &layout);
+                run_on_thread(threads, move || run.filled(read)).await
             }
             NarLocation::Download(download) => {
                 let read = move |run: &mut ChunkRun| {
@@ -181,6 +180,7 @@ impl ChunkRun {
         self
     }
 
+    /// Reads the run's bytes in blocks, and cuts each block into frames by the compressed lengths in `layout`.
     fn read(&mut self, reader: &NarReader, layout: &NarLayout) -> Result<(), StoreError> {
         let mut chunks = self.chunks.clone();
         let mut blocks = reader.frames(layout.offset(chunks.start)..layout.offset(chunks.end));
@@ -253,6 +253,7 @@ impl ReadAheadCache {
             .flat_map(|(_, tasks)| tasks)
             .map(|(task, chunk)| (task, run.frame(chunk)))
             .collect();
+        // A run of one chunk has read nothing ahead, so it is not worth caching.
         if run.frames.len() > 1 {
             self.read.push_back((run, Instant::now()));
         }

@@ -1,4 +1,5 @@
-//! Serves one peer's stream of chunk requests: passes its frames to the chunk server, and writes the replies.
+//! Serves one peer's stream of chunk requests: passes its *frames* (protocol messages) to the task that schedules all
+//! uploads, and writes that task's replies. Short replies are batched, because each write costs a packet.
 
 use std::mem::take;
 
@@ -29,13 +30,13 @@ pub(super) struct StreamId {
 pub(super) struct StreamTask {
     pub(super) id: StreamId,
     pub(super) cluster: ClusterId,
+    /// The state that all transfers share: the upload rate limit, the traffic counters and the bans.
     pub(super) exchange: ChunkExchange,
-
     pub(super) inbox: Sender<StreamMessage>,
 }
 
 impl StreamTask {
-    /// Serves a stream until it ends, then notifies the server task.
+    /// Serves a stream until it ends, bans the peer if it broke the protocol, and notifies the server task.
     pub(super) async fn serve(self, stream: BulkStream, frames: Receiver<Frame>) {
         let (sender, receiver) = stream.split();
         let outcome = tokio::select! {
@@ -72,6 +73,7 @@ impl StreamTask {
             if !batch.is_empty() && (queue.is_empty() || batch.len() >= BATCH_LEN_MAX) {
                 sender.send(&take(&mut batch), &[]).await?;
             }
+            // The scheduler limits the unsent bytes for each peer, so they are reported only once they are written.
             if batch.is_empty() && bytes > 0 {
                 let bytes = take(&mut bytes);
                 self.exchange.traffic().add_sent(peer, bytes);
@@ -81,7 +83,7 @@ impl StreamTask {
         Ok(())
     }
 
-    /// Adds a short frame to the batch. A long or rate-limited body is sent at once, after the batch.
+    /// Adds a short frame to the batch. A long or rate-limited one is sent at once, in slices that the limit admits.
     async fn add_to_batch(
         &self,
         sender: &mut BulkSender,
