@@ -1,5 +1,8 @@
-//! The background jobs that copy paths between members, expire and collect unused paths, sign paths with new keys, and
-//! maintain this node's membership. The jobs that use the bucket are in [`durable`](crate::durable).
+//! The background jobs, except those for the S3 bucket, which are in [`durable`](crate::durable).
+//!
+//! `copies` copies paths between members, and `eviction_guard` protects those copies. `gc` frees unused paths, and
+//! `history` remembers its results. `attach` links uploaded build logs to their paths. `keys` follows key rotations,
+//! `member` maintains this node's membership, and `traffic` saves statistics. `state` has the handles that jobs share.
 
 use std::sync::Arc;
 

@@ -5,13 +5,13 @@
 //! | type | in | owns |
 //! |---|---|---|
 //! | [`Node`](node::Node) | `node.rs` | the data directory's lock, the listeners, the workers, and `Services` |
-//! | `Services` | `service.rs` | what requests use: `Local`, `JobContext`, `PathResolver`, tokens, push sessions, and the `Cluster`, if any |
-//! | `Local` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
+//! | `Services` | `service.rs` | what requests use: `LocalNode`, `JobContext`, `PathResolver`, tokens, push sessions, and the `Cluster`, if any |
+//! | `LocalNode` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
 //! | `JobContext` | `jobs/state.rs` | what the background jobs of every node share, such as the history of collections |
 //! | `PathResolver` | `resolve.rs` | the downloads and the upstreams |
 //! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogComponents`, `ClusterContext` |
 //! | `LogComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
-//! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `Local` |
+//! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `LocalNode` |
 //!
 //! # A fetch
 //!
@@ -35,10 +35,10 @@
 //!
 //! # Words to know
 //!
-//! - a **node** is one process with one data directory ([`data_dir`]), started by [`node::Node`] from
-//!   a checked [`config::Config`];
-//! - a **cache** is a named set of store paths with its own signing key, priority and visibility,
-//!   served to Nix under `/<name>/`;
+//! - a **node** is one process ([`node::Node`]) with one data directory ([`data_dir`]) and a [`config::Config`];
+//! - each **member** of a cluster writes its changes, such as a **promise** to keep a path, to its own **log**. All
+//!   members read all logs, and merge them into the **directory**. A cluster may also have an S3 **bucket**;
+//! - a **cache** is a named set of store paths with its own key, priority and visibility, served under `/<name>/`;
 //! - a path is **published** when its narinfo is visible: after its NAR is stored, the claims about it
 //!   are checked against the bytes, and the cache has signed them;
 //! - a **push session** protects a client's uploads until they are published, and makes the client
@@ -63,7 +63,7 @@
 //! | `cluster` | the logs, the members and the lookups |
 //! | `local` | the node without a network: its store and its caches |
 //! | `prerequisites` | checks the addresses and files that the configuration names |
-//! | `auth`, `bucket`, `caches`, `exchange`, `nix_store`, `pasted` | one subject each |
+//! | `auth`, `bucket`, `caches`, `exchange`, `nix_store`, `pasted` | tokens; S3; caches; chunk requests to peers; this machine's Nix store; parsing pasted text |
 //! | `api`, `config`, `metrics` | plain data |
 //! | `data_dir`, `nix_conf`, `push_queue` | the files that the node shares with the command line |
 //! | `sys` | tools that know nothing about the node |

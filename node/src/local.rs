@@ -1,4 +1,7 @@
 //! The local node: its configuration, identity, store and caches. It works without a network.
+//!
+//! `rows` iterates over stored paths, and `removals` remembers removed ones. `attachments` tracks uploaded build logs.
+//! `seed` and `delta_base` reuse local data to shorten transfers, and `traffic` keeps statistics across restarts.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -98,7 +101,7 @@ impl LocalNode {
         local
     }
 
-    /// Adds to the privacy history the paths that an earlier version has put into private caches, or removed from them.
+    /// Marks as private the paths that an older release put into private caches, so that no push makes them public.
     fn remember_private_paths(&self) -> Result<(), CacheError> {
         for cache in self.caches.snapshot().values() {
             if self.caches.may_miss_stored_paths(cache) {
@@ -139,6 +142,7 @@ impl LocalNode {
         Ok(())
     }
 
+    /// Finds a narinfo in memory. That memory is cleared first if a path was evicted or a cache changed since.
     pub(crate) fn cached_narinfo(&self, key: &NarinfoKey) -> Option<Arc<NarinfoText>> {
         self.narinfos
             .clear_if_stale(self.store.generation() + self.caches.generation());
@@ -176,7 +180,6 @@ impl LocalNode {
 
 /// A cache's retention period; `None` for forever.
 pub(crate) fn retention_period(local: &LocalNode, cache: &Cache) -> Option<Duration> {
-    cache
-        .settings
-        .retention(local.config.gc.default_retention_period)
+    let default = local.config.gc.default_retention_period;
+    cache.settings.retention(default)
 }

@@ -1,4 +1,5 @@
-//! Serves the small objects of a cache: `nix-cache-info`, listings, pins, logs, build traces, debug information.
+//! Serves the small objects of a cache: `nix-cache-info`, listings, pins (named paths) and *blobs*. A blob is a build
+//! log, a link to debug information, or a realisation or build trace (the output of a content-addressed derivation).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
     respond(cache, text, "text/x-nix-cache-info", head)
 }
 
-/// `<hash>.ls`: the listing of a path's NAR.
+/// Serves `<hash>.ls`, the listing of a path's NAR. A NAR that was just downloaded is stored first, to be found here.
 pub(crate) async fn listing(
     server: &Arc<HttpServer>,
     cache: Arc<Cache>,
@@ -57,7 +58,7 @@ pub(crate) async fn pin(
     if cache.settings.shared_as.is_some()
         && let Some((_, cluster)) = services.as_shared_once_started(&cache).await
     {
-        // The logs must be in sync first, or a machine that deploys at boot would get an outdated pin.
+        // The node first catches up with the other members, or a machine that deploys at boot would get an old pin.
         cluster.finder.sync.wait().await;
     }
     let owned = Arc::clone(&cache);
@@ -69,6 +70,8 @@ pub(crate) async fn pin(
     respond(&cache, line.into(), "text/plain; charset=utf-8", head)
 }
 
+/// Serves a blob from the store or a remote source. A debug link is rewritten to name the uncompressed NAR, as
+/// debuggers cannot read zstd. One that an older release stored under the bare `key.text` is served unchanged.
 pub(crate) async fn blob(
     server: &Arc<HttpServer>,
     cache: Arc<Cache>,

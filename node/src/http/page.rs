@@ -11,7 +11,7 @@ use crate::http::body::Body;
 use crate::http::request::parse_name;
 use crate::http::state::HttpServer;
 
-/// Returns `None` unless the request is a browser's, for the page or one of its files.
+/// Serves the page or one of its files. Returns `None` for other requests, including the `RESERVED` monitoring routes.
 pub(super) fn try_serve<B>(server: &HttpServer, request: &Request<B>) -> Option<Response<Body>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;

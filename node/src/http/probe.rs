@@ -17,7 +17,6 @@ use crate::prerequisites::unmet_prerequisites;
 use crate::service::status::overview::{bucket_view, cluster_summary};
 use crate::service::status::stalls::StalledWork;
 
-/// The routes, without a prefix.
 pub(crate) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/", get(ABOUT))
@@ -37,6 +36,7 @@ async fn ready(server: AppState) -> (StatusCode, &'static str) {
     }
 }
 
+/// Copies the values that other parts of the node track into the metrics, and renders them in the accepted format.
 async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     let services = &server.services;
     let metrics = &server.local.metrics;
@@ -85,6 +85,7 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
         gauge.set(unmet.iter().filter(|unmet| unmet.key == *key).count() as u64);
     }
     let cluster = services.cluster.get();
+    // In a large cluster, only the members that should stay connected count as away. In a small one, all others do.
     let away = cluster
         .as_ref()
         .and_then(|cluster| cluster.context.persistent_peers_offline())
@@ -136,7 +137,6 @@ fn raise_to(counter: &Counter, total: u64) {
     counter.inc_by(total.saturating_sub(counter.get()));
 }
 
-/// The text format of Prometheus.
 const CONTENT_TYPE_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

@@ -1,7 +1,8 @@
 //! The HTTP API of `attic-node push`, which uploads only the chunks that the node is missing.
 //!
-//! A push consists of a plan (the only request if nothing is missing), chunk queries, chunk uploads, and commits. Every
-//! body is bounded and every request is idempotent, so a client can retry after a lost response.
+//! A push consists of a *plan*, which finds the missing paths and opens a session, then chunk queries, chunk uploads,
+//! and *commits*, which assemble and publish paths. Every body is bounded and every request is idempotent, so a client
+//! can retry. A client without the admin token must prove that it has a chunk to learn whether the node has it too.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -124,8 +125,10 @@ async fn plan(
     check_count("plan", plan.paths.len())?;
     check_push_right(&server, &caller, &plan.cache)?;
     let cache = find_cache(&server.services, &plan.cache)?;
+    // Finished downloads are stored first, so that the client does not send those paths again.
     let paths = plan.paths.iter().map(|path| path.hash).collect();
     server.services.store_downloads_of(paths).await;
+    // Without the cache's key, this node needs a member to sign. In a large cluster it has to dial one first.
     if let Some(id) = cache.settings.shared_as
         && let Some(cluster) = server.services.cluster.get()
         && cluster.context.network.is_dialing_on_demand()
@@ -133,7 +136,7 @@ async fn plan(
     {
         reach_signer(&cluster.context, id).await;
     }
-    // A recheck costs as much as a commit.
+    // A recheck hashes the stored NARs to find corrupt ones, so it shares the limit of commits, which do the same.
     let _permit = if plan.recheck {
         Some(acquire(&server.commits).await)
     } else {
@@ -143,6 +146,7 @@ async fn plan(
     blocking(move || plan::plan_push(&services, &caller, &cache, &plan).map(Json)).await
 }
 
+/// Tells which paths are private, so that a push to a public cache can omit them. Older clients get a plain list.
 async fn query_private_paths(
     server: AppState,
     caller: Extension<Caller>,
@@ -161,6 +165,7 @@ async fn query_private_paths(
     Ok(Json(PrivateReply::Paths(paths)))
 }
 
+/// Lists the pushed paths that would still be lost with this machine. Users from outside the team see no member names.
 async fn check_own_copies(
     server: AppState,
     caller: Extension<Caller>,
@@ -179,6 +184,7 @@ async fn check_own_copies(
     Ok(Json(builds))
 }
 
+/// Records that the client has used paths as inputs of a build, which delays their expiry.
 async fn report_uses(
     server: AppState,
     caller: Extension<Caller>,
@@ -255,7 +261,7 @@ async fn missing(
     Ok(encode_bitmap(&missing))
 }
 
-/// The offset of this part of a chunk list.
+/// The offset of one part of a path's chunk list, which is uploaded ahead of the commit.
 #[derive(Deserialize)]
 struct ChunkListQuery {
     from: usize,
@@ -315,7 +321,7 @@ async fn commit(
         session: Arc::clone(&session),
         caller: in_session.caller,
     };
-    // The lock is held until the work is done, even if the client disconnects.
+    // A retried commit waits at this lock for the first attempt, which holds it even if its client has disconnected.
     let lock = match commit.paths.first() {
         Some(first) => Some(session.commits.begin(*first.info.path.hash()).await),
         None => None,
@@ -325,11 +331,12 @@ async fn commit(
     let assembled = blocking(move || {
         let _lock = lock;
         let assembled = assembler.assemble_all(commit.paths, &chunk_lists);
+        // The session's idle time restarts. On a full disk, it is flagged so that its chunks can be reclaimed.
         assembler.session.touch(Instant::now());
         assembled.map_err(|failure| flag_if_full(&assembler.services, &assembler.session, failure))
     });
     let (checked, publication) = assembled.await?;
-    // Signing on a peer can take a long time.
+    // Publishing may wait long for a member to sign, which must not block other commits.
     drop(permit);
     let published = server.services.finish_push(publication).await;
     session.touch(Instant::now());

@@ -1,4 +1,4 @@
-//! Streams a NAR in a compression that the store does not keep.
+//! Streams a NAR in a compression that the store does not keep (it keeps only zstd), by compressing it on the fly.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::sys::encode::compress;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Handles `GET` of a NAR that has to be compressed again. Its first bytes are read before the status line is sent.
+/// Handles such a `GET`. The first bytes are read before the status line is sent, so that a failure yields `None`.
 pub(super) async fn recompressed_response(
     server: &Arc<HttpServer>,
     cache: &Cache,
@@ -38,7 +38,7 @@ pub(super) async fn recompressed_response(
     let rest = stream::try_unfold(encoder, |encoder| blocking(|| read_part(encoder)));
     let server = Arc::clone(server);
     let parts = stream::iter([Ok(first)]).chain(rest).inspect(move |part| {
-        // The body owns the permit.
+        // The body owns the permit, so that this recompression counts against the limit until the response ends.
         let _permit = &permit;
         match part {
             Ok(part) => server.count_sent(Origin::Local, part),
@@ -77,4 +77,5 @@ impl Read for PlainNarReader {
     }
 }
 
+/// The number of bytes that are read or sent at a time, which bounds the buffers of a response.
 const PART_LEN: usize = 256 << 10;

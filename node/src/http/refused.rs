@@ -13,7 +13,7 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
-/// Recent refusals and their messages, by target.
+/// The kind and message of each recent refusal, by request target. Each weighs 1 against the limit [`REFUSALS_MAX`].
 pub(crate) struct RecentRefusals(Mutex<ExpiringMap<String, (ErrorKind, String)>>);
 
 impl RecentRefusals {

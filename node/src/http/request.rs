@@ -60,7 +60,7 @@ impl HttpServer {
         cache.is_some_and(|cache| cache.settings.public)
     }
 
-    /// The rights of a request's token on a cache.
+    /// Returns the rights that a request's token has on a cache.
     pub(super) fn rights(&self, headers: &HeaderMap, cache: &str) -> Rights {
         self.services.rights(&authenticate(self, headers), cache)
     }
@@ -71,6 +71,7 @@ pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
         .map_err(|error| Failure::new(ErrorKind::NoSuchCache, error))
 }
 
+/// Identifies the caller by the `Authorization` header. A token that a node outside the cluster has issued is invalid.
 pub(crate) fn authenticate(server: &HttpServer, headers: &HeaderMap) -> Caller {
     let presented = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let caller = server.services.authenticator.authenticate(presented);
@@ -79,6 +80,6 @@ pub(crate) fn authenticate(server: &HttpServer, headers: &HeaderMap) -> Caller {
 
 const JSON_LEN_MAX: u64 = 1 << 20;
 
-/// Marks a request that came over the socket for the users of this machine.
+/// Marks a request that came over the socket for *guests*: the users of this machine, who need no token.
 #[derive(Clone, Copy)]
 pub(super) struct GuestMarker;

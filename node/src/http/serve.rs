@@ -49,7 +49,7 @@ pub(crate) async fn serve<L: Listener<Addr: ClientAddress>>(
     connections.shut_down().await;
 }
 
-/// The time between two checks for timeouts. It is short enough that none is late by more than a quarter.
+/// Returns the time between two *sweeps*, which check for timeouts. No timeout is then late by more than a quarter.
 fn sweep_period(timeouts: &ConnectionTimeouts) -> Duration {
     let shortest = timeouts.head.min(timeouts.idle).min(timeouts.send);
     (shortest / 4).clamp(Duration::from_millis(10), Duration::from_secs(1))
@@ -73,7 +73,7 @@ impl ConnectionPool {
         let config = &endpoint.server.local.config.http;
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
-            // Heads are timed by the sweep, which costs nothing per request.
+            // `close_timed_out` enforces this timeout instead, which saves a timer for each request.
             .header_read_timeout(None)
             .max_header_size(HEAD_LEN_MAX)
             .max_buf_size(BUFFER_LEN_MAX)
@@ -192,7 +192,7 @@ impl ConnectionPool {
     }
 }
 
-/// Longest head of a request.
+/// The limit in bytes for a request's head, which is its request line and headers.
 const HEAD_LEN_MAX: usize = 32 << 10;
-/// hyper's buffer size per direction. A stalled client occupies this much, plus one block.
+/// The size of hyper's buffer for each direction. A stalled client occupies this much, plus one block of a NAR.
 const BUFFER_LEN_MAX: usize = 64 << 10;

@@ -1,5 +1,5 @@
-//! The admin routes that show and change how this machine shares its Nix store, and by which `attic-node exec` reserves
-//! its builds in the push queue. [`crate::api::sharing`] has their types.
+//! The admin routes that show and change how this machine shares its Nix store. The *offer* is the set of paths that
+//! other members may fetch from it. A *guest* is a local user without a token. [`crate::api::sharing`] has the types.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -32,6 +32,7 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
         .route("/queue/reservations", post(reserve))
 }
 
+/// Reserves builds for an `attic-node exec`, so that no other automatic pusher sends them to a different cache.
 async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failure> {
     let request: BuildReservations = server.read_json(request).await?;
     let files = ExecReservations::of_queue(&server.local.data.queue());
@@ -44,7 +45,8 @@ async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failu
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Records paths as private. A guest may name only paths in the Nix store, so that it cannot fill the node's memory.
+/// Marks paths as private, to keep them out of public caches. A guest may name only paths that are in the Nix store, so
+/// that it cannot fill the node's memory.
 async fn remember_private(
     server: AppState,
     caller: Extension<Caller>,
@@ -74,6 +76,7 @@ async fn show(server: AppState, caller: Extension<Caller>) -> Json<SharingStatus
     })
 }
 
+/// Applies a change, and tells the members. Local builds can be shared only if this node can sign them.
 async fn change(server: AppState, request: Request) -> ApiResult<SharingStatus> {
     let change = server.read_json(request).await?;
     blocking(move || {

@@ -13,7 +13,6 @@ use crate::metrics::Origin;
 use crate::service::Services;
 use crate::sys::task::blocking;
 
-/// The state that request handlers share.
 pub(crate) struct HttpServer {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) services: Arc<Services>,
@@ -25,13 +24,13 @@ pub(crate) struct HttpServer {
     pub(crate) recent_refusals: RecentRefusals,
     /// One permit per NAR body that reads ahead of its socket.
     pub(crate) read_ahead: Arc<Semaphore>,
-    /// NAR bodies in flight.
+    /// The number of NAR responses that are being sent.
     pub(crate) nar_bodies: AtomicUsize,
-    /// One permit per commit: each reads and hashes whole NARs.
+    /// One permit per commit of a push, as each reads and hashes entire NARs.
     pub(crate) commits: Semaphore,
     /// One permit per NAR body being recompressed.
     pub(crate) recompressions: Arc<Semaphore>,
-    /// One permit per `missing` request that reads chunks to check proofs.
+    /// One permit per request that reads chunks to check a pushing client's proofs that it has them.
     pub(crate) proofs: Semaphore,
 }
 
@@ -53,8 +52,8 @@ impl HttpServer {
         })
     }
 
-    /// Maximum length of a NAR body's next block. Shrinks with the number of bodies in flight, so
-    /// thousands of stalled clients occupy little memory.
+    /// Returns how many bytes a NAR response may read from the store as its next *block*. The length shrinks with the
+    /// number of responses in flight, so that thousands of stalled clients occupy little memory.
     pub(crate) fn block_len(&self) -> usize {
         let bodies = self.nar_bodies.load(Ordering::Relaxed).max(1);
         (BLOCK_BUDGET_BYTES / bodies).clamp(BLOCK_LEN_MIN, BLOCK_LEN)
@@ -88,7 +87,7 @@ const READ_AHEAD_MAX: usize = 32;
 const RECOMPRESSIONS_MAX: usize = 32;
 /// The memory for the blocks of all bodies together, though each block has at least one chunk.
 const BLOCK_BUDGET_BYTES: usize = 32 << 20;
-/// Shorter blocks save nothing: a chunk is about this long.
+/// Shorter blocks would save nothing, because a block has at least one chunk, and a chunk is about this long.
 const BLOCK_LEN_MIN: usize = 64 << 10;
 /// This many narinfos, of at most a MiB each, are read and published at once.
 const NARINFO_UPLOADS_MAX: usize = 64;

@@ -63,6 +63,7 @@ impl StoredNarReader {
             let block = reader.next_block_within(server.block_len());
             (reader, block)
         };
+        // `blocking` starts its work when it is called, so the first branch reads ahead.
         self.next = if self.permit.is_some() && left > block.len() as u64 {
             Box::pin(blocking(read))
         } else {
@@ -85,7 +86,7 @@ impl Drop for StoredNarReader {
 /// bytes are the same from every source.
 pub(crate) struct NarRepair {
     pub(crate) query: NarQuery,
-    /// Hash of the frames already partly sent.
+    /// The hash of the compressed file that is partly sent. A repaired NAR must have the same one.
     pub(crate) file_hash: FileHash,
     pub(crate) encoding: NarEncoding,
     /// File offset at which the response ends.
@@ -101,14 +102,12 @@ impl NarRepair {
         reader: NarBlockReader,
         error: StoreError,
     ) -> BlockReadResult {
-        let repaired = services
-            .resolver
-            .repair(&self.query, DownloadPurpose::Client)
-            .await;
+        let resolver = &services.resolver;
+        let repaired = resolver.repair(&self.query, DownloadPurpose::Client).await;
         let store = services.local.store.clone();
         let hash = self.query.nar;
         let nar = blocking(move || repaired.and_then(|_handle| store.open_nar(&hash).ok()?)).await;
-        // A NAR that is framed differently cannot continue the response.
+        // If the new copy was compressed into other zstd frames, its bytes do not fit those that were already sent.
         let Some(nar) = nar.filter(|nar| nar.row().file_hash == self.file_hash) else {
             return (reader, Err(error));
         };

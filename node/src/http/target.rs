@@ -28,13 +28,13 @@ pub(crate) enum CacheObject {
         file: NarFile,
         path: Option<StorePathHash>,
     },
-    /// `nar/<hash of a path>.nar`, attic's URL for a NAR. Its clients cache that URL for a month.
+    /// `nar/<hash of a path>.nar`, the URL form of the original Attic server. Its clients cache it for a month.
     AtticNar(StorePathHash),
     /// `<hash>.ls`
     Listing(StorePathHash),
     /// `log/…`, `realisations/…`, `build-trace-v2/…`, `debuginfo/…`
     Blob(BlobKey),
-    /// `pins/<name>`
+    /// `pins/<name>`, which gives the store path that was pinned under that name.
     Pin(String),
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum BlobKind {
     Log,
     /// Output path of a content-addressed derivation; Nix until 2.34.
     Realisation,
-    /// The same; Nix from 2.35.
+    /// The same as a realisation, in the format that Nix uses from 2.35.
     BuildTrace,
     /// Which NAR has the debug information of a build id.
     DebugInfo,
@@ -76,7 +76,7 @@ impl CacheObject {
         if path == "nix-cache-info" {
             return Some(Self::CacheInfo);
         }
-        // A pin's name may end like that of another object.
+        // Pins are matched first, because a pin's name may end in `.narinfo` or `.ls`.
         if let Some(name) = path.strip_prefix("pins/") {
             let name = percent_decode(name)?;
             return is_pin_name(&name).then_some(Self::Pin(name));
@@ -159,7 +159,7 @@ fn is_hex(text: &str, len: usize) -> bool {
     text.len() == len && text.bytes().all(is_digit)
 }
 
-/// Output names are made of the characters of store path names.
+/// Returns whether `text` can name an output. Nix's characters and length limit for store path names apply.
 fn is_output(text: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"+-._?=".contains(&byte);
     (1..=OUTPUT_LEN_MAX).contains(&text.len()) && text.bytes().all(fits) && !text.starts_with('.')

@@ -34,6 +34,7 @@ pub(crate) fn acceptor(files: &TlsConfig) -> TlsAcceptor {
 #[derive(Debug)]
 struct ReloadingCertificate {
     files: TlsConfig,
+    /// The stamps (inode, length and change time) of both files at the last read, and the last good certificate.
     current: Mutex<([FileStamp; 2], Option<Arc<CertifiedKey>>)>,
 }
 
@@ -45,7 +46,7 @@ impl ResolvesServerCert for ReloadingCertificate {
             *seen = current_stamps;
             match read_certified_key(&self.files.certificate, &self.files.key) {
                 Ok(renewed) => *key = Some(Arc::new(renewed)),
-                // A renewal writes the two files one after the other.
+                // A renewal writes the two files one after the other, so they may not match for a moment.
                 Err(error) if key.is_some() => tracing::warn!(
                     cause = chain(&error),
                     "still serving the previous TLS certificate"

@@ -21,7 +21,6 @@ use crate::service::errors::try_blocking;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
-/// The routes, below the prefix of the API.
 pub(crate) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/tokens", get(list).post(create))
@@ -30,7 +29,7 @@ pub(crate) fn routes() -> Router<Arc<HttpServer>> {
         .route("/tokens/pull-only", post(pull_only))
 }
 
-/// Routes that need no node token.
+/// Returns the routes that need no token of this node. The exchange takes an identity provider's token instead.
 pub(crate) fn unauthenticated_routes() -> Router<Arc<HttpServer>> {
     Router::new().route("/tokens/exchange", post(exchange))
 }
@@ -50,6 +49,7 @@ async fn create(server: AppState, request: Request) -> CreatedResult<TokenCreate
     let created = try_blocking(move || {
         let now = unix_now();
         let until = now.saturating_add(requested.validity_seconds.min(VALIDITY_MAX));
+        // If the subject's tokens were just revoked, the issue time is moved past that, so that the new one is valid.
         let from = server.services.issue_time(&subject, now);
         let created = create_token(&server, subject, requested.caches, (from, until))?;
         server.services.tokens.issue(created.view.clone(), now)?;
@@ -58,7 +58,6 @@ async fn create(server: AppState, request: Request) -> CreatedResult<TokenCreate
     Ok((StatusCode::CREATED, Json(created.await?)))
 }
 
-/// Creates and signs a token.
 fn create_token(
     server: &HttpServer,
     subject: String,
@@ -79,7 +78,7 @@ fn create_token(
     Ok(TokenCreateReply { token, view })
 }
 
-/// Exchanges an identity provider's token. A refusal does not disclose its reason.
+/// Exchanges an identity provider's token for a short-lived one of this node. A refusal does not disclose its reason.
 async fn exchange(server: AppState, request: Request) -> ApiResult<TokenCreateReply> {
     let TokenExchangeRequest { token } = server.read_json_within(request, EXCHANGE_LEN_MAX).await?;
     let refused = |cause: &str| {
@@ -101,6 +100,8 @@ async fn exchange(server: AppState, request: Request) -> ApiResult<TokenCreateRe
     Ok(Json(created))
 }
 
+/// Derives a token that may only pull from the caller's caches. Each `serial` gives a different one, so the loop skips
+/// those that were revoked. If the parent is revoked too, trying more cannot help.
 async fn pull_only(server: AppState, caller: Extension<Caller>) -> ApiResult<DerivedTokenReply> {
     let Caller::Token(parent) = &*caller else {
         let message = "no token is derived from the admin token: create one";
@@ -151,9 +152,8 @@ async fn revoke(server: AppState, request: Request) -> Result<StatusCode, Failur
         server.services.tokens.revoke(&revocation, unix_now())?;
         if let Some(cluster) = server.services.cluster.get() {
             let records = &cluster.parts.member_records;
-            records
-                .announce_revoked_tokens(&server.services.tokens)
-                .wait()?;
+            let tokens = &server.services.tokens;
+            records.announce_revoked_tokens(tokens).wait()?;
         }
         Ok(StatusCode::NO_CONTENT)
     })
@@ -163,7 +163,7 @@ async fn revoke(server: AppState, request: Request) -> Result<StatusCode, Failur
 /// Providers put organisation, repository and branch names in subjects.
 const SUBJECT_LEN_MAX: usize = 512;
 const EXCHANGE_LEN_MAX: u64 = 64 << 10;
-/// An hour, in seconds.
+/// An exchanged token is valid for an hour, in seconds.
 const EXCHANGED_VALIDITY: u64 = 60 * 60;
-/// A hundred years.
+/// A longer requested validity is cut to a hundred years, in seconds.
 const VALIDITY_MAX: u64 = 100 * 365 * 24 * 60 * 60;

@@ -67,6 +67,7 @@ pub(crate) async fn put(
         }
     };
     let mut body = server.limit_body(head, axum::body::Body::new(body), len_max)?;
+    // Nix retries an upload that a full disk refused, but may send nothing, so the wait for its body is short.
     let refused = server.recent_refusals.find(name);
     if refused.is_some() {
         body.idle_timeout = body.idle_timeout.min(WAIT_MAX);
@@ -78,7 +79,7 @@ pub(crate) async fn put(
             *response.status_mut() = StatusCode::CREATED;
             Ok(response)
         }
-        // The retry of a refused upload may send nothing, or only the body's tail.
+        // Such a retry stalls, or sends only the body's tail. The first error is repeated, as it names the real cause.
         (Err(failure), Some(refused))
             if matches!(failure.kind(), ErrorKind::Timeout | ErrorKind::BadRequest) =>
         {
@@ -155,6 +156,8 @@ fn invalid_name_error(target: &str) -> Failure {
     no_such_object()
 }
 
+/// Checks a narinfo against its uploaded NAR, and publishes the path. Its references are then announced to the cluster
+/// again, because Nix does not push those that it finds here, and another member may just have removed them.
 async fn put_narinfo(
     services: &Arc<Services>,
     (caller, cache): (Caller, Arc<Cache>),
@@ -190,14 +193,14 @@ async fn put_narinfo(
         encoding: NarEncoding::Plain,
     };
     let mut received = publish(None).await;
-    // Nix sends no NAR for a narinfo that the cache has served, as in `nix store sign`.
+    // Nix sends no NAR for a narinfo that the cache has served, as in `nix store sign`, so the node fetches it itself.
     if matches!(received, Err(PublishError::NarAbsent))
         && let Some(_handle) = services.resolver.store_nar(&query).await
     {
         received = publish(Some(nar)).await;
     }
     let publication = received.inspect_err(|_| services.count_refused_path())?;
-    // Signing on a peer can take a long time.
+    // Publishing may wait long for a member to sign, which must not block other uploads.
     drop(permit);
     let results = services.finish_push(publication).await;
     let published: Result<(), _> = results.into_iter().collect();
@@ -241,6 +244,7 @@ fn check_listing(text: &[u8]) -> Result<(), Failure> {
     checked.map_err(|error| Failure::bad_request(format!("not JSON: {error}")))
 }
 
+/// Stores a build log, realisation or debug link, and wakes the job that finds the store path to which it belongs.
 fn put_blob(local: &LocalNode, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
     key.check(bytes).map_err(Failure::bad_request)?;
     let put = || local.store.put_blob(&cache.name, &key.store_key(), bytes);

@@ -1,5 +1,6 @@
-//! Attaches uploaded build logs and realisations to their store paths, so that they are copied and deleted together
-//! with those paths. It also announces links to debug information to the cluster.
+//! Attaches uploaded build logs and realisations to their store paths, so that these *attachments* are copied and
+//! deleted with the paths. It also announces debug links (`debuginfo/<build id>`) to the cluster. Later runs skip the
+//! uploads in `orphans`, which names each by its cache's `serial` (a local id) and its key in the store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -69,16 +70,13 @@ pub(crate) async fn attach_uploads(jobs: &Arc<JobContext>) -> Result<(), StoreEr
     attached.await
 }
 
-/// Deletes the attachments of evicted paths. For shared caches it only requests a sweep, so that other members take the
-/// attachments over first. Blocks.
+/// Deletes the attachments of evicted paths. For caches shared with a cluster, it only requests a sweep (a scan of the
+/// store), which has other members take the attachments over first. This call blocks.
 pub(crate) fn detach_evicted(jobs: &JobContext) -> Result<(), StoreError> {
     let store = &jobs.local.store;
     if let Some(cluster) = jobs.cluster.get() {
-        cluster
-            .parts
-            .promises
-            .queue
-            .request_sweep(SweepDepth::Store);
+        let queue = &cluster.parts.promises.queue;
+        queue.request_sweep(SweepDepth::Store);
     }
     let caches = jobs.local.caches.snapshot();
     for cache in caches
@@ -96,7 +94,7 @@ pub(crate) fn detach_evicted(jobs: &JobContext) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Attaches one cache's uploads. Logs that match no path are added to `orphans`, and later runs skip them.
+/// Attaches one cache's uploads, and queues them to be announced. Logs that match no path are added to `orphans`.
 fn attach_in_cache(
     jobs: &JobContext,
     cache: &Cache,
@@ -117,10 +115,8 @@ fn attach_in_cache(
     let mut links = paths.match_realisations()?;
     links.extend(paths.match_logs(&mut logs)?);
     for links in links.chunks(LINKS_AT_ONCE) {
-        let attached = cache
-            .lifecycle
-            .while_alive(|| local.store.attach(&cache.name, links));
-        attached.transpose()?;
+        let attach = || local.store.attach(&cache.name, links);
+        cache.lifecycle.while_alive(attach).transpose()?;
     }
     orphans.extend(logs.into_iter().map(|key| (cache.serial, key)));
     if let Some(cluster) = jobs.cluster.get()
@@ -140,10 +136,8 @@ fn announce_debug_links(
     done: &mut BTreeSet<(u32, String)>,
 ) -> Result<(), StoreError> {
     let local = &jobs.local;
-    let shared = cache
-        .settings
-        .shared_as
-        .and_then(|id| local.caches.find_shared(&id));
+    let id = cache.settings.shared_as;
+    let shared = id.and_then(|id| local.caches.find_shared(&id));
     let (Some(shared), Some(cluster)) = (shared, jobs.cluster.get()) else {
         return Ok(());
     };
@@ -170,6 +164,7 @@ fn announce_debug_links(
 struct PathMatcher<'a> {
     local: &'a LocalNode,
     cache: &'a Cache,
+    /// For a shared cache, its id in the cluster and the directory of the paths that members have announced.
     announced: Option<(CacheId, &'a DirectoryView)>,
 }
 
@@ -183,10 +178,8 @@ impl PathMatcher<'_> {
         let mut links = Vec::new();
         for prefix in REALISATIONS {
             for key in store.unattached_keys(name, prefix)? {
-                let Some(hash) = store
-                    .blob(name, &key)?
-                    .and_then(|text| realised_path(&text))
-                else {
+                let text = store.blob(name, &key)?;
+                let Some(hash) = text.and_then(|text| realised_path(&text)) else {
                     continue;
                 };
                 let is_announced = self
@@ -200,7 +193,7 @@ impl PathMatcher<'_> {
         Ok(links)
     }
 
-    /// Finds the path of each build log in `logs`. Only the logs that belong to no path remain in the set.
+    /// Scans the paths for the deriver of each build log in `logs`. Only the logs without a path remain in the set.
     fn match_logs(&self, logs: &mut BTreeSet<String>) -> Result<AttachmentLinks, StoreError> {
         let mut links = Vec::new();
         if !logs.is_empty() {
@@ -236,4 +229,5 @@ fn remove_matched(logs: &mut BTreeSet<String>, links: &AttachmentLinks) {
 
 /// The minimum pause between runs, so that one scan covers all uploads of a push.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
+/// This many uploads are attached in one write to the store.
 const LINKS_AT_ONCE: usize = 512;

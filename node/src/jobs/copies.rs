@@ -1,8 +1,12 @@
 //! The background jobs that give each path enough copies, and hand paths over when this node is full or leaves.
 //!
-//! [`attic_p2p::copies::plan()`] decides what happens to a path. `queue_worker` runs it on the queue of changed paths.
-//! `sweep` finds the other paths that differ from the directory, and `monitor` those with too few copies. `requester`
-//! requests copies from members, and `responder` replies to such requests.
+//! A copy counts once a member has *promised* to keep it. The *directory* lists all paths and promises in the cluster.
+//!
+//! - `queue_worker` executes what [`attic_p2p::copies::plan()`] decides for each changed path.
+//! - `scans` runs `sweep`, which compares the store with the directory, and `monitor`, which counts paths with too few
+//!   copies (`shortfalls`) or none (`lost`), and starts a `repair` when its `schedule` says so.
+//! - `requester` requests promises from members, and `responder` gives them. `attachments` copies build logs.
+//! - `handover` frees a full node, `leave` a departing one, and `pulled` the temporary node of a CI job.
 
 use std::sync::Arc;
 

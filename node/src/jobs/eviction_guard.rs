@@ -1,6 +1,7 @@
 //! Keeps the store from evicting a path whose copy the cluster still relies on.
 //!
-//! The store knows nothing of the cluster, so the node installs two callbacks in it at startup.
+//! The store evicts paths to stay below its size cap. It knows nothing of the cluster, so the node installs two
+//! callbacks in it at startup. They hold weak references, because the context that they use owns the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub(crate) fn install_eviction_guard(jobs: &Arc<JobContext>) {
     );
 }
 
-/// Looks for paths in the bucket, which resolves [`EvictPermit::Unconfirmed`] for those found. This call blocks.
+/// Looks for paths in the cluster's S3 bucket. Those found turn from [`EvictPermit::Unconfirmed`] to granted. Blocks.
 fn confirm_in_bucket(jobs: &JobContext, paths: Vec<(CacheName, StorePathHash)>) {
     let Some(cluster) = jobs.cluster.get() else {
         return;

@@ -1,4 +1,5 @@
-//! Garbage collection on this node: expires unused paths, frees their disk space, and drops the logs of ended CI jobs.
+//! Garbage collection on this node. `collect` has the workers, which free disk space. `retention` expires unused paths,
+//! once `clock` has checked the time. `ended_ci_jobs` drops the records that temporary members have left behind.
 
 pub(crate) mod clock;
 pub(crate) mod collect;

@@ -39,7 +39,7 @@ impl GcHistory {
         }
     }
 
-    /// Returns why the last collection of the bucket has left garbage there, if it has.
+    /// Returns why the last collection of the S3 bucket has left garbage: its error, or why it stopped early.
     pub(crate) fn uncollected_reason(&self) -> Option<String> {
         let bucket = self.status().bucket?;
         let stops = bucket.last.map(|last| last.reply.stops.join("; "));

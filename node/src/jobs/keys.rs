@@ -1,4 +1,6 @@
-//! The jobs that follow the rotation of a cache's signing key: they sign its paths again, and retire the old key.
+//! The jobs that follow the rotation of a cache's signing key. `resign` signs its paths again, and `retire` ends the
+//! old key. `notes` publishes the new signatures to the cluster, and `fetch_all` downloads paths that need a new
+//! record.
 
 pub(crate) mod fetch_all;
 pub(crate) mod notes;

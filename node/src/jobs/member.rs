@@ -1,4 +1,6 @@
-//! The background jobs that run while this node is in a cluster, and keep its log, certificate and files up to date.
+//! The background jobs that run while this node is in a cluster. Three write to its *log*, the list of changes that all
+//! members read: `announce` its paths, `contact` its addresses, and `pauses` whether it is paused. `renewal` renews its
+//! certificate, `cluster_key` fetches or drops the administrators' key, and `persist` saves what it knows of peers.
 
 use std::sync::Arc;
 

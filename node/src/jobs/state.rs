@@ -18,7 +18,8 @@ pub(crate) struct JobContext {
     pub(crate) history: Arc<GcHistory>,
 }
 
-/// The cluster components that these jobs use while the node is a member.
+/// The cluster components that these jobs use while the node is a member. `parts` publishes this node's changes,
+/// `context` reaches the members and what they have published, and `paths` downloads from them or the S3 `bucket`.
 pub(crate) struct JobsCluster {
     pub(crate) parts: LogComponents,
     pub(crate) context: ClusterContext,

@@ -1,7 +1,8 @@
 //! Tracks uploaded build logs, realisations and debug links until a background search (`jobs/attach.rs`) has found
 //! the store paths that they belong to.
 //!
-//! A realisation names its path. A log names only a derivation, so finding its paths takes a scan.
+//! A realisation names its path. A log names only a derivation, so finding its paths takes a scan. A *debug link* leads
+//! from a build id to a file in a NAR, and is announced to the cluster once that NAR's path is known.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +40,7 @@ impl UnattachedUploads {
         self.added.notify_one();
     }
 
-    /// Records the upload of a debug link, which may now point at another path. Waits for a running search.
+    /// Records the upload of a debug link, which may have a new target and so is no longer skipped. Waits for a search.
     pub(crate) fn on_link_added(&self, cache: u32, key: String) {
         self.orphans.lock().remove(&(cache, key));
         *self.last_link_at.lock() = Some(Instant::now());
@@ -47,11 +48,8 @@ impl UnattachedUploads {
 
     /// Requests a search after a path was published, if a recent debug link may be waiting for it.
     pub(crate) fn on_path_added(&self) {
-        if self
-            .last_link_at
-            .lock()
-            .is_some_and(|at| at.elapsed() < LINK_WAIT_MAX)
-        {
+        let last_link_at = *self.last_link_at.lock();
+        if last_link_at.is_some_and(|at| at.elapsed() < LINK_WAIT_MAX) {
             self.request_search();
         }
     }

@@ -39,11 +39,9 @@ impl DeltaBase {
         if info.nar_size > STORED_LEN_MAX {
             return Err(BaseError::Unusable);
         }
-        let reader = store
-            .open_nar(&info.nar_hash)
-            .ok()
-            .flatten()
-            .ok_or(BaseError::Unusable)?;
+        let Ok(Some(reader)) = store.open_nar(&info.nar_hash) else {
+            return Err(BaseError::Unusable);
+        };
         Ok(Self::new(info, BaseStorage::Store(reader)))
     }
 
@@ -51,6 +49,7 @@ impl DeltaBase {
         nix_store: &LocalNixStore,
         info: &PathInfo,
     ) -> Result<Self, BaseError> {
+        // A client waits while a NAR from the Nix store is cut into chunks, so its size limit is lower.
         if info.nar_size > SEARCHED_LEN_MAX {
             return Err(BaseError::Unusable);
         }
@@ -89,7 +88,8 @@ impl DeltaBase {
         }
     }
 
-    /// Finds the region that matches a 512 KiB piece of a newer NAR. Only a Nix store has the file names for that.
+    /// Finds the region that matches piece `number` (512 KiB each) of a newer NAR. This goes by file names, which only
+    /// a base in the Nix store has.
     pub(crate) fn piece_region(&self, newer: &VerifiedPath, number: u64) -> Option<BaseRegion> {
         match &self.storage {
             BaseStorage::NixStore(checked) => newer.region_in(checked, number),
@@ -111,7 +111,7 @@ impl DeltaBase {
     }
 }
 
-/// The offset of each chunk; `None` for one that occurs twice.
+/// Returns the offset of each chunk in the plain NAR, or `None` for a repeated chunk, whose position is ambiguous.
 fn unique_offsets(chunks: &[ManifestEntry]) -> HashMap<ChunkId, Option<u64>> {
     let mut offsets = HashMap::new();
     let mut offset = 0;

@@ -1,5 +1,5 @@
-//! Remembers the paths that were removed or quarantined in caches outside a cluster, so that an import or an
-//! automatic push does not bring them back. In a cluster, the logs do that. All methods block on the disk.
+//! Remembers the paths that were removed from caches outside a cluster, so that an import does not bring them back. A
+//! *quarantine* is a removal that automatic pushes must not undo either. All methods block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::sys::file::{FileError, FileMode, make_dir, read_list, remove_file, re
 
 /// Paths, each with the time of its quarantine in seconds since 1970.
 pub(crate) type QuarantineTimes = BTreeMap<StorePathHash, u64>;
-/// For some paths, the NARs that were quarantined, each with the time.
+/// For some paths, the NARs that were quarantined, each as the time and the first 8 bytes of its hash (its *tag*).
 pub(crate) type QuarantinedVersions = BTreeMap<StorePathHash, Vec<(u64, NarTag)>>;
 
 /// The files of removed paths. Each cache has one with a hash part on each line, newest first. A second file lists the
@@ -54,6 +54,7 @@ impl RemovalLists {
                 lines.push(format!("{hash} {at} {tag:016x}"));
             }
         }
+        // A quarantine usually takes two lines, one for its path and one for its NAR.
         self.prepend(&self.quarantines_file(cache), lines, 2 * PATHS_MAX)
     }
 

@@ -1,7 +1,8 @@
 //! Copies *attachments* (build logs and realisations) between members, so that they stay with their paths.
 //!
 //! A node fetches the attachments of the paths that it has promised to keep. When it has evicted a path, or leaves, it
-//! offers the attachments to other members until one confirms that it has them.
+//! offers the attachments to other members until one confirms that it has them. To *announce* an attachment is to write
+//! a record of it to this node's log, which all members read. A `PathKey` is a cache's id and a path's hash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,7 +67,7 @@ impl AttachmentCopier {
         }
     }
 
-    /// Announces the attachments of paths, and returns the paths for which that has failed.
+    /// Announces the stored attachments of these paths, and returns the paths for which that has failed.
     pub(super) async fn announce(
         self: &Arc<Self>,
         id: CacheId,
@@ -85,7 +86,7 @@ impl AttachmentCopier {
                         None => failed.push(hash),
                     }
                 }
-                // The next plan must find these records.
+                // The caller examines these paths again, and would repeat the records if they were not written by then.
                 log_failure(commit.wait());
                 failed
             })
@@ -128,7 +129,8 @@ impl AttachmentCopier {
         Ok(in_transfer.map(|unmoved| unmoved.path.1).collect())
     }
 
-    /// Returns the connected readers of a path's cache, beginning with its pushers.
+    /// Returns the connected members that may read a path's cache. The authors of the path's records (`dots` are their
+    /// ids) come first, because they have pushed it.
     fn sources(&self, path: PathKey) -> Vec<NodeId> {
         let (id, hash) = path;
         let dots = self.context.view.dots(id, &hash);
@@ -184,7 +186,8 @@ impl AttachmentCopier {
         stored.and_then(log_failure).is_some()
     }
 
-    /// Requests that other members keep this node's attachments of these paths. Returns those that none has confirmed.
+    /// Requests that other members keep these paths' attachments, and returns those that none has confirmed. Each
+    /// attachment gets a *search*, which tries members in turn until one, the `successor`, has it.
     pub(crate) async fn hand_over(
         self: &Arc<Self>,
         paths: &[PathKey],
@@ -221,7 +224,7 @@ impl AttachmentCopier {
         Ok(unmoved)
     }
 
-    /// Announces the attachments of live paths, and lists them.
+    /// Announces the attachments of those paths that are still in their cache, and lists them.
     fn offer(&self, paths: &[PathKey]) -> Result<AttachmentOffer, ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         let mut live = Vec::new();
@@ -285,16 +288,19 @@ impl AttachmentCopier {
         if self.attachments.promises.is_leaving() || !view.may_read(from, cache.id) {
             return Ok(replies);
         }
+        // A leaving member may have no other taker, so the path need not be here, unless this node takes no copies.
         let takes_any = request.is_parting && local.config.cluster.copies != CopyPolicy::Own;
         for (reply, (hash, key)) in replies.iter_mut().zip(request.attachments) {
             if takes_any || self.attachments.is_promised_here(&cache, &hash)? {
                 *reply = self.take_over(from, &cache, hash, key)?;
             }
         }
+        // The requester may delete its copy after this reply, so the records must be on disk.
         view.sync_logs()?;
         Ok(replies)
     }
 
+    /// Replies `Promised` if the attachment is stored here. Otherwise it starts a fetch, and the requester polls.
     fn take_over(
         self: &Arc<Self>,
         from: NodeId,
@@ -305,7 +311,7 @@ impl AttachmentCopier {
         let mut records = self.attachments.announced(cache, &hash)?;
         records.retain(|record| record.key == key);
         if records.is_empty() {
-            // The record has not arrived yet.
+            // The record has not arrived yet, so the bytes could not be verified. The requester will try again.
             return Ok(KeepReply::Working);
         }
         let store = &self.context.local.store;
@@ -348,6 +354,7 @@ struct AttachmentOffer {
     unmoved: Vec<UntransferredAttachment>,
 }
 
+/// These bound the concurrent fetches, the queued paths, and the fetches that members have requested.
 const FETCHES_MAX: usize = 4;
 const PLANNED_MAX: usize = 4096;
 const WORKING_MAX: usize = 1024;

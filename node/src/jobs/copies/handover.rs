@@ -1,8 +1,8 @@
-//! Frees space on a full node, by handing its promises to keep paths over to other members.
+//! Frees space on a full node, by handing its *promises* (logged commitments to keep a path) over to other members.
 //!
-//! Each *round* takes the least recently used paths that this node may not evict. A path that is found
-//! in the bucket is evicted at once. For any other, a *successor* has to fetch and promise it. Then
-//! this node withdraws its own promise, and the store may evict the path.
+//! Each *round* takes the least recently used paths that this node may not evict. A *durable* path, one that is in the
+//! cluster's S3 bucket, is evicted at once. For any other, a member (the *successor*) has to fetch and promise it, and
+//! replies `Working` meanwhile. Then this node withdraws its own promise, and the store may evict the path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ impl HandoverJob {
                     } else if search.has(KeepReply::Working) {
                         round.moving_bytes += lens[&version];
                     }
-                    // A read-only member cannot be the successor of a writer.
+                    // A member that may only read the cache cannot take over from one that may write it.
                     round.is_missing_writer |= search.is_missing_writer();
                 }
             }
@@ -102,6 +102,7 @@ impl Worker for HandoverJob {
             }
         };
         let round = self.hand_over(paths, excess).await;
+        // Promises may have been withdrawn, so the cached count of bytes that may not be evicted is outdated.
         capacity.invalidate_protected();
         capacity.record_round(round);
         let mut shrunk = Ok(());
@@ -138,7 +139,7 @@ struct ProtectedPath {
 #[derive(PartialEq)]
 enum ProtectionReason {
     Promised,
-    /// The log has no promise of this node to hand over, so the path can be evicted only if the bucket has it.
+    /// This node has no promise to hand over, but may have the last copy, so it evicts only if the bucket has the path.
     MayBeLastCopy,
 }
 
@@ -146,9 +147,8 @@ enum ProtectionReason {
 fn find_handover_candidates(
     promises: &PromiseLedger,
 ) -> Result<Option<(u64, Vec<ProtectedPath>)>, StoreError> {
-    let PromiseLedger {
-        context, capacity, ..
-    } = promises;
+    let context = &promises.context;
+    let capacity = &promises.capacity;
     let store = &context.local.store;
     // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them.
     let can_wait = promises.bucket_copies.is_bucket_unreachable() && !capacity.is_push_waiting();
@@ -213,7 +213,7 @@ pub(super) async fn hand_over_batch(
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
-    // The paths are marked before any request is sent, so that two full members cannot rely on each other.
+    // While a path is marked, this node confirms it to nobody, so that two full members cannot rely on each other.
     let versions = promises.begin_handover(id, versions);
     let requester = PromiseRequester::new(Arc::clone(responder), id, goal);
     let searches = requester.search(&versions).await;

@@ -1,5 +1,7 @@
-//! Before this node leaves its cluster, finds a *successor* for each path that it keeps: a member that promises to
-//! keep the path instead. A *pending* path is still in the outbox, so the cluster does not have its record yet.
+//! Before this node leaves its cluster, finds a *successor* for each path that it keeps: a member that fetches the path
+//! and *promises* (records in its log) to keep it instead. A *durable* path is in the cluster's S3 bucket, and needs no
+//! successor if another *keeper*, a member that writes the bucket, remains. A path is *pending* until its record is in
+//! this node's log, and *unannounceable* if that record is too long. A *version* is a path with one particular NAR.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,6 +57,7 @@ pub(crate) async fn hand_over_all(
 ) -> Result<LeaveReport, StoreError> {
     let promises = &responder.promises;
     let mut progress = ProgressTimeout::new(exchange);
+    // The listing reads the logs, so this node's queued records are written first.
     let _ = timeout(RATE_SPAN, promises.writer.written()).await;
     let listing = Arc::clone(announcer);
     let (mut transfers, unrecorded) = promises
@@ -111,15 +114,13 @@ pub(crate) async fn hand_over_all(
             sleep(PAUSE).await;
         }
     }
-    report.left += transfers
-        .values()
-        .map(|paths| paths.len() as u64)
-        .sum::<u64>();
+    let remaining: usize = transfers.values().map(Vec::len).sum();
+    report.left += remaining as u64;
     report.left += announcer.count_unannounceable() + unrecorded;
     Ok(report)
 }
 
-/// Hands over the attachments of these paths until the [`ProgressTimeout`]. Returns the keys of those that remain.
+/// Hands over these paths' build logs and realisations until the [`ProgressTimeout`]. Returns the keys that remain.
 pub(crate) async fn hand_over_attachments(
     copier: &Arc<AttachmentCopier>,
     mut paths: Vec<PathKey>,
@@ -173,7 +174,7 @@ async fn drop_durable(
     transfers.retain(|_, paths| !paths.is_empty());
 }
 
-/// Lists the paths that this node's bucket has, but neither this node nor another member.
+/// Lists the paths that only the bucket has: they are not on this node, another member or an upstream cache.
 fn only_in_bucket(promises: &PromiseLedger) -> CacheTransfers {
     let context = &promises.context;
     let mut transfers = CacheTransfers::new();
@@ -224,13 +225,13 @@ fn list_transfers(
             }
             let is_pending = announcer.is_pending(cache.id, &version.hash);
             let (is_announced, promised_by) = context.view.read(|directory, log| {
+                // If another version of the path wins in the cluster and can be fetched, the successor gets that one.
                 if !is_pending {
                     version.nar =
                         members.version_to_copy(directory, log, version.hash, version.nar);
                 }
-                let is_announced = directory
-                    .versions(cache.id, version.hash)
-                    .contains(&version.nar);
+                let versions = directory.versions(cache.id, version.hash);
+                let is_announced = versions.contains(&version.nar);
                 (is_announced, counter.copies(directory, version).promised_by)
             });
             if !is_pending && !is_announced {

@@ -1,5 +1,5 @@
 //! Finds the paths that have no copy left anywhere, for `status`. An offline member still counts as having its copies.
-//! All functions here block.
+//! The *directory* (`view`) is what the members' logs say about all paths. All functions here block.
 
 use attic_p2p::copies::LogSyncState;
 use attic_p2p::record::VersionTag;
@@ -37,7 +37,7 @@ pub(crate) fn count_lost(promises: &PromiseLedger) {
 pub(crate) fn lost_paths(promises: &PromiseLedger) -> LostPaths {
     let context = &promises.context;
     let LostPathList { listed, unlisted } = promises.shortage.lost();
-    // While the logs are catching up, the next segment may show that a member keeps the path.
+    // While this node is still fetching the logs, a record yet to come may show that a member keeps the path.
     if listed.is_empty() || context.view.sync_state() == LogSyncState::CatchingUp {
         return LostPaths::default();
     }
@@ -56,6 +56,8 @@ pub(crate) fn lost_paths(promises: &PromiseLedger) -> LostPaths {
     }
 }
 
+/// Returns the path if no member, no bucket (`may_be_durable`) and no upstream cache has it. Its signature is verified
+/// last, so that the paths that are not lost cost no such check.
 fn path_if_lost(
     context: &ClusterContext,
     cache: &SharedCache,
@@ -93,4 +95,5 @@ fn is_on_a_member(context: &ClusterContext, cache: &SharedCache, hash: StorePath
     })
 }
 
+/// This many lost paths are listed by name. Any others are only counted.
 const LISTED_MAX: usize = 1000;

@@ -1,7 +1,7 @@
 //! Counts the paths that have too few copies, for example after a member has gone, and starts their [`CopyRepair`].
 //!
-//! The counts are shown by `status`. The repair runs as a separate task, so that a long one delays neither a removal
-//! nor the copy of a new push. The [`RepairSchedule`] says when each is due.
+//! A copy counts once a member has *promised* to keep it. `status` shows the counts (`shortage`). The repair runs as a
+//! separate task, so that a long one delays neither a removal nor the copy of a new push.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,6 +46,7 @@ impl ReplicationMonitor {
         }
     }
 
+    /// Counts if the schedule says so, and then starts a repair. Other jobs hasten both by requesting a `Copies` sweep.
     pub(super) async fn run_if_due(&mut self) {
         let members = self.promises.context.view.with_directory(lasting_members);
         self.schedule.set_members(members);
@@ -91,10 +92,9 @@ impl ReplicationMonitor {
         let promises = &self.promises;
         let started_at = Instant::now();
         let found = promises.blocking(find_shortfalls).await;
-        promises
-            .shortage
-            .set_under_replicated(found.missing, found.missed);
-        promises.shortage.set_uncopied(found.uncopied);
+        let shortage = &promises.shortage;
+        shortage.set_under_replicated(found.missing, found.missed);
+        shortage.set_uncopied(found.uncopied);
         self.schedule.after_count(started_at.elapsed());
         let is_admin = promises.writer.keys.members.is_admin();
         if is_admin && self.schedule.is_loss_count_due() {
@@ -116,15 +116,14 @@ impl ReplicationMonitor {
     }
 }
 
-/// Returns the members that have announced that they are not CI jobs.
+/// Returns the members that can keep copies: those whose presence record says that they are not short-lived CI jobs.
 fn lasting_members(directory: &Directory) -> BTreeSet<NodeId> {
     directory
         .current_members()
         .map(|member| member.node)
         .filter(|node| {
-            directory
-                .presence(*node)
-                .is_some_and(|presence| !presence.is_temporary)
+            let presence = directory.presence(*node);
+            presence.is_some_and(|presence| !presence.is_temporary)
         })
         .collect()
 }

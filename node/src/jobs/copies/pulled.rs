@@ -1,6 +1,7 @@
 //! Frees a CI job's disk of *pulled* paths: those that Nix has fetched from a cache other than the job's own.
 //!
-//! The job pushes them along with the outputs that refer to them, and needs to store them only until members keep them.
+//! The job pushes them along with the outputs that refer to them, and needs to store them only until members have
+//! *promised* to keep them. Eviction only drops a path. A collection frees its bytes, by rewriting the pack files.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -76,8 +77,8 @@ impl UncollectedGarbage {
     }
 }
 
-/// Evicts the paths that another cache has too, once a member that keeps all paths, or enough other members, have
-/// promised them. Returns their compressed size.
+/// Evicts the paths that another cache has too, once a *server* (a member that keeps all paths) or enough other members
+/// have promised them. Returns their compressed size.
 pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, ShareError> {
     let context = &planner.promises.context;
     let store = &context.local.store;
@@ -88,23 +89,18 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, ShareError> {
     let mut evicted_bytes = 0;
     for cache in &caches {
         let counter = planner.promises.copy_counter(cache.id);
+        let members = &counter.members;
         let mut spare = Vec::new();
         for_each_row(&context.local, cache, |row| {
             let version = PathVersion::of(&row.info);
+            let PathVersion { hash, nar } = version;
             let is_spare = context.view.with_directory(|directory| {
-                let is_pulled = caches
-                    .iter()
-                    .filter(|other| other.id != cache.id)
-                    .any(|other| {
-                        directory
-                            .versions(other.id, version.hash)
-                            .contains(&version.nar)
-                    });
+                let is_pulled = caches.iter().any(|other| {
+                    other.id != cache.id && directory.versions(other.id, hash).contains(&nar)
+                });
                 is_pulled
-                    && (counter.members.is_kept_by_server(directory, version.hash)
-                        || !counter
-                            .members
-                            .needs_copy(&counter.copies(directory, version)))
+                    && (members.is_kept_by_server(directory, hash)
+                        || !members.needs_copy(&counter.copies(directory, version)))
             });
             if is_spare && let Some(nar) = store.nar(&row.info.nar_hash)? {
                 spare.push((version.hash, nar.file_size));
@@ -117,7 +113,7 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, ShareError> {
         let hashes: Vec<_> = spare.iter().map(|(hash, _)| *hash).collect();
         planner.evict(cache.id, &hashes)?;
         for (hash, file_size) in spare {
-            // A pinned path stays.
+            // `evict` leaves a pinned path in the store, so only the paths that are gone count.
             if store.path(&cache.name, &hash)?.is_none() {
                 evicted_bytes += file_size;
             }

@@ -1,7 +1,8 @@
-//! Takes changed paths from the queue, has the planner decide on their [`PathAction`]s, and executes the actions that
-//! need other members.
+//! Takes changed paths from the queue, and has the planner compare each with the cluster's *directory* of paths. The
+//! planner executes the local [`PathAction`]s itself. This worker executes those that need other members.
 //!
-//! A *rival* is a version of a path (the same path with another NAR) that wins over the stored one.
+//! A *rival* is a version of a path (the same path with another NAR) that wins over the stored one. *Attachments* are a
+//! path's build log and realisations. A *sweep* is a scan of all paths, which finds the work that is not in the queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,19 +72,19 @@ impl Worker for PathQueueWorker {
                 self.last_error = Some(Arc::new(error));
             }
             events.send(ClusterEvent::DirectoryApplied);
+            // If paths are being retried, one batch gives an estimate of the time for a pass over the entire queue.
             if failures.values().any(|count| *count > 0) {
                 let batches = 1 + queue.paths.len() / HASHES_MAX;
                 let round = started_at.elapsed() * batches as u32;
                 self.pause_min = CpuShare::Awaited.pause_after(round).min(SOON.max);
             }
             for (hash, backoff) in self.execute_actions(id, remaining).await {
-                let pause = backoff
-                    .pause(failures[&hash])
-                    .max(self.pause_min)
-                    .min(backoff.max);
-                queue.paths.put_back((id, hash), failures[&hash], pause);
+                let count = failures[&hash];
+                let pause = backoff.pause(count).max(self.pause_min).min(backoff.max);
+                queue.paths.put_back((id, hash), count, pause);
             }
         }
+        // The queue is bounded. If it has had to drop paths, a sweep finds them again.
         if queue.paths.take_scan() {
             queue.request_sweep(SweepDepth::Records);
         }
@@ -143,9 +144,8 @@ impl PathQueueWorker {
                 PathAction::HandOverAttachments => batch.only_attachments.push(hash),
                 PathAction::FetchAttachments(records) => {
                     let has_started = self.copier.start_fetch((id, hash), records);
-                    retries
-                        .entry(hash)
-                        .or_insert(if has_started { &SLOW_RETRY } else { &SOON });
+                    let backoff = if has_started { &SLOW_RETRY } else { &SOON };
+                    retries.entry(hash).or_insert(backoff);
                 }
                 // The planner does these itself and returns only those that failed. Like `Wait`, they are retried.
                 PathAction::Wait
@@ -176,10 +176,8 @@ impl PathQueueWorker {
             for versions in batch.missing_copies.chunks(HASHES_MAX) {
                 requester.search(versions).await;
             }
-            self.planner
-                .promises
-                .queue
-                .request_sweep(SweepDepth::Copies);
+            let queue = &self.planner.promises.queue;
+            queue.request_sweep(SweepDepth::Copies);
         }
         if !batch.with_attachments.is_empty() {
             unfinished.extend(self.copier.announce(id, batch.with_attachments).await);
@@ -198,16 +196,16 @@ impl PathQueueWorker {
         unfinished
     }
 
-    /// Hands over and evicts versions that this node need not keep. All are planned again, as their attachments remain.
+    /// Evicts versions that this node need not keep, once a member (the `successor`) has taken them over and enough
+    /// copies exist without this node. All are planned again, as their attachments remain.
     async fn hand_over(&self, id: CacheId, versions: Vec<PathVersion>) -> RetryBackoffs {
         let mut retries: RetryBackoffs = versions
             .iter()
             .map(|version| (version.hash, &SOON))
             .collect();
         let mut taken = Vec::new();
-        for (version, search) in
-            hand_over_batch(&self.responder, id, versions, SearchGoal::Yield).await
-        {
+        let searched = hand_over_batch(&self.responder, id, versions, SearchGoal::Yield).await;
+        for (version, search) in searched {
             if search.successor_of_handover().is_some() {
                 taken.push(version.hash);
             } else if search.has(KeepReply::Working) {
@@ -217,9 +215,8 @@ impl PathQueueWorker {
             }
         }
         if !taken.is_empty() {
-            let evicted = self
-                .planner
-                .blocking(move |planner| planner.evict(id, &taken));
+            let planner = &self.planner;
+            let evicted = planner.blocking(move |planner| planner.evict(id, &taken));
             log_failure(evicted.await);
         }
         retries
@@ -239,7 +236,7 @@ const SOON: Backoff = Backoff {
     first: Duration::from_millis(250),
     max: Duration::from_secs(30),
 };
-/// This is for a path that another member is fetching or checking. Polls are frequent, as a check expires in 15 s.
+/// This is for a path that another member is fetching or verifying. That member trusts its result for only 15 s.
 const TRANSFER_RETRY: Backoff = Backoff {
     max: Duration::from_secs(2),
     ..SOON

@@ -1,6 +1,8 @@
 //! Requests more copies from members for the paths that a count has found with too few.
 //!
-//! A member replies only once it has started the downloads, which paces the repair.
+//! A member replies only once it has started the downloads, which paces the repair. It replies `Working` until it has
+//! the path, and then *promises* to keep it. A *search* collects the replies for one path. A *server* is a member that
+//! keeps all paths, a *durable* path is in the cluster's S3 bucket, and a *sole* path is only on this node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -108,7 +110,7 @@ impl CopyRepair {
         is_in_transfer
     }
 
-    /// Adds to `stuck` the paths whose search has ended without enough copies, and the reason.
+    /// Adds to `stuck`, for `status`, the paths left with one copy, and those that this server has no capacity for.
     async fn count_stuck(
         &self,
         id: CacheId,
@@ -163,6 +165,7 @@ impl CopyRepair {
         });
         let (single_copy, is_on_server, without_capacity) = counted.await;
         if single_copy > 0 {
+            // This stays true only while every path with a single copy, in all batches, has that copy on a server.
             stuck.is_single_on_server =
                 is_on_server && (stuck.single_copy == 0 || stuck.is_single_on_server);
         }
@@ -172,9 +175,8 @@ impl CopyRepair {
 
     /// Runs before the node stops. It sends pending announcements, and has members copy the paths that only it has.
     pub(crate) async fn hand_over_pushes(&self) {
-        let PathPlanner {
-            context, promises, ..
-        } = &*self.planner;
+        let context = &self.planner.context;
+        let promises = &self.planner.promises;
         flush(&promises.writer, context).await;
         while !context.network.peers().is_empty() {
             let mut is_in_transfer = false;
@@ -190,7 +192,7 @@ impl CopyRepair {
         }
     }
 
-    /// Warns of the paths that are neither on a peer nor in the bucket.
+    /// Warns of sole paths. Their list ends at `SOLE_MAX` and omits unannounced pushes, so other counts fill those in.
     pub(crate) async fn warn_of_sole_pushes(&self) {
         let context = &self.planner.context;
         let sole = self.planner.promises.blocking(sole_paths).await;

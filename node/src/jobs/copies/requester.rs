@@ -1,7 +1,8 @@
 //! Requests *promises* from members, including this node: commitments to keep a copy of a path.
 //!
-//! A [`PromiseSearch`] chooses the next members for one path version, and collects their replies. This file sends the
-//! requests, one per member for many versions. *Legacy* members, which log no promises, get older request types.
+//! A [`PromiseSearch`] chooses the next members for one *version* (a path with one particular NAR), and collects their
+//! replies. This file sends the requests, one per member for many versions. A *repair* adds copies, and a *handover*
+//! replaces this node's copy. *Legacy* members run an older release that logs no promises, and get older requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,6 +54,7 @@ impl PromiseRequester {
         .await
     }
 
+    /// Returns one member's reply for each version. A failed request or a malformed reply counts as `Declined`.
     async fn request_promises(
         &self,
         members: &CacheMembers,
@@ -68,7 +70,7 @@ impl PromiseRequester {
         let context = &self.responder.context;
         let cache = self.cache;
         let is_handover = self.goal != SearchGoal::Repair;
-        // The member that takes over must have the logs up to these positions, or it would miss the paths' records.
+        // The member that takes over must have read the members' logs up to these positions, to know these paths.
         let mut frontiers = Vec::new();
         if is_handover {
             let hashes: Vec<StorePathHash> = versions.iter().map(|version| version.hash).collect();
@@ -98,14 +100,14 @@ impl PromiseRequester {
             .iter()
             .all(|reply| matches!(reply, KeepReply::NoCapacity | KeepReply::Declined));
         if !is_handover && count >= LARGE_REQUEST && takes_none {
-            self.recent_refusals
-                .lock()
-                .insert(node, (replies[0], Instant::now()));
+            let refusal = (replies[0], Instant::now());
+            self.recent_refusals.lock().insert(node, refusal);
         }
         replies
     }
 
-    /// Requests that a legacy member confirm the paths that it has, and fetch the others.
+    /// Requests that a legacy member confirm the paths that it has, and fetch the others. `older` remembers its copies,
+    /// which no log shows, and how long `ago` it was told to fetch a path, so that it is not told again and again.
     async fn request_from_legacy(
         &self,
         members: &CacheMembers,
@@ -117,12 +119,11 @@ impl PromiseRequester {
         if request.is_handover && context.call(node, CheckIsLeaving).await == Ok(true) {
             return None;
         }
-        let kept = self
-            .kept_by_legacy(members, node, &request.versions)
-            .await?;
+        let versions = &request.versions;
+        let kept = self.kept_by_legacy(members, node, versions).await?;
         let mut replies = Vec::new();
         let mut to_fetch = Vec::new();
-        for (index, version) in request.versions.iter().enumerate() {
+        for (index, version) in versions.iter().enumerate() {
             let key = (cache, version.hash);
             if kept.contains(&version.hash) {
                 older.record_confirmed(key, node);
@@ -143,7 +144,7 @@ impl PromiseRequester {
         }
         let hashes = to_fetch.iter().map(|(_, hash)| *hash).collect();
         if let Ok(accepted @ 1..) = context.call(node, LegacyFetchPaths { cache, hashes }).await {
-            // The member accepts paths in order until it is busy. The next sweep requests the rest.
+            // The member accepts paths in order until it is busy. The rest are requested again later.
             for (count, (index, hash)) in to_fetch.into_iter().enumerate() {
                 if count < accepted as usize {
                     older.record_fetch_request((cache, hash), node);
@@ -165,10 +166,8 @@ impl PromiseRequester {
         let hashes: Vec<StorePathHash> = versions.iter().map(|version| version.hash).collect();
         let context = &self.responder.context;
         if members.may_both_write(node) {
-            let given = context
-                .call(node, LegacyPromisePaths { cache, hashes })
-                .await
-                .ok()?;
+            let request = LegacyPromisePaths { cache, hashes };
+            let given = context.call(node, request).await.ok()?;
             let promised = versions.iter().zip(given).filter(|(_, is_given)| *is_given);
             return Some(promised.map(|(version, _)| version.hash).collect());
         }

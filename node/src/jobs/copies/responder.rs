@@ -2,7 +2,8 @@
 //! which means that it records in its log that it keeps the path.
 //!
 //! [`EvaluatedKeepRequest::next_step`] decides for each *version*, which is a path with one particular NAR. Slow work
-//! continues in the background. The reply is then `Working`, and the requester tries again later.
+//! continues in the background. The reply is then `Working`, and the requester tries again later. In a *handover*, the
+//! requester wants to drop its own copy, and names the log positions (`frontiers`) that this node must have read.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,6 +51,7 @@ struct ResponderState {
     working: BTreeSet<(CacheId, PathVersion)>,
     /// The versions whose fetch has failed. They are refused for a while, so that the requester tries another member.
     failed: ExpiringMap<(CacheId, PathVersion), FailedFetch>,
+    /// The NARs whose hash was verified recently, so that a repeated request does not read them again.
     checked: ExpiringMap<NarHash, ()>,
 }
 
@@ -115,6 +117,7 @@ impl PromiseResponder {
         let Some(cache) = self.context.local.caches.find_shared(&id) else {
             return declined;
         };
+        // A cache that is marked `left` has not been reconciled with the cluster since this node rejoined.
         if self.promises.is_leaving() || cache.settings.left.is_some() {
             return declined;
         }
@@ -143,6 +146,7 @@ impl PromiseResponder {
                 }
             });
         }
+        // A promise counts only once it is on disk, so it is declined if the log fails or is too slow.
         let promise_reply = match timeout_at(deadline + LOGGED_WITHIN, logged).await {
             Ok(Ok(())) => KeepReply::Promised,
             Ok(Err(_)) | Err(_) => KeepReply::Declined,
@@ -210,7 +214,7 @@ impl PromiseResponder {
         for (index, reply) in indices.into_iter().zip(given) {
             replies[index] = reply;
         }
-        // Such a member requests no further copies, so this node's sweep has to.
+        // Such a member requests no further copies, so this node scans for paths that still have too few.
         self.promises.queue.request_sweep(SweepDepth::Copies);
         replies
     }
@@ -273,15 +277,15 @@ impl PromiseResponder {
         Ok((tasks, logged))
     }
 
-    /// Returns whether the requester, a holder or the bucket can send the version. A connected requester may be a
-    /// holder
-    /// that the directory does not show yet. A member of an older release can send requests through a relay, but no
-    /// paths.
+    /// Returns whether the requester, another member or the bucket can send the version. A connected requester counts,
+    /// as it may have the NAR unannounced. One of an older release that calls through a relay can send no paths.
     fn may_fetch(&self, members: &CacheMembers, requester: NodeId, version: PathVersion) -> bool {
         members.is_connected(requester)
             || members.is_in_reach(&self.context.view.directory(), version.hash, version.nar)
     }
 
+    /// Decides on a stored version. A promise prevents eviction, so it needs space, unless the path is safe elsewhere:
+    /// in the bucket or an upstream cache. The NAR is verified first, in the background if that would delay the reply.
     fn task_for_stored(
         self: &Arc<Self>,
         cache: &SharedCache,
@@ -316,7 +320,7 @@ impl PromiseResponder {
         })
     }
 
-    /// `other` is a different version of the path, if this node stores one.
+    /// Decides on a version that is not stored. It would replace `other`, whose promised bytes then count as free.
     fn task_for_missing(
         self: &Arc<Self>,
         cache: &SharedCache,
@@ -366,15 +370,11 @@ impl PromiseResponder {
         })
     }
 
-    /// Returns the reply for a version whose fetch has just failed. A new holder makes this `None`, because it may be a
-    /// CI job, which cannot wait for the failure to expire.
+    /// Returns the reply for a version whose fetch has just failed, or `None` if a further member has the NAR by now.
+    /// That one is tried at once, because it may be a CI job that is gone before the failure expires.
     fn recent_refusal(&self, id: CacheId, version: PathVersion) -> Option<KeepReply> {
-        let failed = self
-            .state
-            .lock()
-            .failed
-            .find(&(id, version), now())?
-            .clone();
+        let key = (id, version);
+        let failed = self.state.lock().failed.find(&key, now())?.clone();
         let holders = self.paths.finder.holders(&failed.nar);
         let has_tried_all = holders.iter().all(|node| failed.holders.contains(node));
         has_tried_all.then_some(failed.reply)
@@ -399,7 +399,7 @@ impl PromiseResponder {
         })
     }
 
-    /// Runs [`PromiseLedger::promise`], and also queues the paths so that their attachments are fetched.
+    /// Runs [`PromiseLedger::promise`], and queues the paths so that their build logs and realisations are fetched.
     fn promise(
         &self,
         cache: &SharedCache,
@@ -449,6 +449,7 @@ impl CopyInProgress {
         }
     }
 
+    /// Downloads and promises the version, or remembers the failure. Dropping `begins` tells that the download starts.
     async fn fetch(self, cache: SharedCache, record: Arc<PathRecord>, begins: oneshot::Sender<()>) {
         let PromiseResponder { paths, state, .. } = &*self.responder;
         let Ok(permit) = paths.copy_permits.acquire().await else {
@@ -486,9 +487,8 @@ impl CopyInProgress {
 
     async fn promise(&self, cache: SharedCache) -> bool {
         let version = self.version;
-        let promised = self
-            .responder
-            .blocking(move |responder| responder.promise(&cache, &[version]));
+        let responder = &self.responder;
+        let promised = responder.blocking(move |responder| responder.promise(&cache, &[version]));
         log_failure(promised.await).is_some_and(|(given, _)| !given.is_empty())
     }
 }
@@ -503,7 +503,7 @@ fn now() -> std::time::Instant {
     Instant::now().into_std()
 }
 
-/// The sum of these two must stay well below the time limit of a request.
+/// A reply waits this long for work, and `LOGGED_WITHIN` more for the log. The sum must stay below the 5 s time limit.
 const REPLY_WITHIN: Duration = Duration::from_secs(2);
 const LOGGED_WITHIN: Duration = Duration::from_secs(2);
 /// A larger NAR is checked in the background.

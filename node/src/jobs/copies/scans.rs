@@ -1,5 +1,5 @@
-//! Runs the periodic scans of all paths: the [`StoreSweeper`] finds paths that differ from the directory, and the
-//! [`ReplicationMonitor`] finds paths with too few copies.
+//! Runs the periodic scans of all paths: the [`StoreSweeper`] finds stored paths that differ from what the members'
+//! logs say, and the [`ReplicationMonitor`] finds paths with too few copies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) struct PathScanWorker {
     planner: Arc<PathPlanner>,
     sweeper: StoreSweeper,
     monitor: ReplicationMonitor,
-    /// This is false until the log is writable.
+    /// Whether the first step has run. It waits for this node's log, and completes the removals of older releases.
     has_started: bool,
 }
 
@@ -54,6 +54,7 @@ impl Worker for PathScanWorker {
         let mut swept = Ok(());
         if let Some(depth) = self.sweeper.take_due() {
             swept = self.sweeper.run(depth).await;
+            // A `Records` sweep, the most thorough kind, follows changes that may have left paths with too few copies.
             if depth == SweepDepth::Records {
                 self.monitor.schedule.bring_forward();
             }

@@ -79,6 +79,7 @@ impl RepairSchedule {
         self.members = members;
     }
 
+    /// Rests until the work that `took` so long is only `share` of the processor's time, or half of it while hurried.
     fn extend_rest(&mut self, share: CpuShare, took: Duration) {
         let now = Instant::now();
         let rest = if now < self.hurried_until {
@@ -89,6 +90,7 @@ impl RepairSchedule {
         self.rested_at = self.rested_at.max(now + rest);
     }
 
+    /// Schedules the next counts, so that progress counts take at most 0.5 % of the time, and routine ones 0.1 %.
     pub(super) fn after_count(&mut self, took: Duration) {
         let now = Instant::now();
         self.extend_rest(CpuShare::Unhurried, took);
@@ -134,7 +136,7 @@ const RETRY: Backoff = Backoff {
     first: Duration::from_secs(4),
     max: Duration::from_secs(5 * 60),
 };
-/// Counts run this often even without events, because promises lapse silently. A large directory gets longer pauses.
+/// Counts run this often even without events, as a member's copies can stop counting without one.
 const COUNT_INTERVAL: Duration = Duration::from_secs(20);
 
 #[cfg(test)]

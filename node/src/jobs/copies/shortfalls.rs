@@ -1,7 +1,8 @@
-//! Scans the cluster's directory for the path versions that need another copy. All functions here block.
+//! Scans the *directory*, the cluster's list of paths, for versions that need another copy. All functions here block.
 //!
-//! A *version* is a path with one particular NAR. It has a *shortfall* if too few members have promised
-//! to keep it, or if this node has `copies = "all"` and has not. A *sole* copy is on no other member.
+//! A *version* is a path with one particular NAR. It has a *shortfall* if too few members have promised to keep it, or
+//! if this node is a *server* (it keeps all paths: `copies = "all"`) and has not. A *sole* copy is on no other member.
+//! A *durable* path is in the cluster's S3 bucket.
 
 use std::collections::BTreeMap;
 
@@ -70,14 +71,15 @@ fn sample_unreplicated_pushes(
 ) -> UncopiedPushes {
     let only_here = copies.sample_only_here(only_here);
     let servers = copies.members.servers().to_vec();
-    // The scan skips a path that has enough copies, even if none is on a server (a member that keeps all paths).
+    // The scan skips a path with enough copies, even if none is on a server, so all of this node's pushes (those after
+    // position 0 of its log) are examined here.
     let mut pushes = Vec::new();
     if !servers.is_empty() {
         let directory = context.view.directory();
         pushes.extend(directory.published_since(copies.cache.id, context.me, 0));
     }
     pushes.dedup();
-    // Copies are made in the order of this list, so a sample of all pushes would mislead.
+    // Copies are made in the order of this list, so it is filtered first: a sample of all pushes would be biased.
     pushes.retain(|hash| copies.copy_status(*hash) == CopyStatus::NotOnServer);
     let not_on_server = copies.sample_not_on_server(&pushes);
     let sampled = only_here.paths.iter().chain(&not_on_server.paths);
@@ -102,10 +104,8 @@ pub(super) fn sole_paths(promises: &PromiseLedger) -> PathsByCache {
         .filter(|found| found.location != CopyLocation::OnAnotherMember)
         .filter(|found| !view.is_durable(found.cache, found.version.hash));
     for found in sole.take(SOLE_MAX) {
-        paths
-            .entry(found.cache)
-            .or_default()
-            .push(found.version.hash);
+        let hashes = paths.entry(found.cache).or_default();
+        hashes.push(found.version.hash);
     }
     paths
 }

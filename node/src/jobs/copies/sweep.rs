@@ -1,4 +1,5 @@
-//! Runs *sweeps*, which compare the entire store with the cluster's directory and plan the paths that differ.
+//! Runs *sweeps*, which compare the entire store with the *directory* (what the members' logs say about all paths).
+//! Each path that differs is *planned*: the planner decides what to do about it, such as to announce or delete it.
 //!
 //! A sweep finds the changes that are not in the path queue: after a start, an eviction or damage, and after more
 //! changes than the directory can list. A sweep of depth `Store` compares the stored versions, and one of depth
@@ -28,6 +29,7 @@ pub(super) struct StoreSweeper {
 struct StoreChangeMarker {
     evicted_paths: u64,
     damaged_nars: u64,
+    /// Whether the paths of a newly shared cache are still being announced, page by page.
     is_being_announced: bool,
 }
 
@@ -56,6 +58,7 @@ impl StoreSweeper {
         let depth = [SweepDepth::Records, SweepDepth::Store]
             .into_iter()
             .find(|depth| self.last_sweep.has_rested_for(*depth) && queue.take_sweep(*depth))?;
+        // A `Records` sweep does the work of a `Store` sweep too, so it consumes that request as well.
         queue.take_sweep(SweepDepth::Store);
         Some(depth)
     }
@@ -73,8 +76,8 @@ impl StoreSweeper {
     }
 }
 
-/// Plans the stored paths that differ from the directory. Promises and announcements of stored NARs
-/// do not name their path, so they are compared with the entire store.
+/// Plans the paths that differ, and brings this node's promises (to keep a path) and announcements of stored NARs in
+/// line with the store. A `Records` sweep first completes the removals that members of older releases left unfinished.
 fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), ShareError> {
     if depth == SweepDepth::Records {
         planner.announcer.review_removals();
@@ -108,7 +111,7 @@ impl LastSweep {
         }
     }
 
-    /// A sweep that reads the records may find removals, so it rests only as long as it works.
+    /// Returns whether a sweep may run. One of depth `Records` may find removals, which are urgent, so it rests less.
     fn has_rested_for(&self, depth: SweepDepth) -> bool {
         let rest = if depth == SweepDepth::Records {
             self.took

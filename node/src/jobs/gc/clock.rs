@@ -11,8 +11,8 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReadClock;
 use crate::sys::clock::unix_now;
 
-/// Returns how far the local clock is ahead of the bucket's (on a keeper), or else of the median of a few peers.
-/// Returns `None` if there is no reply.
+/// Returns how far the local clock is ahead of the S3 bucket's, if this node is a *keeper* (may write the bucket), or
+/// else of the median of a few peers. Returns zero if the clock is behind, and `None` if there is no reply.
 pub(crate) async fn clock_ahead(
     context: &ClusterContext,
     bucket: Option<&SharedBucket>,
@@ -38,11 +38,8 @@ pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Durat
         .call_each(&peers, ReadClock)
         .take_until(sleep(time_limit))
         .filter_map(|(_, peer_time)| async move {
-            Some(
-                unix_now()
-                    .cast_signed()
-                    .saturating_sub_unsigned(peer_time.ok()?),
-            )
+            let now = unix_now().cast_signed();
+            Some(now.saturating_sub_unsigned(peer_time.ok()?))
         })
         .collect()
         .await

@@ -65,6 +65,7 @@ pub(crate) async fn run_collection(
     outcome
 }
 
+/// Runs both steps. Expiry depends on the time, so it first measures how far this clock is `ahead` of the cluster's.
 async fn run_steps(
     jobs: &Arc<JobContext>,
     options: CollectionOptions,
@@ -79,6 +80,7 @@ async fn run_steps(
     };
     let jobs_for_expiry = Arc::clone(jobs);
     let expired = blocking(move || {
+        // Members first learn of this node's retention periods, and of its reads (`touches`) in all caches.
         if !expiry.dry_run
             && let Some(cluster) = jobs_for_expiry.cluster.get()
         {
@@ -93,6 +95,7 @@ async fn run_steps(
     }
     let jobs = Arc::clone(jobs);
     let done = blocking(move || {
+        // The build logs and realisations of evicted paths are dropped first, so that this run can free them.
         if !expiry.dry_run {
             log_failure(detach_evicted(&jobs));
         }
@@ -131,7 +134,7 @@ async fn wait_until_removed(store: &Store, context: &ClusterContext, mut paths: 
 pub(crate) struct StoreCollector {
     jobs: Arc<JobContext>,
     due: Instant,
-    /// The bytes above [`CapThreshold::Collection`] after the last run. An early run helps only if the store has grown.
+    /// The bytes above 95 % of the size cap after the last run. An early run helps only if the store has grown since.
     excess_after_run: u64,
     /// The number of consecutive runs that have left the store above its cap.
     runs_above_cap: u32,
@@ -226,7 +229,7 @@ impl Worker for StoreMaintainer {
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let local = Arc::clone(&self.0);
         let more = blocking(move || {
-            // After a crash this counts the paths, which a request would otherwise wait for.
+            // After a crash, this call recounts the cache's size. A request would otherwise have to wait for that.
             for cache in local.caches.snapshot().values() {
                 local.store.nar_bytes(&cache.name)?;
             }
@@ -237,6 +240,7 @@ impl Worker for StoreMaintainer {
     }
 }
 
+/// The store sends no events, so its size and pending maintenance are checked this often.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(5);
 const ABOVE_CAP_BACKOFF: Backoff = Backoff {

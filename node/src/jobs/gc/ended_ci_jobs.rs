@@ -1,6 +1,7 @@
-//! Removes the logs of CI jobs that have ended. Each job joins as a temporary member with its own log, so these logs
-//! would pile up. An administrator first *repeats* a job's live records in its own log, and then writes a record that
-//! makes all members drop the job's log.
+//! Removes the logs of CI jobs that have ended. A *log* is a member's signed list of changes, of which every member has
+//! a copy. Each job joins as a temporary member, so these logs would pile up. An administrator first *repeats* the
+//! job's records that still apply in its own log, and then writes a `Forget` record that makes all members drop the
+//! job's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +40,7 @@ pub(super) async fn forget_ended_ci_jobs(
     if jobs.is_empty() {
         return Ok(());
     }
+    // A fast clock would drop logs too early, so `may_delete` checks how far this one is ahead of the others.
     let ahead = clock_ahead(&cluster.context, cluster.bucket.as_deref()).await;
     writer
         .blocking(move |_| {
@@ -80,6 +82,7 @@ fn due_ci_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeI
     }
 }
 
+/// Repeats the jobs' records, and then checks again, so that only logs with nothing left to repeat are dropped.
 fn forget_jobs(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<(), ShareError> {
     let writer = &cluster.parts.writer;
     if writer.is_stuck() {
@@ -121,14 +124,11 @@ fn republish(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<PendingC
     let caches = &cluster.context.local.caches;
     let mut commit = PendingCommit::default();
     for (id, hash) in repeats.paths {
-        let Some(path) = cluster
-            .context
-            .view
-            .read(|directory, log| directory.merged_path_record(log, id, hash))?
-        else {
-            continue;
-        };
-        // Members trust an administrator's record to grant access to private chunks, so the NAR's origin is checked.
+        let view = &cluster.context.view;
+        let merged = view.read(|directory, log| directory.merged_path_record(log, id, hash))?;
+        let Some(path) = merged else { continue };
+        // A job could announce a private NAR that it never had. Members trust an administrator's record, and would then
+        // serve that NAR from their own chunks, so `may_reuse` checks that the cache is entitled to it.
         if !cluster.paths.provenance.may_reuse(&AnnouncedNar::of(&path)) {
             continue;
         }

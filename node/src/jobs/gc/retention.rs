@@ -4,10 +4,10 @@
 //! also retains its references, unless the cache disables that. These settings belong to the cache and not to a node,
 //! since one node can neither expire paths that others retain nor retain paths that others expire.
 //!
-//! In a shared cache, a read on any node counts. Nodes publish their reads in their logs about hourly, and one
-//! connected writer publishes the removals. A removal names only the records that its author knows, so a concurrent
-//! push survives. If a node knows that the path is still needed, through a read, pin or referrer that the author had
-//! not seen, it announces the path again instead of deleting it. `cluster/paths/retention/` implements these records.
+//! In a cache that is shared with a cluster, a read on any node counts. Nodes publish their reads (*touches*) about
+//! hourly in their logs, which all members read, and one connected writer publishes the removals. A removal names only
+//! the records that its author knows, so a concurrent push survives. If a node knows of a read, pin or referrer that
+//! the author had not seen, it announces the path again instead of deleting it (see `cluster/paths/retention/`).
 //!
 //! When a period is set or changed, nodes publish their reads at once. Nothing expires under the new period until those
 //! records have had time to arrive (`announce_lag`).
@@ -64,15 +64,12 @@ pub(crate) fn expire(
             }
         };
         let UnusedPaths { paths, later } = outcome.unused;
-        expired
-            .expiring
-            .extend(summarize_expiring(cache, period, &later));
-        expired
-            .blocked
-            .extend(outcome.blocked.map(|why| SuspendedExpiry {
-                cache: cache.name.clone(),
-                why,
-            }));
+        let expiring = summarize_expiring(cache, period, &later);
+        expired.expiring.extend(expiring);
+        if let Some(why) = outcome.blocked {
+            let cache = cache.name.clone();
+            expired.blocked.push(SuspendedExpiry { cache, why });
+        }
         if paths.is_empty() {
             continue;
         }
@@ -102,6 +99,7 @@ pub(crate) fn expires_at(cache: &Cache, period: Duration, used_at: u64) -> u64 {
     end.saturating_add(announce_lag(period).as_secs())
 }
 
+/// Summarizes when the remaining paths will expire, given the last use of each.
 fn summarize_expiring(cache: &Cache, period: Duration, last_uses: &[u64]) -> Option<ExpiringPaths> {
     Some(ExpiringPaths {
         cache: cache.name.clone(),
@@ -134,7 +132,7 @@ fn announce_every(period: Duration) -> Duration {
     (period / 4).clamp(SECOND, HOUR)
 }
 
-/// Returns the longest time for which a use can stay unpublished.
+/// Returns how long a use can stay unpublished: the minimum gap between two touches of a path, plus one interval.
 fn announce_lag(period: Duration) -> Duration {
     touch_interval(period) + announce_every(period)
 }
@@ -209,10 +207,8 @@ impl UseAnnounceSchedule {
             let (announced_period, at) = *self.0.get(&cache.name)?;
             (announced_period == period && at.elapsed() < announce_every(period)).then_some(at)
         };
-        cluster
-            .parts
-            .retention
-            .announce_touches(|cache, period| announced_at(cache, period).is_none())?;
+        let retention = &cluster.parts.retention;
+        retention.announce_touches(|cache, period| announced_at(cache, period).is_none())?;
         let mut pause = HOUR;
         let mut next = BTreeMap::new();
         for cache in local.caches.shared() {
@@ -235,6 +231,7 @@ fn expire_shared(
     options: ExpireOptions,
     ahead: Option<Duration>,
 ) -> Result<CacheExpiry, ExpireError> {
+    // After rejoining, the cache is marked `left` until this node has caught up with the members' logs.
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
         return Ok(CacheExpiry::blocked(DeletionBlocked::LogsNotCompared));
     }
@@ -244,7 +241,7 @@ fn expire_shared(
     }
     let (unused, blocked) = match expiry_cutoff(context, cache, period, now, ahead) {
         Ok(before) => (parts.retention.expire(cache, before, options.dry_run), None),
-        // A dry run still tells when the paths are due.
+        // A dry run with the cutoff 0 expires nothing, but still tells when the paths are due.
         Err(why) => (parts.retention.expire(cache, 0, true), Some(why)),
     };
     match unused {
@@ -275,11 +272,10 @@ fn expiry_cutoff(
         let store = &context.local.store;
         before = before.min(store.time_before(period + announce_lag(period)));
     } else {
-        let seen = cache
-            .settings
-            .period_seen
-            .filter(|seen| seen.seconds == period.as_secs());
-        let known_for = seen.map_or(0, |seen| now.saturating_sub(seen.at));
+        let known_for = match cache.settings.period_seen {
+            Some(seen) if seen.seconds == period.as_secs() => now.saturating_sub(seen.at),
+            Some(_) | None => 0,
+        };
         if known_for < announce_lag(period).as_secs() {
             return Err(NEW_PERIOD.to_owned());
         }
@@ -300,7 +296,6 @@ fn is_own_turn(context: &ClusterContext, id: CacheId, now: u64) -> bool {
     rank(&turn, writers).first() == Some(&context.me)
 }
 
-/// A set of paths, each with the name of its cache.
 pub(crate) type ExpiredPathSet = HashSet<(CacheName, StorePathHash)>;
 
 const NO_CLUSTER: &str = "it is a cluster's, and this node is not connected to it";

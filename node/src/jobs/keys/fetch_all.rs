@@ -31,6 +31,7 @@ pub(crate) async fn fetch_all(
     .await
 }
 
+/// Downloads one path if it is missing and fits into the store. It shares its permits with the copies for members.
 async fn fetch(paths: &Arc<PathFetcher>, cache: &SharedCache, hash: StorePathHash) -> Option<()> {
     let store = paths.context.local.store.clone();
     let name = cache.name.clone();
@@ -44,10 +45,8 @@ async fn fetch(paths: &Arc<PathFetcher>, cache: &SharedCache, hash: StorePathHas
         return None;
     }
     let _permit = paths.copy_permits.acquire().await.ok()?;
-    let handle = paths
-        .downloads
-        .start_spooled(nar, DownloadPurpose::Copy)
-        .ok()?;
+    let downloads = &paths.downloads;
+    let handle = downloads.start_spooled(nar, DownloadPurpose::Copy).ok()?;
     handle.until_stored().await.ok()
 }
 

@@ -9,8 +9,8 @@ use crate::caches::signatures::sign;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::replica::writer::{LogWriter, PendingCommit};
 
-/// Signs live paths with all keys of the cache that this node has. The caller must have checked that they may be
-/// signed. A path has only one note, so all its versions must be in `paths`, next to each other. Blocks.
+/// Signs paths with all keys of the cache that this node has. The caller must have checked that they may be signed. A
+/// path has only one note, so all its versions (its different NARs) must be adjacent in `paths`. This call blocks.
 pub(crate) fn write_notes(
     writer: &LogWriter,
     view: &DirectoryView,
@@ -21,7 +21,8 @@ pub(crate) fn write_notes(
     for mut info in paths {
         let hash = *info.path.hash();
         sign(cache, &mut info);
-        // A note replaces this node's earlier one, so it may omit only the signatures that every record has.
+        // A note replaces this node's earlier one, so it may omit only the signatures that every record of the path
+        // has. `dots` are the ids of those records.
         let dots = view.dots(cache.id, &hash).into_iter();
         let records: Vec<PathRecord> = dots.filter_map(|dot| view.path_at(dot)).collect();
         let mut signatures = info.signatures;

@@ -1,10 +1,10 @@
 //! Signs a cache's existing paths after this node receives a new key.
 //!
-//! A scan first signs the stored paths, and then adds [notes](crate::jobs::keys::notes) to the cluster's paths. An
-//! owner of the cache does so for all paths, and any other writer for those that were pushed to it. Until then, paths
-//! that it announced during a network partition that outlasted the old key are untrusted.
+//! A scan first signs the stored paths. It then signs the cluster's paths with *notes*, which are records in this
+//! node's log that carry only signatures. An owner of the cache does so for all paths, and any other writer for those
+//! pushed to it. Until then, a path that it signed with a retired key, as during a network partition, is untrusted.
 //!
-//! Pending work is marked in the cache's settings, so it resumes after a restart. Without a marker, no paths are read.
+//! `settings.signing` marks the pending work, so it resumes after a restart. Without that marker, no paths are read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(crate) struct ResignScan {
     key: PublicKey,
     stage: ResignStage,
     after: Option<StorePathHash>,
-    /// Whether a path was skipped because it may have been pushed here, but is not in the log yet.
+    /// Whether the scan must be repeated: it has skipped a path that was pushed here, but is not in the log yet.
     again: bool,
 }
 
@@ -81,26 +81,21 @@ impl Worker for PathResigner {
             let known = scans.remove(&name).filter(|scan| scan.key == key);
             let mut scan = known.unwrap_or(ResignScan::new(key));
             let task_cluster = Arc::clone(&cluster);
-            let next = cluster
-                .parts
-                .writer
-                .blocking(move |_| -> Result<_, ShareError> {
-                    if scan.stage == ResignStage::StoredPaths {
-                        sign_page(&task_cluster, &cache, &mut scan)?;
-                    } else {
-                        write_notes_page(&task_cluster, &cache, &mut scan)?;
-                    }
-                    if scan.stage == ResignStage::Done && !scan.again {
-                        task_cluster
-                            .context
-                            .local
-                            .caches
-                            .finish(&cache.name, &scan.key)?;
-                        let key = scan.key.name();
-                        tracing::info!(cache = %cache.name, key, "finished re-signing paths");
-                    }
-                    Ok(scan)
-                });
+            let writer = &cluster.parts.writer;
+            let next = writer.blocking(move |_| -> Result<_, ShareError> {
+                if scan.stage == ResignStage::StoredPaths {
+                    sign_page(&task_cluster, &cache, &mut scan)?;
+                } else {
+                    write_notes_page(&task_cluster, &cache, &mut scan)?;
+                }
+                if scan.stage == ResignStage::Done && !scan.again {
+                    let caches = &task_cluster.context.local.caches;
+                    caches.finish(&cache.name, &scan.key)?;
+                    let key = scan.key.name();
+                    tracing::info!(cache = %cache.name, key, "finished re-signing paths");
+                }
+                Ok(scan)
+            });
             let scan = next.await?;
             if scan.stage != ResignStage::Done {
                 pause = PAGE_PAUSE;
@@ -114,7 +109,7 @@ impl Worker for PathResigner {
 /// Returns the key to sign with, if the cache needs a scan.
 fn due_key(cache: &Cache) -> Option<PublicKey> {
     let settings = &cache.settings;
-    // A reattached cache must first drop the paths that were removed while this node was away.
+    // After rejoining (`left` is set), the cache must first drop the paths that were removed while this node was away.
     let is_due = settings.left.is_none() && settings.signing.is_some();
     if !is_due {
         return None;
@@ -139,7 +134,7 @@ pub(crate) fn sign_page(
     scan.after = rows.last().map(|row| *row.info.path.hash());
     if scan.after.is_none() {
         scan.stage = ResignStage::ClusterPaths;
-        // After this barrier, the directory has all pushes that were signed before the key arrived.
+        // This waits for the queued records, so that the next stage sees all pushes from before the key arrived.
         return Ok(cluster.parts.writer.barrier().wait()?);
     }
     let current = TrustedKeys::new([scan.key.clone()]);
@@ -154,7 +149,7 @@ pub(crate) fn sign_page(
         if is_signed(cache, &row.info) {
             due.push(hash);
         } else if is_by(&former, cache, &row.info) {
-            // The row's contents may differ from the version pushed here.
+            // The stored row may have other contents than the record of this node's push, and then it is not signed.
             let store_dir = &cache.settings.store_dir;
             match cluster.context.view.own_record(cache.id, &hash) {
                 Some(record)
@@ -165,10 +160,8 @@ pub(crate) fn sign_page(
                 }
                 Some(_) => {}
                 None => {
-                    scan.again |= cluster
-                        .parts
-                        .announcer
-                        .has_own_outbox_entry(cache.id, &hash)
+                    let announcer = &cluster.parts.announcer;
+                    scan.again |= announcer.has_own_outbox_entry(cache.id, &hash);
                 }
             }
         }
@@ -213,6 +206,7 @@ fn write_notes_page(
             .into_iter()
             .map(|record| record.info)
             .collect();
+        // `versions` omits this node's own record if only a former key has signed it, so it is added here.
         if let Some(own) = view.own_record(cache.id, &hash)
             && versions
                 .iter()
@@ -230,7 +224,8 @@ fn write_notes_page(
     }
     let writer = &cluster.parts.writer;
     write_notes(writer, view, cache, due).wait()?;
-    // Older members read no notes, and got no record of these paths before the key ended.
+    // Members of older releases read no notes, and trust no record of the `late` paths, so those get a new one. That is
+    // skipped after a long absence, when it could bring back a path whose removal this node has missed.
     if view.has_legacy_member() && !view.may_have_missed_removals() {
         let mut commit = PendingCommit::default();
         for hash in late {

@@ -1,7 +1,8 @@
 //! Retires a cache's old signing keys: removes them from its settings, and their signatures from its paths.
 //!
-//! In a cluster, an owner of the cache does this, and the other members follow the log. The owner first signs the paths
-//! with the current key, by *notes*: log records with only signatures. Older members get new path records instead.
+//! In a cluster, an owner of the cache does this, and the other members follow its log. The owner first signs the paths
+//! with the current key, by *notes*: log records with only signatures. *Legacy* members, which run an older release,
+//! cannot read notes, so for them each path is *renewed*: it gets a complete new record.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,13 +59,12 @@ impl Worker for KeyRetirer {
             }
         }
         let mut retiring = caches.values().flat_map(|cache| &cache.settings.retiring);
-        Ok(
-            if retiring.any(|old| (now..now + 60).contains(&old.until)) {
-                until_next_second()
-            } else {
-                until_next_idle_poll()
-            },
-        )
+        let is_due_soon = retiring.any(|old| (now..now + 60).contains(&old.until));
+        Ok(if is_due_soon {
+            until_next_second()
+        } else {
+            until_next_idle_poll()
+        })
     }
 }
 
@@ -91,14 +91,10 @@ pub(crate) async fn retire_keys(
         return Ok(0);
     };
     let cluster = jobs.cluster.get().ok_or(ShareError::NoKey)?;
+    let mut remaining = cache.own_keys.keys().to_vec();
+    remaining.retain(|key| !keys.contains(key));
     let ending = Arc::new(SharedKeyRetirement {
-        remaining_keys: cache
-            .own_keys
-            .keys()
-            .iter()
-            .filter(|key| !keys.contains(key))
-            .cloned()
-            .collect(),
+        remaining_keys: remaining.into_iter().collect(),
         cache: shared,
         cluster,
         keys,
@@ -179,7 +175,7 @@ impl SharedKeyRetirement {
         Ok(page)
     }
 
-    /// Writes new records for the paths that older members would lose. Returns the number of paths that got none.
+    /// Renews a page, downloading the NARs that this needs. Returns the number of paths that could not be renewed.
     async fn renew_page(self: &Arc<Self>, page: Vec<StorePathHash>) -> Result<u64, ShareError> {
         let left = self.blocking(move |ending| ending.renew(page)).await?;
         if left.is_empty() {
@@ -196,10 +192,8 @@ impl SharedKeyRetirement {
         let mut left = Vec::new();
         let mut commit = PendingCommit::default();
         for hash in hashes {
-            let mut records = view
-                .dots(self.cache.id, &hash)
-                .into_iter()
-                .filter_map(|dot| view.path_at(dot));
+            let record_ids = view.dots(self.cache.id, &hash).into_iter();
+            let mut records = record_ids.filter_map(|id| view.path_at(id));
             if records.any(|record| is_by(&self.remaining_keys, &self.cache, &record.info)) {
                 continue;
             }
@@ -208,16 +202,13 @@ impl SharedKeyRetirement {
             else {
                 continue;
             };
+            // After a long absence, a new record could bring back a path whose removal this node has missed.
             if view.may_have_missed_removals() {
                 return Err(ShareError::OutOfTouch);
             }
-            // A record tells others that its author was entitled to the NAR, so that is checked first.
-            if !self
-                .cluster
-                .paths
-                .provenance
-                .may_take(&AnnouncedNar::of(&record))
-            {
+            // A record vouches that the cache is entitled to the NAR, so one stored for another cache is not enough.
+            let provenance = &self.cluster.paths.provenance;
+            if !provenance.may_take(&AnnouncedNar::of(&record)) {
                 left.push(hash);
                 continue;
             }
@@ -231,6 +222,7 @@ impl SharedKeyRetirement {
         Ok(left)
     }
 
+    /// Tells the members that the keys have ended, and removes them from the local paths and the cache's settings.
     fn finish(&self) -> Result<(), ShareError> {
         let ended_keys = self.keys.iter().map(|key| key.name().to_owned()).collect();
         let notes = SignatureNotes {
@@ -242,19 +234,14 @@ impl SharedKeyRetirement {
             .append_for(&self.cache, vec![Record::Notes(notes)])
             .wait()?;
         // The signatures are dropped first, so that no path has them when clients see that the keys are gone.
-        self.cluster
-            .context
-            .local
-            .publisher
-            .drop_signatures(&self.cache, &self.keys)?;
-        self.cluster
-            .parts
-            .applier
-            .change_cache(self.cache.id, None, |config| {
-                for key in &self.keys {
-                    config.drop_key(key);
-                }
-            })?;
+        let publisher = &self.cluster.context.local.publisher;
+        publisher.drop_signatures(&self.cache, &self.keys)?;
+        let applier = &self.cluster.parts.applier;
+        applier.change_cache(self.cache.id, None, |config| {
+            for key in &self.keys {
+                config.drop_key(key);
+            }
+        })?;
         log_retired(&self.cache, &self.keys);
         Ok(())
     }
@@ -272,14 +259,14 @@ pub(crate) fn retire_local_keys(
     cache: &Cache,
     keys: &[PublicKey],
 ) -> Result<(), CacheError> {
-    // A crash may have interrupted the rotation.
+    // A crash may have interrupted the rotation, and left paths that the current key has not signed yet.
     local.publisher.sign_all(cache)?;
     let now = unix_now();
     let cache = local.caches.end_keys(&cache.name, keys, now)?;
     // The signatures are dropped first, so that no path has them when clients see that the keys are gone.
     local.publisher.drop_signatures(&cache, keys)?;
     let (cache, _) = local.caches.retire_keys(&cache.name, now)?;
-    // The keys went on signing new paths during the first scan.
+    // The old keys went on signing new paths until `retire_keys`, so their signatures are dropped once more.
     local.publisher.drop_signatures(&cache, keys)?;
     local.caches.forget_retired(&cache.name, keys)?;
     log_retired(&cache, keys);

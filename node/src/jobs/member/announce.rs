@@ -1,4 +1,4 @@
-//! Writes records about this node's paths to its log in the background, where a client's request cannot wait for them.
+//! *Announces* this node's paths and reads in the background: writes them to its log, which all members read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 pub(super) struct BacklogAnnouncer {
     announcer: Arc<PathAnnouncer>,
     configs: Arc<CacheConfigWriter>,
-    /// When the outbox is next announced. It is `None` until the log is writable.
+    /// When the outbox is next announced. It is `None` until `retry_due` first signals that the log accepts records.
     retry_at: Option<Instant>,
 }
 
@@ -66,11 +66,9 @@ impl Worker for BacklogAnnouncer {
             self.retry_at = Some(retry_at);
         }
         let begun = Instant::now();
-        if self
-            .configs
-            .blocking(CacheConfigWriter::announce_next_pages)
-            .await?
-        {
+        let configs = &self.configs;
+        let has_more_pages = configs.blocking(CacheConfigWriter::announce_next_pages);
+        if has_more_pages.await? {
             // The pause is about as long as the work, which leaves half of the time to clients.
             sleep(begun.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)).await;
             return Ok(Duration::ZERO);
@@ -86,8 +84,8 @@ impl Worker for BacklogAnnouncer {
     }
 }
 
-/// The worker that announces reads of paths that this node does not store. Such reads are recorded only in memory, so
-/// they cannot wait for the periodic announcement.
+/// The worker that announces reads of paths that this node does not store, so that the paths do not expire. Such reads
+/// are recorded only in memory, so they cannot wait for the periodic announcement.
 pub(super) struct UnstoredReadAnnouncer(pub(super) Arc<PathRetention>);
 
 impl Worker for UnstoredReadAnnouncer {
@@ -110,6 +108,7 @@ impl Worker for UnstoredReadAnnouncer {
     }
 }
 
+/// Reads are collected for this long, so that a burst of them is announced together.
 const READS_DEBOUNCE: Duration = Duration::from_secs(2);
 const RETRY_EVERY: Duration = Duration::from_secs(15);
 const LOG_WAIT_MAX: Duration = Duration::from_secs(2);

@@ -20,7 +20,7 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
-/// confirmed that it has the key. It also withdraws the tickets that revoked nodes have used.
+/// confirmed that it has the key. It also withdraws the join tickets that revoked nodes have used, so none can rejoin.
 pub(super) struct ClusterKeyWorker {
     records: Arc<MemberRecords>,
     context: ClusterContext,
@@ -45,9 +45,8 @@ impl Worker for ClusterKeyWorker {
     }
 
     async fn step(&mut self) -> Result<Duration, ClusterFileError> {
-        let Self {
-            records, context, ..
-        } = &*self;
+        let records = &self.records;
+        let context = &self.context;
         let withdrawn = records
             .blocking(|records| records.members.withdraw_tickets_of_revoked())
             .await;
@@ -88,41 +87,36 @@ fn next_step(records: &MemberRecords) -> Option<ClusterKeyAction> {
     Some(step)
 }
 
-/// Makes this node an administrator with the key that it has, as after it has founded the cluster.
+/// Makes this node an administrator with the key that it has, after founding the cluster or when no administrator is
+/// left. It grants itself all caches and the role `Keeper`, which may write the bucket.
 fn claim_admin_rights(records: &MemberRecords) -> Result<(), ClusterFileError> {
-    if let Some(key) = records.members.cluster_key() {
+    let members = &records.members;
+    if let Some(key) = members.cluster_key() {
         let all = (Role::Keeper, Scopes::all());
-        let rights =
-            records
-                .members
-                .sign_rights(&key, records.view.me, all, MemberRights::as_admin);
+        let rights = members.sign_rights(&key, records.view.me, all, MemberRights::as_admin);
         records.writer.append(vec![Record::Rights(rights)]).detach();
-        records.members.renew_own_if_due()?;
+        members.renew_own_if_due()?;
     }
     Ok(())
 }
 
+/// Requests the key from peers until one sends it, and then renews this node's certificate with its new rights.
 async fn fetch_cluster_key(
     records: &Arc<MemberRecords>,
     context: &ClusterContext,
 ) -> Result<(), ClusterFileError> {
     // Former administrators are queried too, because one of them may be the only member with the key.
     let gate_view = records.members.view();
-    for node in context
-        .network
-        .peer_ids()
-        .into_iter()
-        .filter(|node| gate_view.rights_of(node).is_some())
-    {
+    let mut peers = context.network.peer_ids();
+    peers.retain(|node| gate_view.rights_of(node).is_some());
+    for node in peers {
         if let Ok(Some(text)) = context.call(node, FetchClusterKey).await
             && let Ok(key) = text.0.parse::<ClusterKey>()
-            && log_failure(
-                records
-                    .blocking(|records| records.members.install_cluster_key(key))
-                    .await,
-            )
-            .is_some()
         {
+            let installed = records.blocking(|records| records.members.install_cluster_key(key));
+            if log_failure(installed.await).is_none() {
+                continue;
+            }
             tracing::info!(from = %node, "this node is an administrator now");
             records
                 .blocking(|records| records.members.force_own_renewal())

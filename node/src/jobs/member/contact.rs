@@ -1,5 +1,5 @@
-//! Publishes this node's name and addresses (its *contact*) in its log. This starts once the cluster comes near the
-//! size at which members no longer all stay connected, but dial each other on demand.
+//! Publishes this node's name and addresses (its *contact*) in its log, which all members read. Members need it only
+//! above `full_mesh` members, when they no longer all stay connected but dial on demand. It starts at half that size.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ fn due_contact(context: &ClusterContext) -> Option<Record> {
     let is_useful = last.is_some() || view.members().len() > peer_limits().full_mesh / 2;
     let may_write =
         view.is_writable() && !view.is_excluded(view.me) && view.left_at(view.me).is_none();
-    // A node without peers may be between two networks.
+    // A revoked or departed node must not write. One without peers may be between two networks, with stale addresses.
     if !is_useful || !may_write || context.network.status().peers.is_empty() {
         return None;
     }

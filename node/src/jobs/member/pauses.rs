@@ -1,4 +1,5 @@
-//! Announces that this machine is paused, and tells the network which members to avoid as relays.
+//! Announces that this machine is *paused*: its user wants it to work for other members only if no other can. It also
+//! tells the network which members to *spare* as relays: those that are paused or have a limited upload rate.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -16,7 +17,7 @@ use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// The worker that publishes a new presence record when this machine is paused or resumed.
+/// The worker that publishes this member's state in a new presence record (`introduce`) when a pause begins or ends.
 pub(super) struct PauseAnnouncer {
     records: Arc<MemberRecords>,
     context: ClusterContext,
@@ -101,10 +102,8 @@ impl Worker for RelayAvoidanceUpdater {
 fn spared_relays(directory: &Directory) -> BTreeSet<NodeId> {
     let mut spared = BTreeSet::new();
     for member in directory.members() {
-        if directory
-            .presence(member.node)
-            .is_some_and(|presence| presence.is_spared_as_relay)
-        {
+        let presence = directory.presence(member.node);
+        if presence.is_some_and(|presence| presence.is_spared_as_relay) {
             spared.insert(member.node);
         }
     }

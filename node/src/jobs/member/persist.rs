@@ -19,8 +19,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::worker::Worker;
 
-/// The worker that saves peers' addresses and the cluster key's backup. It also keeps this node's certificate, its
-/// heartbeat, and the revocations from handshakes in its log.
+/// The worker that saves peers' addresses, and calls [`update_records`].
 pub(super) struct MembershipSaver {
     records: Arc<MemberRecords>,
     addresses: Arc<AddressBook>,
@@ -80,16 +79,17 @@ impl Worker for MembershipSaver {
     }
 }
 
+/// Keeps this node's certificate and heartbeat (`introduce`) in its log, which all members read, along with the
+/// revocations that it has learnt in handshakes (`take_unlogged`). It also refreshes the cluster key's backup.
 fn update_records(records: &MemberRecords) -> Result<(), ShareError> {
+    // A long absence is saved, so that even after a restart this node brings back no path that was removed meanwhile.
     if records.view.may_have_missed_removals() {
         records.members.files.record_absence(unix_now())?;
     }
     records.members.renew_own_if_due()?;
     records.introduce();
-    records
-        .writer
-        .append(records.members.take_unlogged())
-        .detach();
+    let unlogged = records.members.take_unlogged();
+    records.writer.append(unlogged).detach();
     Ok(records.members.update_backup()?)
 }
 
@@ -130,22 +130,18 @@ impl Worker for PeerNameSaver {
 
     async fn step(&mut self) -> Result<Duration, FileError> {
         if self.tries_left == NAME_TRIES {
-            let members = self
-                .records
-                .blocking(|records| records.view.members())
-                .await;
-            self.names
-                .trim(&members.iter().map(|member| member.node).collect());
+            // A peer has just connected, so the names of long-gone members are dropped, which bounds the file.
+            let members = self.records.blocking(|records| records.view.members());
+            let nodes = members.await.iter().map(|member| member.node).collect();
+            self.names.trim(&nodes);
         }
         self.tries_left = self.tries_left.saturating_sub(1);
         sleep(NAME_PAUSE).await;
         let peers = self.context.network.peers();
         self.names.record_peers(&peers);
         let connected: Vec<_> = peers.iter().map(|peer| peer.node).collect();
-        self.unsaved = self
-            .names
-            .take_unwritten(&connected)
-            .or(self.unsaved.take());
+        let unwritten = self.names.take_unwritten(&connected);
+        self.unsaved = unwritten.or(self.unsaved.take());
         if let Some(text) = self.unsaved.clone() {
             let save =
                 move |records: &MemberRecords| records.members.files.write_text(NAMES, &text);

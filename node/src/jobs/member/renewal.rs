@@ -21,7 +21,7 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
-/// The worker that requests a renewal when one is due, and publishes each new certificate in the log.
+/// The worker that requests a renewal when one is due, and publishes each new certificate (`introduce`) to the members.
 pub(super) struct CertificateRenewer {
     records: Arc<MemberRecords>,
     context: ClusterContext,
@@ -72,7 +72,8 @@ impl Worker for CertificateRenewer {
     }
 }
 
-/// Returns the time until the next check. It is capped, because the clock may change.
+/// Returns the time until the next check, which is capped because the clock may change. An administrator renews its own
+/// certificate. A member that was granted more rights than its certificate shows needs a new one at once.
 fn time_until_check(members: &MemberRegistry) -> Duration {
     let due = members.certificate().filter(|_| !members.is_admin());
     let view = members.view();
@@ -95,9 +96,8 @@ async fn request(
     let mut others = context.network.peer_ids();
     others.retain(|node| !admins.contains(node));
     for peer in context.connected_first([admins, others].concat()) {
-        if let Ok(Some(bytes)) = context
-            .call(peer, RenewCertificate(certificate.clone()))
-            .await
+        let renewal = RenewCertificate(certificate.clone());
+        if let Ok(Some(bytes)) = context.call(peer, renewal).await
             && let Ok(renewed) = Signed::decode(&bytes)
             && install(members, peer, renewed).await
         {
