@@ -1,7 +1,11 @@
-//! Manages the streams on which this node requests chunks from other nodes, one stream for each peer.
+//! Manages the streams on which this node requests chunks of NARs from other nodes, one stream for each peer.
 //!
 //! Streams open on demand and close when idle. Failures to open one back off exponentially. All downloads share one
-//! [`PeerTable`]. The callers of this module decide who may read which NAR.
+//! [`PeerTable`] of the peers' speeds and bans. The callers of this module decide who may read which NAR.
+//!
+//! [`link`] runs one stream, whose frames [`stream`] reads and writes, and [`announced`] names the requested NAR. For
+//! the serving side, [`uploads`] applies a [`rate_limit`], [`traffic`] counts the bytes in both directions, and
+//! [`speed_test_queue`] lets the neighbours that fetch from this node take turns at measuring their internet line.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +44,7 @@ pub(crate) const MEMORY_LEN_MAX: usize = 256 << 20;
 
 /// Sends chunk requests to peers, and tracks their speed, traffic and bans. It is cheap to clone.
 ///
-/// Chunk transfers send their requests through it, and providers use its upload limit. A banned peer gets no requests.
+/// Downloads send requests through it, and the serving side uses its upload limit. A banned peer gets no requests.
 #[derive(Clone)]
 pub(crate) struct ChunkExchange(Arc<ExchangeState>);
 
@@ -156,6 +160,7 @@ impl ChunkExchange {
         let mut peers = self.0.peers.lock();
         let now = self.links().now();
         let mut observed_at = self.0.observed_at.lock();
+        // The table rates peers by the progress of their connections, so that is copied in here, but not on every call.
         if now >= *observed_at + OBSERVE_EVERY {
             *observed_at = now;
             for node in self.0.streams.lock().keys() {
@@ -198,7 +203,7 @@ impl ChunkExchange {
         &self.0.test_queue
     }
 
-    /// Returns whether the link to a peer is so slow that deltas save time.
+    /// Returns whether the link to a peer is so slow that it pays to request *deltas* against similar local data.
     pub(crate) fn is_slow(&self, node: &NodeId) -> bool {
         let is_wireless = || (self.0.is_wireless)(self.0.me) || (self.0.is_wireless)(*node);
         self.speed(node)
@@ -218,7 +223,7 @@ impl ChunkExchange {
         self.0.bans[cause as usize].load(Ordering::Relaxed)
     }
 
-    /// Returns a peer's unexpired strikes. Each strike lengthens its next ban.
+    /// Returns a peer's *strikes*, the recent offences for which it was banned. Each strike lengthens its next ban.
     pub(crate) fn strikes(&self, node: &NodeId) -> u32 {
         self.with_peers(|now, peers| peers.strikes(now, node))
     }
@@ -251,6 +256,7 @@ impl ChunkExchange {
             let outcome = running.run(queue).await;
             if let Some(exchange) = inner.upgrade().map(Self) {
                 if let Some(peer) = exchange.0.streams.lock().get_mut(&node) {
+                    // A newer link may have replaced this one already, and must then stay in the slot.
                     peer.link.take_if(|link| Arc::ptr_eq(link, &running));
                     peer.back_off(&outcome);
                 }

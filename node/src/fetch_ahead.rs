@@ -4,8 +4,9 @@
 //! and older versions of Nix fetch one at a time. So at the first request for a NAR, the node knows the rest. A dry run
 //! makes no such request, and nothing is fetched for it.
 //!
-//! A [`PrefetchSession`] lives as long as a connection of its client, and its downloads end with it. The paths that the
-//! client has not fetched are remembered in [`unfetched`], and return to a plan when one of their NARs is requested.
+//! A [`PrefetchSession`] lives as long as a connection of its client, and its downloads end with it. Its [`plan`] has
+//! the paths that the client has looked up, in the expected order. Those that it never fetches are remembered in
+//! [`unfetched`]. They are *restored* to a plan when a later run of Nix, which has cached the narinfos, requests one.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -42,7 +43,8 @@ pub(crate) struct Prefetcher {
     in_transfer: Arc<Semaphore>,
 }
 
-/// Identifies the connections of one Nix process. Processes that run at the same time may have the same key.
+/// Identifies the connections of one Nix process. Processes that run at the same time may have the same key. `cache` is
+/// the cache's local id, and `own` tells whether this machine's Nix store may be a source for the client.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SessionKey {
     pub(crate) cache: u32,
@@ -149,6 +151,7 @@ impl PrefetchSession {
         let planned = self.runner.plan.lock().on_requested(nar, path);
         self.runner.requested.notify_one();
         if planned.is_none() {
+            // The NAR may belong to an earlier run. Requests are kept, to be replayed once its paths are in the plan.
             let remembered = self.unfetched.lock().take(self.client, nar, Instant::now());
             if !remembered.is_empty() {
                 restores.running += 1;
@@ -168,9 +171,8 @@ impl PrefetchSession {
 impl Drop for PrefetchSession {
     fn drop(&mut self) {
         let unrequested = self.runner.plan.lock().unrequested_paths();
-        self.unfetched
-            .lock()
-            .remember(self.client, &unrequested, Instant::now());
+        let mut unfetched = self.unfetched.lock();
+        unfetched.remember(self.client, &unrequested, Instant::now());
     }
 }
 
@@ -190,8 +192,8 @@ impl PlanRunner {
         self.plan.lock().add(&path.info, planned, Instant::now());
     }
 
-    /// Plans the paths of an earlier run. They are looked up again, since they may have been stored
-    /// or removed, and their sources may have changed.
+    /// Adds the paths of an earlier run to the plan. They are looked up again, since they may have been stored or
+    /// removed, and their sources may have changed.
     async fn restore(self: Arc<Self>, cache: Arc<Cache>, mut hashes: Vec<StorePathHash>) {
         let store = self.resolver.downloads.store().clone();
         let name = cache.name.clone();
@@ -199,10 +201,9 @@ impl PlanRunner {
             hashes.retain(|hash| matches!(store.path(&name, hash), Ok(None)));
             hashes
         });
-        let lookups = stream::iter(missing.await).map(|hash| {
-            self.resolver
-                .resolve_path(&cache, hash, OwnPathPolicy::Hidden)
-        });
+        let resolver = &self.resolver;
+        let lookups = stream::iter(missing.await)
+            .map(|hash| resolver.resolve_path(&cache, hash, OwnPathPolicy::Hidden));
         let found: Vec<_> = lookups.buffer_unordered(RESTORED_AT_ONCE).collect().await;
 
         let mut restores = self.restores.lock();
@@ -219,6 +220,7 @@ impl PlanRunner {
         self.requested.notify_one();
     }
 
+    /// Starts downloads as far ahead as the plan allows, and then waits for the client's next request.
     async fn run(self: Arc<Self>) {
         let mut transfers = JoinSet::new();
         let mut expired_at = Instant::now();
@@ -242,7 +244,7 @@ impl PlanRunner {
     }
 
     /// Waits for a transfer permit, and starts a download if the client has not requested the NAR meanwhile and the
-    /// spool has space. The returned future keeps the permit until the transfer ends.
+    /// *spool* (the disk space for downloads) can take it. The returned future keeps the permit while it runs.
     async fn start(
         self: &Arc<Self>,
         cache: Arc<Cache>,
@@ -258,6 +260,7 @@ impl PlanRunner {
         if !self.resolver.downloads.has_space(&spec).await {
             return None;
         }
+        // If both the members and a public cache have the NAR, these two sides race, and the faster one delivers.
         let sides = self.resolver.sides(&cache, &path, self.own).await;
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;
@@ -280,7 +283,7 @@ const MEMORY_MAX: usize = 44 << 20;
 /// These estimate the memory of a planned path, with its source's record, and of each of its references.
 const PATH_BYTES: usize = 2048;
 const REFERENCE_BYTES: usize = 192;
-/// With these weights, 4 to 32 NARs are in transfer.
+/// A transfer takes a permit for each byte of its NAR, clamped to these weights, so 4 to 32 NARs are in transfer.
 const IN_TRANSFER_MAX: u64 = 16 << 20;
 const WEIGHT_MIN: u64 = IN_TRANSFER_MAX / 32;
 const WEIGHT_MAX: u64 = IN_TRANSFER_MAX / 4;

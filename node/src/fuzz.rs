@@ -27,7 +27,7 @@ use crate::nix_store::daemon;
 use crate::nix_store::filter::{FilterSummary, PathFilterSet};
 use crate::sys::tls::X509Certificate;
 
-/// Verifies the input as a token. If it parses as rights, also round-trips a token with them.
+/// Checks that the input is refused as a token. If it parses as rights, a token issued with them must round-trip.
 pub fn token(bytes: &[u8]) {
     let mut keys = TokenKeys::default();
     keys.add(&BASE64.encode(&[7; 32]), None, &[])
@@ -40,6 +40,7 @@ pub fn token(bytes: &[u8]) {
         return;
     };
     let identity = Identity::from_seed([1; 32]);
+    // The pair has the times of issue and of expiry, in Unix seconds.
     let issued = issue(&identity, "fuzz", &caches, (1, u64::MAX >> 12)).expect("a token");
     let read = keys.verify(&issued).expect("a round trip");
     assert_eq!((read.id, &read.caches), (TokenId::of(&issued), &caches));
@@ -52,7 +53,7 @@ pub fn token(bytes: &[u8]) {
     }
 }
 
-/// Parses an attic upload preamble; an accepted one must round-trip as a narinfo.
+/// Parses the JSON that precedes a NAR in an upload by attic's client. If accepted, it must round-trip as a narinfo.
 pub fn preamble(bytes: &[u8]) {
     let store_dir = StoreDir::default();
     let Some(info) = attic::parse_upload(bytes, &store_dir) else {
@@ -117,6 +118,7 @@ pub fn member_message(bytes: &[u8]) {
             }
         }
         if let PeerReply::Store(StoreReply::Delta(bytes)) = &reply {
+            // A delta is data encoded against a base. Decoded with any base, it must fail or have the stated length.
             let plain = delta::decode(&[7; 1000], bytes, 1000);
             assert!(plain.is_none_or(|plain| plain.len() == 1000));
         }
@@ -124,7 +126,7 @@ pub fn member_message(bytes: &[u8]) {
     }
 }
 
-/// Reads the summary and the filter of a member's Nix store, and searches an accepted one.
+/// Parses the probabilistic filter by which a member advertises its Nix store's paths, and searches an accepted one.
 pub fn path_filter(bytes: &[u8]) {
     let Ok((summary, filter)) = postcard::take_from_bytes::<FilterSummary>(bytes) else {
         return;
@@ -136,7 +138,7 @@ pub fn path_filter(bytes: &[u8]) {
     }
 }
 
-/// Takes the input for a request target, and for the value of each header that the node parses.
+/// Parses the input as a request target, and as the value of the headers `Range`, `If-None-Match` and `Host`.
 pub fn request_head(bytes: &[u8]) {
     for size in [0, 1, 1000, u64::MAX] {
         if let RangeSelection::Partial(part) = select_range(Some(bytes), None, b"tag", size) {
@@ -155,11 +157,8 @@ pub fn request_head(bytes: &[u8]) {
         assert!(!cache.contains('/'));
         if let Some(CacheObject::Blob(key)) = object {
             assert!(key.text.bytes().all(|byte| byte.is_ascii_graphic()));
-            assert!(
-                key.text
-                    .split('/')
-                    .all(|part| !matches!(part, "" | "." | ".."))
-            );
+            let mut parts = key.text.split('/');
+            assert!(parts.all(|part| !matches!(part, "" | "." | "..")));
         }
     }
 }
@@ -172,7 +171,7 @@ pub fn certificate(bytes: &[u8]) {
     }
 }
 
-/// Takes the input for all that a Nix daemon sends.
+/// Feeds the input to the client of the Nix daemon's protocol, as everything that the daemon sends.
 pub fn daemon_replies(bytes: &[u8]) {
     drop(daemon::replay(bytes));
 }

@@ -1,14 +1,22 @@
 //! The node's HTTP server.
 //!
-//! A request passes the connection limits ([`serve`], [`connection`]), then the host check ([`host`]). Its path then
-//! selects either a route (`/`, `/_node/`, `/healthz` …) or a cache object for Nix.
+//! A request passes the connection limits ([`serve`], [`connection`], [`linger`]), [`tls`] and the [`host`] check. Its
+//! path then selects an API route or, as parsed by [`target`], an object of a cache. All handlers share the [`state`].
+//!
+//! - Nix reads a [`narinfo`], a [`nar`] (through [`stored_nar`] or [`recompress`]; [`attic_nar`] serves the URLs of a
+//!   replaced attic server) or a small [`object`]. It writes by [`upload`]: [`blob`] validates small objects, and
+//!   [`refused`] handles retries after a full disk.
+//! - `/_node/v1` is the node's own API: [`admin`] (caches and authorization), [`push`], [`tokens`], [`cluster`],
+//!   [`members`] (their rights), [`bucket`] (S3), [`insight`] (inspection), [`sharing`] (of the Nix store) and
+//!   [`builds`] (which keeps members from repeating a build).
+//! - [`attic`] is the API for attic's client, [`probe`] serves health checks and metrics, and [`page`] the web page.
+//! - [`client`], [`request`] and [`ingest`] read requests. [`body`], [`headers`], [`condition`] (ranges and entity
+//!   tags) and [`error`] build responses.
 //!
 //! Invariants that Nix depends on:
 //!
-//! - Object reads return 200, 206, 304, 416 or else 404, because any other status can abort a
-//!   build. Store errors are logged and return 404.
-//! - Authorization precedes any lookup. An unauthorized read of a private cache gets the same bytes
-//!   as a read of a nonexistent cache.
+//! - Object reads return 200, 206, 304, 416 or else 404 (also for store errors), as any other status can abort a build.
+//! - Authorization precedes any lookup. A private cache gives an unauthorized reader the same bytes as a missing cache.
 //! - A refused write gets a one-line reason.
 
 use std::convert::Infallible;
@@ -64,7 +72,6 @@ pub(crate) mod narinfo;
 mod object;
 mod page;
 mod probe;
-
 mod push;
 mod recompress;
 mod refused;
@@ -145,6 +152,7 @@ impl Service<Request<Incoming>> for ConnectionService {
             let has_body = ingest::has_body(request.headers());
             let response = handle_request(endpoint, request).await;
             if has_body && !response.status().is_success() {
+                // The client may still be sending. The socket is then drained, or a reset could lose the response.
                 activity.record_refusal();
             }
             Ok(response.map(|body| body.with_guard(busy)))
@@ -204,6 +212,7 @@ fn check_request<B>(
     Ok(())
 }
 
+/// Passes a request to its handler. The returned [`Route`] is only its label in the metrics.
 async fn dispatch(
     endpoint: HttpEndpoint,
     mut request: Request<Incoming>,

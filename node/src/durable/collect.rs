@@ -1,5 +1,7 @@
 //! Deletes the *packs* (bundles of chunks) in the S3 bucket that no live path needs, on request and every
-//! `gc.interval`. Only a *keeper*, a member that may write to the bucket, does so.
+//! `gc.interval`. Only a *keeper*, a member that may write to the bucket, does so. It learns which packs each path
+//! needs from the keepers' *journals* in the bucket, which [`journal_cache`] keeps between runs. [`run`] performs one
+//! collection, and [`dead_packs`] remembers since when each pack has been garbage.
 
 use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
@@ -33,7 +35,7 @@ mod dead_packs;
 mod journal_cache;
 mod run;
 
-/// Runs garbage collections of the bucket, for the `gc` command, the [`PeriodicCollector`] and the scrubber.
+/// Collects the bucket's garbage, for the `gc` command, the [`PeriodicCollector`] and the repair of damaged packs.
 ///
 /// Only one run happens at a time. It deletes nothing unless the server has passed the [`BucketChecker`], and it
 /// continues if its caller is cancelled.
@@ -62,7 +64,7 @@ impl BucketCollector {
         }
     }
 
-    /// Deletes unreferenced data from the bucket and records the result.
+    /// Deletes unreferenced data and records the result. A run with `stops` (reasons to delete nothing) has failed.
     pub(crate) async fn collect(
         self: &Arc<Self>,
         request: BucketGcRequest,
@@ -95,7 +97,7 @@ impl BucketCollector {
                 return false;
             }
         };
-        // Looking the paths up in the bucket also makes the index notice those that have lost only some chunks.
+        // The lookup also removes vanished packs from the index, which reveals paths that have lost only some chunks.
         let examined = &broken[..broken.len().min(EXAMINED_MAX)];
         let found = find_in_bucket(&writer.context, examined.to_vec(), &mut BTreeSet::new()).await;
         if found.is_ok_and(|found| found.len() < examined.len()) {
@@ -114,17 +116,19 @@ impl BucketCollector {
     ) -> Result<BucketGcReply, Failure> {
         let gone = self.writer.blocking(move |writer| {
             let ClusterContext { local, view, .. } = &writer.context;
-            let dots = without.iter().filter_map(|(cache, path)| {
+            let records = without.iter().filter_map(|(cache, path)| {
+                // Only a cache that is shared with the cluster has a cluster-wide id, and log records.
                 let id = local.caches.find(cache.as_str())?.settings.shared_as?;
                 Some(view.dots(id, path))
             });
-            dots.flatten().collect()
+            records.flatten().collect()
         });
         let dry_run = true;
         let request = BucketGcRequest { dry_run, force };
         self.collect_once(request, gone.await).await
     }
 
+    /// Checks the bucket and runs one collection, in which the log records in `gone` count as removed.
     async fn collect_once(
         self: &Arc<Self>,
         request: BucketGcRequest,
@@ -135,10 +139,8 @@ impl BucketCollector {
         // Any response shows that the bucket is reachable, even an error.
         let response = timeout(PROBE_TIMEOUT, bucket.probe()).await;
         if matches!(response, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
-            let message = format!(
-                "{} does not answer; `attic-node status` has the cause",
-                bucket.name
-            );
+            let name = &bucket.name;
+            let message = format!("{name} does not answer; `attic-node status` has the cause");
             return Err(Failure::new(ErrorKind::BucketFailed, message));
         }
         if !request.dry_run {

@@ -1,8 +1,12 @@
-//! Keeps the local index of the bucket up to date. The index tells which pack in the bucket has each chunk.
+//! Keeps the local index of the S3 bucket up to date. The index tells which *pack* (bucket object) has each chunk.
 //!
-//! A refresh reads the new journal entries of the *keepers*, the members that write the bucket, or from time to time
-//! lists all packs. It is due after a keeper's announcement, after a miss in the index, and every few minutes. The
-//! entries also carry the cluster's [logs](super::journal_logs), and a fresh index reveals [`super::lost_paths`].
+//! Each *keeper*, a member that writes the bucket, appends to a *journal* there, whose entries name its new packs. A
+//! refresh reads the new entries, or from time to time lists all packs. It is due after a keeper announces an upload,
+//! after a miss in the index, and every few minutes.
+//!
+//! A refresh has two more tasks. The entries also carry *segments* (batches of records) of the logs in which members
+//! publish their changes, and [`JournalLogReader`] applies those that an offline keeper cannot send. And
+//! [`LostPathDetector`] checks that the paths which the logs report as uploaded are in the refreshed index.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,6 +29,7 @@ use crate::sys::worker::Worker;
 /// The worker that refreshes the index on every member with a bucket. If the bucket cannot be read, it records an
 /// outage and retries; it never fails itself.
 pub(super) struct BucketIndexer {
+    /// This worker uploads nothing. It only uses the uploader's handles to the bucket and the cluster.
     writer: Arc<BucketUploader>,
     logs: JournalLogReader,
     lost_paths: LostPathDetector,
@@ -60,11 +65,12 @@ impl BucketIndexer {
             let _ = timeout(REFRESH_PAUSE, self.writer.bucket.index_missed.notified()).await;
         }
         let keepers = other_keepers(&self.writer.context);
+        // The sample of uploaded paths is taken first, so that the refresh finds them all unless some are lost.
         let sample = self.lost_paths.take_sample(keepers.clone()).await;
         self.index_packs(&keepers).await?;
         self.record_success();
         let has_more = self.logs.read_updates(&keepers).await?;
-        // Until the logs are complete, a missing path may have been removed.
+        // While segments are unread, a path that is missing may not be lost: one of them may record its removal.
         if !has_more {
             self.lost_paths.check_sample(sample).await;
         }
@@ -82,7 +88,7 @@ impl BucketIndexer {
                 .await;
         }
         let outcome = bucket.reindex_skipping_journals(keepers).await;
-        // A later listing that fails is not repeated before its next turn.
+        // Only the first listing is retried until it succeeds. After a later failure, the journals serve meanwhile.
         if outcome.is_ok() || self.listed_at.is_some() {
             self.listed_at = Some(begun);
         }
@@ -92,16 +98,14 @@ impl BucketIndexer {
     /// Records that the bucket has responded, which ends an outage and makes failed uploads due.
     fn record_success(&mut self) {
         let bucket = &self.writer.bucket;
-        bucket
-            .outage
-            .record_success(&bucket.name, BucketAccess::Read);
+        let outage = &bucket.outage;
+        outage.record_success(&bucket.name, BucketAccess::Read);
         if std::mem::take(&mut self.failures) > 0 {
             self.writer.backlog.retry_now();
         }
-        self.writer
-            .context
-            .events
-            .send(ClusterEvent::HoldersChanged);
+        // The index may have gained NARs, for which the bucket is now a source.
+        let events = &self.writer.context.events;
+        events.send(ClusterEvent::HoldersChanged);
     }
 }
 
@@ -120,22 +124,17 @@ impl Worker for BucketIndexer {
             self.poll_at = Instant::now() + POLL_EVERY;
             let outcome = self.refresh().await;
             self.has_more = matches!(outcome, Ok(true));
-            self.writer
-                .context
-                .view
-                .replica()
-                .set_reading_bucket(self.has_more);
+            let bucket = &self.writer.bucket;
+            let view = &self.writer.context.view;
+            // While more segments are to come, the local logs count as incomplete.
+            view.replica().set_reading_bucket(self.has_more);
             if !self.has_more {
-                self.writer
-                    .bucket
-                    .has_read_journals
-                    .store(true, Ordering::Release);
+                // The node's startup waits for this flag. A failure sets it too, so that an outage does not block it.
+                bucket.has_read_journals.store(true, Ordering::Release);
             }
             if let Err(error) = outcome {
-                let bucket = &self.writer.bucket;
-                bucket
-                    .outage
-                    .record_failure(&bucket.name, BucketAccess::Read, &error);
+                let outage = &bucket.outage;
+                outage.record_failure(&bucket.name, BucketAccess::Read, &error);
                 self.failures += 1;
                 self.refresh_at = Instant::now();
                 // Fetches skip an unreachable bucket, so this job has to detect its recovery.
@@ -148,6 +147,7 @@ impl Worker for BucketIndexer {
                 self.refresh_at = Instant::now() + REFRESH_EVERY;
             }
         }
+        // Every step saves how far the journals are read and, after a loss, recounts the paths that are still missing.
         self.logs.confirm_positions();
         self.logs.save().await;
         self.lost_paths.count_missing().await;
@@ -169,8 +169,8 @@ impl Worker for BucketIndexer {
     }
 }
 
-/// Returns the interval between listings of all packs. A keeper must notice lost packs while members still have their
-/// paths, so it lists as often as a budget of one request for each refresh allows. Blocks.
+/// Returns the interval between listings of all packs. A keeper must notice lost packs while members can still supply
+/// their paths, so it lists more often: at an average cost of one page for each `REFRESH_EVERY`. Blocks.
 fn list_every(writer: &BucketUploader) -> Duration {
     if !writer.context.is_keeper() {
         return LIST_EVERY;

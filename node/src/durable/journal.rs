@@ -1,8 +1,10 @@
 //! Writes this node's *journal*, a numbered series of signed, immutable objects in the S3 bucket. Each *keeper*, a
 //! member that may write to the bucket, has its own.
 //!
-//! An entry has the new segments of all members' logs, and *references*, which name the packs that a path record needs.
-//! `cluster rebuild` restores the logs from the journals, and garbage collection keeps the referenced packs.
+//! Every member publishes its changes as records in its *log*, in numbered batches called *segments*. An entry has the
+//! new segments of all logs, from which `cluster rebuild` restores them. It also has *references*, which name the packs
+//! (bundles of chunks) that a path's record needs, so that garbage collection keeps those. A record is *durable* once
+//! the bucket has it and its data. The *genesis*, the cluster's founding record, marks the bucket as the cluster's.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +41,7 @@ pub(crate) struct JournalWriter {
     members: Arc<MemberRegistry>,
     log: Arc<LogWriter>,
     identity: Identity,
+    /// The number of the next entry.
     next: u64,
     /// The last journaled sequence number of each log.
     journaled: BTreeMap<NodeId, u64>,
@@ -49,7 +52,7 @@ pub(crate) struct JournalWriter {
 }
 
 impl JournalWriter {
-    /// Finds the end of the journal. Retries until the bucket responds and this keeper may write to it.
+    /// Finds the end of the journal. Retries until the bucket responds and may be written, as after `s3 adopt`.
     pub(crate) async fn open_with_retry(
         context: &ClusterContext,
         members: &Arc<MemberRegistry>,
@@ -69,6 +72,7 @@ impl JournalWriter {
         }
     }
 
+    /// Finds the journal's end, checks that the bucket is the cluster's, and resumes from the saved position.
     async fn open(
         context: &ClusterContext,
         members: &Arc<MemberRegistry>,
@@ -91,6 +95,7 @@ impl JournalWriter {
         if end.last.is_none() {
             check_listing_order(local).await?;
         }
+        // This node has written before, but its last saved entry (the search's hint) or the genesis is gone.
         let is_lost = last_saved.is_some() && (end.is_hint_gone || !has_genesis);
         if is_lost {
             bucket.record_loss().await;
@@ -104,6 +109,7 @@ impl JournalWriter {
         let saved_entries = lines
             .clone()
             .find_map(|line| line.strip_prefix(ENTRY_COUNT_PREFIX)?.parse().ok());
+        // The saved log positions are valid only for the saved entry. Without them, all logs are journaled again.
         let is_current = end.last.as_deref() == last_saved && !is_lost;
         let journaled = lines.take_while(|_| is_current).filter_map(|line| {
             let (node, seq) = line.split_once(' ')?;
@@ -111,7 +117,9 @@ impl JournalWriter {
         });
         // The numbering continues after a loss, because members remember their positions in this journal.
         let number = end.last.as_deref().max(last_saved).map_or(0, entry_number);
+        // Probes of the bucket request this entry, to notice if the bucket is emptied.
         bucket.own_entry.lock().clone_from(&end.last);
+        let entry_count = saved_entries.filter(|_| !is_lost).unwrap_or(0);
         Ok(Self {
             local: Arc::clone(local),
             view: view.clone(),
@@ -120,11 +128,7 @@ impl JournalWriter {
             identity: local.identity(),
             next: number.saturating_add(1),
             journaled: journaled.collect(),
-            entry_count: if is_lost {
-                0
-            } else {
-                saved_entries.unwrap_or(0)
-            },
+            entry_count,
             has_lost_references: is_lost,
         })
     }
@@ -199,11 +203,8 @@ impl JournalWriter {
 
     /// Saves the journal's position on the local disk. If that file is lost, the logs are journaled again.
     async fn save(&self, files: &ClusterFiles, last: &str) {
-        let lines: String = self
-            .journaled
-            .iter()
-            .map(|(node, seq)| format!("{node} {seq}\n"))
-            .collect();
+        let logs = self.journaled.iter();
+        let lines: String = logs.map(|(node, seq)| format!("{node} {seq}\n")).collect();
         let text = format!("{last}\n{lines}{ENTRY_COUNT_PREFIX}{}\n", self.entry_count);
         if let Err(error) = files.save_text(POSITION_FILE, text).await {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
@@ -211,7 +212,8 @@ impl JournalWriter {
     }
 }
 
-/// Announces the caches' newest escrow records as durable, if they lie within the `journaled` log positions. Blocks.
+/// Announces each cache's newest *escrow* record as durable, once it is `journaled`. That record has the cache's keys,
+/// encrypted for the cluster's key, so a rebuild needs it to read a private cache. Blocks.
 fn announce_escrows(view: &DirectoryView, log: &LogWriter, journaled: &BTreeMap<NodeId, u64>) {
     let dots: Vec<RecordId> = view.with_directory(|directory| {
         directory

@@ -1,8 +1,10 @@
-//! Reads the cluster's logs from the bucket, for a member that cannot reach all *keepers*. A keeper is a member that
-//! writes the bucket, and its *journal* is a series of objects there that contain segments of the logs.
+//! Reads the cluster's *logs*, in which each member publishes its changes, from the S3 bucket, for a member that cannot
+//! reach all *keepers*. A keeper is a member that writes the bucket. Its *journal* is a series of objects there that
+//! contain *segments* (numbered batches of records) of the logs. The *replica* is this node's copy of the logs.
 //!
-//! For each journal, this node has a position up to which it has all log segments. The position advances as the indexer
-//! reads entries. Entries that the indexer skips are read here, unless their keeper sends its logs directly.
+//! For each journal, this node has a *position*: the entry up to which it has all segments. The position advances as
+//! the `BucketIndexer` reads entries to find new data. When that lists the bucket instead, it skips entries. Those are
+//! read here, unless their keeper is connected: then the replica *compares* logs with it and fetches what is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,10 +36,7 @@ pub(super) enum LogUpdateRoute {
 impl LogUpdateRoute {
     pub(super) fn current(context: &ClusterContext) -> Self {
         let keepers = context.view.other_keepers_with_bucket();
-        let present = keepers
-            .iter()
-            .filter(|keeper| context.is_open(keeper))
-            .count();
+        let present = keepers.iter().filter(|node| context.is_open(node)).count();
         // In a large cluster, few members are connected to a keeper, and those pass its records on.
         let has_indirect_route =
             context.network.is_dialing_on_demand() && !context.network.peers().is_empty();
@@ -64,6 +63,7 @@ pub(super) struct JournalLogReader {
     positions: BTreeMap<NodeId, String>,
     /// The positions that become valid once the replica has compared its logs with their keeper's.
     unconfirmed: BTreeMap<NodeId, String>,
+    /// The segments that were read from the journals and that the replica does not have yet.
     missing: MissingSegments,
     has_unapplied: bool,
     saved: BTreeMap<NodeId, String>,
@@ -118,7 +118,7 @@ impl JournalLogReader {
     pub(super) async fn read_updates(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
         let context = &self.writer.context;
         if !self.writer.paths.finder.has_synced() {
-            // A keeper that is about to connect sends its logs in fewer requests.
+            // This node has just started. It waits for the keepers to connect, which is cheaper than reading journals.
             let awaited = context.view.other_keepers_with_bucket();
             let connected = context
                 .network
@@ -160,12 +160,13 @@ impl JournalLogReader {
             } else if must_read
                 && let Some(span) = writer.bucket.read_skipped_entries(keeper, position).await?
             {
+                // The local logs count as incomplete until the indexer has read the rest.
                 context.view.replica().set_reading_bucket(true);
                 has_more |= span.last < end;
                 self.add(span);
             }
         }
-        // A connected keeper's segments are on their way by gossip.
+        // If all keepers are connected, they send these segments themselves, so none has to be applied here.
         if self.has_unapplied && keepers.iter().any(|keeper| !context.is_open(keeper)) {
             self.missing.apply(&context.view, &writer.log).await;
             self.has_unapplied = false;
@@ -182,21 +183,13 @@ impl JournalLogReader {
             return;
         }
         self.save_at = Instant::now() + SAVE_EVERY;
-        let text: String = self
-            .positions
-            .values()
-            .map(|key| format!("{key}\n"))
-            .collect();
+        let keys = self.positions.values();
+        let text: String = keys.map(|key| format!("{key}\n")).collect();
         let saved = self.writer.blocking(move |writer| {
-            writer
-                .context
-                .view
-                .sync_logs()
-                .map_err(|error| chain(&error))?;
-            writer
-                .files
-                .write_text(POSITIONS_FILE, &text)
-                .map_err(|error| chain(&error))
+            let BucketUploader { files, context, .. } = writer;
+            context.view.sync_logs().map_err(|error| chain(&error))?;
+            let written = files.write_text(POSITIONS_FILE, &text);
+            written.map_err(|error| chain(&error))
         });
         match saved.await {
             Ok(()) => self.saved.clone_from(&self.positions),
@@ -208,12 +201,9 @@ impl JournalLogReader {
     /// comparison that begins now brings all segments up to `end`.
     async fn compare_with(&mut self, keeper: NodeId, end: String) {
         self.unconfirmed.insert(keeper, end);
-        self.writer
-            .context
-            .view
-            .replica()
-            .request_comparison(keeper);
-        // Any event makes the replica start the comparison, so an empty one is sent.
+        let view = &self.writer.context.view;
+        view.replica().request_comparison(keeper);
+        // The replica starts the comparison only when it next handles an input, so it is given an empty one.
         self.writer.log.apply_segments(Vec::new()).await;
     }
 

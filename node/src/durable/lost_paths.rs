@@ -1,7 +1,9 @@
-//! Detects paths that the logs call *durable* (written to the bucket by a *keeper*), but that are missing from it.
+//! Detects paths that the S3 bucket has lost. Members publish paths as *records* (with ids called *dots*) in their
+//! logs, and a *keeper*, a member that writes the bucket, announces a record as *durable* once it has uploaded its NAR.
+//! The local *index* of the bucket must then have the NAR, in *packs* (bundles of chunks).
 //!
-//! Comparing all paths with the index takes long. So each refresh of the index checks a sample, and
-//! all paths are counted only after a sign of a [loss](crate::bucket::losses).
+//! Comparing all paths with the index takes long. So each refresh of the index checks a sample, and all paths are
+//! counted only after a *sign* of a [loss](crate::bucket::losses), such as a sampled record that is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +19,9 @@ use crate::sys::worker::CpuShare;
 /// Checks samples of durable records against the bucket's index. The `BucketIndexer` calls it at each refresh.
 pub(super) struct LostPathDetector {
     writer: Arc<BucketUploader>,
-    /// The last segment of each keeper's log that was sampled.
+    /// The number of the last segment (batch of records) of each keeper's log that was sampled.
     sampled: BTreeMap<NodeId, u64>,
-    /// The number of vanished packs when the directory was last searched for their paths.
+    /// How many packs had vanished (gone, and not deleted by this node) when all records were last searched.
     vanished: u64,
     count_at: Instant,
 }
@@ -41,7 +43,7 @@ impl LostPathDetector {
         }
     }
 
-    /// Picks the records to check. Call it before a refresh of the index, and [`Self::check_sample`] after it.
+    /// Picks the records to check. Call it before a refresh of the index, which must then find all of them.
     pub(super) async fn take_sample(&mut self, keepers: Vec<NodeId>) -> RecordSample {
         let mut records = self.sample_durable(keepers).await;
         let vanished = self.writer.bucket.losses.vanished_packs();
@@ -84,7 +86,7 @@ impl LostPathDetector {
                 .map(|record| record.info.path.to_string())
                 .take(NAMED_MAX);
             losses.record_count(signs, missing.len() as u64, named.collect());
-            // After a new sign of a loss, the index is out of date until the next listing.
+            // If another sign came during the count, the index is out of date, and the uploads wait for the next count.
             if losses.sign_count() == signs && losses.is_index_current() {
                 writer.enqueue_lost(missing);
             }
@@ -124,7 +126,7 @@ fn sample_missing(writer: &BucketUploader) -> Vec<RecordId> {
         .collect()
 }
 
-/// Returns whether the record is live and durable, but its NAR is missing from the index. Blocks.
+/// Returns whether a durable record's NAR is missing from the index. Incomplete logs may hide its removal. Blocks.
 fn is_missing(writer: &BucketUploader, dot: RecordId) -> bool {
     let view = &writer.context.view;
     view.sync_state() != LogSyncState::CatchingUp
@@ -134,6 +136,8 @@ fn is_missing(writer: &BucketUploader, dot: RecordId) -> bool {
             .is_some_and(|record| !writer.bucket.has(&record.manifest))
 }
 
+/// The number of missing paths that `status` names.
 const NAMED_MAX: usize = 8;
+/// These bound a sample: the newest segments that are searched in each log, and the records that seem to be missing.
 const SAMPLED_SEGMENTS_MAX: u64 = 32;
 const SAMPLED_MISSING_MAX: usize = 1024;

@@ -1,5 +1,5 @@
-//! Downloads the NARs that a keeper has to upload to the bucket but does not store itself. The downloads run in the
-//! background, so that a slow one delays no other path.
+//! Downloads the NARs that this node has to upload to the S3 bucket but does not store itself. The downloads run in the
+//! background, so that a slow one delays no other path. The *backlog* is the queue of paths that await their upload.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,14 +9,12 @@ use attic_p2p::record::PathRecord;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::UploadBacklog;
 use crate::source::cluster_path::PathFetcher;
-use crate::sys::task::blocking;
-use crate::sys::task::joined;
+use crate::sys::task::{blocking, joined};
 
 /// The downloads that the `WriteBehindWorker` has started, at most one for each path. Dropping it cancels them.
 pub(super) struct NarDownloader {
@@ -38,7 +36,8 @@ impl NarDownloader {
         }
     }
 
-    /// Downloads the NAR of a path, unless that is under way, and then returns the path to the backlog.
+    /// Downloads a path's NAR, unless that is under way, and then returns the path to the backlog: due at once, or
+    /// after a failure with a backoff that grows with its earlier `failures`.
     pub(super) fn start(&mut self, key: PathKey, failures: u32) {
         while let Some(done) = self.tasks.try_join_next() {
             joined(done);
@@ -60,6 +59,7 @@ impl NarDownloader {
             let record = blocking(move || view.path(key.0, &key.1));
             let has_failed = match record.await {
                 Some(record) => !download(&source, Arc::new(record)).await,
+                // The path was removed meanwhile, so the uploader will skip it.
                 None => false,
             };
             paths.lock().remove(&key);

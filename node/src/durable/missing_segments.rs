@@ -1,5 +1,6 @@
-//! Buffers the log segments that were read from the bucket's journals and are missing from this node's logs, until the
-//! replica accepts them. If a segment's author is offline or gone, the bucket may be its only source.
+//! Buffers *segments*, the numbered batches of records in which each member publishes its log of changes. These were
+//! read from the S3 bucket, and wait until the *replica*, this node's copy of all logs, accepts them. If a segment's
+//! author is offline or gone, the bucket may be its only source.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::replica::writer::LogWriter;
 
-/// The encoded segments, by author and sequence number. The garbage collector and the indexer each have one set.
+/// The encoded segments, by author and sequence number. The bucket's garbage collector and indexer each have one set.
 ///
 /// **Memory**: the set takes as much memory as its segments will take on disk.
 #[derive(Default)]
@@ -21,8 +22,8 @@ impl MissingSegments {
     pub(super) fn add(&mut self, view: &DirectoryView, segment: &Segment) {
         let head = segment.head();
         if view.is_missing(head.node, head.seq) {
-            self.0
-                .insert((head.node, head.seq), segment.bytes().clone());
+            let key = (head.node, head.seq);
+            self.0.insert(key, segment.bytes().clone());
         }
     }
 

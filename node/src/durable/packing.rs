@@ -1,5 +1,5 @@
-//! Bundles the chunks and manifests of NARs into *packs*, the objects in which the bucket stores them, and uploads
-//! those.
+//! Bundles NARs into *packs*, the objects in which the S3 bucket stores them, and uploads those. A NAR consists of
+//! *chunks*, each compressed into one zstd *frame*, and of a *manifest* that lists them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -77,6 +77,7 @@ impl PackUploader {
                 add_usage(pack, entry.frame_len);
             }
         }
+        // The manifest is stored like a chunk, under the hash of its bytes, unless a usable pack has it already.
         let key = *blake3::hash(&path.encoded).as_bytes();
         let known = self.bucket.blocking(move |bucket| bucket.find(&key));
         let pack = match (known.await?, self.pack_of.get(&key)) {
@@ -128,16 +129,14 @@ impl PackUploader {
             if let Some(pack) = in_batch {
                 return Ok(ChunkStatus::InPack(pack));
             }
-            // Another version may have compressed the chunk differently.
-            let location = bucket
-                .find(entry.id.as_bytes())?
-                .filter(|location| location.len == entry.frame_len);
+            // Another release may have compressed the chunk differently, and only the manifest's frame will do.
+            let location = bucket.find(entry.id.as_bytes())?;
+            let location = location.filter(|location| location.len == entry.frame_len);
             if let Some(location) = location.filter(|location| !excluded.contains(&location.pack)) {
                 return Ok(ChunkStatus::InPack(location.pack));
             }
-            let frame = store
-                .frame(&entry.id)?
-                .filter(|frame| is_frame_of(&entry, frame));
+            let frame = store.frame(&entry.id)?;
+            let frame = frame.filter(|frame| is_frame_of(&entry, frame));
             Ok(frame.map_or(ChunkStatus::Missing(location), ChunkStatus::New))
         };
         blocking(move || group.into_iter().map(read).collect()).await
@@ -147,7 +146,7 @@ impl PackUploader {
         UploadLimits::for_speed(self.bucket.remote.health().upload_bytes_per_second)
     }
 
-    /// Returns whether enough is written to end the batch and announce its paths as durable.
+    /// Returns whether enough is written to end the batch, and to tell the cluster that the bucket has its paths.
     pub(crate) fn is_batch_full(&self) -> bool {
         self.written >= self.upload_size().batch_len()
     }
@@ -219,7 +218,8 @@ fn is_frame_of(entry: &ManifestEntry, frame: &[u8]) -> bool {
     frame.len() == entry.frame_len as usize && is_frame_of_chunk(&entry.id, entry.raw_len, frame)
 }
 
-/// A path that is ready for upload, with its manifest and the ids (`dots`) of the log records that become durable.
+/// A path that is ready for upload, with its manifest, also `encoded`. `dots` are the ids of the records that announce
+/// the path in the cluster's logs. They are declared *durable* (stored in the bucket) after the upload.
 pub(crate) struct PendingPath {
     pub(super) key: PathKey,
     pub(super) dots: Vec<RecordId>,
@@ -229,4 +229,5 @@ pub(crate) struct PendingPath {
     pub(super) _lease: attic_store::Lease,
 }
 
+/// The number of chunks that are looked up and loaded into memory together.
 const CHUNKS_AT_ONCE: usize = 32;

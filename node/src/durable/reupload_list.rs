@@ -1,7 +1,7 @@
-//! Lists the durable paths that a keeper has to upload again, because the bucket has lost them.
+//! Lists the paths that this node has to upload to the S3 bucket again, because the bucket has lost them.
 //!
-//! The list is saved on disk, because it cannot be derived from the bucket: a path whose NAR was restored with another
-//! path still needs its own reference in the journal.
+//! The list is saved on disk, because it cannot be derived from the bucket. A path's NAR may be back there because
+//! another path shares it, but the path still needs its own entry that protects the data from garbage collection.
 
 use std::collections::BTreeSet;
 
@@ -27,10 +27,8 @@ impl ReuploadList {
                 Some((cache.parse().ok()?, hash.parse().ok()?))
             })
             .collect();
-        Self {
-            files,
-            paths: Mutex::new(paths),
-        }
+        let paths = Mutex::new(paths);
+        Self { files, paths }
     }
 
     pub(super) fn contains(&self, key: &PathKey) -> bool {
@@ -68,17 +66,11 @@ impl ReuploadList {
     }
 
     fn save(&self) {
-        let text: String = self
-            .paths
-            .lock()
-            .iter()
-            .map(|(cache, hash)| format!("{cache} {hash}\n"))
-            .collect();
+        let line = |(cache, hash): &PathKey| format!("{cache} {hash}\n");
+        let text: String = self.paths.lock().iter().map(line).collect();
         if let Err(error) = self.files.write_text(LIST_FILE, &text) {
-            tracing::warn!(
-                cause = chain(&error),
-                "cannot save the paths to write again"
-            );
+            let cause = chain(&error);
+            tracing::warn!(cause, "cannot save the paths to write again");
         }
     }
 }

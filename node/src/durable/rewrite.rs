@@ -1,5 +1,6 @@
-//! Uploads durable paths to the bucket again. Garbage collection does this to empty packs that are mostly garbage, and
-//! to replace packs that were lost.
+//! Uploads *durable* paths, those that were stored in the S3 bucket, once more. Garbage collection does this to empty
+//! *packs* (bundles of chunks) that are mostly garbage, and to replace packs that were lost. `dots` are the ids of the
+//! log records that announce a path, and the *journal* is where this node notes the packs that each record needs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,13 +37,14 @@ impl BucketUploader {
             while let Some(&key) = keys.peek() {
                 match self.prepare_for_rewrite(key, is_in_bucket).await? {
                     PreparedPath::Ready(item) => items.push(*item),
-                    // The leases of `items` may fill the store, so this path is retried after those are written.
+                    // `items` lease their chunks, which may leave no space for a download. So they are written first.
                     PreparedPath::NeedsDownload(..) if !items.is_empty() => break,
                     PreparedPath::NeedsDownload(..) | PreparedPath::Skipped => {}
                 }
                 keys.next();
             }
             written.extend(items.iter().map(|item| item.key));
+            // `write` returns the paths that it could not make durable this time.
             for conflict in self.write(journal, items, excluded).await? {
                 written.remove(&conflict);
             }
@@ -69,7 +71,8 @@ impl BucketUploader {
         Ok(self.blocking(prepare).await?)
     }
 
-    /// Prepares a path from the manifest in the bucket, unless this node may not reuse that NAR for the path's cache.
+    /// Prepares a path from the manifest in the bucket. Returns `None` if nothing shows that the path's cache is
+    /// entitled to that NAR (its *provenance*): a record may name another cache's private NAR by its hash.
     async fn prepare_from_bucket(
         self: &Arc<Self>,
         key: PathKey,

@@ -1,15 +1,15 @@
 //! Detects and repairs corrupt *packs* (bundles of chunks) in the S3 bucket. A *keeper* is a member that writes it.
 //!
-//! A node that reads damaged bytes avoids that copy for a while and reports it to a keeper. The
-//! keeper reads the whole pack, and confirms the damage only after two bad reads in a row, because
-//! network and disk errors can be transient. Keepers also divide up all packs and read each once
-//! per `s3.scrub-period`. A pack whose length changed counts as damaged without a read.
+//! A node that reads damaged bytes treats the pack as a *suspect*: it avoids that copy for a while and reports it to a
+//! keeper. The keeper reads the whole pack, and confirms the damage only after two bad reads in a row, because network
+//! and disk errors can be transient. Keepers also *scrub*: they divide up all packs and read each once per
+//! `s3.scrub-period`, unless that is zero. A pack whose length changed counts as damaged without a read.
 //!
-//! The keeper marks a damaged pack with an empty object, which stays until the pack is deleted or
-//! proves intact. No keeper relies on a marked pack or prefers it to a rewritten copy. A collection
-//! then rewrites its live data ([`super::collect`]).
+//! The keeper *marks* a damaged pack with an empty object, which stays until the pack is deleted or proves intact. No
+//! keeper relies on a marked pack or prefers it to a rewritten copy. A garbage collection then rewrites its live data.
 //!
-//! When packs vanish that a keeper has not deleted, it searches the journals for paths that need them.
+//! When packs *vanish* without this keeper deleting them, it searches the *journals* (the bucket's lists of the packs
+//! that each path needs) for the affected paths, and uploads those again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,13 +43,8 @@ pub(super) struct BucketScrubber {
 impl BucketScrubber {
     pub(super) fn new(collector: &Arc<BucketCollector>) -> Self {
         let writer = &collector.writer;
-        let period = writer
-            .context
-            .local
-            .config
-            .s3
-            .as_ref()
-            .map(|s3| s3.scrub_period);
+        let s3 = writer.context.local.config.s3.as_ref();
+        let period = s3.map(|s3| s3.scrub_period);
         Self {
             schedule: ScrubSchedule::resume(period.unwrap_or_default(), &writer.files),
             collector: Arc::clone(collector),
@@ -69,6 +64,7 @@ impl Worker for BucketScrubber {
         let BucketUploader { files, context, .. } = &*self.collector.writer;
         let shared = &self.collector.writer.bucket;
         shared.wait_for_first_listing().await;
+        // A pack whose damage nobody has confirmed in time may be read again.
         for pack in shared.damage().take_expired_suspicions() {
             shared.index.restore_copies(pack);
         }
@@ -81,6 +77,7 @@ impl Worker for BucketScrubber {
                 REPORT_AGAIN_AFTER
             });
         }
+        // Packs that are due for a scrub join the suspects. The schedule is saved only once all of those are read.
         let due_packs = self.schedule.due_packs(context, shared).await;
         shared.damage().schedule_scrub(due_packs);
         let examined = shared.verify_suspects().await;
@@ -97,7 +94,7 @@ impl Worker for BucketScrubber {
             (true, VerificationOutcome::Complete) => self.schedule.pause(),
             (true, VerificationOutcome::RetryNeeded) => READ_AGAIN_AFTER,
             (false, _) | (_, VerificationOutcome::BucketUnreachable) => {
-                // This sleep cannot be ended by new reports, because each attempt lists the entire bucket.
+                // The worker sleeps here so that new reports cannot wake it, as each attempt lists the entire bucket.
                 sleep(TRY_AGAIN_AFTER).await;
                 Duration::ZERO
             }
@@ -110,8 +107,8 @@ impl Worker for BucketScrubber {
     }
 }
 
-/// Schedules every pack once per period, in the order of their random ids. All keepers reach the same id at the same
-/// time, and divide the due packs among themselves.
+/// Schedules every pack once per period, at a moment that its random id determines. All keepers thus find the same
+/// packs due, and each takes those for which it ranks first by rendezvous hashing.
 struct ScrubSchedule {
     period: Duration,
     /// The time since 1970 up to which packs have been scheduled.
@@ -172,6 +169,7 @@ impl ScrubSchedule {
 fn is_due(pack: &PackId, period: Duration, since: Duration, now: Duration) -> bool {
     let period = period.as_millis();
     let name = pack.as_bytes().first_chunk().expect("16 bytes");
+    // The id, read as a fraction of 2^64, is the pack's offset within each period.
     let phase = (u128::from(u64::from_be_bytes(*name)) * period) >> 64;
     // The closure counts the visits up to `at`. It starts one period before 1970 to avoid an underflow.
     let visits = |at: Duration| (at.as_millis() + period - phase).checked_div(period);
@@ -215,19 +213,15 @@ async fn repair_damage(bucket: &Arc<SharedBucket>, collector: &Arc<BucketCollect
         return true;
     }
     if let Err(error) = bucket.write_damage_marks(&found).await {
-        tracing::warn!(
-            cause = chain(&error),
-            "damage in the bucket is not marked yet"
-        );
+        let cause = chain(&error);
+        tracing::warn!(cause, "damage in the bucket is not marked yet");
         return false;
     }
     match collector.collect(BucketGcRequest::default()).await {
         Ok(reply) => {
             tracing::info!(healed = reply.healed, "finished a repair run on the bucket");
-            bucket
-                .damage()
-                .unreported
-                .retain(|pack| !found.contains(pack));
+            let mut damage = bucket.damage();
+            damage.unreported.retain(|pack| !found.contains(pack));
             true
         }
         Err(failure) => {
@@ -239,6 +233,7 @@ async fn repair_damage(bucket: &Arc<SharedBucket>, collector: &Arc<BucketCollect
 
 /// This file has [`ScrubSchedule::done`] in seconds, so that packs due during downtime are scrubbed later.
 const SCHEDULE_FILE: &str = "bucket/scrubbed";
+/// These are the pauses after an inconclusive read, a failed repair or an outage, and a failed report.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
 const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(5);

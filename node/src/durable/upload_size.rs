@@ -1,4 +1,5 @@
-//! Chooses the pack size and the number of concurrent uploads to the bucket from the measured upload speed.
+//! Chooses the size of *packs* (the S3 objects that bundle chunks) and the number of concurrent uploads to the bucket
+//! from the measured upload speed.
 
 use attic_store::bucket::pack::PACK_LEN_TARGET;
 
@@ -23,7 +24,7 @@ impl UploadLimits {
         }
     }
 
-    /// Returns the bytes of new packs after which a batch ends, and its paths are announced as durable.
+    /// Returns the bytes of new packs after which a batch ends, and the cluster learns that the bucket has its paths.
     pub(crate) fn batch_len(self) -> usize {
         self.pack_len * BATCH_PACKS
     }
@@ -31,7 +32,7 @@ impl UploadLimits {
 
 /// The pack size is chosen so that one upload takes about this long.
 const UPLOAD_SECONDS: u64 = 16;
-/// Collection merges packs smaller than this.
+/// Packs are not made smaller, because the bucket's garbage collection would rewrite them to merge them.
 const PACK_LEN_MIN: usize = 4 << 20;
 const BATCH_PACKS: usize = 8;
 

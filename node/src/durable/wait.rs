@@ -1,5 +1,6 @@
-//! Serves a client's request to wait until pushed paths are *durable*, which means stored in the bucket. Paths of a
-//! private cache also wait until the bucket has the cache's keys in escrow, since a rebuild needs those to read them.
+//! Serves a client's request to wait until pushed paths are *durable*, which means that a *keeper* (a member that
+//! writes the S3 bucket) has stored them there. Paths of a private cache also wait until the bucket has its *escrow*: a
+//! log record with the cache's keys, encrypted for the cluster's key. A cluster rebuilt from the bucket needs those.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,7 +53,7 @@ pub(crate) async fn wait_until_durable(
         let announcer = Arc::clone(announcer);
         let checked = configs.blocking(move |configs| {
             let has_keys = !is_private || configs.is_escrow_durable(id);
-            // A path in the outbox may get a newer record, which is not durable yet.
+            // A path that this node has yet to announce may get a newer log record, which is not durable yet.
             left.retain(|hash| {
                 !has_keys || announcer.is_pending(id, hash) || !configs.view.is_durable(id, *hash)
             });
@@ -63,6 +64,7 @@ pub(crate) async fn wait_until_durable(
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
             if !left.is_empty() && !context.is_keeper() {
+                // A large cluster connects on demand, so a keeper is dialed before it is reported as unreachable.
                 context.network.reach(&context.view.keepers()).await;
             }
             let error = match backlog.and_then(|backlog| backlog.progress().error) {
@@ -88,10 +90,8 @@ async fn wait_for_escrow(
     let deadline = Instant::now() + ESCROW_WAIT_MAX;
     let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
     loop {
-        if configs
-            .blocking(move |configs| configs.is_in_escrow(cache))
-            .await
-        {
+        let is_in_escrow = configs.blocking(move |configs| configs.is_in_escrow(cache));
+        if is_in_escrow.await {
             return true;
         }
         let rest = deadline.saturating_duration_since(Instant::now());

@@ -1,24 +1,24 @@
-//! Uploads the cluster's paths to the bucket in the background, which makes them *durable*. It runs on each *keeper*, a
-//! member that may write to the bucket.
+//! Uploads the cluster's paths to the S3 bucket in the background, which makes them *durable*. It runs on each
+//! *keeper*, a member that may write to the bucket.
 //!
-//! The work is derived from the logs: every path record that no keeper has announced as durable. So
-//! a crash needs no state beyond the bucket's, and a bucket outage costs no disk. An in-memory
-//! queue is filled from the directory at startup and periodically. A keeper immediately handles its
-//! own records and its share by rendezvous hashing, and takes over the rest after a delay.
+//! Members announce paths as *records* (with ids called *dots*) in their logs, and the *directory* is the state that
+//! all logs add up to. The work is every path record that no keeper has announced as durable. So a crash needs no state
+//! beyond the bucket's, and an outage costs no disk. An in-memory queue, the *backlog*, is filled from the directory at
+//! startup and periodically. A keeper immediately handles its own records and its share by rendezvous hashing, and
+//! takes over the rest after a delay.
 //!
-//! A batch follows the steps of [`attic_p2p::collector::DurabilityWriter`]. Each starts only after the
-//! previous one is acknowledged:
+//! A batch follows the steps of [`DurabilityWriter`]. Each starts only after the previous one is acknowledged:
 //!
-//! 1. Write chunks not known to be in the bucket to new, uniquely named packs.
-//! 2. Write an [entry](attic_p2p::journal) with the packs each record needs and the log segments
-//!    added since the previous entry.
+//! 1. Write chunks not known to be in the bucket to new, uniquely named *packs* (bundles of chunks).
+//! 2. Append an entry to this keeper's *journal* in the bucket. It has *references*, the packs that each record needs,
+//!    and the *segments* (batches of records) that all logs have gained since the previous entry.
 //! 3. Read all keepers' *condemnations*, the lists of packs that their garbage collectors intend to delete.
 //! 4. Check that every needed pack exists.
 //! 5. Announce the records as durable in this node's log.
 //!
-//! A pack that fails step 3 or 4 is dropped from the index, and its records start over with other
-//! packs. The name of an unacknowledged pack or entry is never reused; the contents are written
-//! under a new name. If the upload did succeed, a listing finds it and indexes its chunks.
+//! A pack that fails step 3 or 4 is dropped from the local index of the bucket, and its records start over with other
+//! packs. The name of an unacknowledged pack or entry is never reused; the contents are written under a new name. If
+//! the upload did succeed, a listing finds it and indexes its chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -57,9 +57,9 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// Writes this keeper's packs and its journal.
 ///
-/// The reactor queues new paths here, the [`WriteBehindWorker`] uploads them, and the garbage collector rewrites
-/// durable ones. A record is announced as durable only after the five steps above. The other bucket jobs also use this
-/// type's handles, on every member with a bucket.
+/// New paths are queued here as their records arrive, the [`WriteBehindWorker`] uploads them, and the garbage collector
+/// rewrites durable ones. A record is announced as durable only after the five steps above. The other bucket jobs also
+/// use this type's handles, on every member with a bucket.
 pub(crate) struct BucketUploader {
     pub(crate) bucket: Arc<SharedBucket>,
     pub(super) log: Arc<LogWriter>,
@@ -80,8 +80,9 @@ pub(super) struct WriteBehindWorker {
     scan_at: Instant,
     /// When new log segments are next journaled, even if no path is due.
     journal_at: Instant,
-    /// The number of pack listings at the last check of the journal. Each new listing, as after a loss, causes a check.
+    /// How often the bucket had been listed when the journal was last checked. Each new listing causes another check.
     checked_listings: u64,
+    /// Whether the backlog has told the worker to stop, which it does after a last write of the journal.
     has_ended: bool,
 }
 
@@ -124,6 +125,7 @@ impl Worker for WriteBehindWorker {
             }
             self.checked_listings = listings;
         }
+        // The queue requests a scan of the directory if it has overflowed.
         if backlog.queue.take_scan() || self.scan_at <= Instant::now() {
             writer.blocking(BucketUploader::enqueue_all).await;
             self.scan_at = Instant::now() + SCAN_EVERY;
@@ -138,6 +140,7 @@ impl Worker for WriteBehindWorker {
             writer.write_due(journal, due, &mut self.missing).await;
             return Ok(Duration::ZERO);
         }
+        // No path is due. The logs are still journaled periodically, and on request at a shutdown or a change of keys.
         let request = backlog.pending_journal_request();
         if request.is_some() || self.journal_at <= Instant::now() {
             self.journal_at = Instant::now() + JOURNAL_EVERY;
@@ -180,7 +183,7 @@ impl BucketUploader {
         }
     }
 
-    /// Writes a batch, and puts the paths that fail back into the queue.
+    /// Writes the `due` paths, each given with its number of failed attempts, and queues those that fail again.
     async fn write_due(
         self: &Arc<Self>,
         journal: &AsyncMutex<JournalWriter>,
@@ -208,7 +211,7 @@ impl BucketUploader {
             self.backlog.put_back(key, failures);
         }
         if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
-            // The upload may have succeeded. If so, indexing it avoids a second one.
+            // The response was lost, so the upload may have succeeded. If so, indexing it avoids a second one.
             let _ = bucket.index_all_packs().await;
         }
         sleep(RETRY_BACKOFF.first).await;
@@ -235,11 +238,10 @@ impl BucketUploader {
 
     /// Queues all paths in the directory that are not durable, and those that the bucket has lost.
     fn enqueue_all(&self) {
-        self.context
-            .view
-            .for_each_not_durable(|key, dots| self.enqueue(key, dots));
+        let view = &self.context.view;
+        view.for_each_not_durable(|key, dots| self.enqueue(key, dots));
         for key in self.reuploads.paths() {
-            self.enqueue(key, &self.context.view.dots(key.0, &key.1));
+            self.enqueue(key, &view.dots(key.0, &key.1));
         }
     }
 
@@ -251,10 +253,10 @@ impl BucketUploader {
         let mut journal = journal.lock().await;
         journal.check(&self.bucket).await?;
         if std::mem::take(&mut journal.has_lost_references) {
-            self.blocking(|writer| {
+            let enqueue_durable = |writer: &Self| {
                 writer.enqueue_lost(writer.context.view.paths_made_durable().collect())
-            })
-            .await;
+            };
+            self.blocking(enqueue_durable).await;
             self.backlog.request_journal_write();
         }
         Ok(())
@@ -301,10 +303,8 @@ impl BucketUploader {
                     is_fetching = true;
                 }
                 Err(error) => {
-                    tracing::error!(
-                        cause = chain(&error),
-                        "a path cannot be read to be made durable"
-                    );
+                    let cause = chain(&error);
+                    tracing::error!(cause, "a path cannot be read to be made durable");
                     self.backlog.put_back(key, failures);
                 }
             }
@@ -329,11 +329,8 @@ impl BucketUploader {
         let mut conflicts = Vec::new();
         let excluded = Arc::new(excluded | &bucket.damaged_packs());
         while items.peek().is_some() {
-            let mut uploader = PackUploader::new(
-                self.context.local.store.clone(),
-                bucket.clone(),
-                excluded.clone(),
-            );
+            let store = self.context.local.store.clone();
+            let mut uploader = PackUploader::new(store, bucket.clone(), excluded.clone());
             let mut batch: Vec<(PendingPath, BTreeMap<PackId, u32>)> = Vec::new();
             for item in items.by_ref() {
                 match uploader.add(&item).await {
@@ -430,11 +427,8 @@ impl BucketUploader {
         if dots.iter().any(|dot| keepers.contains(&dot.node)) {
             return false;
         }
-        let ranked = rank(
-            key.1.as_bytes(),
-            keepers.into_iter().chain([self.context.me]),
-        );
-        ranked.first() == Some(&self.context.me)
+        let candidates = keepers.into_iter().chain([self.context.me]);
+        rank(key.1.as_bytes(), candidates).first() == Some(&self.context.me)
     }
 
     /// Loads a path's manifest and leases its chunks, in order to make the records `dots` durable. Blocks.
@@ -447,11 +441,11 @@ impl BucketUploader {
         if dots.is_empty() || self.context.local.caches.find_shared(&cache).is_none() {
             return Ok(PreparedPath::Skipped);
         }
-        // Untrusted records need not be durable.
+        // The directory serves no record for this path, as when none is trusted, so nothing has to be uploaded.
         let Some(record) = self.context.view.path(cache, &hash) else {
             return Ok(PreparedPath::Skipped);
         };
-        // A path may have two NARs. Only the served one is made durable.
+        // Members may have pushed different NARs for one path. Only the one that the cache serves is made durable.
         dots.retain(|dot| {
             let path = self.context.view.path_at(*dot);
             path.is_some_and(|path| path.manifest == record.manifest)
@@ -462,7 +456,8 @@ impl BucketUploader {
         let store = &self.context.local.store;
         let lease = store.lease();
         store.retain_nars(&lease, [record.info.nar_hash]);
-        // Peers trust keepers, and a NAR fetched for another cache may not belong to this one.
+        // A record can name another cache's private NAR by its hash. As members trust what a keeper makes durable, a
+        // local NAR is used only if this cache is entitled to it (its provenance).
         let is_stored = store.nar(&record.info.nar_hash)?.is_some()
             && self.paths.provenance.may_take(&AnnouncedNar::of(&record));
         let manifest = if is_stored {

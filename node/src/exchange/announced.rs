@@ -1,4 +1,4 @@
-//! The hashes and sizes by which a signed path record identifies its NAR. Requests for chunks name a NAR by them.
+//! The hashes and sizes by which a *path record*, a member's signed announcement of a store path, identifies its NAR.
 
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::record::PathRecord;
@@ -11,6 +11,7 @@ pub(crate) struct AnnouncedNar {
     /// The cache in which it was announced.
     pub(crate) cache: CacheId,
     pub(crate) nar: NarHash,
+    /// The hash of the NAR's manifest, which lists its chunks.
     pub(crate) manifest: ManifestId,
     pub(crate) nar_size: u64,
     /// The hash and length of the NAR's `.nar.zst`.
@@ -28,6 +29,7 @@ impl AnnouncedNar {
         }
     }
 
+    /// Returns the name by which a request to a peer refers to this NAR.
     pub(crate) fn object(&self) -> NarObject {
         NarObject {
             nar: self.nar,

@@ -1,12 +1,13 @@
-//! A bulk stream that carries this node's chunk requests to one peer.
+//! A *link* is a stream that carries this node's requests for the chunks of NARs to one peer. A NAR's *manifest* lists
+//! its chunks, and each chunk travels as one zstd frame, or as a *delta* against a *base* that this node has.
 //!
 //! A link numbers its requests and routes each reply to its caller. It never retries: when it ends, waiting callers
 //! receive [`ReplyBody::Gone`] and retry on another link or peer.
 //!
 //! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
-//! peer's credit are [`ProtocolViolation`]s and end the link. Credit is returned when a chunk's [`ReceivedFrame`] is
-//! dropped, which bounds memory whatever the peer does. A link stops reading when the memory budget that all links
-//! share is exhausted.
+//! peer's *credit* (the bytes that it is allowed to send) are [`ProtocolViolation`]s and end the link. Credit is
+//! returned when a chunk's [`ReceivedFrame`] is dropped, which bounds memory whatever the peer does. A link stops
+//! reading when the memory budget that all links share is exhausted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,7 +96,7 @@ pub(crate) enum ReplyBody {
     Have(SectionAvailability),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
-    /// The peer is fetching these sections from a far source.
+    /// The peer is fetching these sections from a far source, so that its neighbours need not do the same.
     Intent(Vec<u32>),
     /// These other nodes are fetching the NAR too.
     Downloaders(Vec<NodeId>),
@@ -110,7 +111,9 @@ pub(crate) enum ReplyBody {
         total: u32,
         bytes: Bytes,
     },
+    /// The peer has no capacity now. The request may be repeated after this time.
     Busy(Duration),
+    /// The peer does not have the chunk with this index or, with `None`, the entire NAR.
     NotFound(Option<u32>),
     /// The peer failed or refused.
     Error,
@@ -288,7 +291,7 @@ impl RequestLink {
         self.routes.lock().is_closed
     }
 
-    /// Ends the link soon.
+    /// Makes [`RequestLink::run`] end with [`LinkError::Stuck`], so that a new link opens only after a backoff.
     pub(crate) fn close(&self) {
         self.closing.notify_one();
     }
@@ -313,10 +316,8 @@ impl RequestLink {
     async fn serve(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), LinkError> {
         let network = &self.context.network;
         let opening = network.open_bulk(self.node);
-        let stream = network
-            .link(self.node)
-            .wait(OPEN_TIMEOUT, opening)
-            .await??;
+        let connection = network.link(self.node);
+        let stream = connection.wait(OPEN_TIMEOUT, opening).await??;
         let (sender, receiver) = stream.split();
         tokio::select! {
             outcome = self.write(sender, queue) => outcome,
@@ -359,11 +360,9 @@ impl RequestLink {
         let context = &self.context;
         let mut frames = FrameReader::new(receiver, context.cluster);
         let mut received = 0;
-        context
-            .network
-            .link(self.node)
-            .wait(OPEN_TIMEOUT, frames.read_greeting())
-            .await??;
+        let connection = context.network.link(self.node);
+        let greeted = frames.read_greeting();
+        connection.wait(OPEN_TIMEOUT, greeted).await??;
         while let Some(frame) = frames.next().await? {
             if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = &frame {
                 received += bytes.len() as u64;
@@ -406,6 +405,7 @@ impl RequestLink {
         }
     }
 
+    /// Cancels a request. Its remaining replies may be in flight already, so that many late ones are tolerated.
     fn cancel_request(&self, number: RequestNumber) {
         let mut routes = self.routes.lock();
         let Some(route) = routes.open.remove(&number) else {
@@ -445,16 +445,14 @@ impl ReplyRoutes {
     ) -> Result<Option<ReplyRecipient>, ProtocolViolation> {
         self.used_at = Instant::now();
         let Some(route) = self.open.get_mut(&number) else {
-            self.late = self
-                .late
-                .checked_sub(1)
-                .ok_or(ProtocolViolation::Unsolicited)?;
+            let late = self.late.checked_sub(1);
+            self.late = late.ok_or(ProtocolViolation::Unsolicited)?;
             return Ok(None);
         };
         if !route.request.accepts(reply) || route.replies_left == 0 {
             return Err(ProtocolViolation::Unsolicited);
         }
-        // An intent is repeated for as long as the download takes.
+        // The peer repeats an `Intent` for as long as its download takes, so those do not count against the limit.
         if !matches!(reply, ReplyBody::Intent(_)) {
             route.replies_left -= 1;
         }
@@ -522,6 +520,7 @@ fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, Rep
 }
 
 impl DataRequest {
+    /// Returns whether an honest peer may send `reply` for this request.
     fn accepts(&self, reply: &ReplyBody) -> bool {
         let has_base = matches!(self, Self::Chunks { base: Some(_), .. });
         match *reply {

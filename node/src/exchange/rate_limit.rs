@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// A bandwidth limit. Senders reserve time slices in arrival order, and unused time accumulates up to [`BURST`].
+/// A bandwidth limit. Each sender reserves the *slice* of time that its bytes take at the rate, in order of arrival.
 pub(super) struct RateLimit {
     rate: Option<NonZeroU64>,
     /// The time at which the next bytes may be sent.
@@ -52,7 +52,7 @@ impl RateLimit {
     }
 }
 
-/// At most this much idle time accumulates.
+/// After an idle period, a slice may begin this far in the past, which allows a short burst.
 const BURST: Duration = Duration::from_millis(50);
 
 #[cfg(test)]

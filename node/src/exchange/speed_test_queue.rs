@@ -1,7 +1,8 @@
-//! A queue of the neighbours that fetch publicly signed paths from this node, and could use a public cache instead.
+//! A queue of the *neighbours* (members on the same local network) that fetch paths from this node which a public
+//! cache, such as cache.nixos.org, has too. Each of them measures whether that cache would be faster.
 //!
-//! The neighbours share one internet line, so they take turns to test the public cache's speed (see `source::race`).
-//! Each of them repeatedly queries its position in this queue, which tells it when its turn comes.
+//! The neighbours share one internet line, so simultaneous tests would distort each other, and they take turns. Each of
+//! them repeatedly queries its position in this queue, which tells it when its turn comes.
 
 use std::time::{Duration, Instant};
 
@@ -41,7 +42,7 @@ impl SpeedTestQueue {
     }
 }
 
-/// This is longer than the pause between two queries on a congested link.
+/// An entry expires after this time without a query. It exceeds the pause between two queries on a congested link.
 const POSITION_KEPT_FOR: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Reads and writes the protocol frames of a bulk stream. Both the requesting and the serving side use this.
+//! Reads and writes the protocol frames of a *bulk stream*, on which one node requests chunks of NARs from another.
+//! Both sides use this. A sender needs *credit* for its data: an initial window of bytes, which the receiver renews.
 
 use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, OpenStreamError};
 use attic_p2p::ids::ClusterId;
@@ -81,7 +82,8 @@ pub(crate) async fn send(sender: &mut BulkSender, frame: EncodedFrame) -> Result
     Ok(sender.send(&frame.head, &frame.body).await?)
 }
 
-/// The reason a link ended, other than being idle.
+/// The reason why a stream ended, other than being idle. `Stalled` means that the peer was silent for too long, and
+/// `Stuck` that this node closed the stream, because its queue of requests was full or the peer was banned.
 #[derive(Debug, Error)]
 pub(crate) enum LinkError {
     #[error("open bulk stream")]

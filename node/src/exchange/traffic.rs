@@ -26,7 +26,7 @@ impl TrafficCounters {
         });
     }
 
-    /// Counts the peers other than `node` to which this node has been sending chunks or pieces lately.
+    /// Counts the peers other than `node` that were sent data lately, and so share this node's bandwidth with it.
     pub(crate) fn count_other_recipients(&self, node: NodeId, now: Instant) -> u32 {
         let mut count = 0;
         for (other, peer) in self.0.lock().iter() {
@@ -64,9 +64,9 @@ impl TrafficCounters {
     }
 }
 
-/// The bytes of further peers are not counted.
+/// This bounds the memory of the counters. The bytes of further peers are not counted.
 const TRAFFIC_PEERS_MAX: usize = 4096;
-/// On a crowded access point, a recipient's socket may accept nothing for several seconds.
+/// A peer counts as a recipient for this long, because on busy Wi-Fi its socket may accept nothing for several seconds.
 const RECIPIENT_FOR: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
@@ -80,7 +80,7 @@ mod tests {
         let begun = Instant::now();
         traffic.add_sent(requester, 1);
         traffic.add_sent(other, 1);
-        traffic.received(sender, 1);
+        traffic.add_received(sender, 1);
         assert_eq!(traffic.count_other_recipients(requester, begun), 1);
         let later = Instant::now() + RECIPIENT_FOR;
         assert_eq!(traffic.count_other_recipients(requester, later), 0);

@@ -1,14 +1,14 @@
 //! Applies `mesh.upload-rate-max` to all bytes of NARs that this node sends to other members.
 //!
-//! A reply goes through [`UploadLimiter::admit`], and a stream through [`UploadLimiter::admit_slice`]. Messages without
-//! NAR bytes, such as narinfos and logs, never wait here.
+//! A single reply goes through [`UploadLimiter::admit`], and a stream of chunks through [`UploadLimiter::admit_slice`].
+//! Messages without NAR bytes, such as narinfos and the cluster's logs, never wait here.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::exchange::rate_limit::RateLimit;
 
-/// The node's one upload limit, which all providers share.
+/// The node's one upload limit, which all code that serves peers shares.
 pub(crate) struct UploadLimiter(RateLimit);
 
 /// The upload limit is used up for now. The peer is told to repeat its request.
@@ -63,7 +63,7 @@ impl UploadLimiter {
     }
 }
 
-/// This is longer than the pause after which a peer repeats its request, so that the line does not go idle.
+/// A reply that would wait longer is refused. This exceeds the peer's pause before a retry, so the line stays busy.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 
 #[cfg(test)]

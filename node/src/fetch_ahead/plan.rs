@@ -1,4 +1,5 @@
-//! Predicts which NARs one client will request, and in which order. This module is pure: time is an argument.
+//! Predicts which NARs one Nix client will request, and in which order, so that their downloads can be *started* ahead
+//! of the requests. Nix fetches a path only after its references. This module is pure: time is an argument.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -62,25 +63,18 @@ impl<T> PrefetchPlan<T> {
     }
 
     /// Removes a NAR that the client requests from the plan, and returns its value. Its references are removed too,
-    /// because Nix has got them from somewhere by now.
+    /// because Nix has got them from somewhere by now. `path` is the store path that the URL names, if any.
     pub(super) fn on_requested(&mut self, nar: NarHash, path: Option<StorePathHash>) -> Option<T> {
         let hash = path.or_else(|| self.by_nar.get(&nar).copied());
-        let hash = hash.filter(|hash| {
-            self.paths
-                .get(hash)
-                .is_some_and(|planned| planned.nar == nar)
-        });
+        let has_nar = |planned: &PlannedPath<T>| planned.nar == nar;
+        let hash = hash.filter(|hash| self.paths.get(hash).is_some_and(has_nar));
         let requested = hash.and_then(|hash| self.remove(&hash));
-        let mut present: Vec<_> = requested
-            .iter()
-            .flat_map(|planned| planned.references.clone())
-            .collect();
+        let references = requested.as_ref().map(|planned| &planned.references);
+        let mut present = references.cloned().unwrap_or_default();
         while let Some(hash) = present.pop() {
-            present.extend(
-                self.remove(&hash)
-                    .into_iter()
-                    .flat_map(|planned| planned.references),
-            );
+            if let Some(planned) = self.remove(&hash) {
+                present.extend(planned.references);
+            }
         }
         self.queue_new_paths();
         let requested = requested?;
@@ -93,11 +87,8 @@ impl<T> PrefetchPlan<T> {
     pub(super) fn start_next(&mut self, now: Instant) -> Option<(StorePathHash, &T)> {
         loop {
             let hash = *self.queue.front()?;
-            let Some(next) = self
-                .paths
-                .get_mut(&hash)
-                .filter(|planned| !planned.is_started)
-            else {
+            let planned = self.paths.get_mut(&hash);
+            let Some(next) = planned.filter(|planned| !planned.is_started) else {
                 self.queue.pop_front();
                 continue;
             };
@@ -117,10 +108,8 @@ impl<T> PrefetchPlan<T> {
     }
 
     pub(super) fn unrequested_paths(&self) -> Vec<(StorePathHash, NarHash)> {
-        self.paths
-            .iter()
-            .map(|(hash, planned)| (*hash, planned.nar))
-            .collect()
+        let paths = self.paths.iter();
+        paths.map(|(hash, planned)| (*hash, planned.nar)).collect()
     }
 
     /// Empties the queue, so that none of the paths in it is started.
@@ -154,13 +143,11 @@ impl<T> PrefetchPlan<T> {
         Some(removed)
     }
 
-    /// Queues the new paths as Nix fetches them: references first, and otherwise by name.
+    /// Queues the new paths as Nix fetches them, by a topological sort: references first, and otherwise by name.
     fn queue_new_paths(&mut self) {
         let paths = &self.paths;
-        let new = self
-            .unsorted
-            .drain(..)
-            .filter(|hash| paths.contains_key(hash));
+        let unsorted = self.unsorted.drain(..);
+        let new = unsorted.filter(|hash| paths.contains_key(hash));
         let mut pending_references: HashMap<_, usize> = new.map(|hash| (hash, 0)).collect();
         let mut referrers: HashMap<_, Vec<_>> = HashMap::new();
         let hashes: Vec<_> = pending_references.keys().copied().collect();
@@ -188,7 +175,8 @@ impl<T> PrefetchPlan<T> {
     }
 }
 
-/// The limit grows with what the client has taken, so that a wrong guess wastes little.
+/// The plan may run this many bytes ahead of the client at first, so that a wrong guess wastes little. Each byte that
+/// the client requests raises the limit by `AHEAD_PER_BYTE`, up to `AHEAD_MAX`.
 const AHEAD_AT_FIRST: u64 = 16 << 20;
 const AHEAD_PER_BYTE: u64 = 4;
 const AHEAD_MAX: u64 = 1 << 30;

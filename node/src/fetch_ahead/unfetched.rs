@@ -1,5 +1,6 @@
 //! Remembers the paths that clients looked up but did not fetch, as in a dry run or an interrupted build. Nix caches
-//! their narinfos, so its next run requests only the NARs. This module is pure: time is an argument.
+//! their narinfos, so its next run requests only the NARs. The first such request recalls the other paths, which the
+//! node can then download ahead of Nix. This module is pure: time is an argument.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ impl UnfetchedPaths {
     ) {
         let run = Arc::new(Mutex::new(paths.iter().map(|(hash, _)| *hash).collect()));
         for (_, nar) in paths {
+            // Each entry has a weight of 1, so that the map's limit counts paths.
             self.0.keep((client, *nar), Arc::clone(&run), 1, now);
         }
     }
@@ -43,7 +45,7 @@ impl UnfetchedPaths {
 }
 
 const REMEMBERED_FOR: Duration = Duration::from_secs(2 * 3600);
-/// This is about as many paths as all plans can contain. They take 5 MiB.
+/// This is about as many paths as the node can plan to prefetch for all clients together. They take 5 MiB.
 const PATHS_MAX: usize = 16 << 10;
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
-//! The admin API: caches, paths, pins, garbage collection, verification. See [`crate::api`] for its types.
+//! The admin API: caches, paths, *pins* (names that protect a path from deletion), garbage collection, verification.
+//! See [`crate::api`] for its types. Except for pushes, every route needs the admin token or a token with a
+//! [right](has_right) on the cache concerned. This is checked before routing. A *guest*, a local user who connects to
+//! the guest socket without a token, may use a few routes too.
 //!
-//! Except for pushes, every route needs the admin token or a token with a [right](has_right) on the cache
-//! concerned. This is checked before routing.
+//! Handlers that read the store first call `store_downloads`, so that they see the NARs that were only just served.
 
 use std::sync::Arc;
 
@@ -96,15 +98,14 @@ async fn authorize(server: AppState, mut request: Request, next: Next) -> Respon
     next.run(request).await
 }
 
-/// Whether a local user without a token may send this request. The handlers omit what is private.
+/// Whether a guest may send this request. The handlers omit what is private.
 fn is_open_to_guests(server: &HttpServer, method: &Method, path: &str) -> bool {
     if method != Method::GET {
+        // With these routes, a guest keeps its builds from being shared, or reserves them for its own push.
         return matches!(path, "/nix-store/private" | "/queue/reservations");
     }
-    match path
-        .strip_prefix("/caches/")
-        .and_then(|below| below.split_once('/'))
-    {
+    let below = path.strip_prefix("/caches/");
+    match below.and_then(|below| below.split_once('/')) {
         Some((name, route)) => {
             server.is_public(name)
                 && (matches!(route, "paths" | "lifetimes") || is_diagnostic_route(route))
@@ -151,7 +152,7 @@ fn has_right(server: &HttpServer, caller: &Caller, method: &Method, path: &str) 
     let (name, route) = below.split_once('/').unwrap_or((below, ""));
     let rights = server.services.rights(caller, name);
     Some(match (method.as_str(), route) {
-        // Anyone who may read a cache may see its settings.
+        // Anyone who may read a cache may see its settings, and request a sample path to test substitution.
         ("GET", "") | ("POST", "sample") => rights.pull || server.is_public(name),
         ("GET", "paths" | "lifetimes" | "search") => rights.pull,
         ("GET", _) if is_diagnostic_route(route) => rights.pull,
@@ -192,6 +193,7 @@ async fn no_such_method() -> Failure {
 
 #[derive(Deserialize)]
 struct StatusQuery {
+    /// Whether earlier probes of the bucket and the clocks will do, as for a display that polls.
     #[serde(default)]
     recent: bool,
 }
@@ -256,6 +258,7 @@ async fn patch(
 ) -> ApiResult<CacheView> {
     let patch: CachePatch = server.read_json(request).await?;
     check_settings(&server.services.rights(&caller, &name), &caller, &patch)?;
+    // The flag marks a cache as an outsider's. A token that is limited to some names may not change it.
     if patch.tenant.is_some() && !caller.may_create_any_name() {
         return Err(tenant_mark_refusal());
     }
@@ -263,6 +266,7 @@ async fn patch(
     try_blocking(move || {
         let mut view = patch_cache(&server.services, &name, &patch)?.view();
         if patch.require_signed_by.is_some() {
+            // The reply names the members that may write the cache but are too old to enforce this setting.
             view.older_writers = older_writers(&server.services, &name);
         }
         Ok(Json(view))
@@ -301,6 +305,8 @@ async fn rotate_key(
     switch_key(&server, parse_name(&name)?, None, rotate.keep_old_seconds).await
 }
 
+/// Replaces a cache's signing key, with a generated one if `secret` is `None`. If this node writes the S3 bucket, it
+/// waits until the change is saved there, so that rebuilding the cluster from the bucket cannot undo it.
 async fn switch_key(
     server: &HttpServer,
     name: CacheName,
@@ -328,6 +334,7 @@ async fn retire_key(
 struct PageQuery {
     after: Option<StorePathHash>,
     limit: Option<usize>,
+    /// Whether the paths that only other members store are counted or listed.
     elsewhere: Option<RemotePathMode>,
     only: Option<PageField>,
 }
@@ -359,12 +366,14 @@ async fn remove(
         return Err(Failure::new(ErrorKind::TooLarge, message));
     }
     let cache = server.cache(&name)?;
+    // This refuses a shared cache that this node may not write.
     shared_to_write(&server.services, &cache)?;
     server.services.store_downloads().await;
     let is_dry_run = request.dry_run;
     let cluster = server.services.cluster.get();
     let removal = blocking(move || remove_paths(&server.services, &caller, &cache, &request));
     let mut reply = removal.await?;
+    // If paths were removed, or quarantined (barred from automatic pushes), report whether no member knows yet.
     if let Some(cluster) = cluster
         && reply.shared
         && !is_dry_run
@@ -399,6 +408,7 @@ async fn pushed_by_member(
 ) -> ApiResult<MemberPushes> {
     let cache = server.cache(&name)?;
     let node = node.parse().map_err(Failure::bad_request)?;
+    // For a shared cache, the members' latest records are fetched first. If none replies, pushes may be missing.
     let may_be_incomplete = match server.services.as_shared_once_started(&cache).await {
         Some((_, cluster)) => !cluster.catch_up().await,
         None => false,
@@ -425,6 +435,7 @@ async fn pins(
     let may_read = cache.settings.public || server.services.rights(&caller, &name).pull;
     let mut pins = try_blocking(move || Ok(server.services.pins(&cache, None)?)).await?;
     if caller != Caller::Admin {
+        // Others see only the pins that are published to the cache's readers.
         pins.retain(|pin| may_read && pin.published);
     }
     Ok(Json(pins.into_iter().map(pin_view).collect()))
@@ -461,6 +472,7 @@ async fn unpin(
 #[derive(Deserialize)]
 struct UsageQuery {
     #[serde(default)]
+    /// Whether the reply also tells why paths are kept, which takes a scan of them.
     reasons: bool,
 }
 

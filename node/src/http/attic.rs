@@ -1,8 +1,7 @@
 //! The API that the client of attic, another Nix cache server, uses: `/_api/v1/…`.
 //!
-//! The differences from attic are server-side: an uploaded NAR is stored like any other, signatures
-//! by known keys are verified, and an inaccessible cache looks like a nonexistent one. A caller
-//! with no rights on a name gets 401 before any lookup.
+//! The differences from attic are server-side: an uploaded NAR is stored like any other, signatures by known keys are
+//! verified, and an inaccessible cache looks like a missing one. A caller without rights gets 401 before any lookup.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -120,11 +119,12 @@ async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>
     let query: MissingPathsRequest = server.read_json_within(request, MISSING_LEN_MAX).await?;
     check(&server, &caller, &query.cache, |rights| rights.push)?;
     let paths = query.store_path_hashes.iter().copied().collect();
+    // NARs that were just served may not be in the store yet, and would be uploaded needlessly.
     server.services.store_downloads_of(paths).await;
     let look_up = move || {
         let cache = server.cache(&query.cache)?;
-        // The request has no NAR hashes, so it cannot vouch for a path without a valid signature.
-        // The client must upload its own copy.
+        // In a cache that is shared with the cluster, this node would sign a present path that has no valid signature.
+        // The request has no NAR hashes to vouch for its contents, so the client must upload its own copy instead.
         let may_sign = cache.settings.shared_as.is_some() && cache.secret.is_some();
         let mut missing = Vec::new();
         let mut present = Vec::new();
@@ -138,7 +138,8 @@ async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>
                 missing.push(hash);
             }
         }
-        // The client treats the present paths as pushed, so they are announced again.
+        // The client treats the present paths as pushed, so they are announced again to survive a concurrent removal. A
+        // path that was removed before that is reported as missing after all.
         let push = server.services.own_push(&caller);
         server.local.publisher.reannounce(&cache, &present, &push)?;
         for hash in present {
@@ -197,7 +198,7 @@ async fn upload_path(
         store_path(&shared, (&caller, &cache), path, nar_len, &mut nar)
     });
     let (imported, publication) = ingestion.await??;
-    // Signing on a peer can take a long time.
+    // A node without the cache's key has another member sign the path. That can be slow, and must not block uploads.
     drop(permit);
     let results = server.services.finish_push(publication).await;
     let published: Result<(), _> = results.into_iter().collect();
@@ -303,20 +304,12 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
         let message = "store_path_hash is not that of store_path";
         return Err(Failure::bad_request(message));
     }
-    let references = path
-        .references
-        .iter()
-        .map(|text| store_path("references", text));
-    let deriver = path
-        .deriver
-        .as_ref()
-        .map(|text| store_path("deriver", text));
-    let ca = path
-        .ca
-        .as_deref()
-        .filter(|ca| !ca.is_empty())
-        .map(str::parse)
-        .transpose();
+    let references = path.references.iter();
+    let references = references.map(|text| store_path("references", text));
+    let deriver = path.deriver.as_ref();
+    let deriver = deriver.map(|text| store_path("deriver", text));
+    let ca = path.ca.as_deref().filter(|ca| !ca.is_empty());
+    let ca = ca.map(str::parse).transpose();
     let nar_hash = path.nar_hash.parse::<NarHash>();
     let mut info = PathInfo {
         path: own,
@@ -350,6 +343,8 @@ struct AtticCacheConfig {
 
 impl AtticCacheConfig {
     fn new(view: CacheView, base: &str) -> Self {
+        // Attic's client skips the paths that are signed under these key names. A cache has some such keys in full
+        // (`skip_signed_by`), and others only by name (`upstream_key_names`).
         let mut names = Vec::new();
         if !view.cache_everything {
             let known = view.skip_signed_by.iter().flat_map(|key| key.parse());
@@ -375,7 +370,7 @@ impl AtticCacheConfig {
     }
 }
 
-/// Also serves `/<cache>/attic-cache-info`, the older URL of the cache configuration.
+/// Serves a cache's configuration, also under its older URL `/<cache>/attic-cache-info`.
 pub(super) async fn show(server: AppState, name: Path<String>, headers: HeaderMap) -> Response {
     config(&server, &name, &headers).map(Json).into_response()
 }
@@ -442,8 +437,8 @@ impl AtticCacheSettings {
         text.trim().parse().map(Some).map_err(Failure::bad_request)
     }
 
-    /// Converts to a patch. Names of `known` keys resolve to those keys; other names are stored for
-    /// attic's client, which only compares names.
+    /// Converts to a patch. Attic names the keys whose paths a push skips. Names of `known` keys resolve to those keys,
+    /// so that signatures can be verified. Other names are stored for attic's client, which only compares names.
     fn to_patch(&self, known: &[PublicKey]) -> CachePatch {
         let names = self.upstream_cache_key_names.as_ref();
         let mut keys = Vec::new();
@@ -502,7 +497,7 @@ async fn configure(
         Some(RetentionPeriod::Period(_)) => {
             check(&server, &caller, &name, |rights| rights.configure_retention)?;
         }
-        // The client sends this on every update, so it only applies if nothing else changes.
+        // The client sends `Global` whenever the user gave no period, so it applies only if nothing else changes.
         Some(RetentionPeriod::Global)
             if settings.has_non_retention_setting()
                 || !server.services.rights(&caller, &name).configure_retention =>

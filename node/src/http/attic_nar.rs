@@ -52,7 +52,8 @@ pub(super) async fn get_by_attic_url(
     nar::get(server, cache, NarTarget { file, path }, head).await
 }
 
-/// The NAR of a path, and how attic compressed it; zstd if that is not known.
+/// Finds a path's NAR and how attic compressed it: as recorded by [`record_attic_nars`], or else zstd. A path that is
+/// not stored here is looked up among those that other members have published in the cache.
 async fn find_attic_nar(
     server: &HttpServer,
     cache: &Arc<Cache>,
@@ -76,7 +77,7 @@ async fn find_attic_nar(
     Some((remote.info.nar_hash, Compression::Zstd))
 }
 
-/// The upload name recorded for an imported NAR. Attic used `<path>.nar` for every compression.
+/// The store maps the file names of uploads to NARs, and this made-up name records an imported NAR's compression there.
 fn attic_upload_name(path: &StorePathHash, compression: Compression) -> String {
     format!("{path}.nar as {compression}")
 }
@@ -84,7 +85,7 @@ fn attic_upload_name(path: &StorePathHash, compression: Compression) -> String {
 /// Attic's compressions other than zstd.
 const ATTIC_COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Xz, Compression::Br];
 
-/// Records attic's compression of imported NARs. Skips paths not in the cache.
+/// Records the compression in which attic served each imported path. Skips paths that are not in the cache.
 pub(super) async fn record_attic_nars(
     server: AppState,
     name: Path<String>,

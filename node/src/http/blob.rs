@@ -1,6 +1,6 @@
-//! Validates the small objects that Nix uploads besides NARs: logs, realisations, build traces and debug links.
-//!
-//! They are stored verbatim, and clients rely on them to locate debug information and derivation outputs.
+//! Validates the small objects that Nix uploads besides NARs: build logs, *realisations* and their successors, *build
+//! traces* (the output path of a content-addressed derivation), and *debug links* (the NAR and file that have a build
+//! id's debug information). They are stored verbatim and clients rely on them, so they are checked at the upload.
 
 use attic_store::StorePath;
 use serde::Deserialize;
@@ -26,8 +26,8 @@ fn require(condition: bool, message: &str) -> Result<(), BlobError> {
 }
 
 impl BlobKey {
-    /// The key in the store. A debug link under the `.debug` key is rewritten to name the plain NAR when it is served.
-    /// One that format version 1 stored under the bare key is served unchanged.
+    /// Returns the key under which the object is stored. Debug links get a suffix, because those are rewritten to name
+    /// the uncompressed NAR when they are served, while links that older releases stored without it are served as is.
     pub(crate) fn store_key(&self) -> String {
         match self.kind {
             BlobKind::DebugInfo => format!("{}.debug", self.text),
@@ -65,7 +65,7 @@ impl BlobKey {
     }
 }
 
-/// **Shape**: `{"id":"sha256:<hex>!<output>","outPath":…,"signatures":[…],…}`; Nix until 2.34.
+/// A realisation, as Nix writes it until 2.34: `{"id":"sha256:<hex>!<output>","outPath":…,"signatures":[…],…}`.
 #[derive(Deserialize)]
 struct Realisation {
     id: String,
@@ -75,7 +75,7 @@ struct Realisation {
     _signatures: Vec<IgnoredAny>,
 }
 
-/// **Shape**: `{"outPath":…,"signatures":[…]}`, alone or as `value` beside its `key`; Nix from 2.35.
+/// A build trace, as Nix writes it from 2.35: `{"outPath":…,"signatures":[…]}`, alone or as `value` beside its `key`.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum BuildTraceJson {

@@ -49,7 +49,8 @@ impl Body {
         Self::new(BodyContent::Bytes(None))
     }
 
-    /// Yields exactly `len` bytes, or an error that makes the server break the connection.
+    /// Yields exactly `len` bytes, or an error that makes the server break the connection. Each block is counted under
+    /// its *origin*, such as the local store or a peer. `fetch` adds a completed download to the node's statistics.
     pub(crate) fn nar(
         server: &Arc<HttpServer>,
         reader: NarBody,
@@ -135,10 +136,10 @@ impl NarBody {
     /// Returns the next block and its origin. `left` is the number of bytes that are still to be sent.
     async fn next(&mut self, left: u64) -> Result<Option<(Origin, Bytes)>, NarBodyError> {
         match self {
-            Self::Store(reader) => Ok(reader
-                .next_block(left)
-                .await?
-                .map(|block| (Origin::Local, block))),
+            Self::Store(reader) => {
+                let block = reader.next_block(left).await?;
+                Ok(block.map(|block| (Origin::Local, block)))
+            }
             Self::Download(reader) => Ok(reader.next().await.inspect_err(|error| {
                 tracing::warn!(cause = chain(error), "NAR broke off");
             })?),

@@ -1,4 +1,6 @@
-//! The bucket's admin API: status, waiting for durability, checks, and cluster rebuild.
+//! The admin routes for the cluster's S3 bucket. They show its status, *adopt* it (allow filling a bucket that has no
+//! objects of the cluster), *check* the server's consistency, *collect* its garbage, wait until paths are *durable*
+//! (stored in it), and *rebuild* a cluster from it after the loss of all nodes.
 
 use std::sync::Arc;
 
@@ -27,9 +29,8 @@ pub(crate) fn routes() -> Router<Arc<HttpServer>> {
 }
 
 async fn show(server: AppState) -> ApiResult<BucketView> {
-    Ok(Json(
-        bucket_view(&server.services).await.ok_or_else(no_bucket)?,
-    ))
+    let view = bucket_view(&server.services).await;
+    Ok(Json(view.ok_or_else(no_bucket)?))
 }
 
 async fn adopt(server: AppState) -> ApiResult<BucketView> {

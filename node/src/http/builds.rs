@@ -17,6 +17,7 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
         .route("/builds/report", post(report))
 }
 
+/// Tells the hook whether to build a derivation, to wait for a member that is building it, or to fetch its outputs.
 async fn advice(server: AppState, request: Request) -> ApiResult<BuildAdvice> {
     let request = server.read_json(request).await?;
     Ok(Json(match server.services.cluster.get() {
@@ -25,6 +26,7 @@ async fn advice(server: AppState, request: Request) -> ApiResult<BuildAdvice> {
     }))
 }
 
+/// Takes the hook's periodic report, which renews its claims on builds. Returns the awaited builds that have finished.
 async fn report(server: AppState, request: Request) -> ApiResult<Vec<BuildOffer>> {
     let report = server.read_json(request).await?;
     let cluster = server.services.cluster.get();

@@ -16,7 +16,7 @@ use crate::resolve::OwnPathPolicy;
 /// The client of one connection. Its requests carry it as an extension.
 pub(super) struct ConnectedClient {
     ip: Option<IpAddr>,
-    /// The fetch-ahead sessions that this connection keeps alive.
+    /// A *session* prefetches the NARs that one Nix process is expected to request. It ends with its last connection.
     sessions: Mutex<Vec<Arc<PrefetchSession>>>,
 }
 
@@ -74,7 +74,7 @@ impl<'a> NixRequest<'a> {
         self.client.ip
     }
 
-    /// The client's fetch-ahead session for this cache, which begins with its first request.
+    /// Returns the client's prefetch session for this cache, which begins with its first request. `None` at a limit.
     pub(super) fn session(&self, all: &Prefetcher, cache: &Cache) -> Option<Arc<PrefetchSession>> {
         self.keep_alive(all.find_or_begin(self.session_key(cache))?)
     }
@@ -102,8 +102,8 @@ impl<'a> NixRequest<'a> {
 
 /// Decides whether this client may be served paths from this machine's own Nix store.
 ///
-/// The local Nix already has that store, and requests such a path only to repair it, so it needs another copy. Guests
-/// of Docker Desktop and QEMU also connect from the loopback address, but they send another `Host`.
+/// The local Nix already has that store, and requests such a path only to repair it, so it needs another copy. Virtual
+/// machines of Docker Desktop and QEMU also connect from the loopback address, but they send another `Host`.
 pub(super) fn own_paths(head: &Parts) -> OwnPathPolicy {
     let host = head.headers.get(HOST);
     if is_from_loopback(head) && host.is_none_or(|host| is_loopback(host.as_bytes())) {
@@ -121,10 +121,8 @@ fn is_from_loopback(head: &Parts) -> bool {
         FORWARDED.as_str(),
         VIA.as_str(),
     ];
-    let is_proxied = proxy_headers
-        .iter()
-        .any(|name| head.headers.contains_key(*name))
-        || head.version < Version::HTTP_11;
+    let is_sent = |name: &&str| head.headers.contains_key(*name);
+    let is_proxied = proxy_headers.iter().any(is_sent) || head.version < Version::HTTP_11;
     let client = head.extensions.get::<Arc<ConnectedClient>>();
     let ip = client.and_then(|client| client.ip);
     !is_proxied && ip.is_none_or(|ip| ip.is_loopback())

@@ -1,4 +1,5 @@
-//! The cluster's admin API: init, invite, join, leave, list peers, revoke.
+//! The admin routes that found (`init`), join and leave a cluster, list its members (*peers*) and revoke them. An
+//! invitation yields a *ticket*, the password with which a machine joins. Tickets can be listed and revoked too.
 
 use std::sync::Arc;
 
@@ -75,8 +76,10 @@ async fn revoke(server: AppState, Path(node): Path<String>) -> ApiResult<RevokeR
 
 #[derive(Deserialize)]
 struct PeersQuery {
+    /// Whether the list includes this node.
     #[serde(default)]
     all: bool,
+    /// Whether each connected member is queried for a report on its health.
     #[serde(default)]
     verdicts: bool,
 }

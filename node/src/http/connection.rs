@@ -25,7 +25,8 @@ pub(crate) struct ConnectionActivity {
     last_io_at: AtomicU64,
     /// When the client stopped reading.
     blocked_since: AtomicU64,
-    /// Whether the last request was refused, possibly while the client was still sending.
+    /// Whether the last request was refused, possibly while the client was still sending. Closing a socket with unread
+    /// bytes sends a reset, which can destroy the response, so the shutdown then drains the socket first.
     is_refused: AtomicBool,
 }
 
@@ -44,7 +45,7 @@ pub(crate) struct ConnectionTimeouts {
 pub(crate) enum ConnectionState {
     /// A request is in flight.
     Busy,
-    /// Idle since this time (comparable between connections of one server).
+    /// Idle since this time. At its limit of connections, the server closes the one that has waited longest.
     Idle(u64),
     /// Reading a request head since this time.
     ReadingHead(u64),

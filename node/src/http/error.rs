@@ -45,7 +45,7 @@ impl Failure {
     fn add_headers<B>(&self, response: &mut Response<B>) {
         *response.status_mut() = status_of(self.kind());
         let (name, value) = match self.kind() {
-            // The rest of the connection is not worth reading.
+            // A stalled, unframed or misdirected request leaves the connection unfit for another one.
             ErrorKind::Timeout | ErrorKind::LengthRequired | ErrorKind::Misdirected => {
                 (CONNECTION, "close")
             }

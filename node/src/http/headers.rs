@@ -18,7 +18,7 @@ const PUBLIC: HeaderValue = HeaderValue::from_static("public");
 const PUBLIC_NO_CACHE: HeaderValue = HeaderValue::from_static("public, no-cache");
 const PRIVATE_NO_CACHE: HeaderValue = HeaderValue::from_static("private, no-cache");
 
-/// A response with an object of a cache. A public one is marked for proxies, as attic does.
+/// Builds a response with an object of a cache. Like attic, it marks a public one with a header for caching proxies.
 pub(crate) fn object_response(
     cache: &Cache,
     content_type: HeaderValue,

@@ -39,10 +39,8 @@ fn without_port(authority: &str) -> &str {
 }
 
 fn parse_ip(host: &str) -> Option<IpAddr> {
-    match host
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'))
-    {
+    let bracketed = host.strip_prefix('[');
+    match bracketed.and_then(|rest| rest.strip_suffix(']')) {
         Some(host) => host.parse::<Ipv6Addr>().ok().map(IpAddr::V6),
         None => host.parse::<Ipv4Addr>().ok().map(IpAddr::V4),
     }

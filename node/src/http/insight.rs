@@ -1,5 +1,6 @@
-//! The admin routes with which the web page and the CLI inspect a node: search, details and diagnosis of a path, recent
-//! pushes and traffic. [`crate::api::inspect`] has their types.
+//! The admin routes with which the web page and the CLI inspect a node: search, details (`report`) and whereabouts
+//! (`diagnosis`) of a path, when paths expire (`lifetimes`), recent pushes and traffic, a dry run of the next garbage
+//! collection, and the progress of a long operation. [`crate::api::inspect`] has their types.
 
 use std::sync::Arc;
 
@@ -46,7 +47,9 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct InsightQuery {
+    /// Whether a diagnosis skips the search for paths of the closure that only this machine has.
     brief: bool,
+    /// Whether `about` probes the clocks and the bucket now, rather than reuse a recent result.
     clock: bool,
     q: String,
     after: Option<String>,
@@ -66,6 +69,7 @@ async fn about(
     Ok(Json(about.await?))
 }
 
+/// Creates a tiny random path, which the caller substitutes to test that its Nix uses this cache.
 async fn sample(server: AppState, name: Path<String>) -> ApiResult<StorePath> {
     let cache = server.cache(&name)?;
     Ok(Json(server.services.resolver.samples.create(&cache)))
@@ -78,12 +82,9 @@ async fn search(
     query: Query<InsightQuery>,
 ) -> ApiResult<SearchResults> {
     let cache = server.cache(&name)?;
-    let after = query
-        .after
-        .as_deref()
-        .filter(|text| !text.is_empty())
-        .map(str::parse);
-    let after = after.transpose().map_err(Failure::bad_request)?;
+    let after = query.after.as_deref().filter(|text| !text.is_empty());
+    let after = after.map(str::parse).transpose();
+    let after = after.map_err(Failure::bad_request)?;
     let matches =
         blocking(move || browse::search(&server.services, &caller, &cache, &query.q, after));
     Ok(Json(matches.await?))
@@ -123,6 +124,7 @@ async fn diagnosis(
     Ok(Json(found))
 }
 
+/// Lists the paths with the same name but another hash. A caller from outside the team is not told who pushed them.
 async fn namesakes(
     server: AppState,
     caller: Extension<Caller>,

@@ -1,5 +1,6 @@
-//! The admin routes that manage members' rights and the cluster key: adding and removing administrators, backup,
-//! restore, and *refounding* (moving to a new cluster with a new key). [`crate::api::admins`] has their types.
+//! The admin routes that manage members' rights and the *cluster key*, which administrators have and with which they
+//! admit members: adding and removing administrators, *redeeming* a ticket (an invitation) to gain its rights, backup
+//! and restore of the key, and *refounding* (moving to a new cluster with a new key). See [`crate::api::admins`].
 
 use std::sync::Arc;
 
@@ -54,6 +55,7 @@ async fn show_backup(server: AppState) -> ApiResult<BackupText> {
     Ok(Json(backup::backup(&*server.services.require_cluster()?)?))
 }
 
+/// Tells all members that a backup of the cluster key exists.
 async fn record_backup(server: AppState) -> ApiResult<EmptyBody> {
     backup::announce_backup(&*server.services.require_cluster()?).await?;
     Ok(Json(EmptyBody {}))

@@ -1,15 +1,14 @@
 //! Serves `nar/<hash>.nar.zst` and `nar/<hash>.nar`.
 //!
-//! `.nar.zst` is the concatenation of the stored zstd frames. A range is therefore the same bytes on every node that
-//! has the NAR, also after a restart, and an interrupted download can resume on any node.
+//! The store keeps a NAR as *chunks*, each in one zstd frame, in files called *packs*. `.nar.zst` is the concatenation
+//! of those frames. A range is therefore the same bytes on every node, and an interrupted download can resume on any.
 //!
-//! Before sending the status line, the node locates every chunk, checks that each pack exists and
-//! is long enough, and reads and verifies the first block. Corrupt chunks are refetched from the
-//! cluster, even mid-response ([`NarRepair`]). If no source has them, the connection is aborted
-//! without sending wrong bytes, and the NAR is a 404 until pushed again. So corruption costs at
-//! most a truncated 200 for the requests in flight.
+//! Before sending the status line, the node locates every chunk, checks that each pack exists and is long enough, and
+//! reads and verifies the first block. Corrupt chunks are refetched from the cluster, even mid-response
+//! ([`NarRepair`]). If no source has them, the connection is aborted without sending wrong bytes, and the NAR is a 404
+//! until pushed again. So corruption costs at most a truncated 200 for the requests in flight.
 //!
-//! A NAR that is not stored locally comes from a source that the [`resolve`](crate::resolve) module chooses.
+//! A NAR that is not stored comes from a *source* (a member, the S3 bucket or an upstream): see [`crate::resolve`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -76,6 +75,7 @@ struct NarRequest<'a> {
 }
 
 impl NarRequest<'_> {
+    /// Serves the NAR from the store, or else from a source. A damaged local copy also falls back to a source.
     async fn respond(&self) -> Option<Response<Body>> {
         let server = self.server;
         let needs_body = self.head.method != Method::HEAD;
@@ -88,21 +88,20 @@ impl NarRequest<'_> {
                 if let Some(response) = self.serve_from_source(started.take()).await {
                     return Some(response);
                 }
+                // A finished download may reach the store after `mark`, and so have escaped both lookups.
                 let nar = NarHash::from_bytes(self.file.hash);
-                if !downloads
-                    .may_be_stored_since(mark, |spec| spec.key.nar == nar)
-                    .await
-                {
+                let is_this_nar = |spec: &DownloadSpec| spec.key.nar == nar;
+                if !downloads.may_be_stored_since(mark, is_this_nar).await {
                     return None;
                 }
                 self.find_stored().await.ok()??
             }
         };
         let nar = served.nar_hash;
-        let origin = started
-            .as_ref()
-            .and_then(|started| started.download.origin())
-            .unwrap_or(Origin::Local);
+        // A NAR that was prefetched for this client counts under its source in the statistics.
+        let prefetched = started.as_ref().map(|started| &started.download);
+        let origin = prefetched.and_then(|download| download.origin());
+        let origin = origin.unwrap_or(Origin::Local);
         match served.content {
             FileEncoding::Stored(encoding) => {
                 match self.serve_stored(&served, encoding, origin).await {
@@ -126,7 +125,7 @@ impl NarRequest<'_> {
         let served = self.server.read("nar", move |store| {
             let served = find_served_file(store, &cache, &file, needs_body)?;
             if let Some(served) = &served {
-                // The use is recorded here, because Nix requests a narinfo once in 30 days, but the NAR each time.
+                // This use delays the path's expiry. Narinfo requests would not do, as Nix caches those for 30 days.
                 store.touch_nar(&cache.name, &served.nar_hash, unix_now())?;
             }
             Ok(served)
@@ -134,7 +133,7 @@ impl NarRequest<'_> {
         served.await
     }
 
-    /// Lets the client's session fetch further ahead. Returns its download of this NAR, if any.
+    /// Reports this request to the session that prefetches for the client. Returns its download of this NAR, if any.
     fn notify_fetch_ahead(&self) -> Option<StartedDownload> {
         if self.head.method != Method::GET {
             return None;
@@ -154,10 +153,8 @@ impl NarRequest<'_> {
         let services = &self.server.services;
         let client = NixRequest::from_head(self.head)?.ip();
         let nar = NarHash::from_bytes(self.file.hash);
-        let completes = range.end == len
-            && services
-                .fetches
-                .begin(client, nar, range.start, Instant::now());
+        let fetches = &services.fetches;
+        let completes = range.end == len && fetches.begin(client, nar, range.start, Instant::now());
         completes.then(|| TrackedFetch {
             services: Arc::clone(services),
             cache: Arc::clone(self.cache),
@@ -219,6 +216,7 @@ impl NarRequest<'_> {
             Ok(first.map(|first| (first, blocks, nar.row().file_hash)))
         });
         Ok(first.await?.map(|(first, blocks, file_hash)| {
+            // Only a cache that is shared with the cluster has other members from which to refetch corrupt chunks.
             let repair = self.cache.settings.shared_as.map(|_| NarRepair {
                 query: NarQuery::frames(self.cache, nar_hash),
                 file_hash,
@@ -246,6 +244,7 @@ impl NarRequest<'_> {
             path: self.path,
             encoding,
         };
+        // Once the resolver knows the NAR's length, this prepares the response and tells it which range to read.
         let select = |spec: &DownloadSpec, info: &PathInfo| {
             let served = match (encoding, spec.file) {
                 (NarEncoding::Frames, Some((hash, len))) => frames_file(nar, len, &hash),

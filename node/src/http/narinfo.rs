@@ -1,7 +1,7 @@
 //! Serves `<hash>.narinfo`, the most frequent request.
 //!
-//! Rendered responses are cached in memory. A hit is served without awaiting, allocating a task or parsing more than
-//! the target ([`from_memory`]). Other requests take the slow path ([`get`]), which gives the same response.
+//! Rendered responses are cached in memory, under the cache's local id (`serial`) and the hash. A hit is served without
+//! awaiting or parsing more than the target ([`from_memory`]). The slow path ([`get`]) gives the same response.
 
 use std::sync::Arc;
 
@@ -72,6 +72,8 @@ pub(crate) async fn get(
     if let Some(response) = from_source(server, &cache, &hash, head).await {
         return response;
     }
+    // A finished download may reach the store after `mark`, and so have escaped both lookups. `keep_as` has the cache
+    // and the path under which a download is stored.
     let has_path = |spec: &DownloadSpec| spec.keep_as.is_some_and(|(_, path)| path == hash);
     if downloads.may_be_stored_since(mark, has_path).await
         && let Some(response) = from_store(server, &cache, hash, head).await
@@ -110,28 +112,25 @@ async fn from_source(
 ) -> Option<Response<Body>> {
     let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
     let own = match own_paths(head) {
-        // A pusher must not see paths of this Nix store: `nix copy --to` skips a path whose narinfo it gets.
+        // This machine's Nix store is no source for a pusher: `nix copy --to` skips a path whose narinfo it gets.
         OwnPathPolicy::Served if may_push() => OwnPathPolicy::Hidden,
         own => own,
     };
     let resolver = &server.services.resolver;
     let path = resolver.resolve_path(cache, *hash, own).await?;
     if let Some(cluster) = server.services.cluster.get() {
+        // The read delays the path's expiry, although this node does not store it.
         cluster.parts.retention.record_read(cache, *hash);
     }
     let info = path.info.clone();
     let origin = path.origin;
-    let nix = if head.method == Method::GET {
-        NixRequest::from_head(head)
-    } else {
-        None
-    };
+    let nix = NixRequest::from_head(head).filter(|_| head.method == Method::GET);
     resolver.on_narinfo_served(cache, &path, own_paths(head));
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd =
         supports_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
     let narinfo = match path.nar.spec().file {
-        // If an upstream competes with the members, the plain NAR is offered: an upstream can continue only that.
+        // If the members race an upstream cache (the two `sides`), the plain NAR is offered, which both have.
         Some(file)
             if wants_zstd
                 && resolver
@@ -147,6 +146,7 @@ async fn from_source(
         session.on_narinfo_served(cache, &path);
     }
     if origin == Origin::Upstream && may_push() {
+        // The pusher will now skip this path, so the node has to fetch it from the upstream to store it.
         server.services.upstream_downloads.start(cache, path);
     }
     let rendered = NarinfoText::new(narinfo.print(&cache.settings.store_dir));
@@ -162,6 +162,7 @@ fn render(
 ) -> Result<Option<Arc<NarinfoText>>, StoreError> {
     let local = &server.local;
     let key = (cache.serial, *hash);
+    // The epoch is taken before the read, so that `keep` discards the text if the path changes meanwhile.
     let epoch = local.narinfos.epoch(&key);
     let Some(row) = local.store.path(&cache.name, hash)? else {
         return Ok(None);
@@ -225,6 +226,7 @@ fn serve_hit(
     request: &HeaderMap,
 ) -> Response<Body> {
     let now = unix_now();
+    // A touch updates the path's access time, which delays its expiry. It is written only once in a while.
     if rendered.try_claim_touch(now) {
         server.local.store.touch(&cache.name, hash, now);
     }

@@ -1,5 +1,6 @@
-//! Caches what a garbage collection has read from the keepers' journals in the bucket. Journal entries never change, so
-//! the next collection has to read only the new ones.
+//! Caches what a garbage collection of the S3 bucket has read from its *journals*. Their entries list the packs
+//! (bundles of chunks) that each path needs, and carry *segments* (numbered batches of records) of every member's log
+//! of changes. Entries never change, so the next collection has to read only the new ones.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -17,7 +18,8 @@ pub(super) struct JournalCache {
     pub(super) read_keys: HashSet<String>,
     /// The keys of the objects in the journals that are not valid entries.
     pub(super) damaged: BTreeSet<String>,
-    /// The highest sequence number of each log in the journals.
+    /// For each member, the number of the last segment of its log that the journals have.
     pub(super) journaled: BTreeMap<NodeId, u64>,
+    /// The segments from the journals that this node's copy of the logs does not have yet.
     pub(super) missing: MissingSegments,
 }

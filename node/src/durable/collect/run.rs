@@ -1,11 +1,13 @@
-//! Performs one garbage collection of the bucket.
+//! Performs one garbage collection of the *packs* (bundles of chunks) in the S3 bucket.
 //!
-//! The [`Collector`] state machine decides the order of the requests, and this module performs them. A *keeper*, a
-//! member that writes the bucket, first *condemns* a pack by naming it in an object that all keepers read. It *dooms*
-//! and deletes the pack only if that is then still unused. A *dot* is a [`RecordId`], the position of a log record.
+//! Every member publishes its paths as *records* in its log, in numbered batches called *segments*. A *dot* is a
+//! record's [`RecordId`], and a record is *durable* once its data is in the bucket. Each *keeper*, a member that writes
+//! the bucket, has a *journal* there, with copies of the segments and *references*: the packs that each record needs.
 //!
-//! A pack whose last record died or was rewritten is condemned only after it has been seen unreferenced for `s3.grace`
-//! by the local clock, as reads may be in flight. Safety does not depend on this delay.
+//! The [`Collector`] state machine orders the requests, and this module performs them. A keeper first *condemns* a pack
+//! by naming it in an object that all keepers read. If the pack is still unused after that, the keeper *dooms* it
+//! (makes the deletion final) and deletes it; otherwise the pack is *saved*. A pack is condemned only after it has been
+//! garbage for `s3.grace` by the local clock, as reads may be in flight. Safety does not depend on this delay.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::take;
@@ -84,6 +86,7 @@ pub(super) async fn collect(
     let (others, own) = run.read_all_condemnations().await?;
     run.read_journals(journals).await?;
     let mut plan = run.plan(journals, &others).await?;
+    // Packs that are marked as damaged count as lost. If some prove intact on another read, the plan is out of date.
     if !request.dry_run && has_lost_packs(&plan) && bucket.clear_intact_packs().await? > 0 {
         plan = run.plan(journals, &others).await?;
     }
@@ -109,11 +112,8 @@ pub(super) async fn collect(
         run.delete_outdated().await?;
     }
     reply.dry_run = request.dry_run;
-    reply.stops = plan
-        .abort_reasons
-        .iter()
-        .map(|stop| describe_abort(stop, &lost))
-        .collect();
+    let stops = plan.abort_reasons.iter();
+    reply.stops = stops.map(|stop| describe_abort(stop, &lost)).collect();
     reply.keeps_versions = bucket.remote.health().keeps_versions;
     Ok(reply)
 }
@@ -140,12 +140,8 @@ fn describe_abort(stop: &AbortReason, lost: &[StorePath]) -> String {
     match stop {
         AbortReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
         AbortReason::Lost { .. } if !lost.is_empty() => {
-            let named = lost
-                .iter()
-                .take(LOST_NAMED_MAX)
-                .map(StorePath::to_string)
-                .collect::<Vec<_>>()
-                .join(", ");
+            let names = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
+            let named = names.collect::<Vec<_>>().join(", ");
             let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
                 0 => String::new(),
                 more => format!(" and {more} more"),
@@ -171,12 +167,12 @@ struct CollectionRun<'a> {
     writer: &'a Arc<BucketUploader>,
     bucket: &'a Arc<SharedBucket>,
     request: BucketGcRequest,
-    /// The records that count as dead even if the directory has them.
+    /// The records that count as dead even if they are still live in the logs.
     gone: HashSet<RecordId>,
 }
 
 impl CollectionRun<'_> {
-    /// Returns the packs condemned by other keepers and this keeper's resumed collector.
+    /// Returns the packs that other keepers have condemned, and a collector that resumes this keeper's last run.
     async fn read_all_condemnations(&self) -> Result<(Vec<PackId>, Collector), CollectError> {
         let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
         let mut others = Vec::new();
@@ -195,7 +191,7 @@ impl CollectionRun<'_> {
         Ok((others, own))
     }
 
-    /// Lists the journals, reads the new entries, and passes their log segments to the replica.
+    /// Lists the journals, reads the new entries, and adds their segments to this node's copy of the logs.
     async fn read_journals(&self, journals: &mut JournalCache) -> Result<(), CollectError> {
         let mut keys = keys(&*self.bucket.remote, JOURNALS).await?;
         // Damaged entries may have been repaired.
@@ -226,7 +222,7 @@ impl CollectionRun<'_> {
 
     /// Records an entry's log positions and keeps the segments missing locally.
     fn record_segments(&self, journals: &mut JournalCache, entry: JournalEntry) {
-        // A non-keeper could forge logs to block collection.
+        // A member that is no keeper could journal forged segments, to make this node seem behind and stop collecting.
         let is_from_keeper = self.writer.context.view.is_keeper(entry.keeper);
         let segments = entry.segments.into_iter();
         for segment in segments.filter_map(|bytes| Segment::decode(bytes.into()).ok()) {
@@ -240,6 +236,7 @@ impl CollectionRun<'_> {
         }
     }
 
+    /// Lists the packs and classifies each as needed or garbage. `condemned` are those that other keepers condemn.
     async fn plan(
         &self,
         journals: &JournalCache,
@@ -258,7 +255,7 @@ impl CollectionRun<'_> {
         let damaged: Vec<String> = journals.damaged.iter().cloned().collect();
         let dead_packs = read_dead_packs(&self.writer.files).into_iter();
         let allowed: Vec<_> = dead_packs
-            .filter_map(|(pack, of)| of.is_exempt.then_some(pack))
+            .filter_map(|(pack, dead)| dead.is_exempt.then_some(pack))
             .collect();
         let input = PlanInput {
             listed: &listed,
@@ -283,17 +280,15 @@ impl CollectionRun<'_> {
         if let Some((node, _)) = journaled.find(|(node, seq)| view.is_missing(**node, **seq)) {
             return Err(CollectError::Behind(*node));
         }
-        let live_records = self
-            .writer
-            .blocking(|writer| writer.context.view.live_records())
-            .await;
+        let list_live = |writer: &BucketUploader| writer.context.view.live_records();
+        let live_records = self.writer.blocking(list_live).await;
         let are_durable = live_records.values().all(|is_durable| *is_durable);
         Ok(move |dot: &RecordId| match live_records.get(dot) {
             _ if self.gone.contains(dot) => RecordLiveness::Dead,
             Some(true) => RecordLiveness::Durable,
             Some(false) => RecordLiveness::Live,
             None => match view.liveness(*dot) {
-                // The superseding record is about to reference the same packs.
+                // A re-signed path has a new record that is about to reference the same packs, so they must stay.
                 RecordLiveness::Dead if !are_durable && view.is_reannounced(*dot) => {
                     RecordLiveness::Lingering
                 }
@@ -302,8 +297,8 @@ impl CollectionRun<'_> {
         })
     }
 
-    /// Returns the deletable packs whose grace period is over. Except in a dry run, persists when
-    /// each pack died and whether it is exempt from the safety limit.
+    /// Returns the garbage packs whose grace period is over. Except in a dry run, it saves when each pack became
+    /// garbage, and whether it is exempt from the limit on the share of packs that one run may delete.
     fn update_grace_periods(
         &self,
         plan: &CollectionPlan,
@@ -319,7 +314,7 @@ impl CollectionRun<'_> {
         let garbage = plan.packs.iter().filter(|(_, state)| state.is_garbage());
         for (listed, state) in garbage {
             let known = before.get(&listed.pack);
-            // Deleting a replaced pack loses nothing, even after the records that name both copies are gone.
+            // A replaced pack's data is all in other packs. It stays exempt even after the records that show this die.
             let is_exempt = self.request.force || *state == PackState::Replaced;
             let dead = DeadPack {
                 since: known.map_or(now, |dead| now.min(dead.since)),
@@ -373,7 +368,7 @@ impl CollectionRun<'_> {
                     self.read_journals(journals).await?;
                     let liveness = self.liveness(journals).await?;
                     under_review.clone_from(step.condemned());
-                    // Dead records must also be dead to a node that has only the bucket.
+                    // The removals are journaled first, so that a rebuild from the bucket revives no dead record.
                     self.writer.journal_logs().await?;
                     if journals.damaged.is_empty() {
                         block_in_place(|| step.read(&journals.references, liveness))
@@ -421,8 +416,8 @@ impl CollectionRun<'_> {
         }
     }
 
-    /// Repacks the live data of sparse packs, and of small packs if there are many. A later run
-    /// deletes the old packs. Returns the number of paths written.
+    /// Repacks the live data of *sparse* packs, of which less than half is needed, and of small packs if there are
+    /// many. A later run deletes the old packs. Returns the number of paths written.
     async fn rewrite_sparse(
         &self,
         plan: &CollectionPlan,
@@ -441,15 +436,12 @@ impl CollectionRun<'_> {
             return Ok(0);
         }
         let dots = Vec::from_iter(journals.references.records_of(&without));
-        let paths = self.paths(
-            dots,
-            &[RecordLiveness::Live, RecordLiveness::Durable],
-            usize::MAX,
-        );
+        let live = &[RecordLiveness::Live, RecordLiveness::Durable];
+        let paths = self.paths(dots, live, usize::MAX);
         let keys = paths.await.into_keys().collect();
         let written = self.writer.rewrite(&keys, &without).await?;
         if written == keys {
-            // The next plan may not see that the packs are replaced: re-signing a path ends the records that name them.
+            // The exemption is saved now. If a path is re-signed, the next plan cannot tell that its pack was replaced.
             let mut dead_packs = read_dead_packs(&self.writer.files);
             let since = unix_now();
             let is_exempt = true;
@@ -460,8 +452,7 @@ impl CollectionRun<'_> {
         Ok(written.len() as u64)
     }
 
-    /// Uploads durable paths that lost data again, if any node has them. Returns the number written and those still
-    /// lost.
+    /// Uploads the durable paths that lost data again, if a node has them. Returns their count and those still lost.
     async fn repair(&self, plan: &CollectionPlan) -> Result<(u64, Vec<StorePath>), CollectError> {
         let broken = Vec::from_iter(plan.broken.clone());
         let mut left = self
@@ -520,7 +511,7 @@ impl CollectionRun<'_> {
         Ok(packs & &all.iter().map(|listed| listed.pack).collect())
     }
 
-    /// Deletes outdated condemnations and damage marks.
+    /// Deletes old versions of this keeper's condemnations, and obsolete *marks* (objects that flag a damaged pack).
     async fn delete_outdated(&self) -> Result<(), CollectError> {
         let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
