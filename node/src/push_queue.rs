@@ -1,7 +1,9 @@
 //! The on-disk format of the queue of builds to push, and the node's checks on its progress.
 //!
-//! Nix's post-build-hook appends to the queue, and a worker of the command line pushes from it, one *turn* at a time.
-//! The node reads the queue, and removes garbage collector roots that are too old.
+//! Nix's post-build-hook appends to the queue. A *worker*, a process of the CLI, pushes from it in *turns*, during each
+//! of which it holds [`LOCK_FILE`]. The node only reads the queue, and removes old garbage collector [`roots`]. A path
+//! is *held back* ([`hold_back`]) while it depends on a private or a quarantined (removed as bad) path.
+//! [`dropped`] and [`kept_local`] record builds that were not pushed, and [`reservations`] those left to `exec`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -71,7 +73,7 @@ impl QueueEntry {
         }
     }
 
-    /// Derives `hold` from the text of `reason`. Entries of older versions, and refusals by a signer, have only that.
+    /// Parses `hold` from `reason`, the only field set by older versions and when the member asked to sign refuses.
     fn fill_hold_from_reason(&mut self) {
         if self.hold.is_none()
             && let Some(reason) = &self.reason
@@ -188,6 +190,7 @@ impl QueueHealth {
     }
 }
 
+/// Finds out why the queue is stuck, if it is. Paths that are held back wait on purpose, and so do not count.
 fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Option<QueueStall> {
     // A time in the future came from a wrong clock, and must not hide a stall.
     let age = |time: u64| now.abs_diff(time);
@@ -200,7 +203,7 @@ fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Opt
         }
     }
     let mut idle = waiting.map(|(_, entry)| age(entry.since)).max()?;
-    // Each push ends by writing this file.
+    // The oldest entry gives the idle time, unless a push has ended since then: each one rewrites this file.
     if let Ok(pending) = fs::metadata(dir.join(PENDING_FILE)) {
         idle = idle.min(age(pending.mtime().cast_unsigned()));
     }
@@ -213,7 +216,7 @@ fn stall(dir: &Path, entries: &BTreeMap<StorePath, QueueEntry>, now: u64) -> Opt
     }
 }
 
-/// Whether a worker is in its turn. The test takes the lock briefly, and a worker that meets it tries again.
+/// Whether a worker is in its turn. This takes the lock for a moment; a worker that then fails to get it retries.
 fn is_worker_active(dir: &Path) -> bool {
     File::open(dir.join(LOCK_FILE))
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
@@ -223,14 +226,15 @@ fn is_worker_active(dir: &Path) -> bool {
 pub const INCOMING_FILE: &str = "incoming";
 /// The incoming records, while a worker reads them.
 pub const TAKEN_FILE: &str = "taken";
-/// All other records.
+/// The records that a worker has read and that still wait to be pushed.
 pub const PENDING_FILE: &str = "pending";
 /// The worker whose turn it is holds a lock on this file.
 pub const LOCK_FILE: &str = "lock";
 /// The cache that the last worker has pushed to, and its filter.
 pub const TARGET_FILE: &str = "target";
-/// Records go from the first file to the last, and are in two of them for a moment.
+/// Records move from the first file to the last and are briefly in two, so a reader that uses this order misses none.
 pub const RECORD_FILES: [&str; 3] = [INCOMING_FILE, TAKEN_FILE, PENDING_FILE];
 /// A delay shorter than this is not reported. It is enough for a worker to restart, or to try again a few times.
 const GRACE_SECONDS: u64 = 15;
+/// A turn that has made no progress for this long is reported as hanging.
 const TURN_SECONDS_MAX: u64 = 30 * 60;

@@ -1,8 +1,8 @@
 //! Decides which [`PathSource`] supplies a path that this node does not have, for a narinfo, a NAR or a repair.
 //!
 //! [`PathResolver::sources`] defines the order. A narinfo is looked up in several sources at once, because Nix waits
-//! for every miss. For a NAR, the sources are tried one after the other. For a path that the cluster has, the members
-//! may [`race`](crate::source::race) against the public cache that has signed it.
+//! for every miss. For a NAR, the sources are tried one after the other. If a *public cache* such as cache.nixos.org
+//! has signed a path that members have too, the two *sides* [`race`](crate::source::race), and the faster delivers.
 //!
 //! A busy node lets a client wait for its turn, and then returns [`ResolvedNar::Busy`]. It never reports a miss because
 //! it is busy, since Nix would then build the path.
@@ -63,7 +63,7 @@ pub(crate) struct ClusterSources {
     pub(crate) races: RaceFinder,
 }
 
-/// Whether this machine's Nix store is a source for a client. It is hidden from the clients that use that same store.
+/// Whether this machine's Nix store is a source for a client. `Hidden` marks a client that uses that store itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum OwnPathPolicy {
     Hidden,
@@ -75,8 +75,8 @@ struct RankedSource {
     source: Arc<dyn PathSource>,
     /// How long the earlier sources may look for a narinfo before this one is queried too.
     head_start: Duration,
-    /// Whether the source has the cache's own paths, with the frames that every member stores. Such sources return the
-    /// same result, so the first one wins. The result of any other source waits for the earlier sources.
+    /// Whether the source has the paths pushed to the cache, in the zstd frames that every member stores. Such sources
+    /// return the same result, so the first one wins. The result of any other source waits for the earlier sources.
     has_cache_paths: bool,
 }
 
@@ -97,9 +97,9 @@ pub(crate) struct StartedDownload {
 }
 
 impl PathResolver {
-    /// Returns the sources of a cache, best first.
-    ///
-    /// If only Nix stores are known to have `path`, they precede the peers, each of which would cost a query.
+    /// Returns the sources of a cache, best first: the sample paths that test Nix's setup, this machine's Nix store,
+    /// the peers, the bucket, the Nix stores that members share, and the upstreams (external binary caches).
+    /// If only members' Nix stores are known to have `path`, they precede the peers, each of which would cost a query.
     async fn sources(
         &self,
         cache: &Cache,
@@ -160,7 +160,7 @@ impl PathResolver {
         find_path(&sources, cache, hash).await
     }
 
-    /// Remembers a served narinfo, so that the path's public cache can deliver the NAR after its holders have gone.
+    /// Remembers a served narinfo, so that the path's public cache can deliver the NAR if its members go offline.
     pub(crate) fn on_narinfo_served(&self, cache: &Cache, path: &RemotePath, own: OwnPathPolicy) {
         if own == OwnPathPolicy::Hidden
             && let Some(cluster) = self.cluster.get()
@@ -198,9 +198,9 @@ impl PathResolver {
         self.upstreams.has_any_for(cache)
     }
 
-    /// Finds a source that delivers a NAR, and waits for its first bytes.
-    ///
-    /// `select` gets the NAR's description and its path, and returns the range to read, if any.
+    /// Finds a source that delivers a NAR, and waits for its first bytes. A prefetched download, `started`, is tried
+    /// first, then each source where it expects the NAR (`Likely`), and then everywhere else (`LastResort`).
+    /// `select` gets the NAR's description and its path, and returns the range to read, or `None` if no body is needed.
     pub(crate) async fn resolve_nar<T>(
         &self,
         query: &NarQuery,
@@ -265,7 +265,8 @@ impl PathResolver {
         busy
     }
 
-    /// Returns whether a prefetched download can serve this request.
+    /// Returns whether a prefetched download has the requested encoding. A race also needs a path that is not *barred*
+    /// (removed, quarantined or private), since its public cache knows nothing of that.
     async fn may_use(
         &self,
         query: &NarQuery,
@@ -282,6 +283,7 @@ impl PathResolver {
         }
     }
 
+    /// Finds a NAR at its public cache when no member can deliver it. That serves only local clients, uncompressed.
     async fn find_without_holder(
         &self,
         query: &NarQuery,
@@ -293,6 +295,7 @@ impl PathResolver {
         self.cluster.get()?.races.find_without_holder(query).await
     }
 
+    /// Starts to read the NAR of `path`, from its source or in a race. `None` means that the next source is tried.
     async fn open<T>(
         &self,
         path: RemotePath,
@@ -303,11 +306,12 @@ impl PathResolver {
     ) -> Option<ResolvedNar<T>> {
         let spec = path.nar.spec();
         if spec.len(query.encoding).is_none() {
-            // The client's narinfo is from a time when the NAR was stored here.
+            // Only the store can produce the frames that the client's narinfo, served while the NAR was here, names.
             return self.open_stored(path, wait_until).await;
         }
         let (selected, range) = select(&spec, &path.info);
         let Some(range) = range else {
+            // Without a download, only a source that is sure to have the NAR may report it.
             if !path.is_confirmed {
                 return None;
             }
@@ -331,6 +335,7 @@ impl PathResolver {
         start_reading(&*path.nar, reader, selected).await
     }
 
+    /// Downloads the entire NAR into the store. It reports `Busy` if only other downloads keep the NAR from fitting.
     async fn open_stored<T>(
         &self,
         path: RemotePath,
@@ -358,12 +363,10 @@ impl PathResolver {
 
     /// Finds and stores a path that a client assumes to be here, because its narinfo was served.
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<DownloadHandle> {
-        // Gossip may not have brought the record yet.
+        // The result is not needed: the lookup queries the peers, in case their announcement has not arrived yet.
         self.published_path(&query.cache, query.path?).await;
-        for ranked in self
-            .sources(&query.cache, None, OwnPathPolicy::Hidden)
-            .await
-        {
+        let sources = self.sources(&query.cache, None, OwnPathPolicy::Hidden);
+        for ranked in sources.await {
             if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await
                 && let Some(handle) = self.store_path(path).await
             {
@@ -373,8 +376,8 @@ impl PathResolver {
         None
     }
 
-    /// Downloads the damaged chunks of a stored NAR again. Only the cache's own sources are used, because a response
-    /// that is under way needs the same frames.
+    /// Downloads the damaged chunks of a stored NAR again. Only the peers and the bucket are used, because a response
+    /// that is under way needs the same compressed frames.
     pub(crate) async fn repair(
         &self,
         query: &NarQuery,
@@ -388,22 +391,19 @@ impl PathResolver {
         None
     }
 
+    /// Downloads a NAR into the store. If too many downloads run, a client waits for its turn, and other callers fail.
     async fn store(&self, path: &RemotePath, purpose: DownloadPurpose) -> Option<DownloadHandle> {
-        let store = async {
-            let handle = loop {
-                match self.downloads.start_spooled(Arc::clone(&path.nar), purpose) {
-                    Err(DownloadError::TooMany) if purpose == DownloadPurpose::Client => {
-                        self.downloads.until_may_start(&path.nar.spec().key).await;
-                    }
-                    started => break started?,
+        let log = |error: &DownloadError| log_unavailable(&*path.nar, error);
+        let handle = loop {
+            match self.downloads.start_spooled(Arc::clone(&path.nar), purpose) {
+                Err(DownloadError::TooMany) if purpose == DownloadPurpose::Client => {
+                    self.downloads.until_may_start(&path.nar.spec().key).await;
                 }
-            };
-            handle.until_stored().await.map(|()| handle)
+                started => break started.inspect_err(log).ok()?,
+            }
         };
-        store
-            .await
-            .inspect_err(|error| log_unavailable(&*path.nar, error))
-            .ok()
+        handle.until_stored().await.inspect_err(log).ok()?;
+        Some(handle)
     }
 }
 
@@ -443,7 +443,7 @@ async fn start_reading<T>(
         return Some(ResolvedNar::Remote(selected, Some(reader)));
     };
     log_unavailable(nar, &error);
-    // A transfer from Nix stores fails by itself unless it is queued, so a timeout means that the source is busy.
+    // A transfer from Nix stores that has started fails with its own error. A timeout means that it is still queued.
     let is_queued =
         matches!(error, DownloadError::Timeout) && nar.spec().key.origin == Origin::NixStore;
     is_queued.then_some(ResolvedNar::Busy)
@@ -459,10 +459,10 @@ async fn start_reading_race<T>(
 ) -> Option<ResolvedNar<T>> {
     let mut reader = Box::new(RaceReader::new(race, range));
     match timeout_at(wait_until, reader.start()).await {
-        Ok(Ok(())) => Some(ResolvedNar::Remote(
-            selected,
-            Some(RemoteNarReader::Race(reader)),
-        )),
+        Ok(Ok(())) => {
+            let reader = RemoteNarReader::Race(reader);
+            Some(ResolvedNar::Remote(selected, Some(reader)))
+        }
         Ok(Err(error)) => {
             log_unavailable(nar, &error);
             None
@@ -482,5 +482,5 @@ fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {
 const NO_DELAY: Duration = Duration::ZERO;
 /// Members reply within this time, so the bucket and the upstreams are not queried for paths that members have.
 const LAN_DELAY: Duration = Duration::from_millis(20);
-/// Nix gives a request up after five minutes.
+/// The longest wait for a busy source. It is below the five minutes after which Nix gives a request up.
 const WAIT_MAX: Duration = Duration::from_secs(240);

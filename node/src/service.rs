@@ -1,6 +1,10 @@
 //! The operations behind the HTTP routes, such as push, join and status, written independently of HTTP.
 //!
-//! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
+//! This is the only layer that combines caches, tokens, the cluster, background jobs and sources. A cache is *local*,
+//! or *shared* with the cluster, whose members write their changes to replicated *logs* that add up to a *directory*.
+//!
+//! The operations are in `caches`, `members`, `push` and `status`. They use `access` for a caller's rights, `cluster`
+//! for the running membership, `keyless` for members without signing keys, and `state` for what stays in memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -76,9 +80,11 @@ pub(crate) struct Services {
     pub(crate) fetches: RecentFetches,
     health_reports: PeerHealthReports,
     probes: HealthProbes,
+    /// Detects that writing this node's log, or fetching another member's, makes no progress.
     log_stalls: Mutex<LogStallTracker>,
     pub(crate) gc_preview: Arc<GcPreview>,
     pub(crate) upstream_downloads: Arc<UpstreamPathDownloads>,
+    /// The pushes that are under way.
     pub(crate) sessions: PushSessionTable,
     pub(crate) authenticator: Authenticator,
     /// Tokens issued or revoked on this node.
@@ -86,7 +92,7 @@ pub(crate) struct Services {
     pub(crate) oidc_providers: OidcProviders,
     /// Records the paths pushed by each token subject.
     pub(crate) push_log: SubjectPushLog,
-    /// Individually uploaded paths, and their references, recently announced to the cluster.
+    /// The paths of `nix copy` uploads and their references that were announced lately, by `Cache::serial` and hash.
     pub(crate) recently_announced: Mutex<ExpiringMap<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
@@ -111,11 +117,8 @@ impl Services {
         tokens: TokenStore,
     ) -> Self {
         let mut metrics = Metrics::new();
-        let urls: Vec<String> = config
-            .upstreams
-            .iter()
-            .map(|upstream| upstream.url.to_string())
-            .collect();
+        let upstreams = config.upstreams.iter();
+        let urls: Vec<String> = upstreams.map(|upstream| upstream.url.to_string()).collect();
         let upstream_metrics = metrics.add_upstreams(&urls);
         let local = Arc::new(LocalNode::new(config, identity, store, caches, metrics));
         let config = &local.config;
@@ -160,10 +163,8 @@ impl Services {
 
     /// Whether the node is running and has contacted its cluster.
     pub(crate) fn is_ready(&self) -> bool {
-        let has_synced = self
-            .cluster
-            .get()
-            .is_none_or(|cluster| cluster.finder.has_synced());
+        let cluster = self.cluster.get();
+        let has_synced = cluster.is_none_or(|cluster| cluster.finder.has_synced());
         self.running.load(Ordering::Acquire) && !self.cluster.is_starting() && has_synced
     }
 
@@ -179,19 +180,16 @@ impl Services {
         let next = cluster.as_deref();
         let announcer = next.map(|cluster| cluster.parts.announcer.clone() as Arc<dyn ClusterLink>);
         self.local.publisher.cluster.set(announcer);
-        self.jobs
-            .cluster
-            .set(next.map(|cluster| Arc::new(cluster.for_jobs())));
+        let for_jobs = next.map(|cluster| Arc::new(cluster.for_jobs()));
+        self.jobs.cluster.set(for_jobs);
         if next.is_none() {
             self.jobs.history.set_next_bucket_run(None);
         }
-        let PathResolver {
-            upstreams,
-            cluster: sources,
-            ..
-        } = &*self.resolver;
-        upstreams.set_delegates(next.map(|cluster| Arc::new(cluster.delegates())));
-        sources.set(next.map(|cluster| Arc::clone(&cluster.sources)));
+        // Delegates are nearby members through which this node reads upstreams, so that a LAN downloads a NAR once.
+        let delegates = next.map(|cluster| Arc::new(cluster.delegates()));
+        self.resolver.upstreams.set_delegates(delegates);
+        let sources = next.map(|cluster| Arc::clone(&cluster.sources));
+        self.resolver.cluster.set(sources);
         self.cluster.set(cluster)
     }
 
@@ -199,18 +197,15 @@ impl Services {
         self.cluster.get().ok_or_else(no_cluster_failure)
     }
 
+    /// Describes what this machine's Nix store offers to the members, and what this node has taken from theirs.
     pub(crate) fn sharing_status(&self) -> SharingStatus {
-        let sizes = self
-            .cluster
-            .get()
-            .map(|cluster| cluster.sources.nix_stores.offer_stats());
+        let cluster = self.cluster.get();
+        let cluster = cluster.as_deref();
+        let sizes = cluster.map(|cluster| cluster.sources.nix_stores.offer_stats());
         let (sources, filter_bytes) = sizes.unwrap_or_default();
         let traffic = self.local.traffic.total(&self.local.metrics);
         let mut offer = self.local.nix_store.status(&self.local.caches);
-        let is_keyless = self
-            .cluster
-            .get()
-            .is_some_and(|cluster| cluster.is_keyless(cluster.context.me));
+        let is_keyless = cluster.is_some_and(|cluster| cluster.is_keyless(cluster.context.me));
         if is_keyless && offer.cannot_sign.is_some() {
             offer.cannot_sign = Some(KEYLESS_BUILDS.to_owned());
         }
@@ -224,6 +219,7 @@ impl Services {
         }
     }
 
+    /// Describes the builds that members are running, and the build time that fetching their outputs has saved.
     pub(crate) fn builds_status(&self) -> BuildsStatus {
         let under_way = self.cluster.get().map(|cluster| cluster.builds.under_way());
         let traffic = self.local.traffic.total(&self.local.metrics);
@@ -234,7 +230,7 @@ impl Services {
         }
     }
 
-    /// Stores the NARs that were served and still wait in the spool, so that a command sees them.
+    /// Stores the served NARs that are still in the downloads' temporary files, so that a command sees them.
     pub(crate) async fn store_downloads(&self) {
         self.resolver.downloads.flush(|_| true).await;
     }
@@ -245,7 +241,7 @@ impl Services {
         downloads.flush(|path| paths.contains(path)).await;
     }
 
-    /// Hands promised paths over to other members if a push of `len` bytes needs their space. This call blocks.
+    /// Frees `len` bytes for a push, by having other members take over paths that this node promised to keep. Blocks.
     pub(crate) fn free_space_for(&self, len: u64) -> Result<(), StoreError> {
         match self.cluster.get() {
             Some(cluster) if len > 0 => cluster.parts.promises.capacity.make_space(len),
@@ -264,7 +260,7 @@ impl Services {
         std::mem::take(&mut *self.join_waits.lock()).cancel();
     }
 
-    /// Locks `membership` for a command that takes this node into a cluster.
+    /// Locks `membership` for a command that takes this node into a cluster, after cancelling any join that only waits.
     pub(crate) async fn preempt_membership(&self) -> OwnedMutexGuard<()> {
         self.end_join_waits();
         Arc::clone(&self.membership).lock_owned().await
@@ -317,10 +313,10 @@ impl Services {
 
     /// Looks a path up in the store, and then in the cluster's directory.
     fn info(&self, cache: &Cache, hash: &StorePathHash) -> Result<Option<PathInfo>, StoreError> {
-        let here = self.local.store.path(&cache.name, hash)?;
-        Ok(here
-            .map(|row| row.info)
-            .or_else(|| self.announced_path(cache, hash)))
+        Ok(match self.local.store.path(&cache.name, hash)? {
+            Some(row) => Some(row.info),
+            None => self.announced_path(cache, hash),
+        })
     }
 
     /// The URL of a cache for Nix on this machine: loopback, if the node listens on all addresses.

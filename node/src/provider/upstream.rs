@@ -1,4 +1,6 @@
-//! Sends a peer a NAR that this node gets from an upstream, or wants the peer to sign.
+//! Lets a peer *pull* a NAR from this node, in two cases. Either this node downloads the NAR from an upstream (an
+//! external binary cache) for the peer, so that a local network fetches it only once. Or the NAR was pushed here, this
+//! node has no signing key, and the peer is the *signer*, which must read the NAR before it signs the path.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -49,7 +51,7 @@ impl UpstreamProvider {
         let uploads = self.exchange.uploads();
         let pulled = match uploads.admit(prepare, PullReply::bytes).await {
             Ok(pulled) => pulled,
-            // A signer has no other source for the NAR, and continues to wait after this reply.
+            // A signer has no other source for the NAR. `AllSoFar`, unlike an empty `Chunks`, tells it to keep waiting.
             Err(UploadLimitReached) if self.signings.is_granted(from, &pull.nar) => {
                 PullReply::AllSoFar(Vec::new())
             }
@@ -59,15 +61,17 @@ impl UpstreamProvider {
         pulled
     }
 
+    /// Checks the peer's access and reads the next chunks. Returns `None` if the NAR is refused or unavailable.
     async fn chunks(&self, from: NodeId, pull: PullRequest) -> Option<PullReply> {
         let deadline = Instant::now() + WAIT_MAX;
-        let len_max = self.exchange.uploads().reply_len_max();
         let store = self.local.store.clone();
+        let len_max = self.exchange.uploads().reply_len_max();
         let len_max = len_max.min(CHUNKS_LEN_MAX as u64);
+        // `signings` knows the NARs that this node has asked the peer to sign. They need no further access check.
         if self.signings.is_granted(from, &pull.nar) {
             return ok_or_log(blocking(move || read_from_store(&store, pull, len_max)).await)?;
         }
-        // A paused node may refuse, because the peer can use the upstream itself.
+        // A node whose operator has paused sharing refuses, since the peer can use the upstream itself.
         if self.local.nix_store.switch.is_paused() {
             return None;
         }
@@ -89,20 +93,20 @@ impl UpstreamProvider {
         let publisher = self.local.publisher.clone();
         let cache = Arc::clone(&query.cache);
         let stored = move || {
+            // A stored NAR that only another, private cache has must not be revealed. It is downloaded instead.
             if !publisher.is_readable(&cache, &pull.nar)? {
                 return Ok(None);
             }
             read_from_store(&store, pull, len_max)
         };
-        let handle = match self.downloads.join(&nar.spec().key, DownloadPurpose::Peer) {
+        // A running download is preferred, then the stored NAR. A new download starts only if it can be stored too.
+        let purpose = DownloadPurpose::Peer;
+        let handle = match self.downloads.join(&nar.spec().key, purpose) {
             Some(handle) => handle,
             None => match ok_or_log(blocking(stored).await)? {
                 Some(pulled) => return Some(pulled),
                 None if !self.downloads.can_keep(&nar.spec()).await => return None,
-                None => self
-                    .downloads
-                    .start_spooled(nar, DownloadPurpose::Peer)
-                    .ok()?,
+                None => self.downloads.start_spooled(nar, purpose).ok()?,
             },
         };
         read_from_download(handle, pull.from, len_max, deadline).await
@@ -129,6 +133,7 @@ async fn read_from_download(
         has_capacity = reply.push(blocking(move || compress_chunk(&plain)).await?);
     }
     let is_progressing = !reply.chunks.is_empty() || received(reader.handle()) > received_before;
+    // `AllSoFar` tells the peer that waiting is worthwhile, as this node is fetching the NAR for its own client anyway.
     if is_progressing && has_capacity && reader.handle().has_client() {
         Some(PullReply::AllSoFar(reply.chunks))
     } else {
@@ -204,7 +209,7 @@ impl ReplyChunks {
     }
 }
 
-/// How long a reply waits for chunks.
+/// How long a reply waits for chunks. It must be sent well before the peer's request times out, as asserted below.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// These limit the bytes and the number of frames in one reply. Any single frame fits.
 const CHUNKS_LEN_MAX: usize = frame_len_max(CHUNK_LEN_MAX);

@@ -1,4 +1,4 @@
-//! Keeps a week of records in a directory, with a file for each day, named by the days since 1970. Blocks.
+//! Keeps a week of records in a directory, one file per day, named by the days since 1970. It blocks on the disk.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,8 +1,8 @@
-//! Counts the builds that left a push queue without being pushed.
+//! Counts, for `status`, the builds that left the queue of automatic pushes without being pushed.
 //!
 //! **Shape** of `dropped/`: a file for each day, named by the days since 1970, with a byte for each build. So hooks and
-//! workers can add to it without a lock, and it stays small. A build that was left to another command is an empty file
-//! in `reserved/`, named by its hash, until a private cache has it.
+//! workers can add to it without a lock, and it stays small. A build that `attic-node exec` has *reserved*, to push it
+//! to a private cache itself, is an empty file in `reserved/`, named by its hash, until such a cache has it.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,7 +24,7 @@ pub struct DroppedCounts {
     pub too_old: u64,
     /// The queue was full.
     pub queue_full: u64,
-    /// They were left to a command for a private cache, and no such cache has got them.
+    /// They were reserved by `attic-node exec` for a private cache, and no such cache has got them.
     pub reserved: u64,
 }
 
@@ -49,9 +49,8 @@ impl DroppedCounts {
         let mut dropped = Self::default();
         let reserved = fs::read_dir(queue.join(DIR).join(RESERVED));
         for file in reserved.into_iter().flatten().flatten() {
-            let since = file
-                .metadata()
-                .map_or(0, |file| file.mtime().cast_unsigned());
+            let modified_at = file.metadata().map(|file| file.mtime());
+            let since = modified_at.unwrap_or(0).cast_unsigned();
             let hash = file.file_name().to_string_lossy().parse();
             if now.abs_diff(since) > DAYS_KEPT * DAY || hash.is_ok_and(|hash| is_private(&hash)) {
                 let _ = fs::remove_file(file.path());

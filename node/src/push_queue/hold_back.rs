@@ -1,5 +1,5 @@
-//! Why an automatic push has *held back* a path, that is, left it in the queue because of a private or quarantined
-//! path. The cause is saved with the queue's entry, and also as a sentence from which it can be parsed again.
+//! Why an automatic push has *held back* a path, that is, left it in the queue because of a private or a quarantined
+//! (removed as bad) path. The cause is saved with the entry, and also as a sentence, which older versions parse.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ pub struct HoldBackStatus {
 pub enum HoldBackCause {
     /// It comes from a private cache.
     Private,
-    /// No member that is online can tell whether it does.
+    /// It may come from a private cache: no member that is online can tell.
     Unknown,
     /// It was quarantined, and is still in this machine's store.
     Quarantined,
@@ -63,7 +63,7 @@ impl HoldBackCause {
     }
 }
 
-/// The input that [`HoldBackCause::reason`] has named. Version 0.5.0 has saved it nowhere else.
+/// Parses the input that [`HoldBackCause::reason`] has named, because version 0.5.0 saved it in no other field.
 pub(super) fn input_in_reason(reason: &str) -> Option<StorePath> {
     let (input, _) = reason.strip_prefix(INPUT_PREFIX)?.split_once(',')?;
     input.parse().ok()

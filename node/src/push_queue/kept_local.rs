@@ -1,4 +1,4 @@
-//! Records the builds that `--packages-only` has kept on this machine in the last seven days.
+//! Records, for a week, the builds that automatic pushes skipped under `--packages-only`, so that `status` counts them.
 //!
 //! **Shape** of `stayed/`: a file for each day, named by the days since 1970, with the hash of one build on each line.
 //! A count would not do, because a later package may refer to the build, which is then pushed after all.
@@ -18,7 +18,7 @@ pub fn add(queue: &Path, builds: &[&StorePath], now: u64) -> io::Result<()> {
         return Ok(());
     }
     let dir = queue.join(DIR);
-    // This deletes the old files, also on a machine without a node.
+    // This deletes the old files, which `read` would never do on a machine where no node runs.
     prune_and_list(&dir, now);
     let mut lines = String::new();
     for build in builds {

@@ -1,8 +1,8 @@
-//! Lets `attic-node exec` reserve its builds, so that the machine's other automatic pushers leave them to it.
-//! Otherwise a build that is meant for a private cache could be pushed to a public one.
+//! Lets `attic-node exec`, which runs a command and pushes what it builds, reserve those builds, so that the machine's
+//! other automatic pushers skip them. Otherwise a build meant for a private cache could be pushed to a public one.
 //!
 //! A reservation is an empty file, named after a path or a derivation. While a CI job runs, it has a directory in which
-//! any user can create them. In the service's queue, the node and the hook create them.
+//! any user can create them. In the system service's push queue, the node and Nix's post-build-hook create them.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -24,13 +24,13 @@ impl ExecReservations {
         Self(queue.join("reservations"))
     }
 
-    /// Creates the directory for a CI job, writable by all users.
+    /// Creates the directory for a CI job. All users may add files, but not list them or delete those of others.
     pub fn create(&self) -> io::Result<()> {
         fs::create_dir_all(&self.0)?;
         fs::set_permissions(&self.0, Permissions::from_mode(0o1733))
     }
 
-    /// Tells the CI job that reservations may follow. Does nothing if no job has created the directory.
+    /// Tells the CI job that an `exec` has started, so that `wait_for_pending` waits. Does nothing without a job.
     pub fn announce(&self) {
         let _ = File::create_new(self.0.join(ANNOUNCED_FILE));
     }
@@ -40,7 +40,7 @@ impl ExecReservations {
         let _ = File::create_new(self.0.join(path.to_string()));
     }
 
-    /// Adds reservations to a queue. Blocks.
+    /// Adds reservations to a queue's directory, which it creates if necessary. Blocks on the disk.
     ///
     /// **Errors**: `QuotaExceeded` if there would be too many; none is added then.
     pub fn add_all(&self, paths: &[StorePath]) -> io::Result<()> {

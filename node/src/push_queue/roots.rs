@@ -1,14 +1,14 @@
 //! Limits the garbage collector roots that keep queued paths in the Nix store until they are pushed.
 //!
-//! A root is a link in the queue's directory. Nix finds it through another link below its `gcroots`, which only root
-//! may write. So the queue's user can end a root by removing the link here.
+//! A root is a link in the push queue's directory. Nix finds it through another link below its `gcroots`, which only
+//! the superuser may write. So the unprivileged user of the queue can end a root by removing the link here.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Removes the roots that are a day old, or all if the store's disk is nearly full. Returns how many
-/// builds still have one. Blocks.
+/// Removes the roots that are a day old, or all if the store's disk is nearly full. Returns how many builds still have
+/// one, not counting the roots of derivations. Blocks on the disk.
 pub fn prune(queue: &Path, now: u64) -> usize {
     let mut left = 0;
     let mut is_full = None;
@@ -22,7 +22,7 @@ pub fn prune(queue: &Path, now: u64) -> usize {
             path.parent().is_some_and(is_nearly_full)
         });
         if is_old || is_full {
-            // Another process may have been faster.
+            // An error is ignored, since another process may have removed the link first.
             let _ = fs::remove_file(link.path());
         } else if link.path().extension().is_none_or(|ending| ending != "drv") {
             left += 1;
@@ -31,7 +31,7 @@ pub fn prune(queue: &Path, now: u64) -> usize {
     left
 }
 
-/// Whether a worker runs, even if it has nothing to do. Each has a shared lock on the directory.
+/// Whether a process that pushes from the queue runs, even if it is idle. Each has a shared lock on the directory.
 pub fn has_worker(queue: &Path) -> bool {
     File::open(queue.join(DIR)).is_ok_and(|roots| roots.try_lock().is_err())
 }
@@ -49,6 +49,7 @@ pub fn is_nearly_full(store_dir: &Path) -> bool {
 pub const DIR: &str = "roots";
 /// The seconds after which a path that still waits loses its root.
 pub const AGE_MAX: u64 = 86_400;
+/// A disk is nearly full below this many free bytes, or below a tenth of its size if that is less.
 const FREE_MIN: u64 = 2 << 30;
 
 #[cfg(test)]

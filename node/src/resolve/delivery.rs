@@ -1,4 +1,5 @@
-//! Lets the resolver and its callers treat a download from one source and a race between two sources alike.
+//! Lets the resolver and its callers treat a download from one source and a *race* alike. In a race, two *sides*
+//! compete to deliver one NAR: the cluster's members, and an external cache such as cache.nixos.org.
 
 use std::sync::Arc;
 
@@ -16,26 +17,23 @@ use crate::source::race::reader::RaceReader;
 use crate::source::race::running::DownloadRace;
 use crate::source::race::sides::RaceSources;
 
-/// Keeps the download of a NAR running that its client has not requested yet.
+/// Keeps a prefetch running: the download of a NAR that its client is expected to request soon.
 pub(crate) enum PrefetchHandle {
     Single(DownloadHandle),
     Race(DownloadRace),
 }
 
 impl PrefetchHandle {
-    /// Starts a race if there are two sides, or else a download. The caller must have checked that the spool has space.
+    /// Starts a race if there are two sides, or else a download. The caller must have checked for free disk space.
     pub(crate) fn start(
         downloads: &Arc<Downloads>,
         nar: Arc<dyn RemoteNar>,
         sides: Option<RaceSources>,
     ) -> Option<Self> {
+        let purpose = DownloadPurpose::Ahead;
         Some(match sides {
-            Some(sides) => Self::Race(DownloadRace::start(
-                downloads,
-                sides,
-                DownloadPurpose::Ahead,
-            )),
-            None => Self::Single(downloads.start_spooled(nar, DownloadPurpose::Ahead).ok()?),
+            Some(sides) => Self::Race(DownloadRace::start(downloads, sides, purpose)),
+            None => Self::Single(downloads.start_spooled(nar, purpose).ok()?),
         })
     }
 

@@ -1,4 +1,5 @@
-//! Resolves a caller's rights on a cache of this node.
+//! Resolves a caller's rights on a cache of this node. A token is signed by its *issuer*: a configured key, or a node.
+//! It may derive from a *parent* token and name a *subject*, its user. A revocation names a token or a subject.
 
 use std::sync::Arc;
 
@@ -19,8 +20,8 @@ impl Services {
     /// The rights of `caller` on the cache `name`, whether or not it exists. Does not include
     /// anonymous read access to public caches.
     ///
-    /// A token from another member is limited to that member's read and write access, and grants no
-    /// administrative rights. It applies only to shared caches that were not renamed here.
+    /// A token from another member is limited to that member's read and write access, and grants no administrative
+    /// rights. It applies only to caches that are shared with the cluster and have their original name on this node.
     ///
     /// A token is invalid once revoked by this node, its issuer, or a member that may write this
     /// cache name. Another member's token also becomes invalid when that member leaves.
@@ -71,7 +72,7 @@ impl Services {
         self.tokens.has_revoked(token) || cluster.is_some_and(elsewhere)
     }
 
-    /// The revocation that voids the token for every cache, if there is one.
+    /// Describes the revocation that voids the token for every cache, if there is one: by this node or by the issuer.
     pub(crate) fn revocation_reason(&self, token: &AuthToken) -> Option<&'static str> {
         if self.tokens.has_revoked(token) {
             return Some("it was revoked here");
@@ -123,7 +124,7 @@ impl Services {
     }
 }
 
-/// Whether a node is in the cluster with a certificate that admits it.
+/// Whether a node has a certificate that admits it, and has neither left nor been excluded, as by a revocation.
 fn is_member(node: NodeId, cluster: &Cluster) -> bool {
     let certificate = cluster.view.member(node);
     let has_lapsed = certificate
@@ -164,10 +165,8 @@ fn is_revoked(
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.
 fn revokers(token: &AuthToken, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
     revocation_ids(token).flat_map(move |id| {
-        cluster
-            .view
-            .token_revokers(&id)
-            .into_iter()
+        let revocations = cluster.view.token_revokers(&id).into_iter();
+        revocations
             .filter(move |(_, at)| revocation_covers(token, id, at.0))
             .map(|(node, _)| node)
     })

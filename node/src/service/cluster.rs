@@ -1,4 +1,7 @@
 //! Assembles and starts all that a node runs as a cluster member, and stops it when the node leaves or shuts down.
+//!
+//! Each member writes its changes as *records* to a replicated *log*, and all logs add up to the *directory* (`view`).
+//! *Sources* fetch NARs for this node, and *providers* serve them to others. The *bucket* is optional S3 storage.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -75,18 +78,24 @@ pub(crate) struct Cluster {
     pub(crate) members: Arc<MemberRegistry>,
     /// The parts that write this node's log or follow the directory, such as the announcer and the retention.
     pub(crate) parts: LogComponents,
-    /// Replies to other members' requests to keep a copy of a path.
+    /// Replies to other members' requests to keep a copy of a path, by *promising* that in this node's log.
     pub(crate) promiser: Arc<PromiseResponder>,
+    /// Copies *attachments*, the build logs and realisations of paths, between members.
     pub(crate) copier: Arc<AttachmentCopier>,
     pub(crate) context: ClusterContext,
+    /// Looks up the paths that members have, in the directory or by querying them.
     pub(crate) finder: Arc<PathFinder>,
     pub(crate) addresses: Arc<AddressBook>,
     pub(crate) names: Arc<NodeNames>,
+    /// The state of chunk transfers with peers, such as the upload limit, the traffic counters and the bans.
     pub(crate) exchange: ChunkExchange,
+    /// Reads NARs through another member, such as one that downloads them from an upstream.
     pub(crate) pulls: Arc<PullClient>,
+    /// Tracks the pushed paths that this node has asked a member with the cache's key to sign.
     pub(crate) signings: Arc<RemoteSigningState>,
     pub(crate) sources: Arc<ClusterSources>,
     pub(crate) providers: PeerProviders,
+    /// Tells Nix whether to build a derivation, or to wait for a member that is building it.
     pub(crate) builds: BuildAdvisor,
     /// The bucket's garbage collector and writer; `None` without a bucket.
     pub(crate) collector: Option<Arc<BucketCollector>>,
@@ -221,7 +230,7 @@ impl Cluster {
             collector,
             tasks,
         };
-        // A CI job's runner has little disk, and its node is gone before any member requests a copy.
+        // A CI job's node avoids storing downloads: it has little disk, and is gone before a member requests a copy.
         let is_job = cluster.members.files.is_temporary();
         resolver.downloads.set_ci_job(is_job);
         cluster.start_jobs();
@@ -250,6 +259,7 @@ impl Cluster {
         self.label_of(node).name.unwrap_or_else(|| node.to_string())
     }
 
+    /// Returns a member's name and version. A large cluster connects to few members, so the others' come from the logs.
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
         let met = self.names.current_label(&self.context.network, node);
         if !self.context.network.is_dialing_on_demand() || self.context.is_open(&node) {
@@ -278,11 +288,7 @@ impl Cluster {
 
     /// Returns the bucket's collector if this node is a keeper, a member that may write the bucket.
     pub(crate) fn keeper(&self) -> Option<&Arc<BucketCollector>> {
-        let collector = self.collector.as_ref()?;
-        if !self.context.is_keeper() {
-            return None;
-        }
-        Some(collector)
+        self.collector.as_ref().filter(|_| self.context.is_keeper())
     }
 
     pub(super) fn for_jobs(&self) -> JobsCluster {
@@ -294,6 +300,7 @@ impl Cluster {
         }
     }
 
+    /// Returns the finder of *delegates*: nearby members that download an upstream's NAR once for a local network.
     pub(super) fn delegates(&self) -> DelegateFinder {
         let context = self.context.clone();
         let pulls = Arc::clone(&self.pulls);
@@ -307,22 +314,20 @@ impl Cluster {
         flush::is_log_unconfirmed(&self.context).await
     }
 
-    /// See [`flush::catch_up`]. Just after the start, the members get a moment to connect.
+    /// Fetches what is new in the members' logs, and returns false if that fails with all. It first lets them connect.
     pub(crate) async fn catch_up(&self) -> bool {
         self.finder.sync.wait().await;
         flush::catch_up(&self.parts.writer, &self.context).await
     }
 
-    /// Before a shutdown, hands newly pushed paths over to the peers and to the bucket's journal.
+    /// Before a shutdown, announces recent uses, and has peers copy new pushes and their attachments. A keeper then
+    /// completes its *journal*, the copy of the logs in the bucket.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
         let repair = CopyRepair::new(&self.parts.planner, &self.promiser);
         let _ = timeout(STOP_HANDOVER_MAX, async {
             let retention = &self.parts.retention;
-            log_failure(
-                retention
-                    .blocking(PathRetention::announce_unstored_uses)
-                    .await,
-            );
+            let announced = retention.blocking(PathRetention::announce_unstored_uses);
+            log_failure(announced.await);
             repair.hand_over_pushes().await;
             if self.context.local.config.cluster.replicas > 1
                 && !self.context.connected().is_empty()
@@ -345,7 +350,7 @@ impl Cluster {
         self.exchange.shutdown().await;
         self.context.network.shutdown().await;
         self.tasks.shutdown().await;
-        // A sync outlives its task, and must not write to the logs after the stop.
+        // A disk sync of the logs can outlive its task. This waits for it, so that nothing is written after the stop.
         let view = self.view.clone();
         blocking(move || view.sync_due()).await;
         if let Some(text) = self.names.take_unwritten(&[]) {
@@ -389,6 +394,7 @@ fn build_sources(
         ..
     } = started;
     let local = &context.local;
+    // This tracks which caches are entitled to a NAR's chunks, so that deduplication cannot leak private data.
     let provenance = Arc::new(NarProvenance::new(Arc::clone(local), context.view.clone()));
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),

@@ -63,7 +63,7 @@ impl From<CommitError> for Failure {
     fn from(error: CommitError) -> Self {
         match error {
             CommitError::Stopped => Self::new(ErrorKind::Busy, error),
-            // Clients repeat a request to a busy node, and each attempt would wait for the log again.
+            // These are not `Busy`: clients would retry, and each attempt would wait again for the write to the log.
             CommitError::Refused | CommitError::TimedOut => Self::new(ErrorKind::Conflict, error),
         }
     }
@@ -166,11 +166,8 @@ pub(super) fn ticket_failure(error: TicketError) -> Failure {
 /// Appends the names of the administrators, on which a refused command would work.
 pub(crate) fn add_admin_hint(cluster: &Cluster, mut failure: Failure) -> Failure {
     let describe = |node: &NodeId| {
-        let away = if cluster.context.is_connected(node) {
-            ""
-        } else {
-            " (away)"
-        };
+        let is_connected = cluster.context.is_connected(node);
+        let away = if is_connected { "" } else { " (away)" };
         (*node != cluster.context.me).then(|| format!("{}{away}", cluster.name_of(*node)))
     };
     let admins: Vec<_> = cluster.view.admins().iter().filter_map(describe).collect();

@@ -13,7 +13,7 @@ use crate::api::failure::Failure;
 use crate::cluster::membership::members::now;
 use crate::service::cluster::Cluster;
 
-/// Refuses keyless scopes that a member of an older version would ignore.
+/// Refuses keyless `scopes` (the caches that a member may read and write) if an older member would ignore the flag.
 pub(crate) fn check_granters(cluster: &Cluster, scopes: &Scopes) -> Result<(), Failure> {
     if !scopes.is_keyless() {
         return Ok(());
@@ -57,7 +57,8 @@ pub(crate) fn leaking_members(cluster: &Cluster) -> Vec<String> {
     keyless_scopes(cluster).map_or_else(Vec::new, |scopes| older_granters(cluster, &scopes))
 }
 
-/// Returns the union of the scopes of all keyless members, and of this node's valid keyless tickets.
+/// Returns the union of the scopes of all keyless members, and of the keyless tickets from this node that can still
+/// admit one. A *counted* ticket has a limited number of uses, and an *open* one does not.
 fn keyless_scopes(cluster: &Cluster) -> Option<Scopes> {
     let mut tickets = cluster.members.counted_tickets();
     tickets.retain(|ticket| ticket.uses_left() > 0);
@@ -68,10 +69,8 @@ fn keyless_scopes(cluster: &Cluster) -> Option<Scopes> {
         .chain(open.values())
         .filter(|terms| terms.scopes.is_keyless() && now() <= terms.not_after)
         .map(|terms| terms.scopes.clone());
-    cluster
-        .view
-        .members()
-        .into_iter()
+    let members = cluster.view.members().into_iter();
+    members
         .filter(|member| cluster.view.is_keyless_in_logs(member.node))
         .map(|member| member.scopes)
         .chain(invited)
@@ -89,15 +88,11 @@ fn older_granters(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     }
     granters.retain(|node| view.directory().is_current(*node));
     granters.retain(|node| is_unaware_of_keyless(cluster, *node));
-    granters
-        .into_iter()
-        .map(|node| cluster.name_of(node))
-        .collect()
+    let names = granters.into_iter().map(|node| cluster.name_of(node));
+    names.collect()
 }
 
 fn is_unaware_of_keyless(cluster: &Cluster, node: NodeId) -> bool {
-    node != cluster.context.me
-        && !cluster
-            .view
-            .has_ability(node, MemberAbilities::WITHHOLDS_KEYS)
+    let ability = MemberAbilities::WITHHOLDS_KEYS;
+    node != cluster.context.me && !cluster.view.has_ability(node, ability)
 }

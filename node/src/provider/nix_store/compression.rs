@@ -1,4 +1,5 @@
-//! Compresses the pieces of NARs from the Nix store. The slower a member's link is, the higher the zstd level.
+//! Compresses the pieces (512 KiB each) of the NARs that this machine's Nix store serves to other cluster members. The
+//! slower a member's link is, the higher the zstd level.
 
 use std::cell::RefCell;
 use std::io;
@@ -82,15 +83,15 @@ pub(super) fn compress(piece: &[u8], level: i32) -> io::Result<Vec<u8>> {
     })
 }
 
-/// Lists the zstd levels, each with the relative time that reading and compressing take at it. Lower levels would send
-/// up to 50 % more bytes, which also slows down other machines on the line.
+/// Lists the zstd levels, each with the relative time that reading and compressing take at it. Levels below 1 would
+/// send up to 50 % more bytes, which also slows down other machines that use the same network link.
 const LEVELS: [(i32, f64); 3] = [(1, 1.0), (3, 1.4), (6, 3.5)];
 const LOAD_MAX: f64 = 0.75;
-/// This is well below [`LOAD_MAX`], because the sharer's processor time is not free.
+/// The level rises only if the load stays below this. It is low, to spare the processor of the machine that shares.
 const LOAD_TO_RISE: f64 = 0.4;
 const SAMPLE_PIECES: u32 = 8;
 const SAMPLE_TIME: Duration = Duration::from_millis(250);
-/// After a longer gap the member has been idle, not slow.
+/// A longer gap between pieces means that the member was idle, not that its link is slow, so the sample restarts.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Finds the narinfos that a member may have from this machine's Nix store.
+//! Finds the narinfos that another cluster member may fetch from this machine's Nix store, which this node shares.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::sys::task::blocking;
 /// Replies to the narinfo queries for the `NixStoreProvider`. It returns only paths that are offered to the member.
 pub(super) struct NarinfoResponder {
     context: ClusterContext,
-    /// Caches the paths that members were allowed to read, which saves a query and a signature check for each piece.
+    /// Caches successful access checks, which would otherwise repeat for each 512 KiB piece of a NAR that is fetched.
     grants: Mutex<ExpiringMap<PathAccessKey, Arc<PathInfo>>>,
-    /// The narinfos that were sent lately. They are not sent again unless they are requested explicitly.
+    /// The narinfos that were sent lately. `add_references` skips them, so only an explicit request gets them again.
     sent: Mutex<ExpiringMap<PathAccessKey, ()>>,
-    /// The replies that are being prepared.
+    /// The replies that are being prepared. In this map and in `sent`, `keep` inserts each entry with a weight of 1.
     pending: Mutex<ExpiringMap<PathsRequest, Shared<BoxFuture<'static, StoreReply>>>>,
 }
 
@@ -56,17 +56,15 @@ impl NarinfoResponder {
 
     /// Replies with the narinfos. If the future is dropped, the work continues and a repeated request joins it.
     pub(super) async fn reply(self: &Arc<Self>, request: PathsRequest) -> StoreReply {
-        let start = || {
+        let now = Instant::now();
+        let running = self.pending.lock().find(&request, now).cloned();
+        let work = running.unwrap_or_else(|| {
             let narinfos = Arc::clone(self);
             let request = request.clone();
             blocking(move || narinfos.read(&request)).boxed().shared()
-        };
-        let now = Instant::now();
-        let running = self.pending.lock().find(&request, now).cloned();
-        let work = running.unwrap_or_else(start);
-        self.pending
-            .lock()
-            .keep(request.clone(), work.clone(), 1, now);
+        });
+        let key = request.clone();
+        self.pending.lock().keep(key, work.clone(), 1, now);
         let reply = work.await;
         self.pending.lock().remove(&request);
         reply
@@ -78,8 +76,8 @@ impl NarinfoResponder {
         self.add_references(request, &mut paths);
         let now = Instant::now();
         for info in &paths {
-            let grant = (request.member, request.cache, *info.path.hash());
-            self.sent.lock().keep(grant, (), 1, now);
+            let key = (request.member, request.cache, *info.path.hash());
+            self.sent.lock().keep(key, (), 1, now);
         }
         let paths: Vec<&PathInfo> = paths.iter().map(Arc::as_ref).collect();
         encode_paths(&paths).map_or(StoreReply::Unavailable, StoreReply::Bytes)
@@ -135,17 +133,17 @@ impl NarinfoResponder {
             }
         }
         for info in paths_offered_to(&self.context, member, cache, unknown) {
-            let grant = (member, cache, *info.path.hash());
+            let key = (member, cache, *info.path.hash());
+            let weight = path_weight(&info);
             let info = Arc::new(info);
-            self.grants
-                .lock()
-                .keep(grant, Arc::clone(&info), path_weight(&info), now);
+            self.grants.lock().keep(key, Arc::clone(&info), weight, now);
             granted.push(info);
         }
         granted
     }
 }
 
+/// A narinfo's weight is its estimated size in bytes. The `ttl` bounds how long an outdated permission stays in use.
 const GRANTS: MapLimits = MapLimits {
     ttl: Duration::from_secs(1),
     len_max: 2048,
@@ -154,7 +152,8 @@ const GRANTS: MapLimits = MapLimits {
 const SENT_FOR: Duration = Duration::from_secs(10);
 const PENDING_FOR: Duration = Duration::from_secs(3);
 const PENDING_MAX: usize = 256;
-/// The member's Nix may have the references already. This limit then wastes about 10 KiB after compression.
+/// Bounds the bytes of unrequested narinfos (about 10 KiB compressed), which are wasted if the member has the paths.
 const REFERENCES_WEIGHT_MAX: usize = 32 << 10;
+/// Bounds the number of references that one reply looks up. `DEPTH_MAX` bounds their distance from the request.
 const REFERENCES_MAX: usize = 64;
 const DEPTH_MAX: usize = 8;

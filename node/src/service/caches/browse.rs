@@ -1,7 +1,8 @@
-//! Searches and describes the paths of a cache, on this node and in its cluster. All functions block on the disk.
+//! Searches and describes the paths of a cache: those in this node's store, and those in the cluster's *directory*, its
+//! index of the records in which members announce paths. All functions block on the disk.
 //!
-//! The admin also finds the builds that this machine's Nix store offers for the cache. Its other
-//! readers may fetch those by hash, but not list them.
+//! This machine's Nix store may *offer* its builds to the cache's readers without a push. Only the admin finds them
+//! here: other readers may fetch them by hash, but not list them.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -50,11 +51,9 @@ pub(crate) fn search(
     paths.dedup_by_key(|entry| *entry.path.hash());
     let more = paths.len() > LISTED_MAX;
     paths.truncate(LISTED_MAX);
-    let next = if more {
-        paths.last().map(|entry| *entry.path.hash())
-    } else {
-        None
-    };
+    // Pages are cut in hash order, and only then sorted by name for display.
+    let last = paths.last().filter(|_| more);
+    let next = last.map(|entry| *entry.path.hash());
     paths.sort_by(|a, b| a.path.name().cmp(b.path.name()));
     Ok(SearchResults { paths, more, next })
 }
@@ -82,28 +81,22 @@ fn search_cache(
         return Ok(found);
     };
     // If the local rows fill the page, the directory is searched only up to the last row that was read.
-    let end = if found.len() > LISTED_MAX {
-        after
-    } else {
-        None
-    };
+    let end = after.filter(|_| found.len() > LISTED_MAX);
     let mut after = start;
     let local_len = found.len();
     while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {
         let hashes = cluster.view.directory().paths(shared.id, after, PAGE);
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
+        // A hidden path was just removed. Matching the unverified record first saves `view.path`'s signature check.
         let records = hashes
             .iter()
             .filter(|hash| end.is_none_or(|end| **hash <= end))
+            .filter(|hash| here.binary_search(hash).is_err())
+            .filter(|hash| !cluster.finder.is_hidden(shared.id, hash))
             .filter(|hash| {
-                here.binary_search(hash).is_err() && !cluster.finder.is_hidden(shared.id, hash)
-            })
-            .filter(|hash| {
-                cluster
-                    .view
-                    .unverified_path(shared.id, hash)
-                    .is_some_and(|record| matches(&record.info))
+                let record = cluster.view.unverified_path(shared.id, hash);
+                record.is_some_and(|record| matches(&record.info))
             })
             .filter_map(|hash| cluster.view.path(shared.id, hash));
         found.extend(records.map(|record| record.info).filter(matches).map(sized));
@@ -122,7 +115,7 @@ fn search_local_builds(
     let hashes = local.nix_store.find_builds(&local.caches, cache, |path| {
         start < Some(*path.hash()) && has_words(path, words)
     });
-    // A store that cannot be read offers nothing, and `status` says so.
+    // An error is ignored: a Nix store that cannot be read offers nothing, and the `status` command reports it.
     hashes
         .unwrap_or_default()
         .chunks(LISTED_MAX + 1)
@@ -250,6 +243,7 @@ pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentP
     let caches = services.local.caches.snapshot();
     let visible = pushes.into_iter().filter_map(|(id, hash, at)| {
         let cache = caches.values().find(|cache| {
+            // The serial number tells a cache from a destroyed one of the same name.
             cache.serial == id && services.rights(caller, cache.name.as_str()).pull
         })?;
         let info = services.info(cache, &hash).ok()??;

@@ -1,4 +1,6 @@
-//! Computes a path's reference count and expiry time, from the cluster's records and the store. Blocks on the disk.
+//! Computes a path's reference count and expiry time, from the store and the records that members announce. A path
+//! expires a retention period after its last use. A pin (a name for a path) keeps its closure from expiring, and with
+//! `GcScope::Closure`, using a path also counts as a use of all that it needs. All functions block on the disk.
 //!
 //! For one path, the search follows references backwards, so it reads only the paths that need that one. For all
 //! paths, the cache is read once.
@@ -22,6 +24,7 @@ use crate::local::retention_period;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
+/// Describes one path: its direct referrers, the pins that protect it, and when it expires.
 pub(super) fn path_lifetime(
     services: &Services,
     caller: &Caller,
@@ -34,7 +37,7 @@ pub(super) fn path_lifetime(
     let mut search = ReferrerSearch::new(services, cache, path);
     let mut referrers = search.step()?;
 
-    // The direct referrers were counted in full. The rest has a deadline, as nearly all paths may need this one.
+    // The direct referrers were counted in full. The indirect ones get a deadline, as they may be nearly all paths.
     search.deadline = Some(Instant::now() + SEARCH_TIME_MAX);
     let last_used_at = search.last_use(path.hash())?;
     let mut used_at = last_used_at;
@@ -59,6 +62,7 @@ pub(super) fn path_lifetime(
         },
     };
 
+    // Every pin affects the expiry, but only the admin may see the pins that are not published.
     pins.retain(|pin| pin.published || *caller == Caller::Admin);
     let (own_pins, referrer_pins) = pins.into_iter().partition(|pin| pin.path == *path);
     let pins = pin_names(own_pins);
@@ -75,6 +79,7 @@ pub(super) fn path_lifetime(
     })
 }
 
+/// Returns the reference count and the expiry of every path. Each pin of a path counts as one reference.
 pub(crate) fn all_lifetimes(
     services: &Services,
     caller: &Caller,
@@ -128,10 +133,8 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure>
     }
     if let Some((shared, cluster)) = services.as_shared(cache) {
         let insert = |path: PathUsage| uses.insert(path.hash, path.used_at.0, path.references);
-        cluster
-            .view
-            .for_each_use(shared.id, insert)
-            .map_err(Failure::internal)?;
+        let inserted = cluster.view.for_each_use(shared.id, insert);
+        inserted.map_err(Failure::internal)?;
     }
     Ok(uses)
 }
@@ -150,7 +153,7 @@ struct ReferrerSearch<'a> {
     /// The paths that the last step has found.
     frontier: BTreeSet<StorePathHash>,
     found: HashSet<StorePathHash>,
-    /// The records of found paths, which need not be read again.
+    /// The ids (*dots*) of the records of found paths, which need not be read again.
     read: HashSet<RecordId>,
 }
 
@@ -187,14 +190,15 @@ impl<'a> ReferrerSearch<'a> {
         Ok(referrers)
     }
 
+    /// Returns the new referrers that members have announced. A candidate may be a false positive, or a superseded
+    /// record, which `view.dots` no longer lists.
     fn announced_referrers(&mut self) -> Vec<StorePath> {
         let Some((shared, cluster)) = &self.shared else {
             return Vec::new();
         };
         let view = &cluster.view;
-        let candidates = view
-            .directory()
-            .referrer_candidates(shared.id, &self.frontier);
+        let frontier = &self.frontier;
+        let candidates = view.directory().referrer_candidates(shared.id, frontier);
         let mut referrers = Vec::new();
         for dot in candidates {
             if self.is_past_deadline() {
@@ -217,9 +221,8 @@ impl<'a> ReferrerSearch<'a> {
     }
 
     fn refers_to_frontier(&self, info: &PathInfo) -> bool {
-        info.references
-            .iter()
-            .any(|path| self.frontier.contains(path.hash()))
+        let mut references = info.references.iter();
+        references.any(|path| self.frontier.contains(path.hash()))
     }
 
     /// The last push or read that any member has announced, or this node has seen.
@@ -232,10 +235,8 @@ impl<'a> ReferrerSearch<'a> {
         let Some((shared, cluster)) = &self.shared else {
             return Ok(here);
         };
-        let announced = cluster
-            .view
-            .path_use(shared.id, hash)
-            .map_err(Failure::internal)?;
+        let announced = cluster.view.path_use(shared.id, hash);
+        let announced = announced.map_err(Failure::internal)?;
         Ok(announced.map_or(here, |path| here.max(path.used_at.0)))
     }
 

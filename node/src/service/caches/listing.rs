@@ -14,12 +14,12 @@ use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Lists one cache for one request, merging this node's store with the cluster's directory.
+/// Lists one cache for one request. It merges this node's store with the directory of the paths that members announce.
 pub(crate) struct PathLister<'a> {
     services: &'a Services,
     cache: &'a Cache,
     shared: Option<(SharedCache, Arc<Cluster>)>,
-    /// A cache of each holder's name and whether it is offline, which are too slow to look up for every path.
+    /// Caches the name of each *holder* (a member that stores a NAR) and whether it is offline, which are slow to get.
     holders: RefCell<BTreeMap<NodeId, (String, bool)>>,
 }
 
@@ -33,7 +33,8 @@ impl<'a> PathLister<'a> {
         }
     }
 
-    /// Builds a page from the next `limit` paths. Remote paths that are only counted make the page shorter.
+    /// Builds a page from the next `limit` paths. `remote_mode` says whether the paths that only others store are
+    /// listed, merely counted (which makes the page shorter), or ignored (`None`).
     pub(crate) fn page(
         &self,
         after: Option<StorePathHash>,
@@ -107,14 +108,13 @@ impl<'a> PathLister<'a> {
     fn announced_view(&self, hash: &StorePathHash) -> Option<PathView> {
         let (shared, cluster) = self.shared.as_ref()?;
         let record = self.record(hash)?;
-        let pushers = cluster
-            .view
-            .pushers((shared.id, *hash), &record.info.nar_hash);
+        let key = (shared.id, *hash);
+        let pushers = cluster.view.pushers(key, &record.info.nar_hash);
         Some(PathView {
             pushed_by: self.services.first_pusher(&pushers),
             file_size: Some(record.file_size),
             published_at: match record.pushed_at().0 {
-                // It came from a Nix store, without a push.
+                // The path was fetched from a member's Nix store and never pushed, so its last use stands in.
                 0 => record.used_at.0,
                 pushed_at => pushed_at,
             },
@@ -123,6 +123,7 @@ impl<'a> PathLister<'a> {
         })
     }
 
+    /// Tells which members store a path, and whether it is *durable*, that is, in the bucket.
     pub(super) fn copies(&self, info: &PathInfo, here: bool) -> PathCopies {
         let mut copies = PathCopies {
             here,

@@ -27,9 +27,11 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     let full = request.full;
     let force = request.force;
     let options = CollectionOptions { dry_run, full };
-    // Spooled downloads are stored first, so that a path that was just served counts as used.
+    // Finished downloads are stored first, so that a path that was just served counts as used.
     services.store_downloads().await;
+    // With `by_turn` false, this node works on the shared caches even if it is another member's turn.
     let (mut reply, expired) = collect::run_collection(&services.jobs, options, false).await?;
+    // `status` previews the next ordinary collection. A dry run gives that preview, and a real run outdates it.
     if !(dry_run && full) {
         services.gc_preview.set(dry_run.then(|| reply.clone()));
     }
@@ -50,7 +52,7 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     Ok(reply)
 }
 
-/// Verifies the store. With `repair`, fetches damaged NARs from the cluster.
+/// Verifies the store. With `repair`, it fetches damaged NARs from the cluster, and verifies again for the report.
 pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<VerifyReply, Failure> {
     let start = Instant::now();
     services.store_downloads().await;
@@ -76,18 +78,15 @@ pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<Ver
     Ok(verify_reply(&report, start.elapsed()))
 }
 
-/// Downloads the damaged chunks of `nars` again. Returns the number of NARs repaired.
+/// Downloads the damaged chunks of `nars` again, trying each cache in turn. Returns the number of NARs repaired.
 async fn repair_all(services: &Services, nars: Vec<NarHash>) -> u64 {
     let caches = &services.local.caches.snapshot();
     let resolver = &services.resolver;
     let repairs = stream::iter(nars).map(|nar| async move {
         for cache in caches.values() {
             let query = NarQuery::frames(cache, nar);
-            if resolver
-                .repair(&query, DownloadPurpose::Copy)
-                .await
-                .is_some()
-            {
+            let repaired = resolver.repair(&query, DownloadPurpose::Copy).await;
+            if repaired.is_some() {
                 return 1;
             }
         }
@@ -110,35 +109,26 @@ pub(crate) async fn collect_bucket(
     if keepers.is_empty() {
         return Err(no_bucket());
     }
-    let names: Vec<String> = keepers
-        .into_iter()
-        .map(|node| cluster.name_of(node))
-        .collect();
-    Err(Failure::new(
-        ErrorKind::NoBucket,
-        format!(
-            "only a keeper with `[s3]` collects the bucket: run this on {}",
-            names.join(" or ")
-        ),
-    ))
+    let names = keepers.into_iter().map(|node| cluster.name_of(node));
+    let message = format!(
+        "only a keeper with `[s3]` collects the bucket: run this on {}",
+        names.collect::<Vec<_>>().join(" or ")
+    );
+    Err(Failure::new(ErrorKind::NoBucket, message))
 }
 
-/// Waits until paths are in the bucket or the time is up, and returns those that are not.
+/// Waits until paths are *durable* (in the bucket) or the time is up, and returns those that are not.
 pub(crate) async fn wait_for_bucket(
     services: &Services,
     request: DurableRequest,
 ) -> Result<DurableReply, Failure> {
     if request.paths.len() > DURABLE_PATHS_MAX {
-        return Err(Failure::bad_request(format!(
-            "more than {DURABLE_PATHS_MAX} paths"
-        )));
+        let message = format!("more than {DURABLE_PATHS_MAX} paths");
+        return Err(Failure::bad_request(message));
     }
     let cluster = services.require_cluster()?;
-    let cache = services
-        .local
-        .caches
-        .find(request.cache.as_str())
-        .ok_or_else(no_such_cache)?;
+    let cache = services.local.caches.find(request.cache.as_str());
+    let cache = cache.ok_or_else(no_such_cache)?;
     wait_until_durable(
         &cluster.parts.announcer,
         &cluster.parts.configs,

@@ -1,4 +1,6 @@
-//! Creates, changes and destroys caches, and replaces their keys.
+//! Creates, changes and destroys caches, and replaces their keys. A cache is *local* to this node, or *shared* with the
+//! cluster. Only an *owner* (its creator or an administrator) changes a shared one, by writing to its replicated *log*.
+//! A *tenant* is an outsider whose token lets her create caches of her own, which are marked as such.
 
 use std::sync::Arc;
 
@@ -118,6 +120,7 @@ pub(crate) fn patch_cache(
                     config.set_tenant_mark(is_set);
                 }
             };
+            // The lock excludes other edits. Pausing adoption keeps the cluster's older settings from undoing `save`.
             let _editing = cluster.parts.configs.editing.lock();
             if is_for_all {
                 cluster.parts.applier.change_cache(id, None, change)?;
@@ -143,6 +146,7 @@ pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String
         return Vec::new();
     }
     let view = &cluster.view;
+    // Rights refer to the cache's original name, which differs from the local one if that name was taken here.
     let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
     view.members()
         .iter()
@@ -186,7 +190,8 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
     Err(Failure::new(ErrorKind::Conflict, message))
 }
 
-/// Destroys a cache, cluster-wide if it is shared. Blocks on the disk.
+/// Destroys a cache, cluster-wide if it is shared. Without ownership, that works only for an administrator and an
+/// *orphaned* cache, whose creators are all revoked. Blocks on the disk.
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     match services.as_shared(&cache) {
@@ -210,7 +215,7 @@ pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc
     Ok(cache)
 }
 
-/// Switches to another signing key and signs the stored paths with it. Blocks on the disk.
+/// Switches to another signing key, a new one by default, and signs the stored paths with it. Blocks on the disk.
 pub(crate) fn replace_key(
     services: &Services,
     name: &CacheName,
@@ -257,7 +262,7 @@ pub(crate) fn replace_key(
     Ok(cache)
 }
 
-/// On a keeper, waits until a change of keys is in the bucket, so that a rebuild cannot undo it.
+/// On a member that writes the bucket, waits until a key change is there, so that a rebuild from it keeps the change.
 pub(crate) async fn journal_keys(services: &Services) {
     if let Some(cluster) = services.cluster.get()
         && let Some(keeper) = cluster.keeper()
@@ -298,9 +303,8 @@ pub(crate) async fn retire_key(
         return Err(Failure::bad_request(message));
     }
     let checked = Arc::clone(&cache);
-    services
-        .blocking(move |services| require_ownership(services, &checked).map(drop))
-        .await?;
+    let owned = services.blocking(move |services| require_ownership(services, &checked).map(drop));
+    owned.await?;
     let unreachable = if force {
         UnreachablePathPolicy::LosePaths
     } else {
@@ -335,6 +339,7 @@ fn require_ownership(
         Ok(Some((shared.id, cluster)))
     } else {
         let error = cluster.parts.configs.not_owner_error(shared.id);
+        // The hint names the administrators, on whose nodes the command would work.
         Err(add_admin_hint(&cluster, error.into()))
     }
 }

@@ -1,4 +1,6 @@
 //! Sets, removes and looks up pins. A pin is a name for a path, and protects its closure from expiry and eviction.
+//! Setting it again adds a *revision*, of which the newest `keep` stay. Only a *published* pin is visible to readers.
+//! In a cache that the cluster shares, a pin takes effect once this node's log reaches those who store the closure.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -75,6 +77,7 @@ async fn set_revision(
     pin: Pin,
     dropped: Option<Pin>,
 ) -> Result<PinView, Failure> {
+    // A rollback must not be repeated, since that would go back by another revision.
     let hint = match dropped {
         Some(_) => "they get it when they are back",
         None => "set it again",
@@ -110,10 +113,8 @@ async fn set_revision(
             PinError::Store(error) => error.into(),
         })?;
         let dropped = dropped.map(|pin| pin.path);
-        cluster
-            .parts
-            .retention
-            .pin(&shared, &pin, dropped.as_ref())?;
+        let retention = &cluster.parts.retention;
+        retention.pin(&shared, &pin, dropped.as_ref())?;
         Ok((pin, Some((cluster, members))))
     });
     let (pin, shared) = set.await?;
@@ -148,7 +149,7 @@ pub(crate) async fn unpin(
 
 /// Returns the path of a pin's newest revision, if that is published and was not removed. Blocks on the disk.
 ///
-/// An older revision never stands in, since that would roll a deployment back.
+/// An older revision is never returned instead, since that would roll back the machines that deploy from the pin.
 pub(crate) fn published_path(
     services: &Services,
     cache: &Cache,

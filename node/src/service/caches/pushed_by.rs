@@ -1,4 +1,5 @@
-//! Lists the paths that a token subject pushed, across all nodes.
+//! Lists the paths that a token's *subject* (the user that it names) has pushed. Each node records only the pushes that
+//! it received itself, in its `push_log`, so the other members are queried.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -41,7 +42,7 @@ impl Services {
         for info in infos {
             let hash = info.path.hash();
             let known = self.info(cache, hash)?.or_else(|| {
-                // A path a peer reported may not have reached the directory yet.
+                // A peer may have reported the path before its announcement reaches this node.
                 let (shared, cluster) = self.as_shared(cache)?;
                 Some(cluster.finder.found_by_query(shared.id, hash)?.info.clone())
             });
@@ -70,7 +71,7 @@ impl Services {
     }
 }
 
-/// The paths that the subject pushed to any member.
+/// Returns the subject's paths from all members. The reply names those that were `silent`, or whose history is `cut`.
 pub(crate) async fn find_pushed_paths(
     services: &Arc<Services>,
     cache: Arc<Cache>,
@@ -109,7 +110,7 @@ pub(crate) async fn find_pushed_paths(
     Ok(reply)
 }
 
-/// Fetches all pages from one node. `None` on failure.
+/// Fetches all pages from one node, or returns `None`. In a large cluster it may have to be dialed, which is throttled.
 async fn query_member(
     cluster: &Cluster,
     dials: &Semaphore,
@@ -145,7 +146,7 @@ async fn fetch_all_pages(
         pushed.is_truncated |= page.is_truncated;
         let last = page.paths.iter().max().copied();
         pushed.paths.extend(page.paths);
-        // Each page begins after the one before, or it is the last.
+        // An empty page, or one that does not advance beyond the one before, is the last.
         match last.filter(|last| after.is_none_or(|after| *last > after)) {
             Some(last) => after = Some(last),
             None => return Some(pushed),
@@ -169,7 +170,8 @@ pub(crate) async fn reply_to_pushed_by(
         return None;
     }
     let cache = services.local.caches.find_shared(&cache)?;
-    // The requester stops waiting after this deadline.
+    // `last_reply` keeps the result for the later pages, and allows one scan at a time. Waiting for it longer than the
+    // requester does would be useless.
     let lock = timeout(REQUEST_DEADLINE, services.push_log.last_reply.lock());
     let mut last = lock.await.ok()?;
     let pushed = match last.take() {
@@ -202,5 +204,5 @@ const DIALS_MAX: usize = 4;
 const DIAL_PAUSE: Duration = Duration::from_millis(100);
 /// The number of paths in one reply.
 const PAGE_LEN: usize = 32 << 10;
-/// Maximum pages per node: more paths than its files can hold at 80 or more bytes per line.
+/// Bounds the pages from one node. They hold more paths than its `push_log` can, at 80 or more bytes per line.
 const PAGES_MAX: usize = 96;

@@ -1,4 +1,6 @@
-//! Looks up which member has pushed a path, and which paths a member has pushed. All functions block on the disk.
+//! Looks up which member has pushed a path, and which paths a member has pushed. The pushers are in this node's *row*
+//! of the path, and in the *records* that members write to their replicated logs. A *dot* is a record's id, and names
+//! its author. All functions block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,7 +49,7 @@ impl Services {
         }
     }
 
-    /// Returns the members that first pushed this version. The cluster's records decide, so that all members agree.
+    /// Returns the first members that pushed the path with this NAR. The records decide, so that all members agree.
     pub(crate) fn pushers_of(
         &self,
         cache: &Cache,
@@ -83,7 +85,7 @@ impl Services {
         };
         let hash = info.path.hash();
         let recorded = cluster.view.pushers((shared.id, *hash), &info.nar_hash);
-        // A peer's reply may be ahead of the logs.
+        // If the logs name no pusher yet, a peer's recent reply to a lookup may.
         match cluster.finder.found_by_query(shared.id, hash) {
             Some(found) if recorded.is_empty() && found.info.nar_hash == info.nar_hash => {
                 found.pushers.clone()
@@ -155,7 +157,7 @@ pub(crate) fn pushes_of(
         let (involvement, at) = view
             .involvement((shared.id, hash), member)
             .map_err(Failure::internal)?;
-        // A path that was fetched from a Nix store has no time of a push.
+        // A path that was fetched from a member's Nix store was never pushed. Its time is 0, and it is not skipped.
         if at != 0 && at < since {
             continue;
         }

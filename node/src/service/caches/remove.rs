@@ -1,4 +1,5 @@
-//! Removes or quarantines paths of a cache, on all members if it is shared. Pinned paths stay unless that is forced.
+//! Removes paths from a cache, on all members if the cluster shares it. A *quarantine* also keeps automatic pushes from
+//! bringing a path back. The closure of a pin (a protected name for a path) stays unless the removal is forced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,10 +41,8 @@ pub(crate) fn remove_paths(
     }
     for hash in &requested {
         let row = services.local.store.listed_path(&cache.name, hash)?;
-        let path = row
-            .as_ref()
-            .map(|row| row.info.path.clone())
-            .or_else(|| find_remote_path(services, cache, hash));
+        let path = row.as_ref().map(|row| row.info.path.clone());
+        let path = path.or_else(|| find_remote_path(services, cache, hash));
         match (path, pinned.get(hash).cloned()) {
             (None, _) => reply.absent.push(*hash),
             (Some(path), Some(pin)) => reply.pinned.push(PinnedPath { path, pin }),
@@ -61,20 +60,21 @@ pub(crate) fn remove_paths(
     }
     reply.shared = services.as_shared(cache).is_some();
     if cache.settings.public || services.rights(caller, cache.name.as_str()).pull {
-        // Removing must work on a damaged store too.
+        // Only readers learn of referrers. Errors are ignored, because removing must work on a damaged store too.
         reply.needed_by =
             referrers(services, cache, &to_remove.iter().copied().collect()).unwrap_or_default();
     }
     if !request.dry_run {
         // The locks keep a concurrent re-signing from writing a removed row back.
         let locks = cache.lifecycle.paths.lock(&to_remove);
-        // The rows go first, so that a full disk gets space for the log.
+        // The rows are deleted first, so that a full disk gets space for announcing the removal in this node's log.
         services.local.store.remove(&cache.name, &to_remove)?;
         drop(locks);
         for hash in &to_remove {
             services.local.narinfos.invalidate(&(cache.serial, *hash));
         }
         if let Some((shared, cluster)) = services.as_shared(cache) {
+            // The paths are hidden until the announcement is applied. This node's promises to keep them end too.
             cluster.finder.hide(shared.id, &to_remove);
             let reason = if request.quarantine {
                 RemovalReason::Quarantine
@@ -95,7 +95,7 @@ pub(crate) fn remove_paths(
     Ok(reply)
 }
 
-/// Records a removal from a local cache, which has no cluster logs to record it.
+/// Records a removal from an unshared cache in a file, so that imports and automatic pushes do not undo it.
 fn remember(
     local: &LocalNode,
     cache: &Cache,
@@ -146,14 +146,11 @@ fn needed_by_others(
     paths: &BTreeSet<StorePathHash>,
 ) -> Result<BTreeSet<StorePathHash>, Failure> {
     let mut unreferenced = paths.clone();
-    services
-        .local
-        .store
-        .retain_unreferenced(&cache.name, &mut unreferenced, paths)?;
+    let store = &services.local.store;
+    store.retain_unreferenced(&cache.name, &mut unreferenced, paths)?;
     if let Some((shared, cluster)) = services.as_shared(cache) {
-        let searched = cluster
-            .view
-            .retain_unreferenced(shared.id, &mut unreferenced, paths);
+        let view = &cluster.view;
+        let searched = view.retain_unreferenced(shared.id, &mut unreferenced, paths);
         searched.map_err(Failure::internal)?;
     }
     Ok(paths - &unreferenced)
@@ -170,17 +167,14 @@ fn referrers(
         return Ok(Vec::new());
     }
     let refers = |info: &PathInfo| {
-        !paths.contains(info.path.hash())
-            && info
-                .references
-                .iter()
-                .any(|path| needed.contains(path.hash()))
+        let mut references = info.references.iter();
+        !paths.contains(info.path.hash()) && references.any(|path| needed.contains(path.hash()))
     };
     let found = scan(services, cache, refers, REFERRERS_MAX)?;
     Ok(found.into_iter().map(|info| info.path).collect())
 }
 
-/// Looks a path up in the store, even if it is damaged, and then in the cluster's directory.
+/// Looks a path up in the store, even if it is damaged, and then in the *directory* of the paths that members announce.
 fn find_listed(
     services: &Services,
     cache: &Cache,

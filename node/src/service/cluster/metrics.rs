@@ -1,4 +1,5 @@
-//! Gathers the current values of the cluster's Prometheus metrics from its parts.
+//! Gathers the current values of the cluster's Prometheus metrics from its parts. [`ClusterValues`] has their help
+//! texts. Each member has a replicated *log* of *segments* (batches of records), and a *flight* is a NAR's download.
 
 use crate::exchange::BanCause;
 use crate::metrics::Origin;

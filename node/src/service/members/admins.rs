@@ -1,4 +1,7 @@
 //! Changes the rights of members, and adds and removes administrators, the members that have the cluster key.
+//!
+//! Rights are a role (a *keeper* may write the bucket) and *scopes* (the caches to read and write; *keyless* ones give
+//! no signing key). They spread through the replicated logs, and are *pending* until the member's certificate has them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,12 +41,9 @@ pub(crate) async fn set_rights(
         let message = "an administrator has all rights: run `attic-node admin remove` first";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
-    let read = change
-        .read
-        .unwrap_or_else(|| patterns(member.scopes.read()));
-    let write = change
-        .write
-        .unwrap_or_else(|| patterns(member.scopes.write()));
+    let old = &member.scopes;
+    let read = change.read.unwrap_or_else(|| patterns(old.read()));
+    let write = change.write.unwrap_or_else(|| patterns(old.write()));
     let role = change.role.map_or(member.role, Into::into);
     let mut scopes = parse_scopes(&read, &write)?;
     let was_keyless = cluster.is_keyless(member.node);
@@ -65,11 +65,11 @@ pub(crate) async fn set_rights(
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
     cluster.context.network.reach(&[member.node]).await;
-    let waits = cluster.context.is_open(&member.node) && !is_older;
-    let pending = !if waits {
-        wait_until(cluster, has_arrived).await
+    // `reach` has dialed the member if necessary. Waiting is useless if it is offline, or too old to apply rights.
+    let pending = if cluster.context.is_open(&member.node) && !is_older {
+        !wait_until(cluster, has_arrived).await
     } else {
-        has_arrived().await
+        !has_arrived().await
     };
     Ok(RightsReply {
         unknown_caches: unknown_caches(cluster, &scopes),
@@ -104,15 +104,11 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
     let Certificate { node, .. } = find_member_to_change(cluster, node)?;
     let admins = cluster.view.admins();
     if !admins.contains(&node) {
-        return Err(Failure::new(
-            ErrorKind::Conflict,
-            "that node is no administrator",
-        ));
+        let message = "that node is no administrator";
+        return Err(Failure::new(ErrorKind::Conflict, message));
     }
-    if admins
-        .iter()
-        .all(|admin| *admin == node || cluster.view.has_pending_rights(*admin))
-    {
+    let is_pending = |admin: &NodeId| cluster.view.has_pending_rights(*admin);
+    if admins.iter().all(|id| *id == node || is_pending(id)) {
         let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
@@ -132,9 +128,8 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
         if records.view.admins().iter().all(|node| *node == me) {
             return None;
         }
-        let rights = records
-            .members
-            .sign_rights(&key, me, ordinary_terms, |rights| rights);
+        let members = &records.members;
+        let rights = members.sign_rights(&key, me, ordinary_terms, |rights| rights);
         Some(records.writer.append(vec![Record::Rights(rights)]))
     });
     if let Some(commit) = announced.await {
@@ -143,7 +138,8 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives a member the rights of a ticket, unless it has used that ticket before. Blocks on the disk.
+/// Gives a member the rights of a ticket (an invitation) unless it has used that before, and returns whether it did. A
+/// *counted* ticket has a limited number of uses, and an *open* one does not. Blocks on the disk.
 pub(crate) fn redeem_for(
     cluster: &Cluster,
     member: NodeId,
@@ -177,13 +173,11 @@ pub(crate) fn redeem_for(
     };
     if is_due {
         if cluster.is_keyless(member) {
-            terms.scopes = terms
-                .scopes
-                .keyless()
-                .map_err(|_| AdmissionRefusal::Malformed)?;
+            let keyless = terms.scopes.keyless();
+            terms.scopes = keyless.map_err(|_| AdmissionRefusal::Malformed)?;
         }
         let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
-        // There is no need to wait for the log: the member waits until its own directory has the rights.
+        // There is no need to wait for the log: the member itself waits until the record reaches it.
         let writer = &cluster.parts.writer;
         writer.append(vec![Record::Rights(rights)]).detach();
     }
@@ -201,10 +195,8 @@ pub(crate) fn cluster_key_for(cluster: &Cluster, node: NodeId) -> Option<SecretT
 }
 
 pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
-    cluster
-        .members
-        .admin_key()
-        .map_err(|error| add_admin_hint(cluster, error.into()))
+    let key = cluster.members.admin_key();
+    key.map_err(|error| add_admin_hint(cluster, error.into()))
 }
 
 /// Signs a member's new role and scopes with the cluster key, and waits until they are in this node's log.
@@ -214,15 +206,12 @@ pub(crate) async fn announce(
     terms: (Role, Scopes),
     change: impl FnOnce(MemberRights) -> MemberRights,
 ) -> Result<(), Failure> {
-    let key = cluster
-        .members
-        .cluster_key()
-        .map_or_else(|| require_admin(cluster), Ok)?;
+    // The key suffices, because a node that restores a backup has it before it is an administrator.
+    let key = cluster.members.cluster_key();
+    let key = key.map_or_else(|| require_admin(cluster), Ok)?;
     let rights = cluster.members.sign_rights(&key, node, terms, change);
-    let commit = cluster
-        .parts
-        .writer
-        .blocking(|writer| writer.append(vec![Record::Rights(rights)]));
+    let writer = &cluster.parts.writer;
+    let commit = writer.blocking(|writer| writer.append(vec![Record::Rights(rights)]));
     Ok(commit.await.wait_async().await?)
 }
 
@@ -258,12 +247,8 @@ pub(crate) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, 
 
 /// The patterns that match no cache of the cluster, and so may be misspelt.
 fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
-    let mut names: Vec<_> = cluster
-        .view
-        .caches()
-        .into_iter()
-        .map(|(.., config)| config.genesis.name)
-        .collect();
+    let caches = cluster.view.caches().into_iter();
+    let mut names: Vec<_> = caches.map(|(.., config)| config.genesis.name).collect();
     // The log may not have a cache that was shared just now.
     for cache in cluster.context.local.caches.shared() {
         names.push(cache.name.clone());
@@ -277,12 +262,10 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     patterns(&unknown)
 }
 
+/// Returns the caches whose signing key the member knows but may no longer have, so that it should be replaced.
 fn caches_to_rotate(cluster: &Cluster, before: &Scopes, after: &Scopes) -> Vec<String> {
-    let names = cluster
-        .view
-        .caches()
-        .into_iter()
-        .map(|(.., config)| config.genesis.name);
+    let caches = cluster.view.caches().into_iter();
+    let names = caches.map(|(.., config)| config.genesis.name);
     let lost = names.filter(|name| before.may_write(name) && !after.may_sign(name));
     lost.map(|name| name.to_string()).collect()
 }
@@ -290,11 +273,8 @@ fn caches_to_rotate(cluster: &Cluster, before: &Scopes, after: &Scopes) -> Vec<S
 fn find_member_to_change(cluster: &Cluster, node: &str) -> Result<Certificate, Failure> {
     require_admin(cluster)?;
     let node = node.parse::<NodeId>().ok();
-    let found = cluster
-        .view
-        .members()
-        .into_iter()
-        .find(|member| Some(member.node) == node);
+    let mut members = cluster.view.members().into_iter();
+    let found = members.find(|member| Some(member.node) == node);
     let message = "no member of the cluster has this id";
     found.ok_or_else(|| Failure::new(ErrorKind::NoSuchPeer, message))
 }

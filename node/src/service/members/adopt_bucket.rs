@@ -1,4 +1,4 @@
-//! Implements `s3 adopt`, which moves the cluster to another bucket.
+//! Implements `s3 adopt`, which moves the cluster to another S3 bucket: the one that is now configured.
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
@@ -8,7 +8,8 @@ use crate::service::Services;
 use crate::service::members::admins::require_admin;
 use crate::sys::log::chain;
 
-/// Lets the keepers (the members that write the bucket) fill the configured one, though it has no cluster objects.
+/// Marks the bucket as the cluster's by writing its *genesis* (founding record) there. The members do not fill a bucket
+/// without that mark, so this also wakes the task that waits for it.
 pub(crate) async fn adopt_bucket(services: &Services) -> Result<(), Failure> {
     let cluster = services.require_cluster()?;
     require_admin(&cluster)?;

@@ -1,5 +1,5 @@
-//! Creates and restores a cluster's backup: its key, its founding record and its members' addresses. Restoring it makes
-//! a node an administrator.
+//! Creates and restores a cluster's backup: its key, its *genesis* (founding record) and its members' addresses.
+//! Restoring it makes a node an administrator, a member that has the cluster key and so admits and revokes others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,22 +44,19 @@ pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
     })
 }
 
-/// Tells all members that there is a backup.
+/// Tells all members that there is a backup, by setting `has_backup` in this administrator's signed rights.
 pub(crate) async fn announce_backup(cluster: &Cluster) -> Result<(), Failure> {
     require_admin(cluster)?;
     let me = cluster.context.me;
-    if cluster
-        .members
-        .view()
-        .rights_of(&me)
-        .is_some_and(|rights| rights.has_backup)
-    {
+    let known = cluster.members.view();
+    if known.rights_of(&me).is_some_and(|rights| rights.has_backup) {
         return Ok(());
     }
     announce(cluster, me, all_rights(), admin_with_backup).await
 }
 
-/// Makes this node an administrator. A node that is in no cluster joins first.
+/// Makes this node an administrator: it joins if it is in no cluster, installs the key, gives itself all rights, and
+/// renews its certificate. That lets it get the keys of all caches, for which it waits briefly.
 pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<RestoreReply, Failure> {
     let backup: ClusterBackup = text.parse().map_err(|error| {
         Failure::bad_request(format!("this is no backup of a cluster: {error}"))
@@ -100,7 +97,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     })
 }
 
-/// Joins with tickets that the backup's key signs, each for some of its addresses.
+/// Joins with tickets (invitations) that the backup's key signs. A ticket holds few addresses, so several are tried.
 async fn join_with_backup(services: &Arc<Services>, backup: &ClusterBackup) -> Result<(), Failure> {
     let mut failures = Vec::new();
     if let Some(genesis) = &backup.genesis {
@@ -128,10 +125,8 @@ async fn join_with_backup(services: &Arc<Services>, backup: &ClusterBackup) -> R
         failures.join("; ")
     };
     let hint = "restore it on a machine that is still a member, or add --from-s3 if all are lost";
-    Err(Failure::new(
-        ErrorKind::Conflict,
-        format!("{cause}: {hint}"),
-    ))
+    let message = format!("{cause}: {hint}");
+    Err(Failure::new(ErrorKind::Conflict, message))
 }
 
 fn admin_with_backup(rights: MemberRights) -> MemberRights {

@@ -1,4 +1,5 @@
-//! Resolves name conflicts when a node joins a cluster: a local cache gives its name up to the cluster's cache.
+//! Resolves name conflicts when a node joins a cluster: a local cache gives its name up to the cluster's cache. To
+//! *adopt* a cluster's cache is to create it here. A *detached* cache is one that became local when this node left.
 
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
 use crate::service::state::join_state::CacheNameChanges;
 
-/// Adopts the cluster's known caches, freeing their names if local caches use them. This is the last step of a
-/// join. After an error a second attempt finishes the work.
+/// Frees the names of the cluster's caches, creates the caches, installs their keys, and reconciles the paths of
+/// detached ones. This is the last step of a join. After an error a second attempt finishes the work.
 pub(crate) async fn adopt_caches(
     services: &Arc<Services>,
     cluster: &Arc<Cluster>,
@@ -27,14 +28,14 @@ pub(crate) async fn adopt_caches(
         applier.start_adopting();
         applier.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys, ApplyStep::Rejoin])?;
         cluster.members.files.finish_joining()?;
-        // The reactor has skipped the records of caches that were not adopted yet, so all are applied again.
+        // The event loop has skipped the changes of caches that were not adopted yet, so all are applied again.
         apply_changes(&cluster, vec![ViewChange::Everything]);
         Ok(changes)
     });
     adopted.await
 }
 
-/// Frees the names of the cluster's caches. A cache left over from this cluster does not conflict.
+/// Frees the names of the cluster's caches. A detached cache of this cluster does not conflict, as it is shared again.
 fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges, Failure> {
     let caches = &services.local.caches;
     let applier = &cluster.parts.applier;
@@ -49,7 +50,7 @@ fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges
         }
         let returning = applier.find_detached(id, &config)?;
         if let Some(returning) = &returning {
-            // A cache from an earlier membership gets its name back only if a purely local cache had taken it.
+            // It gets its name back only if it had to take a fallback name, and no cache from this cluster has it.
             let was_displaced = fallback_names(&name, id).any(|other| other == returning.name);
             let left = same_name.as_ref().and_then(|cache| cache.settings.left);
             if !was_displaced || left.is_some_and(|left| left.cluster == cluster.id) {
@@ -78,7 +79,7 @@ fn drop_or_rename(
     let caches = &services.local.caches;
     let store = &services.local.store;
     let from = cache.name.clone();
-    // Preserve the key of a cache this node owns in another cluster.
+    // A detached cache that still has its signing key is one that this node owns in another cluster, so it must stay.
     let is_owned = cache.settings.left.is_some() && cache.secret.is_some();
     if store.paths(&from, None, 1)?.is_empty() && !is_owned {
         caches.destroy(&from, store)?;

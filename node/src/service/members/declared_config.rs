@@ -41,6 +41,7 @@ impl Worker for ConfigApplier {
         })
     }
 
+    /// Wakes the worker when a running join completes, since the caches are applied only after that.
     async fn woken(&mut self) {
         let Some(cluster) = self.0.cluster.get().filter(|cluster| cluster.is_joining()) else {
             return std::future::pending().await;
@@ -53,26 +54,23 @@ impl Worker for ConfigApplier {
 impl ConfigApplier {
     /// Makes one attempt, and returns whether everything is applied. If not, the node's status shows the causes.
     pub(crate) async fn apply(&self) -> bool {
-        let closed = self
-            .0
-            .blocking(|services| make_declared_caches_private(&services.local));
+        let services = &self.0;
+        let closed = services.blocking(|services| make_declared_caches_private(&services.local));
         if let Err(error) = closed.await {
             tracing::error!(cause = chain(&error), "make a declared cache private");
         }
+        let is_joining = || {
+            let cluster = services.cluster.get();
+            cluster.is_some_and(|cluster| cluster.is_joining())
+        };
         let faults = match self.join_once().await {
             // No caches are created before the join, because they would take the names of the cluster's.
             Err(cause) => ticket_faults(&cause),
-            Ok(())
-                if self
-                    .0
-                    .cluster
-                    .get()
-                    .is_some_and(|cluster| cluster.is_joining()) =>
-            {
-                self.0.unapplied.lock().clear();
+            Ok(()) if is_joining() => {
+                services.unapplied.lock().clear();
                 return false;
             }
-            Ok(()) => self.0.blocking(|services| apply_caches(services)).await,
+            Ok(()) => services.blocking(|services| apply_caches(services)).await,
         };
         let is_applied = faults.is_empty();
         self.report_faults(faults);
@@ -87,7 +85,7 @@ impl ConfigApplier {
         *known = faults;
     }
 
-    /// Joins with the configured ticket. Each ticket is used only once, so that the node does not rejoin after `leave`.
+    /// Joins with the configured ticket (invitation). Its hash is saved, so the node does not rejoin after `leave`.
     async fn join_once(&self) -> Result<(), String> {
         let services = &self.0;
         let record = self.0.local.data.used_ticket();
@@ -146,21 +144,14 @@ fn ticket_faults(cause: &str) -> Vec<String> {
     vec![format!("mesh.ticket-file: {cause}")]
 }
 
+/// Applies each declared cache, and returns a message for each one that fails.
 fn apply_caches(services: &Services) -> Vec<String> {
     let apply = |cache: &CacheConfig| {
-        Some(format!(
-            "cache {}: {}",
-            cache.name,
-            apply_cache(services, cache).err()?
-        ))
+        let cause = apply_cache(services, cache).err()?;
+        Some(format!("cache {}: {}", cache.name, cause))
     };
-    services
-        .local
-        .config
-        .caches
-        .iter()
-        .filter_map(apply)
-        .collect()
+    let caches = &services.local.config.caches;
+    caches.iter().filter_map(apply).collect()
 }
 
 /// Changes only what differs, so members that may not configure a cache can have the same `[[cache]]` table.
@@ -188,9 +179,9 @@ fn apply_cache(services: &Services, declared: &CacheConfig) -> Result<(), String
     patch
         .retention_period
         .take_if(|period| *period == now.retention_period);
-    patch
-        .quota
-        .take_if(|quota| *quota == now.quota.unwrap_or(0));
+    // In a patch, a quota of 0 means no limit.
+    let current_quota = now.quota.unwrap_or(0);
+    patch.quota.take_if(|quota| *quota == current_quota);
     if patch != CachePatch::default() {
         patch_cache(services, &declared.name, &patch).map_err(|failure| failure.message)?;
     }
@@ -206,6 +197,7 @@ fn apply_cache(services: &Services, declared: &CacheConfig) -> Result<(), String
 
 fn read_key(file: &Path) -> Result<SecretKey, String> {
     let text = read_secret(file).map_err(|error| chain(&error))?;
+    // The file may contain other text around the key, as when the key was pasted from a command's output.
     let key = pasted::secret_key(&text).and_then(|key| Ok(key.parse::<SecretKey>()?));
     let key = key.map_err(|error| format!("{}: {error}", file.display()))?;
     if pasted::has_text_before(key.name(), &text) {

@@ -1,7 +1,8 @@
-//! The second half of a join, after admission: fetches the members' logs, and then adopts the cluster's caches.
+//! The second half of a join, after admission: fetches the members' *logs*, the signed records of their changes, and
+//! then *adopts* the cluster's caches, that is, creates them on this node.
 //!
-//! Any log may create a cache or grant a key, anywhere among its path records, so all logs are needed. The
-//! work has no deadline, does not depend on the client that asked for it, and resumes after a restart.
+//! Any log may create a cache or grant a key, anywhere among its path records, so all logs are needed. The work has no
+//! deadline, does not depend on the client that asked for it, and resumes after a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     poll_until(&cluster, has_logs).await;
     let _ = timeout(KEYS_WAIT_MAX, poll_until(&cluster, is_fully_synced)).await;
     introduce(&cluster).await;
+    // The first lookups should find all paths, so this connects to the members and learns what their Nix stores offer.
     let _ = timeout(PEER_WAIT_MAX, wait_for_members(&cluster.context)).await;
     let _ = timeout(PEER_WAIT_MAX, cluster.sources.nix_stores.fetch_offers()).await;
     cluster.join_state.send_replace(JoinState::Adopting);
@@ -60,9 +62,9 @@ pub(crate) async fn wait(
         let state = states.borrow_and_update().clone();
         match state {
             JoinState::Complete(changes) => {
-                cluster
-                    .join_state
-                    .send_replace(JoinState::Complete(CacheNameChanges::default()));
+                // The renamed and dropped caches are reported only once.
+                let reported = JoinState::Complete(CacheNameChanges::default());
+                cluster.join_state.send_replace(reported);
                 return Ok(Some(changes));
             }
             JoinState::Failing(cause) => {
@@ -78,7 +80,7 @@ pub(crate) async fn wait(
         let view = cluster.view.clone();
         let SyncProgress { fetched, left } = blocking(move || view.replica().sync_progress()).await;
         step.set_progress(fetched, left.map_or(0, |left| fetched.saturating_add(left)));
-        // A running request needs no timeout here, because the network ends one that makes no progress.
+        // `left` is set while a request for logs runs. That needs no timeout here, as the network ends a stalled one.
         if fetched > fetched_before {
             fetched_before = fetched;
             progressed_at = Instant::now();
@@ -125,7 +127,7 @@ fn has_logs(cluster: &Cluster) -> bool {
     if !view.has_caught_up() || view.replica().is_catching_up() {
         return false;
     }
-    // The log of a cluster that an older version has just founded is briefly empty.
+    // Just after an older version has founded a cluster, its log is empty, so this waits for a first other member.
     view.members().iter().any(|member| member.node != view.me)
 }
 
@@ -140,17 +142,15 @@ async fn introduce(cluster: &Cluster) {
     flush(&records.writer, &cluster.context).await;
 }
 
-/// Whether this node has the keys of all private caches that it needs.
+/// Whether this node can decrypt each private cache that its rights may cover, or all that a CI job has named.
 fn has_all_keys(cluster: &Cluster) -> bool {
     let Some(certificate) = cluster.members.effective_certificate() else {
         return true;
     };
     let directory = cluster.view.directory();
-    let has_only_caches = cluster.only_caches.get().is_some_and(|names| {
-        names
-            .iter()
-            .all(|name| directory.cache_by_name(name).is_some())
-    });
+    let is_known = |name| directory.cache_by_name(name).is_some();
+    let only_caches = cluster.only_caches.get();
+    let has_only_caches = only_caches.is_some_and(|names| names.iter().all(is_known));
     has_only_caches || !directory.may_cover_undecrypted(&certificate.scopes)
 }
 

@@ -1,4 +1,5 @@
-//! Joins a cluster with a ticket: gets admitted by a member, stores the credentials, and starts the membership.
+//! Joins a cluster with a ticket: gets admitted by a member, stores the credentials, and starts the membership. Any
+//! member redeems an *open* ticket, but only its issuer a *counted* one. A *temporary* member is a CI job's node.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ use crate::service::state::join_state::CacheNameChanges;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
 
-/// Joins the ticket's cluster, and waits for its caches.
+/// Joins the ticket's cluster, and waits for its caches: only for `cache` and `pull`, if the request names them.
 pub(crate) async fn join(
     services: &Arc<Services>,
     request: &JoinRequest,
@@ -68,14 +69,14 @@ pub(crate) struct JoinedCluster {
     new_identity: bool,
 }
 
-/// A wait for a member to dial this node.
+/// A wait for a member to dial this node at `listen`. A later command or the shutdown cancels it through `ended`.
 pub(crate) struct InboundDialWait {
     listen: Vec<Multiaddr>,
     ended: CancellationToken,
 }
 
-/// Like [`enter`]. If no member replies and members could dial this machine, waits for one to do so.
-/// Before that, `on_wait` gets the message with which the wait would fail.
+/// Like [`enter`]. If no member is reached and members could dial this machine, it waits for one to do so, except in a
+/// CI job. Before that, `on_wait` gets the message with which the wait would fail.
 pub(crate) async fn enter_or_wait(
     services: &Arc<Services>,
     ticket: &Ticket,
@@ -88,6 +89,7 @@ pub(crate) async fn enter_or_wait(
         Err(failure) if failure.kind == ErrorKind::NobodyReached => failure,
         entered => return entered,
     };
+    // No member was reached. The message gets the advice that fits this kind of ticket.
     let (needed, dialer) = match ticket.kind() {
         TicketKind::Open(_) => (NEEDS_PUBLIC_MEMBER, "a member"),
         TicketKind::Counted(_) => (NEEDS_OPEN_TICKET, "the node that printed the ticket"),
@@ -126,10 +128,8 @@ pub(crate) async fn enter_or_wait(
 fn has_public_address(ticket: &Ticket) -> bool {
     let mut addresses = ticket.addresses().iter();
     addresses.any(|address| {
-        address
-            .multiaddr()
-            .parse()
-            .is_ok_and(|address| is_likely_public(&address))
+        let parsed = address.multiaddr().parse();
+        parsed.is_ok_and(|address| is_likely_public(&address))
     })
 }
 
@@ -180,6 +180,7 @@ pub(crate) async fn enter(
             if is_temporary {
                 files.mark_temporary()?;
             }
+            // If this node was a member before, it gets back the keys of the caches that it owned.
             files.restore_owned_keys(credentials.genesis.cluster_id())?;
             Ok((credentials, StartReason::Joining(addresses)))
         });

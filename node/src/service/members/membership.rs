@@ -1,4 +1,8 @@
 //! Founds a cluster, resumes the membership after a restart, leaves the cluster, and revokes members.
+//!
+//! Each member publishes its changes in its own replicated *log*. A *promise* is its record there that it keeps a path
+//! until another member or the bucket has it. *Attachments* are the build logs and realisations of paths. An
+//! *administrator* has the cluster key, and a cache's *owner* has the key that controls that cache.
 
 use std::sync::Arc;
 
@@ -56,7 +60,7 @@ pub(crate) async fn leave(
 ) -> Result<LeaveReply, Failure> {
     let _membership = services.membership.lock().await;
     let cluster = services.require_cluster()?;
-    // No path has reached the cluster, and the handover would wait for a log that takes no records.
+    // A joining node whose log is not writable yet has announced no path, and a handover would wait for that log.
     if cluster.is_joining() && !cluster.view.is_writable() {
         detach(services, cluster).await?;
         return Ok(LeaveReply::default());
@@ -73,19 +77,19 @@ pub(crate) async fn leave(
     }
     let parts = &cluster.parts;
     let promises = Arc::clone(&parts.promises);
+    // While this lock is held, the node makes no promises, so two members that leave cannot hand paths to each other.
     let _leaving = promises.leaving.write().await;
     let handed_over = hand_over_all(&cluster.promiser, &parts.announcer, &cluster.exchange).await?;
+    // Uploaded attachments are linked to their paths, and then handed over too. No member accepted the `untaken` ones.
     attach_uploads(&services.jobs).await?;
-    let attached = parts
-        .attachments
-        .blocking(AttachmentTracker::paths_with_attachments)
-        .await?;
+    let tracker = &parts.attachments;
+    let attached = tracker.blocking(AttachmentTracker::paths_with_attachments);
+    let attached = attached.await?;
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
-    // Announce the latest reads, or paths that only this node has used would expire.
-    let reads = parts
-        .retention
-        .blocking(|retention| retention.announce_touches(|_, _| true));
+    // Announce the latest reads (*touches*) in all caches, or paths that only this node has used would expire.
+    let retention = &parts.retention;
+    let reads = retention.blocking(|retention| retention.announce_touches(|_, _| true));
     log_failure(reads.await);
     let take_no_copies = match handed_over.left {
         0 => Vec::new(),
@@ -101,21 +105,20 @@ pub(crate) async fn leave(
     })
 }
 
+/// Names the connected members that keep only their own paths, to explain why a handover was incomplete.
 fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
     let mut members = cluster.context.connected();
     members.retain(|node| {
         cluster.view.copy_policy(*node) == CopyPolicy::Own && !cluster.view.is_temporary(*node)
     });
-    members
-        .into_iter()
-        .map(|node| cluster.name_of(node))
-        .collect()
+    members.iter().map(|node| cluster.name_of(*node)).collect()
 }
 
-/// Ends the membership, and makes the shared caches local. The caller holds the membership lock.
+/// Ends the membership, and makes the shared caches local. Only those that this node owns (it has their `owner_seed`)
+/// keep their signing key. The caller holds the membership lock.
 pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
     let announcer = Arc::clone(&cluster.parts.announcer);
-    // Leaving must work on a full disk.
+    // The cluster's bans on bad paths must outlast the membership. This may fail, as leaving must work on a full disk.
     if let Err(error) = blocking(move || announcer.save_quarantines()).await {
         tracing::warn!(
             cause = chain(&error),
@@ -153,8 +156,8 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     done.await
 }
 
-/// Whether another machine has, or had, this node's id. This node then must not give up the id's
-/// membership or rights, and needs a new one to come back.
+/// Whether another machine has, or had, this node's id: its log has two histories, was dropped as that of an ended CI
+/// job, or a clone was seen. This node then must not give up the id's membership or rights, and needs a new id.
 async fn is_id_shared(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
     cluster.view.has_forked(cluster.context.me)
@@ -162,7 +165,7 @@ async fn is_id_shared(cluster: &Cluster) -> bool {
         || blocking(move || clones.has_clone_run()).await
 }
 
-/// Revokes a member, and withdraws the tickets that it used.
+/// Revokes a member, withdraws the tickets that it used, and reports what the operator still has to do.
 pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
     let cluster = services.require_cluster()?;
     let node: NodeId = node
@@ -190,21 +193,20 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     let withdrawn = withdrawn.await;
     let announced = cluster.parts.applier.blocking(move |applier| {
         let commit = applier.writer().append(vec![Record::Revoke(revocation)]);
-        // Seal future pushes under keys the revoked node does not receive.
+        // This grants the others new read keys for private caches, so the revoked node cannot decrypt later pushes.
         applier.run_steps(&[ApplyStep::Grants]).map(|()| commit)
     });
     let commit = announced.await?;
     cluster.context.ban_revoked(node).await;
     commit.wait_async().await?;
     let local_name = |id, name| {
-        services
-            .local
-            .caches
-            .find_shared(&id)
-            .map_or(name, |cache| cache.name.clone())
+        let cache = services.local.caches.find_shared(&id);
+        cache.map_or(name, |cache| cache.name.clone())
     };
+    // An *escrow* gives a cache's owner key to the administrators. Without one, nobody can change the cache any more.
     let mut orphaned = cluster.view.caches_created_by(node);
     orphaned.retain(|(id, _)| cluster.view.directory().escrows(*id).is_empty());
+    // The node may know a signing key if it was entitled to it, or was granted one in any key generation (0 or later).
     let mut writable = cluster.view.caches();
     writable.retain(|(id, _, config)| {
         let was_entitled = certified
@@ -213,10 +215,10 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         (was_entitled || cluster.view.has_grant(*id, node, CacheRight::Sign, 0))
             && orphaned.iter().all(|(other, _)| other != id)
     });
-    let open_tickets = {
-        let cluster = Arc::clone(&cluster);
-        blocking(move || ticket_withdrawals::open_tickets_for(&cluster, certified.as_ref())).await
-    };
+    let shared = Arc::clone(&cluster);
+    let open_tickets = move || ticket_withdrawals::open_tickets_for(&shared, certified.as_ref());
+    let open_tickets = blocking(open_tickets).await;
+    // This is true if no other member has received the revocation yet.
     let unheard = cluster.is_log_undelivered().await;
     let promises = &cluster.parts.promises;
     let without_copy = promises.blocking(|promises| {
@@ -324,20 +326,17 @@ pub(crate) async fn start(
     }
 }
 
-/// Starts a cluster's parts and its reactor.
+/// Starts a cluster's parts, its event loop (the *reactor*), and the rest of an unfinished join.
 async fn launch(
     services: &Arc<Services>,
     credentials: Credentials,
     start_reason: StartReason,
 ) -> Result<Arc<Cluster>, ClusterError> {
-    let Services {
-        jobs,
-        resolver,
-        bucket_checker,
-        ..
-    } = &**services;
+    let jobs = &services.jobs;
+    let resolver = &services.resolver;
+    let checker = &services.bucket_checker;
     let (cluster, events) =
-        Cluster::start(jobs, resolver, bucket_checker, credentials, start_reason).await?;
+        Cluster::start(jobs, resolver, checker, credentials, start_reason).await?;
     let cluster = Arc::new(cluster);
     let reactor = react(Arc::clone(services), Arc::clone(&cluster), events);
     cluster.tasks.spawn_once("reactor", reactor);

@@ -1,4 +1,5 @@
-//! Dispatches each query from another member to the part of the node that replies to it.
+//! Dispatches each query from another member to the part of the node that replies to it. [`PeerQuery`] documents them.
+//! A *promise* is a member's commitment to keep a copy of a path, and `Legacy` queries come from older versions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,11 +33,9 @@ pub(crate) async fn respond(
     #[cfg(test)]
     cluster.queries.lock().push(query.encode());
     if let PeerQuery::Paths { hashes, .. } = &query {
-        // A path that this node has just delivered may still wait in the spool.
-        let stored = services
-            .resolver
-            .downloads
-            .flush(|path| hashes.contains(path));
+        // A path that this node has just delivered may still be in a download's temporary file, so it is stored first.
+        let downloads = &services.resolver.downloads;
+        let stored = downloads.flush(|path| hashes.contains(path));
         let _ = timeout(STORE_WAIT_MAX, stored).await;
     }
     Some(match query {
@@ -44,6 +43,7 @@ pub(crate) async fn respond(
             PeerReply::Keep(cluster.promiser.handle_request(from, request).await)
         }
         PeerQuery::LegacyFetchPaths { cache, hashes } => {
+            // The flag `false` requests a fetch of the paths. With `true` below, only the stored ones are promised.
             let replies = cluster
                 .promiser
                 .handle_legacy_request(from, (cache, hashes), false)
@@ -71,6 +71,7 @@ pub(crate) async fn respond(
             reply_to_pushed_by(&cluster, services, from, request).await?
         }
         PeerQuery::Store(query) => {
+            // The query is about a shared Nix store. `Changed` reports that the sender's store offers other paths now.
             if query == StoreQuery::Changed {
                 cluster.sources.nix_stores.on_offer_changed(from);
             }
@@ -95,6 +96,7 @@ pub(crate) async fn respond(
 fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> Option<PeerReply> {
     match query {
         PeerQuery::Paths { cache, hashes } => {
+            // A node that was away for long may have paths that the cluster has removed, and must not bring them back.
             let may_read =
                 cluster.view.may_read(from, cache) && !cluster.view.may_have_missed_removals();
             let found = hashes.iter().map(|hash| {
@@ -106,6 +108,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             });
             Some(PeerReply::paths(found))
         }
+        // The sender was asked to sign a path whose description was too long for that request, and now fetches it.
         PeerQuery::PathToSign(hash) => {
             Some(PeerReply::Paths(vec![cluster.signings.long_path(&hash)]))
         }
@@ -146,6 +149,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             cluster.finder.notices.receive_notice(from);
             Some(PeerReply::Pushing)
         }
+        // Nearby nodes that fetch publicly signed paths at once queue for speed tests. The sender gets its position.
         PeerQuery::EnterCrowd => {
             let position = cluster.exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))
@@ -159,6 +163,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::Countersign { cache, hashes } => {
             Some(sign_for_peer(&cluster.context, from, cache, &hashes))
         }
+        // Only a *keeper*, a member that may write the bucket, takes reports of damaged packs there.
         PeerQuery::Damaged(packs) => {
             let shared = &cluster.keeper()?.writer.bucket;
             shared.receive_suspects(packs).then_some(PeerReply::Damaged)
@@ -178,5 +183,5 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
     }
 }
 
-/// The wait for spooled downloads is short, because the requester's Nix is waiting too.
+/// The wait for downloads to be stored is short, because the requester's Nix is waiting too.
 const STORE_WAIT_MAX: Duration = Duration::from_millis(100);

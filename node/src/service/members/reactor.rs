@@ -1,5 +1,7 @@
-//! The cluster's event loop: applies the changes that other members' logs cause in the directory, and passes their
-//! queries to `peer_requests.rs`.
+//! The cluster's event loop. Members write their changes to replicated *logs*, which add up to the *directory*. This
+//! loop applies the directory's changes to this node, and passes the members' queries to `peer_requests.rs`.
+//!
+//! A *keeper* is a member that writes paths to the S3 bucket, which makes their records (*dots*) *durable*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,9 +20,9 @@ use crate::service::cluster::Cluster;
 use crate::service::members::peer_requests::respond;
 use crate::sys::task::spawn;
 
-/// Handles runtime events until the channels close.
+/// Handles events until the channels close. Read-only queries have their own queue, so that they can overtake others.
 pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, queues: ReactorQueues) {
-    // Update the privacy history first: the logs may be from an earlier version, or ahead of it after a crash.
+    // The saved list of private paths is updated first: after an upgrade or a crash, it may be behind the logs.
     run_step(&cluster, ApplyStep::PrivateHistory).await;
     let reads = handle_queue(Arc::clone(&services), Arc::clone(&cluster), queues.reads);
     tokio::join!(reads, handle_queue(services, cluster, queues.in_order));
@@ -38,17 +40,18 @@ async fn handle_queue(
                 record_pushes(&services, &changes);
                 let cluster = Arc::clone(&cluster);
                 let writer = Arc::clone(&cluster.parts.writer);
-                writer
-                    .blocking(move |_| apply_changes(&cluster, changes))
-                    .await;
+                let applied = writer.blocking(move |_| apply_changes(&cluster, changes));
+                applied.await;
             }
             ReactorEvent::PeerUp(node) => {
                 tracing::debug!(%node, "connected");
                 cluster.finder.on_peer_connected(&node);
                 events.send(ClusterEvent::PeerConnected);
                 events.send(ClusterEvent::PeersChanged);
+                // The new peer may still need keys of caches, which this step grants.
                 run_step(&cluster, ApplyStep::Grants).await;
             }
+            // A large cluster opens and closes connections as needed, so this is routine.
             ReactorEvent::PeerDown(node)
                 if cluster.context.network.status().is_on_demand(&node) =>
             {
@@ -61,7 +64,7 @@ async fn handle_queue(
             ReactorEvent::PeerQuery { from, query, reply } => {
                 let services = Arc::clone(&services);
                 let cluster = Arc::clone(&cluster);
-                // Bounded by the limit on peers' requests in flight.
+                // The number of these tasks is bounded by the network's limit on peers' requests in flight.
                 spawn(async move {
                     let response = respond(&services, cluster, from, query).await?;
                     // The requester may be gone.
@@ -72,9 +75,8 @@ async fn handle_queue(
                 let services = Arc::clone(&services);
                 let parts = cluster.parts.clone();
                 let writer = &cluster.parts.writer;
-                writer
-                    .blocking(move |_| write_due_records(&services, &parts))
-                    .await;
+                let written = writer.blocking(move |_| write_due_records(&services, &parts));
+                written.await;
                 cluster.parts.announcer.retry_due.notify_one();
             }
         }
@@ -86,7 +88,7 @@ async fn run_step(cluster: &Cluster, step: ApplyStep) {
     cluster.parts.applier.blocking(follow).await;
 }
 
-/// Writes the records that have waited for this node's log to become writable.
+/// Writes the records that had to wait at the start, until the peers confirmed where this node's log ends.
 fn write_due_records(services: &Services, parts: &LogComponents) {
     let records = &parts.member_records;
     records.introduce();
@@ -106,6 +108,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
     for change in changes {
         match change {
             ViewChange::Path { cache, hash } => {
+                // The finder drops its cached result for the path. A keeper queues the path for the bucket.
                 cluster.finder.forget(cache, &hash);
                 paths.entry(cache).or_default().push(hash);
                 if let Some(keeper) = cluster.keeper() {
@@ -115,8 +118,10 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
                     }
                 }
             }
+            // The path has a new build log or realisation, which may need copies.
             ViewChange::Attachment { cache, hash } => parts.promises.queue.paths.add((cache, hash)),
             ViewChange::Durable(node) => {
+                // If another keeper has written to the bucket, this node's index of the bucket is out of date.
                 events.send(ClusterEvent::DurableChanged);
                 if node != cluster.context.me
                     && let Some(bucket) = cluster.bucket()
@@ -125,7 +130,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
                 }
             }
             ViewChange::Cache(_) => {
-                // Journal the change now, so that a rebuild from the bucket cannot bring back a retired key.
+                // The bucket's copy of the logs is updated now, so that a rebuild from it cannot restore a retired key.
                 if let Some(keeper) = cluster.keeper() {
                     keeper.writer.backlog.request_journal_write();
                 }
@@ -139,8 +144,10 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
         }
     }
     for (cache, hashes) in paths {
+        // The planner decides whether this node must now fetch, update or delete these paths.
         parts.planner.on_records_changed(cache, &hashes);
     }
+    // That step runs when any path may have changed, so the uploads and the bucket's index are checked too.
     if done.contains(&ApplyStep::AllPaths) {
         if let Some(backlog) = cluster.backlog() {
             backlog.queue.request_scan();
@@ -162,6 +169,7 @@ fn ban_revoked(cluster: &Cluster) {
     }
 }
 
+/// Adds the changed paths to the list of recent pushes.
 fn record_pushes(services: &Services, changes: &[ViewChange]) {
     for change in changes {
         if let ViewChange::Path { cache, hash } = change

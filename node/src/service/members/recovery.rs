@@ -1,5 +1,6 @@
-//! Rebuilds a cluster that has lost all members, from the cluster key and the bucket. Keepers, the members that write
-//! the bucket, copy the members' logs into *journals* there.
+//! Rebuilds a cluster that has lost all members, from the cluster key and the S3 bucket. Each member had a *log* of its
+//! changes, in batches called *segments*. *Keepers*, the members that write the bucket, copied the logs into *journals*
+//! there. The logs also contain the caches' owner keys *in escrow*, that is, encrypted for the cluster key.
 
 use std::sync::Arc;
 
@@ -35,11 +36,8 @@ pub(crate) async fn rebuild(
     services: &Arc<Services>,
     request: RebuildRequest,
 ) -> Result<RebuildReply, Failure> {
-    let key = request
-        .cluster_key
-        .trim()
-        .parse::<ClusterKey>()
-        .map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
+    let key = request.cluster_key.trim().parse::<ClusterKey>();
+    let key = key.map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
     let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
     let _membership = services.preempt_membership().await;
     require_no_cluster(services)?;
@@ -53,7 +51,7 @@ pub(crate) async fn rebuild(
     let files = ClusterFiles::new(&services.local.data);
     let identity = services.local.identity();
     let credentials = founder(&identity, genesis, key.clone());
-    // The certificate comes last: until then the node is in no cluster, and this can be run again.
+    // `save_as_founder` follows the logs and keys: until then the node is in no cluster, and this can be run again.
     let restored = try_blocking(move || {
         files.remove_logs()?;
         let me = identity.node_id();
@@ -72,10 +70,8 @@ pub(crate) async fn rebuild(
     // Local caches yield their names, as on joining. The logs are already complete.
     let CacheNameChanges { renamed, dropped } = adopt_caches(services, &cluster).await?;
     if let Some(shared) = cluster.bucket() {
-        shared
-            .index_all_packs()
-            .await
-            .map_err(|error| bucket_failure(&error))?;
+        let indexed = shared.index_all_packs().await;
+        indexed.map_err(|error| bucket_failure(&error))?;
     }
     let rebuilt = Arc::clone(&cluster);
     let caches = services.blocking(move |services| {
@@ -96,7 +92,7 @@ pub(crate) async fn rebuild(
     })
 }
 
-/// Finds the founding record of the cluster in the bucket that `key` has founded.
+/// Finds the founding record (*genesis*) of the cluster that `key` has founded. `requested` chooses among several.
 async fn find_genesis(
     remote: &dyn Bucket,
     name: &str,
@@ -117,11 +113,8 @@ async fn find_genesis(
         found.extend(genesis.filter(is_match));
     }
     if found.len() > 1 {
-        let ids = found
-            .iter()
-            .map(|one| one.cluster_id().to_string())
-            .collect::<Vec<_>>()
-            .join(", ");
+        let ids = found.iter().map(|one| one.cluster_id().to_string());
+        let ids = ids.collect::<Vec<_>>().join(", ");
         let message = format!("this key founded several clusters in {name}: choose one of {ids}");
         return Err(Failure::bad_request(message));
     }
@@ -164,20 +157,20 @@ async fn list_keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Fai
     listed.map_err(|error| bucket_failure(&error))
 }
 
-/// Treats the paths that keepers wrote as durable, since the log records that say so may be lost. Blocks on the disk.
+/// Entitles each path that a keeper wrote to read its NAR from the bucket. Normally a later log record confirms that a
+/// path is there, but that record may be lost. `live_records` tells which ones have it. Blocks on the disk.
 fn trust_written(cluster: &Cluster, written: &[RecordId]) {
     let live_records = cluster.view.live_records();
     let is_unannounced = |dot: &&RecordId| live_records.get(*dot) == Some(&false);
     for dot in written.iter().filter(is_unannounced) {
         if let Some(path) = cluster.view.path_at(*dot) {
-            cluster
-                .paths()
-                .provenance
-                .mark_supplied(AnnouncedNar::of(&path).object());
+            let provenance = &cluster.paths().provenance;
+            provenance.mark_supplied(AnnouncedNar::of(&path).object());
         }
     }
 }
 
+/// Describes each restored cache. A path is `lost` if the logs have its record, but the bucket does not have its NAR.
 fn rebuilt_caches(services: &Services, cluster: &Cluster) -> Vec<RebuiltCache> {
     let mut rebuilt = Vec::new();
     for cache in services.local.caches.snapshot().values() {

@@ -37,14 +37,12 @@ pub(crate) async fn refound(
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let shared = old.context.local.caches.shared();
-    let pins: Vec<ApplyStep> = shared
-        .iter()
-        .map(|cache| ApplyStep::Pins(cache.id))
-        .collect();
+    // The pins are copied from the cluster's logs to the store, because those logs are about to be deleted.
+    let pins = shared.iter().map(|cache| ApplyStep::Pins(cache.id));
+    let pins: Vec<ApplyStep> = pins.collect();
     let applier = &old.parts.applier;
-    applier
-        .blocking(move |applier| applier.run_steps(&pins))
-        .await?;
+    let copied = applier.blocking(move |applier| applier.run_steps(&pins));
+    copied.await?;
     drop(step);
     let _step = services.progress.begin("Signing all paths");
     let caches: BTreeSet<_> = shared.iter().map(|cache| cache.name.clone()).collect();
@@ -52,13 +50,11 @@ pub(crate) async fn refound(
     let signing = caches.clone();
     let sharing = caches.clone();
     detach(services, old).await?;
-    services
-        .blocking(move |services| {
-            signing
-                .iter()
-                .try_for_each(|name| replace_keys(&services.local, name))
-        })
-        .await?;
+    let replaced = services.blocking(move |services| {
+        let mut names = signing.iter();
+        names.try_for_each(|name| replace_keys(&services.local, name))
+    });
+    replaced.await?;
     let new = found_cluster(services, Some(name), move |cache| {
         sharing.contains(&cache.name)
     })
@@ -93,6 +89,7 @@ async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     (stored, lost)
 }
 
+/// Gives a cache a new key, signs its paths with it, and retires all old keys, which the thief may have.
 fn replace_keys(local: &LocalNode, name: &CacheName) -> Result<(), CacheError> {
     let cache = local.caches.replace_key(name, None, None)?;
     retire_local_keys(local, &cache, &cache.settings.old_public_keys)

@@ -1,5 +1,5 @@
-//! Lists the tickets that are in circulation, and withdraws them. A *counted* ticket admits a set number of nodes,
-//! through the administrator that printed it. An *open* ticket admits any number, through any member.
+//! Lists and withdraws the *tickets* with which machines join a cluster. A *counted* ticket admits a set number of
+//! nodes, through the administrator that printed it. An *open* ticket admits any number, through any member.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,10 +41,8 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
         expires: terms.not_after.0,
         withdrawn: membership.revocations.is_withdrawn(id),
     };
-    let mut tickets: Vec<TicketView> = open
-        .iter()
-        .map(|(id, terms)| view(*id, terms, None))
-        .collect();
+    let open = open.iter().map(|(id, terms)| view(*id, terms, None));
+    let mut tickets: Vec<TicketView> = open.collect();
     for invite in cluster.members.counted_tickets() {
         tickets.push(view(invite.key(), invite.terms(), Some(invite.uses_left())));
     }
@@ -76,7 +74,7 @@ pub(crate) async fn withdraw(
     require_admin(&cluster)?;
     let (id, is_open) = find(&cluster, which).await?;
     let members = Arc::clone(&cluster.members);
-    // Only the administrator that has printed a counted ticket redeems it.
+    // If this node has printed the counted ticket, no other member redeems it, so none needs to be told.
     if blocking(move || members.withdraw_counted_ticket(id)).await? {
         let unheeding = Vec::new();
         return Ok(TicketRevokeReply { id, unheeding });
@@ -93,7 +91,7 @@ pub(crate) async fn withdraw(
     Ok(TicketRevokeReply { id, unheeding })
 }
 
-/// Applies the withdrawal here, and writes it to the log for the other members.
+/// Applies the withdrawal here, and writes it to this node's replicated log, from which the other members learn it.
 async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure> {
     let subject = RevokeTarget::withdrawal(ticket);
     let known = cluster.members.view().revocations.signed(subject).cloned();
@@ -120,6 +118,7 @@ async fn find_unaware(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec
     away.extend(deliver_log(&cluster.context, connected).await);
     let mut unheeding = Vec::new();
     for node in admitting {
+        // Only versions that understand withdrawals publish a `presence` (a heartbeat).
         let too_old = cluster.view.directory().presence(node).is_none();
         if too_old || away.contains(&node) {
             let name = cluster.names.label(&node, None).name;
@@ -139,10 +138,8 @@ async fn find(cluster: &Arc<Cluster>, which: &TicketRevoke) -> Result<(NodeId, b
         TicketRevoke::Ticket(text) => {
             let ticket: Ticket = text.trim().parse().map_err(ticket_failure)?;
             if ticket.genesis().cluster_id() != cluster.id {
-                return Err(Failure::new(
-                    ErrorKind::NoSuchTicket,
-                    "this is a ticket of another cluster",
-                ));
+                let message = "this is a ticket of another cluster";
+                return Err(Failure::new(ErrorKind::NoSuchTicket, message));
             }
             let is_open = matches!(ticket.kind(), TicketKind::Open(_));
             Ok((ticket.key().id(), is_open))

@@ -1,4 +1,5 @@
-//! Issues the tickets with which nodes join, and applies a ticket's rights to a node that is already a member.
+//! Issues the tickets with which nodes join, and applies a ticket's rights to a node that is already a member. The
+//! rights are a role and *scopes*: the caches to read and write, without their signing keys if they are *keyless*.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -61,6 +62,7 @@ pub(crate) async fn invite(
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
     wait_for_addresses(&cluster, services.local.config.cluster.listen).await;
+    // Only this node redeems a ticket with limited `uses`. Any member redeems the others, so they name members too.
     let own = own_addresses(&cluster.context).into_iter();
     let mut addresses: Vec<_> = match request.uses {
         Some(_) => own.map(|address| (cluster.context.me, address)).collect(),
@@ -87,10 +89,8 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     let ticket: Ticket = text.trim().parse().map_err(ticket_failure)?;
     let cluster = services.require_cluster()?;
     if cluster.id != ticket.genesis().cluster_id() {
-        return Err(Failure::new(
-            ErrorKind::InCluster,
-            "this node is in another cluster",
-        ));
+        let message = "this node is in another cluster";
+        return Err(Failure::new(ErrorKind::InCluster, message));
     }
     let changes = first_sync::require(services, &cluster).await?;
     let mut terms = ticket.terms();
@@ -103,11 +103,10 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         ..RedeemReply::default()
     };
     let is_in_force = || {
-        cluster
-            .members
-            .effective_certificate()
-            .is_some_and(|current| current.role == terms.role && current.scopes == terms.scopes)
+        let current = cluster.members.effective_certificate();
+        current.is_some_and(|current| current.role == terms.role && current.scopes == terms.scopes)
     };
+    // An administrator has all rights already. Otherwise, the administrators are tried until one knows the ticket.
     if cluster.members.is_admin() || is_in_force() {
         return Ok(reply);
     }
@@ -115,6 +114,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     let mut why = None;
     for admin in context.connected_first(cluster.view.admins()) {
         let request = RedeemTicket(SecretText(ticket.to_text()));
+        // `Ok(false)` means that the ticket was used before, or that it may not replace rights that were set since.
         match context.call(admin, request).await {
             Ok(Ok(true)) => reply.changed = true,
             Ok(Ok(false)) => why = Some("an administrator has changed them since".to_owned()),
@@ -127,9 +127,8 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         let has_arrived = || is_in_force() && !cluster.view.has_pending_rights(cluster.context.me);
         wait_until(&cluster, || async { has_arrived() }).await;
     } else {
-        reply.ignored_because = why.or(Some(
-            "no connected administrator takes the ticket".to_owned(),
-        ));
+        let no_admin = "no connected administrator takes the ticket";
+        reply.ignored_because = why.or(Some(no_admin.to_owned()));
     }
     Ok(reply)
 }
@@ -152,7 +151,7 @@ async fn wait_for_addresses(cluster: &Cluster, listen: Option<SocketAddr>) {
     }
 }
 
-/// Waits for the listen addresses of newly connected peers, which report them after a delay.
+/// Waits for peers that dialed in to report their listen addresses. Until then, only the connection's own is known.
 async fn wait_for_introductions(cluster: &Cluster) {
     let is_introduced =
         |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;

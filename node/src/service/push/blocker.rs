@@ -7,9 +7,9 @@ use crate::service::state::ticket_file::has_unused_ticket;
 /// The reason why a push to a cache would not reach the other members now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PushBlocker {
-    /// The join is not complete. The cache may yield its name to the cluster's, and its paths would then stay local.
+    /// A join is due or under way. The cluster may have a cache of this name, and the pushed paths would stay local.
     NotJoined,
-    /// This member gets no signing key, and no member that has the key is connected.
+    /// This member gets no signing key (`--no-key`), and no *signer*, a member that has the key, is connected.
     NoSigner,
 }
 

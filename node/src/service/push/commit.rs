@@ -1,4 +1,6 @@
 //! The last step of a push: assembles NARs from uploaded chunks, verifies the client's claims, and publishes the paths.
+//! The client skips chunks that the node has, but must *prove* that it has their bytes. Otherwise, knowing a hash would
+//! be enough to publish, and then read, a chunk of another cache.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +22,7 @@ use crate::service::state::push_sessions::Session;
 use crate::service::state::push_sessions::commits::CommittedPath;
 use crate::sys::log::chain;
 
-/// Carries out one commit request of a push session: call `assemble_all`, then `merge_results`.
+/// Carries out one commit request: call `assemble_all`, wait if another member has to sign, then `merge_results`.
 #[derive(Clone)]
 pub(crate) struct PushCommitter {
     pub(crate) services: Arc<Services>,
@@ -74,10 +76,11 @@ impl PushCommitter {
             if result.is_ok() {
                 valid.push(path.info.clone());
                 let hash = *path.info.path.hash();
-                push.build_seconds
-                    .extend(path.build_seconds.map(|seconds| (hash, seconds)));
-                push.references
-                    .extend(self.session.planned.lock().references.get(&hash));
+                let build_time = path.build_seconds.map(|seconds| (hash, seconds));
+                push.build_seconds.extend(build_time);
+                // The plan's `references` are paths that the client only fetched, so it is not their pusher.
+                let planned = self.session.planned.lock();
+                push.references.extend(planned.references.get(&hash));
             }
             checked.push(AssembledPath {
                 path: *path.info.path.hash(),
@@ -85,18 +88,17 @@ impl PushCommitter {
                 result,
             });
         }
+        let services = &self.services;
         let caller = &self.caller;
         let cache = &self.cache;
-        let publication = self
-            .services
-            .publish_as(caller, cache, valid, PathArrival::Pushed, push);
+        let publication = services.publish_as(caller, cache, valid, PathArrival::Pushed, push);
         if let PublishProgress::Done(published) = &publication {
             self.record_committed(&checked, published);
         }
         Ok((checked, publication))
     }
 
-    /// Whether the path was quarantined after the plan. Only a client that knows of a quarantine may lift it.
+    /// Whether the path was quarantined (removed as bad) after the plan. A push lifts only quarantines that it saw.
     fn is_quarantined_since_plan(
         &self,
         check: &QuarantineCheck<'_>,
@@ -157,7 +159,7 @@ impl PushCommitter {
         CommitResult { path, outcome }
     }
 
-    /// Collects a path's chunk list, and assembles its NAR. Fails only on store errors other than a full disk.
+    /// Joins the chunk ids that were `listed` ahead with `chunks`, and assembles the NAR. A full disk only rejects it.
     fn check_path(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<AssemblyResult, Failure> {
         let session = &self.session;
         let hash = path.info.path.hash();
@@ -199,6 +201,7 @@ impl PushCommitter {
         let mut counted = BTreeSet::new();
         let mut new_bytes = 0;
         let mut needs_proof = false;
+        // A chunk that this session uploaded counts once as new bytes. Any other chunk must be covered by the proof.
         let mut on_chunk = |id: &ChunkId, plain: &[u8]| match session.uploaded_len(id) {
             Some(frame_len) if counted.insert(*id) => new_bytes += u64::from(frame_len),
             Some(_) => {}

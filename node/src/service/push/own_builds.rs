@@ -1,8 +1,9 @@
 //! Finds the builds that would be lost with this machine, and why. A build is safe, or *with the team*, once the
 //! bucket or a *server* (a member with `mesh.copies = "all"`) has it, or any other member if there is no server.
 //!
-//! A build moves from the push queue to the outbox of announcements, and from there to the directory. They are read in
-//! that order, so a build that moves on meanwhile is not missed. All functions block on the disk.
+//! A build moves from the queue of automatic pushes to the `announcer`'s outbox, and then into this node's replicated
+//! log and the cluster's `directory`. They are read in that order, so a build that moves on meanwhile is not missed.
+//! Long lists are only sampled, and the rest is estimated. All functions block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -146,7 +147,7 @@ pub(crate) fn find_unreplicated(
     for hash in hashes {
         match copies.copy_status(hash) {
             CopyStatus::OnlyHere if is_signed_here => found.only_here.push(hash),
-            // The member that signs a path gets a copy of it first.
+            // A path that another member has signed is not only here, since that member got a copy first.
             CopyStatus::OnlyHere | CopyStatus::NotOnServer if has_server => {
                 found.not_on_server.push(hash);
             }
@@ -177,7 +178,7 @@ pub(crate) fn count_stayed(services: &Services) -> u64 {
     builds.len() as u64
 }
 
-/// Returns where the queue is pushed to, or `None` until a worker has run.
+/// Returns the cache and the filter with which the queue is pushed, or `None` until a process has pushed from it.
 pub(crate) fn queue_target(services: &Services) -> Option<QueuePushTarget> {
     local_builds::queue_target(&services.local.data.queue())
 }
@@ -208,6 +209,7 @@ impl<'a> UnreplicatedCounter<'a> {
         }
     }
 
+    /// Whether the queue is pushed to this cache. That is assumed while its target is unknown.
     fn is_target(&self, target: Option<&QueuePushTarget>) -> bool {
         target.is_none_or(|target| target.cache == self.copies.cache.name)
     }
@@ -220,20 +222,18 @@ impl<'a> UnreplicatedCounter<'a> {
         })
     }
 
+    /// Counts this node's pushes: those not announced yet, those that the last background count (`shortage`) found
+    /// without a safe copy, and those that were logged after that count.
     fn add_pushed(&mut self) {
         let id = self.copies.cache.id;
         let context = &self.cluster.context;
         let announcer = &self.cluster.parts.announcer;
-        let mut hashes = Vec::new();
-        for (cache, hash) in announcer.pending_paths() {
-            if cache == id {
-                hashes.push(hash);
-            }
-        }
+        let pending = announcer.pending_paths().into_iter();
+        let pending = pending.filter(|(cache, _)| *cache == id);
+        let mut hashes: Vec<_> = pending.map(|(_, hash)| hash).collect();
         let promises = &self.cluster.parts.promises;
-        let sole = promises
-            .shortage
-            .uncopied(id, self.copies.members.servers());
+        let servers = self.copies.members.servers();
+        let sole = promises.shortage.uncopied(id, servers);
         hashes.extend(sole.listed);
         context.view.with_directory(|directory| {
             if directory.seq(context.me) > sole.log_end {
@@ -242,13 +242,11 @@ impl<'a> UnreplicatedCounter<'a> {
         });
         hashes.sort_unstable();
         hashes.dedup();
-        self.add_only_here(
-            &hashes,
-            sole.unlisted + announcer.estimate_unpaged_paths_in(id),
-        );
+        let unnamed = sole.unlisted + announcer.estimate_unpaged_paths_in(id);
+        self.add_only_here(&hashes, unnamed);
         let named = self.add_not_on_server(&hashes, sole.unlisted_not_on_server);
         if sole.unlisted_not_on_server > 0 && named < SAMPLE_LEN {
-            // A server is catching up. No repair will recount these paths, so request a sweep that does.
+            // A server is catching up, which makes the estimate stale. Only a *sweep*, a scan of all paths, renews it.
             promises.queue.request_sweep(SweepDepth::Copies);
         }
     }
@@ -286,9 +284,9 @@ impl<'a> UnreplicatedCounter<'a> {
         for (PathVersion { hash, .. }, size) in sample.paths {
             self.counted.insert(hash);
             if announcer.is_unannounceable(self.copies.cache.id, &hash) {
-                self.findings
-                    .builds
-                    .add(OnlyHereReason::Unannounceable, 1, size);
+                // The path's record is too long for the log, so no member will ever copy it.
+                let builds = &mut self.findings.builds;
+                builds.add(OnlyHereReason::Unannounceable, 1, size);
             } else {
                 paths += 1;
                 bytes += size;
@@ -297,16 +295,16 @@ impl<'a> UnreplicatedCounter<'a> {
         self.add_sample(reason, (paths, bytes), sample.omitted + unnamed);
     }
 
+    /// Counts the `hashes` that neither this node nor another member has.
     fn add_absent(&mut self, hashes: &[StorePathHash]) {
         let copies = &self.copies;
-        let absent = hashes
-            .iter()
-            .filter(|hash| copies.is_only_here(**hash) && copies.stored_info(hash).is_none());
-        self.findings
-            .builds
-            .add(OnlyHereReason::Absent, absent.count() as u64, 0);
+        let only_here = hashes.iter().filter(|hash| copies.is_only_here(**hash));
+        let absent = only_here.filter(|hash| copies.stored_info(hash).is_none());
+        let count = absent.count() as u64;
+        self.findings.builds.add(OnlyHereReason::Absent, count, 0);
     }
 
+    /// Counts the queued builds. Those that depend on a private or quarantined path are *held back*, and counted apart.
     fn add_queued(&mut self, mut queued: QueuedPaths<'_>, target: Option<&QueuePushTarget>) {
         let no_filter = PathFilter::default();
         let filter = target.map_or(&no_filter, |target| &target.filter);
@@ -330,6 +328,7 @@ impl<'a> UnreplicatedCounter<'a> {
         self.add_queued_for(reason, &waiting, filter);
     }
 
+    /// Counts queued builds under `reason`, except those that a push would skip: an upstream's, or filtered ones.
     fn add_queued_for(
         &mut self,
         reason: OnlyHereReason,
@@ -366,14 +365,13 @@ impl<'a> UnreplicatedCounter<'a> {
         builds.is_estimate |= more > 0;
     }
 
+    /// Returns the likely reason why pushed paths are still only on this node.
     fn why_not_copied(&self) -> OnlyHereReason {
         let context = &self.cluster.context;
         let view = &context.view;
-        let writes_bucket = context.is_keeper()
-            && view
-                .bucket
-                .get()
-                .is_some_and(|bucket| bucket.is_reachable());
+        // A *keeper* is a member that may write the bucket. While one is available, it copies the paths there.
+        let bucket = view.bucket.get().filter(|_| context.is_keeper());
+        let writes_bucket = bucket.is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
         let stuck = self.cluster.parts.promises.shortage.missing().stuck;
         // Other members may be full while the server has accepted every request.

@@ -1,5 +1,6 @@
-//! The first steps of a push: compares the client's plan with the cache to find the missing paths, opens a session,
-//! says which chunks to send, and stores them. `commit.rs` has the last step.
+//! The first steps of a push: compares the client's *plan*, its list of paths, with the cache, opens a session, says
+//! which chunks to send, and stores them. `commit.rs` has the last step. A session's *lease* protects its chunks from
+//! collection. A *quarantined* path was removed as bad, and automatic pushes must not bring it back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Read};
@@ -19,7 +20,6 @@ use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
 use crate::api::{ErrorKind, PlanPath, PushPlan, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::push::PushAttribution;
 use crate::cluster::requests::nix_store_access::is_removed;
 use crate::local::LocalNode;
 use crate::local::removals::QuarantineTimes;
@@ -33,7 +33,8 @@ use crate::service::state::push_sessions::Session;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
 
-/// Finds the missing paths of a plan, and grants a session if there are any. Blocks on the disk.
+/// Finds the missing paths of a plan, and grants a session if there are any. The paths that are present count as pushed
+/// again, which delays their expiry. [`PushPlanReply`] documents the rest of the reply. Blocks on the disk.
 pub(crate) fn plan_push(
     services: &Services,
     caller: &Caller,
@@ -57,14 +58,13 @@ pub(crate) fn plan_push(
             local.store.touch(&cache.name, hash, now);
         }
     };
+    // Announcing the paths again makes a concurrent removal spare them. One may be gone already, so this splits anew.
     let reannounce = |present: &[StorePathHash]| -> Result<SplitPlan, Failure> {
         if !plan.dry_run {
-            // Touch first: the announcement carries the time of last use.
+            // `touch` records a use. It comes first, because the announcement carries the time of the last use.
             touch(present);
-            let push = PushAttribution {
-                references: plan.references.clone(),
-                ..services.own_push(caller)
-            };
+            let mut push = services.own_push(caller);
+            push.references = plan.references.clone();
             local.publisher.reannounce(cache, present, &push)?;
         }
         let split = partition_paths(&local.store, job.as_ref(), plan, &quarantines, false)?;
@@ -87,6 +87,7 @@ pub(crate) fn plan_push(
             paths = reannounce(&hashes(&paths.present))?;
         }
     }
+    // The paths that a CI job leaves to other members still count as used, so that they do not expire.
     if !plan.dry_run
         && let Some(cluster) = services.cluster.get()
     {
@@ -161,6 +162,7 @@ struct SplitPlan<'a> {
     absent: Vec<&'a PlanPath>,
 }
 
+/// Sorts the paths of a plan. With `recheck`, a stored path is present only if its NAR still has the right hash.
 fn partition_paths<'a>(
     store: &Store,
     job: Option<&CiJobCluster>,
@@ -192,7 +194,7 @@ fn partition_paths<'a>(
 struct CiJobCluster {
     cluster: Arc<Cluster>,
     cache: CacheId,
-    /// The online members that keep all paths of the cache.
+    /// The *servers* that are online: members that stay on and keep all paths of the cache.
     servers: Vec<NodeId>,
 }
 
@@ -212,9 +214,9 @@ impl CiJobCluster {
         })
     }
 
-    /// Whether a CI job's node could fetch this version now, from the bucket or from a member that outlasts the job.
-    /// A job that had to build a path because its holders are offline still pushes it. If there are `servers`, no
-    /// other member counts, because a laptop may close before the servers have their copy.
+    /// Whether a CI job's node could fetch this NAR now, from the bucket or from a member that outlasts the job. A job
+    /// that had to build a path because the members that store it are offline still pushes it. If there are `servers`,
+    /// no other member counts, because a laptop may close before the servers have their copy.
     fn is_fetchable(&self, path: &PlanPath) -> bool {
         let cluster = &self.cluster;
         let view = &cluster.view;
@@ -248,16 +250,13 @@ fn removed_paths(
     if absent.is_empty() {
         return Ok(Vec::new());
     }
-    let here = services
-        .local
-        .removals
-        .list(&cache.name)
-        .map_err(Failure::internal)?;
+    let here = services.local.removals.list(&cache.name);
+    let here = here.map_err(Failure::internal)?;
     let shared = services.as_shared(cache);
     let mut removed = Vec::new();
     for PlanPath { hash, nar_hash, .. } in absent {
         let in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
-            // A push gets a time after the path's tombstone, so a time above 0 shows that there is one.
+            // `push_time` moves the given time past any *tombstone* (removal record), so a result above 0 shows one.
             let has_tombstone = cluster.view.push_time(shared.id, hash, UnixTime(0)) > UnixTime(0);
             has_tombstone || is_removed(&cluster.view, shared.id, hash)
         });
@@ -272,6 +271,7 @@ fn removed_paths(
     Ok(removed)
 }
 
+/// Returns the `absent` paths that a member has already announced with the same NAR.
 fn published_paths(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> Vec<StorePathHash> {
     let Some((shared, cluster)) = services.as_shared(cache) else {
         return Vec::new();
@@ -291,7 +291,7 @@ fn is_in_cluster(services: &Services, cache: &Cache, hash: &StorePathHash) -> bo
         .is_some_and(|(shared, cluster)| cluster.view.is_kept_elsewhere(shared.id, hash))
 }
 
-/// Whether a path of a shared cache cannot be announced.
+/// Whether a path's record is too long to be announced to the cluster, so that only this node serves it.
 pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
     let shared = services.as_shared(cache);
     shared
@@ -346,8 +346,8 @@ fn grant_session(
     Ok((session, grant))
 }
 
-/// Whether the caller must prove that it has a chunk before the node confirms having it. The admin need not, as it
-/// can read everything anyway.
+/// Whether the caller must prove that it has a chunk before the node confirms having it, which could reveal a private
+/// cache's contents. The admin need not, as it can read everything anyway.
 pub(crate) fn must_prove(caller: &Caller) -> bool {
     !matches!(caller, Caller::Admin)
 }
@@ -371,10 +371,8 @@ pub(crate) fn missing_or_unproven(
             to_send.insert(proof.id);
         }
     }
-    Ok(proofs
-        .iter()
-        .map(|proof| to_send.contains(&proof.id))
-        .collect())
+    let must_send = proofs.iter().map(|proof| to_send.contains(&proof.id));
+    Ok(must_send.collect())
 }
 
 /// Whether the session has uploaded a stored chunk or proves possession of it.
@@ -485,6 +483,7 @@ pub(crate) fn flag_if_full(
     failure
 }
 
+/// Explains why this node cannot evict its paths, which first needs the bucket or another member to keep them.
 fn why_full(services: &Services, cache: &CacheName) -> Option<String> {
     let cluster = services.cluster.get()?;
     let promises = &cluster.parts.promises;
