@@ -38,10 +38,8 @@ impl InProcessNode {
     pub async fn start(file: &str, flags: &[(&'static str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("config.toml"), file).unwrap();
-        let mut flags: Vec<_> = flags
-            .iter()
-            .map(|&(key, value)| (key, value.to_owned()))
-            .collect();
+        let flags = flags.iter().map(|&(key, value)| (key, value.to_owned()));
+        let mut flags: Vec<_> = flags.collect();
         flags.push(("http.listen", "127.0.0.1:0".to_owned()));
         flags.push(("data-dir", dir.path().join("data").display().to_string()));
         let mut node = Self {
@@ -224,7 +222,7 @@ impl TestResponse {
         assert!(text.contains(part), "{text}");
     }
 
-    /// For comparing responses.
+    /// Removes the `Date` header, so that two responses can be compared.
     pub fn without_date(mut self) -> Self {
         self.headers.remove("date");
         self

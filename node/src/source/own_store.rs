@@ -1,9 +1,9 @@
 //! This machine's Nix store as a source of paths, for clients that use another store: containers and virtual machines.
 //!
-//! **Trust**: clients get only the paths that members are offered, and each is checked against its NarHash first. A
-//! damaged path is a miss, so the next source supplies it.
+//! **Trust**: clients get only the paths that this machine shares with members (*offers*), and each is checked against
+//! its NarHash first. A damaged path is a miss, so the next source supplies it.
 //!
-//! **Limits**: NARs are never kept.
+//! **Limits**: NARs are only served, and never copied into the node's own store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ use crate::sys::task::blocking;
 #[derive(Clone)]
 pub(crate) struct OwnStoreSource {
     pub(crate) local: Arc<LocalNode>,
-    /// This is `None` outside a cluster.
+    /// The cluster's records, which tell whether a shared cache has removed a path. This is `None` outside a cluster.
     pub(crate) view: Option<DirectoryView>,
 }
 
@@ -48,6 +48,7 @@ impl PathSource for OwnStoreSource {
         })
     }
 
+    /// A Nix store has no compressed NARs. The first round of the search (`Likely`) leaves nothing for a second one.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain || scope != SearchScope::Likely {
@@ -60,7 +61,7 @@ impl PathSource for OwnStoreSource {
 }
 
 impl OwnStoreSource {
-    /// Returns the path if it is offered and was not removed from the cache. This blocks the thread.
+    /// Returns the path if it is offered, and was not removed from the shared or local cache. This blocks the thread.
     fn find(&self, cache: &Cache, hash: &StorePathHash) -> Option<RemotePath> {
         let local = &self.local;
         let info = local.nix_store.offered(&local.caches, cache, hash)?;
@@ -90,6 +91,7 @@ struct OwnStoreNar {
 }
 
 impl RemoteNar for OwnStoreNar {
+    /// The NAR has no compressed `file`, is not stored (`keep_as`), and stops with its last client (`linger`).
     fn spec(&self) -> DownloadSpec {
         DownloadSpec {
             key: DownloadKey::new(Origin::Local, self.info.nar_hash),
@@ -113,6 +115,7 @@ impl RemoteNar for OwnStoreNar {
 #[derive(Clone)]
 struct OwnStoreTransfer {
     nar: Arc<OwnStoreNar>,
+    /// How the files are checked before they are read. Their size is enough if the download withholds the entire NAR.
     check: CheckLevel,
 }
 

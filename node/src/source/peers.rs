@@ -1,7 +1,10 @@
 //! The caches of the other members, as a source of paths.
 //!
-//! **Trust**: a path's record must be signed by a key of its cache. The record names the NAR's manifest, and every
-//! chunk is checked against the manifest as it arrives. A peer that sends a wrong chunk is banned.
+//! Members announce their paths in *records*. A *holder* is a member that stores a NAR. In a large cluster, a node is
+//! not connected to every member, and dials holders on demand.
+//!
+//! **Trust**: a path's record must be signed by a key of its cache. The record names the NAR's manifest (its list of
+//! chunks), and every chunk is checked against that as it arrives. A peer that sends a wrong chunk is banned.
 //!
 //! **Limits**: a lookup takes at most `mesh.deadline`, plus the time that a large cluster takes to dial a holder. The
 //! NAR comes from all connected holders at once ([`chunks`](crate::source::chunks)).
@@ -28,7 +31,8 @@ pub(crate) struct PeerSource {
 }
 
 impl PeerSource {
-    /// Connects to a holder of one of these versions of a path.
+    /// Connects to a holder of one of these versions of a path. This waits beyond the lookup's deadline only if the
+    /// path has no other source, and a client has not just waited in vain for the same holders.
     async fn reach_holder(&self, cache: &Cache, versions: &[PathRecord]) {
         let context = &self.finder.context;
         let holders: Vec<_> = versions
@@ -68,6 +72,7 @@ impl PathSource for PeerSource {
                     let versions = blocking(move || view.versions(id, &hash)).await;
                     (!versions.is_empty()).then_some(versions)
                 };
+                // Just after a start, this repeats a miss once the other members' records have arrived.
                 if let Some(versions) = self.finder.sync.look_up(announced).await {
                     self.reach_holder(cache, &versions).await;
                 }
@@ -77,12 +82,13 @@ impl PathSource for PeerSource {
         })
     }
 
-    /// As a last resort, the download waits a few seconds for a holder to connect, but only once for each absence.
+    /// Finds a NAR with a connected holder (`is_confirmed`). When all other sources have missed (`LastResort`), an
+    /// absent holder counts too: the download waits a few seconds for it, unless that was in vain recently.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;
             let record = match self.finder.find_nar(id, query.nar, query.path).await {
-                // The reply that gave the narinfo may be forgotten before gossip brings the record.
+                // The narinfo may have come from a peer's reply that has expired, while the record is still on its way.
                 None if scope == SearchScope::LastResort => {
                     let found = self.finder.find_path(id, query.path?).await;
                     found.filter(|record| record.info.nar_hash == query.nar)?
@@ -97,11 +103,10 @@ impl PathSource for PeerSource {
             let may_wait = scope == SearchScope::LastResort
                 && !self.finder.is_out_of_reach(&query.nar)
                 && !self.finder.has_missed_holders(&query.nar);
+            let paths = &self.paths;
             (is_confirmed || may_wait).then(|| RemotePath {
                 is_confirmed,
-                ..self
-                    .paths
-                    .announced_path(&query.cache, record, Origin::Peer)
+                ..paths.announced_path(&query.cache, record, Origin::Peer)
             })
         })
     }

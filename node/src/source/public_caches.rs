@@ -1,6 +1,7 @@
 //! The public caches that this machine's Nix uses, such as cache.nixos.org.
 //!
-//! Each is read like an upstream, but only in a [`race`](crate::source::race) with the members, and its NARs are never
+//! They come from nix.conf, whereas *upstreams* are configured for the node. They are read alike, but a public cache
+//! only in a [`race`](crate::source::race), where it and the members compete to deliver a NAR, and its NARs are never
 //! stored. A key belongs to the substituter after whose host it is named, as `cache.nixos.org-1` is.
 
 use std::collections::HashMap;
@@ -24,7 +25,7 @@ pub(super) struct PublicCaches {
     upstreams: Arc<UpstreamSource>,
     /// The trusted public keys. The list is empty if public caches are turned off.
     keys: Vec<Arc<PublicKey>>,
-    /// The public caches that are in use, by URL and by the serial number of the node's cache.
+    /// The public caches that are in use, by URL and by the local id (`serial`) of the cache that they fetch for.
     opened: Mutex<HashMap<(Url, u32), Arc<UpstreamSource>>>,
 }
 
@@ -45,11 +46,8 @@ impl PublicCaches {
 
     /// Returns the keys of the public caches that have signed a path.
     pub(super) fn signing_keys_of(&self, info: &PathInfo) -> Vec<Arc<PublicKey>> {
-        self.keys
-            .iter()
-            .filter(|key| has_signed(key, info))
-            .cloned()
-            .collect()
+        let signed = self.keys.iter().filter(|key| has_signed(key, info));
+        signed.cloned().collect()
     }
 
     /// Returns the public cache of one of `keys`, if Nix uses and trusts it. This reads nix.conf, and sends no request.
@@ -78,7 +76,8 @@ impl PublicCaches {
     }
 }
 
-/// Returns the root URL of the substituter of `key`, if a Nix with these settings uses and trusts it.
+/// Returns the root URL of the substituter of `key`, if a Nix with these settings uses and trusts it. A loopback URL
+/// may be this node itself. `words` returns the value of a setting, or else its last argument, Nix's default.
 fn substituter_of(key: &PublicKey, lines: &[SettingAssignment]) -> Option<Url> {
     let substitute = words(lines, &SWITCH_SETTINGS, "true");
     if !matches!(substitute[..], ["true" | "yes" | "1"]) {
@@ -98,9 +97,8 @@ fn substituter_of(key: &PublicKey, lines: &[SettingAssignment]) -> Option<Url> {
 
 /// Returns whether Nix trusts the key. Nix keeps only the first key of each name.
 fn is_trusted(key: &PublicKey, trusted: &[&str]) -> bool {
-    let first = trusted
-        .iter()
-        .find(|word| word.split(':').next() == Some(key.name()));
+    let mut words = trusted.iter();
+    let first = words.find(|word| word.split(':').next() == Some(key.name()));
     first.is_some_and(|word| nix_conf::parse_key(word).as_ref() == Some(key))
 }
 
@@ -119,14 +117,13 @@ fn is_plain_http(url: &Url) -> bool {
 
 fn has_signed(key: &PublicKey, info: &PathInfo) -> bool {
     let fingerprint = info.fingerprint(&StoreDir::default());
-    info.signatures
-        .iter()
-        .any(|signature| key.verify(fingerprint.as_ref(), signature))
+    let mut signatures = info.signatures.iter();
+    signatures.any(|signature| key.verify(fingerprint.as_ref(), signature))
 }
 
+/// Each of these settings of nix.conf has a current and an older name.
 const URL_SETTINGS: [&str; 2] = ["substituters", "binary-caches"];
 const SWITCH_SETTINGS: [&str; 2] = ["substitute", "build-use-substitutes"];
-/// Nix's default substituter.
 const NIXOS_URL: &str = "https://cache.nixos.org/";
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
-//! Lets two *sides* race for a NAR: the members or the bucket on one side, and the upstream or the [public
-//! cache](crate::source::public_caches) that has signed the path on the other. The faster side delivers.
+//! Lets two *sides* race for a NAR: the members or the cluster's S3 bucket on one side, and on the other the external
+//! cache that has signed the path. That is an *upstream*, which is configured for the node, or a [public
+//! cache](crate::source::public_caches) from this machine's nix.conf. The faster side delivers.
 //!
-//! [`choice`] measures both sides and decides. A [`DownloadRace`](running::DownloadRace) follows that decision with an
-//! ordinary download for each side, and its [`reader`] joins them into one response. This works only for the
-//! uncompressed NAR, because the public cache does not have the members' frames.
+//! [`sides`] describes both, and [`choice`] measures them and decides. [`running`] follows that decision with a
+//! download for each side, which [`reader`] and [`splice`] join into one response. This works only for the uncompressed
+//! NAR, because the sides compress differently. A *holder* is a member that has the NAR; its *tier* is its distance.
 //!
 //! A public cache learns of a path only if its key has signed the path, and only when it is to deliver the NAR.
 
@@ -43,12 +44,12 @@ pub(crate) struct RaceFinder {
     upstreams: Arc<UpstreamSource>,
     public_caches: PublicCaches,
     meters: Mutex<HashMap<SpeedMeterKey, Arc<Mutex<SpeedMeter>>>>,
-    /// The keys of each publicly signed narinfo that this machine's Nix has got. Nix remembers such a narinfo after its
-    /// holders have gone.
+    /// The public caches' keys that have signed each narinfo that was served to this machine's Nix. Nix remembers the
+    /// narinfo, and may request its NAR after all holders have gone. The keys then lead to the public cache.
     served: Mutex<ExpiringMap<ServedPathVersion, Vec<Arc<PublicKey>>>>,
 }
 
-/// The serial number of a cache, a path, and the hash of its NAR.
+/// The local id (`serial`) of a cache, a path, and the hash of its NAR.
 type ServedPathVersion = (u32, StorePathHash, NarHash);
 
 /// The URL of a public cache (`None` for the configured upstreams), and the distance of the members that it races.
@@ -85,7 +86,7 @@ impl RaceFinder {
     }
 
     /// Returns both sides for a client whose nix.conf is unknown, so only upstreams can race. There is no race if a
-    /// neighbour has compressed frames, which are better for that client than an uncompressed NAR.
+    /// member on the local network has the compressed NAR (`file`), which is better for that client than a plain one.
     pub(crate) async fn sources_for_other_client(
         &self,
         cache: &Arc<Cache>,
@@ -100,6 +101,7 @@ impl RaceFinder {
         self.sides(cache, path, Arc::clone(&self.upstreams)).await
     }
 
+    /// Pairs the members with an external cache, and picks the meter that compares their speeds across NARs.
     async fn sides(
         &self,
         cache: &Arc<Cache>,
@@ -129,7 +131,7 @@ impl RaceFinder {
             nar: path.info.nar_hash,
             spares_members: nearest == SourceTier::Paused,
             delegation: match distance {
-                // The delegate might be the very neighbour that is too slow.
+                // A delegate is a neighbour that fetches from the upstream for others. It might be the slow holder.
                 HolderDistance::Near => DelegationPolicy::Forbidden,
                 HolderDistance::Far => DelegationPolicy::Allowed,
             },
@@ -143,11 +145,8 @@ impl RaceFinder {
             return SourceTier::Origin;
         }
         let tiers = self.finder.context.source_tiers(&path.nar.members());
-        tiers
-            .into_iter()
-            .map(|(_, tier)| tier)
-            .min()
-            .unwrap_or(SourceTier::Paused)
+        let nearest = tiers.into_iter().map(|(_, tier)| tier).min();
+        nearest.unwrap_or(SourceTier::Paused)
     }
 
     fn is_from_upstream(&self, cache: &Cache, info: &PathInfo) -> bool {
@@ -172,10 +171,8 @@ impl RaceFinder {
         path: StorePathHash,
         nar: NarHash,
     ) -> Option<Vec<Arc<PublicKey>>> {
-        self.served
-            .lock()
-            .find(&(cache.serial, path, nar), Instant::now())
-            .cloned()
+        let version = (cache.serial, path, nar);
+        self.served.lock().find(&version, Instant::now()).cloned()
     }
 
     /// Finds a NAR at its public cache, for a client on this machine, if members are known to have had it.
@@ -185,10 +182,8 @@ impl RaceFinder {
         let keys = match self.served_keys(cache, hash, query.nar) {
             Some(keys) => keys,
             None => {
-                let record = self
-                    .finder
-                    .find_announced(cache.settings.shared_as?, hash)
-                    .await?;
+                let id = cache.settings.shared_as?;
+                let record = self.finder.find_announced(id, hash).await?;
                 self.public_caches.signing_keys_of(&record.info)
             }
         };
@@ -205,7 +200,7 @@ impl RaceFinder {
         Some(path)
     }
 
-    /// Works like `is_barred`, as far as the hash alone tells. It runs before a request would reveal the path.
+    /// Makes the checks of `is_barred` that need no narinfo, before a request reveals the path to the public cache.
     async fn is_hash_barred(&self, cache: &Cache, hash: StorePathHash) -> bool {
         let Some(id) = cache.settings.shared_as else {
             return true;
@@ -214,7 +209,8 @@ impl RaceFinder {
         blocking(move || is_withdrawn(&finder, id, &hash)).await
     }
 
-    /// Returns whether the path is removed, quarantined or private. Its public cache knows nothing of that.
+    /// Returns whether the path is removed, quarantined or private, which its public cache cannot know. A cache that is
+    /// not shared with the cluster never races.
     pub(crate) async fn is_barred(&self, cache: &Cache, info: &PathInfo) -> bool {
         let Some(id) = cache.settings.shared_as else {
             return true;

@@ -1,6 +1,7 @@
 //! A source for the sample paths with which the `doctor` command proves that Nix uses this node.
 //!
-//! **Trust**: this node has made the samples. **Limits**: each has a few hundred bytes, and is never stored.
+//! **Trust**: this node has made the samples. **Limits**: each has a few hundred bytes, and is only in memory. So its
+//! download is not kept in the store (`keep_as`), and need not outlast its client (`linger`).
 
 use std::sync::Arc;
 use std::time::Duration;

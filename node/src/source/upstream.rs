@@ -1,12 +1,16 @@
 //! External binary caches, such as cache.nixos.org, as a source of paths.
 //!
-//! **Trust**: a narinfo must be signed by a key that is configured for its upstream, and is served with its original
-//! signatures. The upstream's bytes are served as they arrive. Bytes that come through another member ([`delegate`])
-//! are withheld until the NAR is verified.
+//! An *upstream* is configured for the node's caches, which keep the paths that they fetch from it. A *public cache* is
+//! only a substituter of this machine's Nix. The node reads it in Nix's stead, in a *race*: members have a path that it
+//! has signed, and the faster of the two delivers the NAR.
 //!
-//! **Limits**: a [`lookup`] takes at most `pull-through.deadline`, and a failing upstream is paused ([`health`]). At
-//! most `pull-through.downloads-max` NARs are read at once, with [`failover`] between upstreams. Narinfos offer the
-//! uncompressed NAR, because its frames are unknown until it is stored.
+//! **Trust**: a [`narinfo`] must be signed by a key that is configured for its upstream, and is served with its
+//! original signatures. A [`transfer`] serves the upstream's bytes as they arrive. Bytes from a [`delegate`], a member
+//! that fetches a NAR once for its local network, are withheld until the NAR is verified.
+//!
+//! **Limits**: a [`lookup`] takes at most `pull-through.deadline`, and a failing [`server`] is paused ([`health`]). At
+//! most `pull-through.downloads-max` NARs are read at once ([`permits`]), with [`failover`] between upstreams. Narinfos
+//! offer the uncompressed NAR, because the hash of the node's own zstd file is unknown until the NAR is stored.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -60,6 +64,7 @@ impl PathSource for UpstreamSource {
         })
     }
 
+    /// The first round of a search (`Likely`) already covers all upstreams, so the second has nothing left to try.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             match (scope, self.lookups.nar(&query.cache, &query.nar)) {
@@ -113,7 +118,7 @@ impl UpstreamSource {
         }
     }
 
-    /// Creates a source for `cache` whose NARs are served but not kept. They count against the same limit of downloads.
+    /// Creates the source that reads a public cache for `cache`. It shares the limits on downloads with `self`.
     pub(super) fn public_cache(
         &self,
         local: &LocalNode,
@@ -130,13 +135,15 @@ impl UpstreamSource {
             token_file: None,
             access_key_id_file: None,
             secret_access_key_file: None,
+            // This option concerns only upstreams with a login.
             allow_public: false,
             connect_timeout: PUBLIC_CONNECT_TIMEOUT,
             timeout: PUBLIC_TIMEOUT,
         };
         let mut lookups =
             NarinfoLookups::new(&local.config, [(config, UpstreamMetrics::default())]);
-        // No client waits for these lookups to get a narinfo, so a slow response is no reason for a pause.
+        // In a race, the client has its narinfo from the members already. A slow response thus delays no lookup, and
+        // need not pause the public cache.
         lookups.deadline = PUBLIC_TIMEOUT;
         for upstream in &mut lookups.upstreams {
             upstream.delays_lookups = false;
@@ -183,19 +190,16 @@ impl UpstreamSource {
         PriorityFetcher(Arc::clone(&self.lookups))
     }
 
+    /// Sets the finder of delegates when the node joins a cluster, and clears it when the node leaves.
     pub(crate) fn set_delegates(&self, delegates: Option<Arc<DelegateFinder>>) {
         self.context.delegates.set(delegates);
     }
 
     /// Finds the path that the query names, if an upstream has it with that NAR.
     pub(crate) async fn path_with_nar(&self, query: &NarQuery) -> Option<RemotePath> {
-        self.find_version(
-            &query.cache,
-            query.path?,
-            &query.nar,
-            DelegationPolicy::Allowed,
-        )
-        .await
+        let NarQuery { cache, nar, .. } = query;
+        self.find_version(cache, query.path?, nar, DelegationPolicy::Allowed)
+            .await
     }
 
     /// Finds a path with exactly this NAR, if an upstream has it.
@@ -216,17 +220,11 @@ impl UpstreamSource {
     /// Fetches a small object from the first of the cache's upstreams that has it, by priority.
     pub(crate) async fn blob(&self, cache: &Cache, key: &str, len_max: usize) -> Option<Bytes> {
         let all = &self.lookups.upstreams;
-        let mut upstreams: Vec<&UpstreamServer> = self
-            .lookups
-            .upstreams_of(cache)
-            .into_iter()
-            .map(|at| &all[at])
-            .collect();
+        let indices = self.lookups.upstreams_of(cache);
+        let mut upstreams: Vec<&UpstreamServer> = indices.into_iter().map(|at| &all[at]).collect();
         upstreams.sort_by_key(|upstream| upstream.priority.load(Ordering::Relaxed));
-        let _permit = self
-            .blob_memory
-            .acquire_many(u32::try_from(len_max).ok()?)
-            .await;
+        let bytes = u32::try_from(len_max).ok()?;
+        let _permit = self.blob_memory.acquire_many(bytes).await;
         for upstream in upstreams {
             if let Some(blob) = upstream.blob(key, len_max).await {
                 return Some(blob);
@@ -235,6 +233,7 @@ impl UpstreamSource {
         None
     }
 
+    /// Wraps a narinfo for the resolver. It counts as confirmation that the upstream has the NAR.
     fn remote(
         &self,
         cache: &Arc<Cache>,
@@ -255,11 +254,8 @@ impl UpstreamSource {
 
     /// Returns the status of each upstream, in configuration order.
     pub(crate) fn status(&self, caches: &CacheRegistry) -> Vec<UpstreamStatus> {
-        self.lookups
-            .upstreams
-            .iter()
-            .map(|upstream| upstream.status(caches))
-            .collect()
+        let upstreams = self.lookups.upstreams.iter();
+        upstreams.map(|upstream| upstream.status(caches)).collect()
     }
 
     /// Logs configured caches that do not exist. They may be created later, or be typos.
@@ -272,7 +268,8 @@ impl UpstreamSource {
         }
     }
 
-    /// Sets the gauges and labels of the upstreams' metrics.
+    /// Sets the gauges and labels of the upstreams' metrics. Anybody may read those, so a label shows the URL only if
+    /// the upstream needs no login and serves a cache that needs none either (`is_public`).
     pub(crate) fn update_metrics(&self, caches: &CacheRegistry) {
         let all = &self.lookups.upstreams;
         for upstream in all {
@@ -282,9 +279,8 @@ impl UpstreamSource {
             let is_public = all
                 .iter()
                 .any(|other| other.config.url == *url && other.is_public(caches));
-            metrics
-                .label
-                .set_public_url(is_public.then(|| url.to_string()));
+            let shown_url = is_public.then(|| url.to_string());
+            metrics.label.set_public_url(shown_url);
             metrics.unavailable.set(u64::from(!health.is_healthy()));
             let latency = health.latency.unwrap_or_default();
             metrics.latency.set(latency.as_secs_f64());

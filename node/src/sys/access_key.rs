@@ -26,10 +26,8 @@ pub(crate) fn read_files(id: &Path, secret: &Path) -> Result<(String, String), F
 fn read_file(path: &Path, name: &str) -> Result<String, FileError> {
     let text = read_secret(path)?;
     let assigned = text.lines().find_map(|line| {
-        let (label, value) = line
-            .trim_start()
-            .trim_start_matches("export ")
-            .split_once('=')?;
+        let line = line.trim_start().trim_start_matches("export ");
+        let (label, value) = line.split_once('=')?;
         unquote(label).eq_ignore_ascii_case(name).then_some(value)
     });
     let value = unquote(assigned.unwrap_or(&text));
@@ -41,7 +39,7 @@ fn read_file(path: &Path, name: &str) -> Result<String, FileError> {
     Ok(value)
 }
 
-/// Validates a part of a key. A secret is only hashed, so it may have characters that a header cannot.
+/// Validates a key's ID, secret or session token. A secret is never sent, so it need not be valid in a header.
 fn check_key_part(name: &str, value: &str) -> Result<(), &'static str> {
     if value.is_empty() {
         Err("is empty")
@@ -119,7 +117,8 @@ fn read_profiles(path: &Path) -> String {
 }
 
 /// Fixes the indentation of a profile file. The SDK treats every indented line as a continuation of the setting above.
-/// After this, as in AWS's command line, only a line that is indented further is one. A part of a key has none.
+/// This leaves a line indented only if it is indented further than that setting, as AWS's command line requires. A
+/// key's ID, secret and session token are never continued.
 fn normalise_profiles(text: &str) -> String {
     let mut tidied = String::new();
     let mut setting_indent = None;
@@ -142,7 +141,7 @@ fn normalise_profiles(text: &str) -> String {
     tidied
 }
 
-/// Unquotes the parts of keys. In other settings, such as a command, quotes have a meaning.
+/// Removes the quotes and comment of a key's ID, secret or session token. In other settings, quotes have a meaning.
 fn normalise_line(line: &str) -> String {
     let Some((label, value)) = line.split_once('=') else {
         return unquote(line);
@@ -152,7 +151,7 @@ fn normalise_line(line: &str) -> String {
         return line.to_owned();
     }
     let value = value.split(" #").next().unwrap_or(value);
-    // Control characters are replaced because, to assume a role, the SDK signs with a key that nothing has checked.
+    // To assume a role, the SDK puts this value into a header unchecked, so control characters are replaced.
     let value = unquote(value).replace(char::is_control, " ");
     if value.is_empty() {
         // The SDK then names the part that is missing.

@@ -86,6 +86,7 @@ pub(crate) async fn decode_small(
     let decode = move || {
         let mut plain = Vec::new();
         let decoder = Decoder::new(encoding, encoded.reader()).map_err(BodyDecodeError::Damaged)?;
+        // One byte more than the limit is read, to tell a body that is too long from one that just fits.
         let read = decoder.take(len_max + 1).read_to_end(&mut plain);
         read.map_err(BodyDecodeError::Damaged)?;
         if plain.len() as u64 > len_max {

@@ -8,7 +8,7 @@ use bzip2::read::BzEncoder;
 use flate2::read::GzEncoder;
 use liblzma::read::XzEncoder;
 
-/// Compresses `plain`, favouring speed over size. Deterministic; uses up to 10 MB of memory.
+/// Compresses `plain` at the fastest levels (Brotli's 18 is its window, in bits). Deterministic; uses up to 10 MB.
 pub(crate) fn compress(
     plain: impl Read + Send + 'static,
     compression: Compression,

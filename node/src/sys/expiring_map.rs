@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 /// A map whose entries expire. When full, it evicts the oldest.
 pub(crate) struct ExpiringMap<K, V> {
     entries: HashMap<K, ExpiringEntry<V>>,
-    /// Keys in insertion order, including removed and renewed ones.
+    /// The keys in insertion order, with the `number` of their entry. A slot is *stale* if its entry was removed or
+    /// replaced, so that the numbers differ.
     queue: VecDeque<(K, u64)>,
     limits: MapLimits,
     weight: usize,
@@ -30,7 +31,7 @@ pub(crate) fn expiring_map<K: Clone + Eq + Hash, V>(
 pub(crate) struct MapLimits {
     pub(crate) ttl: Duration,
     pub(crate) len_max: usize,
-    /// Sum of all weights.
+    /// Limits the sum of the weights that the caller gives its entries, usually their bytes.
     pub(crate) weight_max: usize,
 }
 
@@ -81,6 +82,7 @@ impl<K: Clone + Eq + Hash, V> ExpiringMap<K, V> {
             number,
         };
         self.entries.insert(key, entry);
+        // Stale slots would let the queue grow without bound.
         while self.queue.len() > 2 * self.limits.len_max {
             self.drop_oldest();
         }

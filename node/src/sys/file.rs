@@ -101,7 +101,7 @@ pub(crate) fn replace_file(path: &Path, text: &str, file_mode: FileMode) -> Resu
     write().map_err(|source| FileError::new("write", path, source))
 }
 
-/// Writes `text` over the file at `path`, in place: needs no space, and a crash may leave it torn.
+/// Writes `text` over the file at `path`, in place. This works on a full disk, but a crash may leave it half written.
 pub(crate) fn overwrite_file(path: &Path, text: &str) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.write_all_at(text.as_bytes(), 0)?;
@@ -174,7 +174,7 @@ fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError>
 
 /// The settings of a cache have lists of keys. This is enough for a thousand of them.
 const SMALL_FILE_MAX: u64 = 128 << 10;
-/// This is enough for a list of twenty million dead packs.
+/// This is enough for a list of twenty million packs (files of chunks) that are to be deleted.
 const LIST_FILE_MAX: u64 = 1 << 30;
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! An HTTP client for downloads from upstream caches, with limits on time, size and redirects. It can resume.
+//! An HTTP client for downloads from external binary caches, with limits on time, size and redirects. It can resume.
+//!
+//! [`error`] classifies failures, [`login`] adds credentials, and [`retry`] tells callers when to try again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,19 +40,19 @@ pub(crate) struct DownloadClient {
 
 type FetchResult<T> = Result<T, FetchError>;
 
+/// How far a download has come, and what identifies its file, so that another request can continue it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResumeState {
-    /// Bytes already received, as transferred.
+    /// The bytes already received, before any decoding. The caller advances this.
     pub(crate) offset: u64,
     /// Their content encoding.
     pub(crate) encoding: CompressionFormat,
-    /// Strong tag of the file.
+    /// The file's ETag, unless it is weak (`W/`), since a weak one does not promise the same bytes.
     etag: Option<HeaderValue>,
     /// Total length, if known.
     len: Option<u64>,
 }
 
-/// The body of a download.
 pub(crate) struct DownloadBody {
     pub(crate) body: Incoming,
     /// The bytes at the start of `body` that were received before, and that the caller must skip.
@@ -143,6 +145,7 @@ impl DownloadClient {
         let is_changed = matches!((resume.len, len), (Some(was), Some(is)) if was != is)
             || (resume.etag.is_some() && etag != resume.etag)
             || encoding != resume.encoding;
+        // A resumed response must be of the same file, and leave no gap. It may begin earlier: see `skip`.
         if resume.offset > 0 && (offset > resume.offset || is_changed) {
             return Err(FetchError::Changed);
         }
@@ -169,7 +172,8 @@ impl DownloadClient {
         }
     }
 
-    /// Sends a `GET` and follows redirects. Returns the response before its body is read.
+    /// Sends a `GET` and follows redirects. A refused request is repeated if the login has a newer key. A response from
+    /// another origin is marked, so that its error can say that no login was sent there. The body is not read yet.
     async fn get(&self, url: &Url, resume: &ResumeState) -> FetchResult<Response<Incoming>> {
         let origin = url.origin();
         let mut url = url.clone();

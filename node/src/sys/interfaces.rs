@@ -12,17 +12,17 @@ use if_addrs::{IfAddr, Interface};
 pub(crate) struct AddressRank {
     /// Its interface is down, or serves this machine's containers or virtual machines.
     is_internal: bool,
-    /// Its interface has two better addresses, one of them of its IP version.
+    /// It is the third or a later address of its interface, and not the first of its IP version there.
     is_spare: bool,
     /// It is the first address of a private network, which is typical of a NAT bridge, but also of a VPN server.
     is_gateway: bool,
-    /// Its index on its interface, IPv4 first. So each network is named once before any is named twice.
+    /// Its index among its interface's addresses, IPv4 first. So every network gets one address in before any gets two.
     index: usize,
     has_no_default_route: bool,
 }
 
 impl AddressRank {
-    /// The rank of an address that is not this machine's own. It follows the first address of each real network.
+    /// The rank of an address that is on no interface, such as a relay's. It follows each real network's first address.
     pub(crate) const EXTERNAL: AddressRank = AddressRank {
         is_internal: false,
         is_spare: false,
@@ -60,7 +60,8 @@ fn read_routes() -> String {
     fs::read_to_string("/proc/net/route").unwrap_or_default()
 }
 
-/// The interfaces to the local network. A tunnel does not count, as it runs over one of them.
+/// Returns the interfaces to the local network: those with a default route, if any has one. A tunnel (`is_p2p`, for
+/// point-to-point) does not count, as it runs over one of them.
 fn uplinks(mut interfaces: Vec<Interface>, routes: &str) -> BTreeSet<String> {
     interfaces.retain(|interface| {
         !(interface.is_loopback()

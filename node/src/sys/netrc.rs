@@ -43,7 +43,7 @@ pub fn credentials(text: &[u8], host: &str) -> Option<String> {
     Some(format!("{login}:{}", password?))
 }
 
-/// A word in double quotes may have spaces, and a backslash before a quote.
+/// Splits a line. A quoted word may have spaces and escapes. `#` starts a comment, except in a login or password.
 fn words(line: &str) -> Vec<String> {
     let mut words: Vec<String> = Vec::new();
     let mut characters = line.chars();
@@ -61,11 +61,8 @@ fn words(line: &str) -> Vec<String> {
             },
             _ => {
                 word.push(first);
-                word.extend(
-                    characters
-                        .by_ref()
-                        .take_while(|character| !character.is_ascii_whitespace()),
-                );
+                let rest = characters.by_ref();
+                word.extend(rest.take_while(|character| !character.is_ascii_whitespace()));
             }
         }
         is_value = !is_value && matches!(&*word, "login" | "password");

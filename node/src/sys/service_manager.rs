@@ -7,7 +7,7 @@ pub fn is_systemd() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-/// Whether launchd runs them. It is detected, not assumed on macOS, so that a stand-in can run on Linux.
+/// Whether launchd runs them. This looks for `launchctl`, not for macOS, so that tests on Linux can imitate it.
 pub fn is_launchd() -> bool {
     !is_systemd() && Path::new("/bin/launchctl").exists()
 }

@@ -54,7 +54,7 @@ pub fn open(path: &Path) -> Result<Connection, SqliteOpenError> {
     opened.map_err(|source| SqliteOpenError::Open { has_log, source })
 }
 
-/// Whether the database header specifies WAL mode.
+/// Whether the database is in WAL (write-ahead log) mode, which its header states with a 2 in byte 19.
 ///
 /// **Source**: section 1.3 of SQLite's file format.
 fn uses_log(path: &Path) -> Result<bool, SqliteOpenError> {

@@ -23,7 +23,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, TextDecodeError> {
     let text = match *bytes {
         [0xFF, 0xFE, ..] => utf16(&bytes[2..], u16::from_le_bytes)?,
         [0xFE, 0xFF, ..] => utf16(&bytes[2..], u16::from_be_bytes)?,
-        // These files start with ASCII, which UTF-16 encodes as one byte and a zero.
+        // Without a byte order mark, UTF-16 shows in its first character: ASCII is one byte and a zero.
         [1..=0xFF, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0, 1..=0xFF, ..] => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?,
@@ -57,9 +57,8 @@ pub(crate) fn is_invisible(c: char) -> bool {
 /// An error message if the TOML line around `offset` has non-ASCII white space, as text copied from a web page does.
 pub fn invisible_space_hint(text: &str, offset: usize) -> Option<&'static str> {
     let before = text.bytes().take(offset);
-    let line = text
-        .lines()
-        .nth(before.filter(|byte| *byte == b'\n').count())?;
+    let line_index = before.filter(|byte| *byte == b'\n').count();
+    let line = text.lines().nth(line_index)?;
     let setting = line.split('#').next()?;
     setting
         .contains(|c: char| !c.is_ascii() && (c.is_whitespace() || c == '\u{200B}'))

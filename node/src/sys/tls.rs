@@ -1,8 +1,8 @@
 //! Configures which server certificates the program's TLS clients trust, and reads certificate and key files.
 //!
-//! `openssl req -x509` makes a certificate that claims to be an authority and names its host only
-//! in the subject. rustls refuses both in a server's certificate. Nix accepts it if that very
-//! certificate is among the trusted ones, and so do these clients.
+//! `openssl req -x509` makes a certificate that claims to be an authority and names its host only in the subject.
+//! rustls refuses both in a server's certificate. Nix accepts it if that very certificate is among the trusted ones,
+//! and so do these clients, which parse it in `certificate`. `server` loads the node's own certificate.
 
 use std::io::{self, Read};
 use std::sync::{Arc, OnceLock};
@@ -99,10 +99,8 @@ struct TrustStore {
 impl TrustStore {
     fn load(extra: &[CertificateDer<'static>]) -> Self {
         let system = rustls_native_certs::load_native_certs();
-        let load_error = system
-            .certs
-            .is_empty()
-            .then(|| explain_no_certificates(system.errors.first()));
+        let has_none = system.certs.is_empty();
+        let load_error = has_none.then(|| explain_no_certificates(system.errors.first()));
         for error in system.errors {
             tracing::warn!(%error, "read the system's certificates");
         }
@@ -150,10 +148,9 @@ impl ServerCertVerifier for CertificateVerifier {
             verify_server_name(&parsed, server)
         });
         if let Err(error) = by_chain {
-            let is_trusted = trusted
-                .certificates
-                .iter()
-                .any(|certificate| **certificate == **end_entity);
+            // Without a valid chain, a certificate passes only if it is itself trusted, current and for this host.
+            let mut certificates = trusted.certificates.iter();
+            let is_trusted = certificates.any(|certificate| **certificate == **end_entity);
             match (X509Certificate::parse(end_entity), &trusted.load_error) {
                 (Some(certificate), _) if is_trusted => certificate.check(server, now)?,
                 (_, Some(load_error)) if trusted.certificates.is_empty() => {

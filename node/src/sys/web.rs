@@ -1,5 +1,5 @@
-//! Downloads files over HTTP for `attic-node import`. It wraps the client for upstreams with retries and a blocking
-//! reader, since no Nix client is waiting.
+//! Downloads files over HTTP for `attic-node import`. It wraps the node's `DownloadClient` with a blocking reader, and
+//! with retries that may take minutes, since no Nix client is waiting.
 //!
 //! ```no_run
 //! use std::io::Read;
@@ -80,7 +80,7 @@ impl WebClient {
 
 /// A download being read, without its content encoding.
 pub struct WebFile {
-    /// The transfer until its response names the encoding.
+    /// The download until the first read. Only its response tells which `decoder` it needs.
     unread: Option<RawDownload>,
     decoder: Option<Decoder<RawDownload>>,
 }
@@ -145,6 +145,7 @@ impl RawDownload {
         }
     }
 
+    /// Reads the next bytes, and sends a request first if none is open. A server may resend bytes, which are skipped.
     async fn attempt(&mut self) -> Result<Bytes, FetchError> {
         let mut skip = 0;
         let body = match &mut self.body {

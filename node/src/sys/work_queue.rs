@@ -1,7 +1,7 @@
 //! A bounded queue of the pending work of a background job. No work is lost when it overflows.
 //!
-//! The queue only makes work happen sooner. A key that does not fit sets a flag instead, and the job
-//! then finds its work by a scan ([`WorkQueue::take_scan`]), as it does at its start.
+//! The job must be able to find all its work by scanning its data, as it does at its start; the queue only saves it
+//! that scan. So a key that does not fit just sets a flag, which tells the job to scan ([`WorkQueue::take_scan`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
         self.changed.notify_one();
     }
 
-    /// Queues a key again whose attempt has failed. `failures` is the count that `take_due` returned with it.
+    /// Queues a failed key again, unless it was added since. `failures` is the count that `take_due` returned with it.
     pub(crate) fn put_back(&self, key: K, failures: u32, pause: Duration) {
         let is_added_again = self.state.lock().by_key.contains_key(&key);
         if !is_added_again {
@@ -75,10 +75,8 @@ impl<K: Copy + Ord> WorkQueue<K> {
     /// Makes the keys that have failed due at that time at the latest.
     pub(crate) fn retry_at(&self, due: Instant) {
         let mut state = self.state.lock();
-        let failed = state
-            .by_key
-            .iter()
-            .filter(|(_, queued)| queued.failures > 0);
+        let all = state.by_key.iter();
+        let failed = all.filter(|(_, queued)| queued.failures > 0);
         let failed: Vec<K> = failed.map(|(key, _)| *key).collect();
         for key in failed {
             state.insert(key, due, None);

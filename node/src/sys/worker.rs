@@ -136,7 +136,7 @@ pub(crate) async fn run(
                 } else if last_cause.as_ref() != Some(&cause) {
                     tracing::warn!(worker = name, cause, "worker failed");
                 }
-                // A single error is usual, as when the node is just leaving its cluster.
+                // `status` shows only a repeated error. A single one is usual, as when the node is leaving its cluster.
                 if is_panic || failure_streak > 0 {
                     failures.0.lock().insert(name, cause.clone());
                 }
@@ -153,7 +153,8 @@ pub(crate) async fn run(
     }
 }
 
-/// The pause before a failed step is repeated. It is short for a quick step, and longer for a slow one.
+/// Returns the pause before a failed step is repeated. It is the backoff, or the step's own duration for each failure
+/// in a row (up to 20), so that a slow step that keeps failing does not keep the machine busy.
 fn pause_after_failure(failure_streak: u32, took: Duration) -> Duration {
     let share = (took * failure_streak.min(20)).min(PAUSE_MAX);
     BACKOFF.pause(failure_streak - 1).max(share)

@@ -1,8 +1,8 @@
 //! Finds the *base* for a NAR from members' Nix stores: an older version of the path, against which they send deltas.
 //!
-//! The candidates are the bases that any download may use, and the paths that a member has sent earlier and that are
-//! still in this machine's Nix store. Naming such a path to its sender reveals nothing new, so this machine need not
-//! share its store. The node forgets these paths at a restart.
+//! The candidates are the older versions that `find_candidates` offers to any download, and the paths that a member has
+//! sent earlier and that are still in this machine's Nix store. Naming such a path to its sender reveals nothing new,
+//! so this works even if this machine does not share its store. The node forgets these paths at a restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use crate::source::nix_stores::member::MemberStore;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 
-/// Remembers which member has sent which path, and chooses the base for each piece transfer.
+/// Remembers which member has sent which path, and chooses the base for each transfer of a NAR.
 pub(super) struct DeltaBaseFinder {
     context: ClusterContext,
     /// The fetched paths by cache and *family* (all versions of one output of a package), from new to old.
@@ -33,7 +33,7 @@ impl DeltaBaseFinder {
         }
     }
 
-    /// Records that `senders` have sent the NAR of a path.
+    /// Records that `senders` have sent a path, unless it is too short for deltas. Lists are dropped to save memory.
     pub(super) fn remember(&self, cache: CacheId, info: &PathInfo, senders: Vec<NodeId>) {
         if info.nar_size < FAMILY_NAR_LEN_MIN {
             return;
@@ -73,7 +73,7 @@ impl DeltaBaseFinder {
         DeltaDecoder::open(&self.context.local, chosen).await
     }
 
-    /// Chooses a base that one of `members` has too. This blocks the thread.
+    /// Chooses a base that one of `members` has too, in its Nix store (see its filter) or its cache. This blocks.
     fn choose(
         &self,
         cache: CacheId,
@@ -92,7 +92,7 @@ impl DeltaBaseFinder {
             member.is_in_filter(cache, base.path.hash())
                 || self.context.view.holders(&base.nar_hash).contains(&node)
         };
-        // Pieces have no manifest to compare.
+        // A NAR from a Nix store has no list of chunks, so each candidate shares 0 and the nearest in size wins.
         choose_base(candidates, info.nar_size, has_base, |_| 0)
     }
 
@@ -100,14 +100,13 @@ impl DeltaBaseFinder {
     fn fetched_before(&self, cache: CacheId, info: &PathInfo) -> Vec<BaseCandidate> {
         let fetched = self.fetched.lock();
         let family = fetched.find(&(cache, info.path.family()), Instant::now());
-        let others = family
-            .into_iter()
-            .flatten()
-            .filter(|other| other.info.path != info.path);
-        others.cloned().collect()
+        let mut others = family.cloned().unwrap_or_default();
+        others.retain(|other| other.info.path != info.path);
+        others
     }
 }
 
+/// A package may be updated rarely, so the memory is bounded by the two counts below rather than by time.
 const REMEMBERED_FOR: Duration = Duration::from_secs(365 * 24 * 3600);
 const FAMILIES_MAX: usize = 8 << 10;
 const FAMILY_LEN_MAX: usize = 3;

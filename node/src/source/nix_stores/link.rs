@@ -1,4 +1,7 @@
 //! Sends requests to one member's Nix store, and decides how long lookups and downloads wait for the replies.
+//!
+//! A NAR arrives in *pieces* of 512 KiB, and the *window* limits how many are in flight. A member that owes a reply and
+//! sends nothing is *silent* once lookups give it up, and *asleep* once downloads, which wait longer, do too.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,11 +25,12 @@ use crate::source::nix_stores::retry::{self, RequestPostponed};
 use crate::source::nix_stores::window::{PIECES_MAX, PiecePermit, PieceWindow, QueuedPiece};
 use crate::sys::task::spawn;
 
-/// The connection to one sharing member, which all lookups and transfers use. A NAR arrives in *pieces* of 512 KiB.
+/// The connection to one member that shares its Nix store. All lookups and transfers use it.
 pub(super) struct MemberStoreLink {
     pub(super) node: NodeId,
     pub(super) window: Arc<PieceWindow>,
     context: ClusterContext,
+    /// Keeps the bans, speeds and traffic counters of all peers.
     exchange: ChunkExchange,
     link: PeerLink,
     /// Counts the pieces, of all members, that have been in flight for longer than [`LATE_AFTER`].
@@ -60,16 +64,16 @@ impl MemberStoreLink {
         self.exchange.is_banned(&self.node)
     }
 
-    /// Bans a member that alone has sent a wrong NAR. It has hashed the path, so a damaged copy is no excuse.
+    /// Bans the only sender of a wrong NAR. It has hashed its copy before sending, so damage cannot be the cause.
     pub(super) fn ban(&self) {
         let why = "it sent a wrong NAR from its Nix store";
         self.exchange.ban(self.node, BanCause::WrongBytes, why);
     }
 
+    /// Returns how far away the member is. An unknown distance counts as that of a relayed connection.
     pub(super) fn tier(&self) -> SourceTier {
-        self.context
-            .source_tier(&self.node)
-            .unwrap_or(SourceTier::Wan)
+        let tier = self.context.source_tier(&self.node);
+        tier.unwrap_or(SourceTier::Wan)
     }
 
     pub(super) fn round_trip(&self) -> Duration {
@@ -90,15 +94,15 @@ impl MemberStoreLink {
         expected.max(self.window.longest_wait())
     }
 
-    /// Returns how long a lookup waits while the link makes no progress. The link allows for one lost packet, and this
-    /// timeout for a second one, because Nix would build the path after a miss.
+    /// Returns how long a lookup waits while the link makes no progress. `PeerLink` allows time to resend one lost
+    /// packet, and this timeout adds time for a second one, because Nix would build the path after a miss.
     pub(super) fn lookup_timeout(&self) -> Duration {
         let deadline = self.context.local.config.cluster.deadline;
         deadline.max(LOOKUP_TIMEOUT_MIN + 4 * self.round_trip())
     }
 
-    /// Returns whether lookups have stopped waiting for the member. They wait longer while pieces, also those of other
-    /// members, may fill the line, because that causes pauses which the last ping does not show.
+    /// Returns whether lookups have stopped waiting for the member. They wait longer while pieces from any member may
+    /// saturate this node's network line, because replies then queue for longer than the measured round trip suggests.
     pub(super) fn is_silent(&self) -> bool {
         self.link.is_silent(self.lookup_timeout()) && (!self.may_line_be_full() || self.is_asleep())
     }
@@ -160,15 +164,14 @@ impl MemberStoreLink {
         retry::repeat_while_postponed(|waited| waited < wait_max, request).await
     }
 
-    /// Requests a piece. If the future is dropped, the permit stays taken, because the piece is still in flight.
+    /// Requests a piece, and measures the link by it. A dropped future keeps the permit taken until the reply is in.
     pub(super) async fn fetch_piece(
         self: &Arc<Self>,
         query: StoreQuery,
         permit: PiecePermit,
     ) -> Option<StoreReply> {
-        spawn(Arc::clone(self).request_piece(query, permit))
-            .await
-            .ok()?
+        let task = spawn(Arc::clone(self).request_piece(query, permit));
+        task.await.ok()?
     }
 
     async fn request_piece(
@@ -203,6 +206,7 @@ impl MemberStoreLink {
     }
 
     async fn request(&self, query: StoreQuery) -> Option<StoreReply> {
+        // Until the reply is marked as arrived, the member owes one, and so can become silent.
         let expected = self.link.expect_reply();
         let reply = self.context.call(self.node, query).await.ok();
         if reply.is_some() {
@@ -217,7 +221,7 @@ impl MemberStoreLink {
 
 const PIECE_TIME_AT_FIRST: Duration = Duration::from_millis(500);
 const LOOKUP_TIMEOUT_MIN: Duration = Duration::from_millis(750);
-/// Late pieces reveal a full line before a lookup gives up. A link counts as congested only after a second or two.
+/// Late pieces reveal a saturated line before a lookup gives up, whereas `is_congested` takes a second or two.
 const LATE_AFTER: Duration = Duration::from_millis(400);
 /// A longer round trip comes from a full queue, not from the distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);

@@ -28,7 +28,7 @@ pub(super) struct NarinfoBatcher {
     queue: Mutex<LookupQueue>,
     requests: Arc<Semaphore>,
     narinfos: Mutex<ExpiringMap<PathKey, Arc<PathInfo>>>,
-    /// The time at which the member was last found awake, but unable to read its store.
+    /// The time at which the member last postponed a lookup for all of [`READ_TIME_MAX`]. It is then skipped.
     unreadable_at: Mutex<Option<Instant>>,
 }
 
@@ -39,6 +39,7 @@ struct LookupQueue {
     is_sending: bool,
 }
 
+/// A lookup of a path, by cache and hash part. Dropping it gives its caller [`NoReply`].
 struct QueuedLookup {
     key: PathKey,
     reply: oneshot::Sender<Option<Arc<PathInfo>>>,
@@ -102,7 +103,7 @@ impl NarinfoBatcher {
         }
     }
 
-    /// Takes the oldest lookups of one cache. Returns `None` if none is left, and then the sending task must end.
+    /// Takes the oldest lookups of one cache, as a request names only one. `None` means that the sending task must end.
     fn next_batch(&self) -> Option<(CacheId, Vec<QueuedLookup>)> {
         let mut queue = self.queue.lock();
         let mut cache = None;
@@ -141,7 +142,7 @@ impl NarinfoBatcher {
                 let _ = reply.send(found.get(&key.1).cloned());
             }
         } else if !self.is_unreadable() && !self.link.is_silent() {
-            // Single requests also help if the narinfos do not fit one reply, or the member was just downgraded.
+            // Each path is requested alone if the member takes no batches (any more), or the reply would be too long.
             drop(permit);
             join_all(batch.into_iter().map(|lookup| self.send_single(lookup))).await;
         }
@@ -170,9 +171,8 @@ impl NarinfoBatcher {
             Some(_) => None,
             None => return,
         };
-        let _ = lookup
-            .reply
-            .send(info.map(|info| self.remember(cache, info)));
+        let info = info.map(|info| self.remember(cache, info));
+        let _ = lookup.reply.send(info);
     }
 
     fn remember(&self, cache: CacheId, info: PathInfo) -> Arc<PathInfo> {
@@ -185,13 +185,12 @@ impl NarinfoBatcher {
     }
 
     fn is_unreadable(&self) -> bool {
-        self.unreadable_at
-            .lock()
-            .is_some_and(|at| at.elapsed() < UNREADABLE_FOR)
+        let unreadable_at = *self.unreadable_at.lock();
+        unreadable_at.is_some_and(|at| at.elapsed() < UNREADABLE_FOR)
     }
 }
 
-/// If the member pauses or collects garbage, this node does not notice that for up to `ttl`.
+/// The weight is in bytes. `ttl` is short, because the member may stop sharing or delete a path without notice.
 const NARINFO_BOUNDS: MapLimits = MapLimits {
     ttl: Duration::from_secs(2),
     len_max: 2048,
@@ -199,6 +198,7 @@ const NARINFO_BOUNDS: MapLimits = MapLimits {
 };
 const REQUESTS_MAX: usize = 4;
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
+/// Over a short round trip, lookups gather for the next batch until the last reply is in, but at most this long.
 const GATHER_MAX: Duration = Duration::from_millis(100);
 /// A member may postpone a lookup for this long.
 const READ_TIME_MAX: Duration = Duration::from_secs(17);

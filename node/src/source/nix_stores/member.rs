@@ -1,4 +1,7 @@
 //! This node's view of one member's Nix store: the filters that list its paths, and how often they are wrong.
+//!
+//! A *filter* is a compact set of path hashes with false positives. The member's *offer* to this node consists of one
+//! filter for each group of readers (`OfferScope`): all members, or those of one cache.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,13 +35,15 @@ struct MemberStoreState {
     sets: Vec<(OfferScope, PathFilterSet)>,
     refreshed_at: Option<Instant>,
     is_refreshing: bool,
+    /// Whether another refresh was requested during the running one.
     is_stale: bool,
     penalty: MissPenalty,
-    /// The last wrong NAR that this member has sent with others, or without hashing it.
+    /// The last wrong NAR for which this member may be to blame: it was one of several senders, or had not hashed it.
     suspected_nar: Option<NarHash>,
 }
 
-/// Limits the cost of a filter that claims every path to one query in 16 lookups.
+/// Limits the cost of a filter that claims every path to one query in 16 lookups. A miss adds [`MISS_COST`] points, a
+/// hit removes as many, and each lookup removes one. The first 64 misses are free.
 #[derive(Default)]
 struct MissPenalty {
     points: u32,
@@ -82,11 +87,8 @@ impl MemberStore {
 
     pub(super) fn is_in_filter(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let state = self.state.lock();
-        let mut sets = state
-            .sets
-            .iter()
-            .filter(|(scope, _)| scope.covers(Some(cache)));
-        sets.any(|(_, set)| set.may_contain(short_hash(hash)))
+        let mut sets = state.sets.iter();
+        sets.any(|(scope, set)| scope.covers(Some(cache)) && set.may_contain(short_hash(hash)))
     }
 
     pub(super) async fn look_up(
@@ -139,7 +141,7 @@ impl MemberStore {
         Some(sets)
     }
 
-    /// Returns a filter, and fetches it from the member unless it is known already.
+    /// Returns the filter with the summary's hash. Unless it is known already, it is fetched in parts of `PIECE_LEN`.
     async fn fetch_filter(&self, summary: &FilterSummary) -> Option<Bytes> {
         let name = summary.filter;
         let known = |(_, set): &(_, PathFilterSet)| set.filter(&name);
@@ -163,11 +165,8 @@ impl MemberStore {
 
     pub(super) fn filter_bytes(&self) -> u64 {
         let state = self.state.lock();
-        state
-            .sets
-            .iter()
-            .map(|(_, set)| u64::from(set.summary().filter_len))
-            .sum()
+        let lens = state.sets.iter().map(|(_, set)| set.summary().filter_len);
+        lens.map(u64::from).sum()
     }
 
     pub(super) fn mark_suspect(&self, nar: NarHash) {
@@ -188,7 +187,7 @@ impl MemberStore {
 
 const MISS_COST: u32 = 16;
 const LAST_MISSED_MAX: usize = 32;
-/// This is enough for about seven million paths.
+/// Limits the bytes of all filters of one member. This is enough for about seven million paths.
 const FILTERS_LEN_MAX: u32 = 8 << 20;
 const SETS_MAX: usize = 64;
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);

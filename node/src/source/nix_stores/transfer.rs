@@ -1,8 +1,11 @@
 //! Fetches one NAR from the Nix stores of several members, in *pieces* of 512 KiB.
 //!
-//! Each piece goes to the first member with a free permit, so a faster member does more of the work. A piece is
-//! requested twice only if another member is much faster, which none is when this node's own line is the bottleneck. A
-//! far member gets only the pieces that nearer members are late with.
+//! Each member issues *permits* for a limited number of pieces in flight. A piece goes to the first member with a free
+//! permit, so a faster member does more of the work. It is requested twice (*hedged*) only if another member is much
+//! faster, which none is when this node's own line is the bottleneck. A far member gets only the pieces that nearer
+//! members are late with. On slow links, pieces come as *deltas* against a *base*: an older version that both have.
+//!
+//! A member is *silent* if it has owed a reply for about a second, and *asleep* if for so long that it is given up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,6 +52,7 @@ pub(super) struct PieceTransfer {
     senders: BTreeMap<NodeId, Arc<MemberStore>>,
     runs: usize,
     bases: Arc<DeltaBaseFinder>,
+    /// Whether members must hash their copy before they send it in the first run, or only compare its size.
     first_check: CheckLevel,
     /// The fetcher of the current run.
     fetcher: Option<Arc<PieceFetcher>>,
@@ -76,11 +80,9 @@ impl PieceTransfer {
 
     async fn fetch(&mut self, download: &Arc<Download>) -> Result<(), DownloadError> {
         let nar = self.info.nar_hash;
-        let is_suspect = self
-            .members
-            .iter()
-            .any(|member| member.suspected_nar() == Some(nar));
-        // Only the first run may skip the members' hashing, because nobody can then be blamed for a wrong NAR.
+        let mut members = self.members.iter();
+        let is_suspect = members.any(|member| member.suspected_nar() == Some(nar));
+        // Only the first run may skip the members' hashing or use deltas, since a wrong NAR then proves nobody's fault.
         let is_first = self.fetcher.is_none();
         let check = if is_first && !is_suspect {
             self.first_check
@@ -113,6 +115,8 @@ impl PieceTransfer {
         while let Some(piece) = pieces.next().await {
             let (sender, block) = joined(piece)?;
             self.senders.insert(sender.link.node, sender);
+            // Clients get no unverified bytes, unless that takes so long that Nix would give up. Then the senders must
+            // hash their copies, and all but the NAR's end is released.
             if fetcher.unhashed.is_overdue() {
                 if !fetcher.unhashed.confirm().await {
                     return Err(DownloadError::WrongNar);
@@ -140,7 +144,7 @@ impl NarTransfer for PieceTransfer {
         self.bases.remember(self.cache, &self.info, senders);
     }
 
-    /// The first wrong NAR may have several senders. Each later one rules a member out.
+    /// Returns whether to run again. After a wrong NAR from several senders, each run tests one of them alone.
     fn on_failure(&mut self, error: &DownloadError) -> bool {
         let (DownloadError::WrongNar, Some(fetcher)) = (error, &self.fetcher) else {
             return false;
@@ -164,9 +168,9 @@ impl NarTransfer for PieceTransfer {
 struct PieceFetcher {
     priority: Arc<DownloadPriority>,
     download: Arc<Download>,
-    /// This is `None` if the run accepts no deltas.
+    /// Finds the base. This is `None` if the run accepts no deltas.
     bases: Option<Arc<DeltaBaseFinder>>,
-    /// This is set once a base for deltas has been sought.
+    /// This is set once a base has been sought, and contains `None` if there is none.
     decoder: OnceCell<Option<Arc<DeltaDecoder>>>,
     unhashed: UnhashedSenders,
     cache: CacheId,
@@ -177,7 +181,6 @@ struct PieceFetcher {
     members_used_max: usize,
 }
 
-/// A piece and its sender.
 type FetchedPiece = Result<(Arc<MemberStore>, Block), DownloadError>;
 
 impl PieceFetcher {
@@ -192,8 +195,7 @@ impl PieceFetcher {
         }
     }
 
-    /// Looks for a *base* (an older version, against which members send deltas), the first time that a link is slow. A
-    /// near link shows its speed only once it is used, so this may happen at any piece.
+    /// Looks for a base, once, as soon as a link is slow. A link may show that only in use, so each piece calls this.
     async fn seek_base(&self) {
         if self.decoder.initialized() {
             return;
@@ -203,10 +205,8 @@ impl PieceFetcher {
             && members.iter().any(|member| member.link.is_slow())
         {
             let open = || async {
-                bases
-                    .open(self.cache, &self.info, &members)
-                    .await
-                    .map(Arc::new)
+                let decoder = bases.open(self.cache, &self.info, &members).await;
+                decoder.map(Arc::new)
             };
             self.decoder.get_or_init(open).await;
         }
@@ -217,10 +217,9 @@ impl PieceFetcher {
     }
 
     fn is_delivering(&self) -> bool {
-        self.members
-            .lock()
-            .iter()
-            .any(|member| member.link.window.has_delivered_within(STALL_MAX))
+        let members = self.members.lock();
+        let mut windows = members.iter().map(|member| &member.link.window);
+        windows.any(|window| window.has_delivered_within(STALL_MAX))
     }
 
     /// Waits until all members are asleep. That ends all pieces after one timeout, instead of one after the other.
@@ -232,7 +231,8 @@ impl PieceFetcher {
         }
     }
 
-    /// Requests a piece, and requests it from one more member whenever the earlier requests take too long.
+    /// Requests a piece, and requests it from one more member whenever the earlier requests take too long. A member
+    /// that is busy or whose request was lost is tried again later. One that sends no valid piece leaves this run.
     async fn request_with_hedging(
         &self,
         number: u64,
@@ -282,6 +282,9 @@ impl PieceFetcher {
     }
 
     /// Waits for a permit of a member that is not in `requested_from`. Returns `None` if no such member is left.
+    ///
+    /// A member is used at once if no responsive one is nearer or has the request already. Otherwise the piece must be
+    /// overdue: it has taken `OUTRUN_FACTOR` times as long as this member would need. Very slow members come last.
     async fn next_permit(
         &self,
         requested_from: Vec<NodeId>,
@@ -330,12 +333,8 @@ impl PieceFetcher {
         piece: u64,
     ) -> (Arc<MemberStore>, Option<BaseRegion>, Option<StoreReply>) {
         // The member may have failed another piece while this one waited for its permit.
-        if !self
-            .members
-            .lock()
-            .iter()
-            .any(|source| Arc::ptr_eq(source, &peer))
-        {
+        let is_this_peer = |source: &Arc<MemberStore>| Arc::ptr_eq(source, &peer);
+        if !self.members.lock().iter().any(is_this_peer) {
             return (peer, None, None);
         }
         self.seek_base().await;
@@ -343,6 +342,7 @@ impl PieceFetcher {
             .decoder()
             .filter(|decoder| decoder.may_offer_to(&peer.link.node) && peer.link.is_slow());
         let range = piece_range(piece, self.info.nar_size);
+        // This proposes the part of the base at the same relative position. A `RegionDelta` names a better one.
         let base = decoder.map(|decoder| {
             let region = scaled_region(range.clone(), self.info.nar_size, decoder.base.size);
             (decoder.base.name, region)
@@ -359,11 +359,8 @@ impl PieceFetcher {
         };
         let mut reply = peer.link.fetch_piece(query, permit).await;
         if let Some(frame) = reply.as_ref().and_then(StoreReply::frame) {
-            let Download {
-                wire_bytes,
-                nar_bytes,
-                ..
-            } = &*self.download;
+            let wire_bytes = &self.download.wire_bytes;
+            let nar_bytes = &self.download.nar_bytes;
             wire_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
             nar_bytes.fetch_add(range.end - range.start, Ordering::Relaxed);
         }
@@ -373,6 +370,7 @@ impl PieceFetcher {
             Some(StoreReply::Delta(_) | StoreReply::RegionDelta(..)) => check == CheckLevel::Size,
             Some(_) | None => false,
         };
+        // `admit` notes who is to blame if the NAR turns out wrong. It refuses if the sender's copy proves damaged.
         if is_unhashed && !self.unhashed.admit(&peer).await {
             reply = Some(StoreReply::Unavailable);
         }
@@ -384,6 +382,7 @@ impl PieceFetcher {
         }
     }
 
+    /// Prefers the other members from now on, unless the run must stay with one member to find the culprit.
     fn put_last(&self, node: NodeId) {
         if self.members_used_max > 1 {
             let mut sources = self.members.lock();
@@ -411,7 +410,7 @@ impl PieceFetcher {
         .await
     }
 
-    /// Decompresses a reply. Returns `None` unless it is a frame of the piece's length.
+    /// Decompresses a piece of `len` bytes. Its zstd frame is kept too, unless the NAR is served without storage.
     async fn unpack(
         &self,
         reply: Option<StoreReply>,
@@ -446,5 +445,5 @@ const PIECES_AHEAD: usize = 16;
 /// A connected member is given up after this many failed requests for one piece.
 const RETRIES_MAX: u32 = 3;
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
-/// Members may postpone all pieces for this long. That ends before a client's wait for the first bytes does.
+/// Members may postpone all pieces for this long, which is just below the 240 s that a client waits for bytes.
 const STALL_MAX: Duration = Duration::from_secs(230);

@@ -1,7 +1,8 @@
 //! Tracks the members that have sent pieces (512 KiB parts) of a NAR without hashing their copy of it first.
 //!
+//! A member may check only the size of its copy (`CheckLevel::Size`), which saves time, but may send a damaged copy.
 //! This node hashes the NAR, and until then withholds all of it or its end from clients. The senders must hash their
-//! copies after all if the NAR is wrong, or if it is withheld for so long that Nix must get its beginning.
+//! copies after all if the NAR is wrong, or is *overdue*: withheld for so long that Nix must get its beginning.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +55,7 @@ impl UnhashedSenders {
         self.withheld == WithheldBytes::Everything && self.started_at.elapsed() >= WITHHOLD_MAX
     }
 
-    /// Returns the check to request. A suspected member must hash every path, so it cannot claim damage twice.
+    /// Returns the check to request. A suspected member must hash every path, so that its next wrong NAR proves a lie.
     pub(super) fn check_for(&self, member: &MemberStore) -> CheckLevel {
         if self.is_overdue() || member.suspected_nar().is_some() {
             CheckLevel::Hash
@@ -63,7 +64,7 @@ impl UnhashedSenders {
         }
     }
 
-    /// Records the sender of an unhashed piece. Returns whether the piece may be used.
+    /// Returns whether an unhashed piece may be used. Its sender is recorded, or must hash now if that has become due.
     pub(super) async fn admit(&self, member: &Arc<MemberStore>) -> bool {
         {
             let mut senders = self.senders.lock();

@@ -1,7 +1,7 @@
 //! Limits the pieces (512 KiB parts of NARs) that are in flight from one member, and decides which one is next.
 //!
-//! A piece that was requested can neither yield to a more urgent one nor move to a faster member. So the window allows
-//! just enough pieces in flight to fill the line.
+//! A piece that was requested can neither yield to a more urgent one nor move to a faster member. So the *window*, the
+//! limit on bytes in flight, is kept just large enough to use the network link fully.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -31,7 +31,7 @@ struct PieceWindowState {
     limit_min: u64,
     limit_max: u64,
     replied_at: Option<Instant>,
-    /// The time of the last long reply, if it took at least [`VERY_SLOW_AFTER`].
+    /// The time of the last reply of [`SAMPLE_LEN`] bytes or more, if it took at least [`VERY_SLOW_AFTER`].
     very_slow_at: Option<Instant>,
 }
 
@@ -105,10 +105,8 @@ impl PieceWindow {
     }
 
     pub(super) fn has_delivered_within(&self, time: Duration) -> bool {
-        self.0
-            .lock()
-            .replied_at
-            .is_some_and(|at| at.elapsed() < time)
+        let replied_at = self.0.lock().replied_at;
+        replied_at.is_some_and(|at| at.elapsed() < time)
     }
 
     fn issue_permits(self: &Arc<Self>) {
@@ -124,6 +122,7 @@ impl PieceWindow {
 }
 
 impl PieceWindowState {
+    /// Puts the most urgent piece in flight if it fits the window. Returns its permit's number, and where to send that.
     fn start_next(&mut self) -> Option<(u64, oneshot::Sender<PiecePermit>)> {
         self.waiting.retain(|(_, sender)| !sender.is_closed());
         if self.in_flight.len() as u64 >= PIECES_MAX {
@@ -160,13 +159,11 @@ impl DownloadPriority {
 
     fn rank(&self) -> PriorityRank {
         if (self.is_awaited)() {
-            PriorityRank::Awaited {
-                served_at: *self.served_at.lock(),
-            }
+            let served_at = *self.served_at.lock();
+            PriorityRank::Awaited { served_at }
         } else {
-            PriorityRank::Ahead {
-                started_at: self.started_at,
-            }
+            let started_at = self.started_at;
+            PriorityRank::Ahead { started_at }
         }
     }
 }
@@ -181,7 +178,8 @@ impl PiecePermit {
         if received >= SAMPLE_LEN {
             pieces.very_slow_at = (took >= VERY_SLOW_AFTER).then(Instant::now);
         }
-        // Even on an idle line, a long reply takes up to two round trips.
+        // A long reply takes up to two round trips even on an idle line, so the target allows twice that. The window
+        // grows only if it is at least half used, because otherwise a prompt reply proves nothing.
         let target = DELAY_TARGET + 4 * round_trip;
         let is_half_full = 2 * pieces.bytes_in_flight() >= pieces.limit;
         if took < target && is_half_full {
@@ -200,10 +198,11 @@ impl Drop for PiecePermit {
 }
 
 pub(super) const PIECES_MAX: u64 = TRANSFERS_PER_PEER_MAX as u64;
-/// A piece takes two round trips, in which TCP's slow start quadruples its own window.
+/// A prompt piece adds this many times its length. That keeps pace with TCP's slow start, which quadruples its own
+/// window in the two round trips that a piece takes.
 const GROWTH: u64 = 3;
 const DELAY_TARGET: Duration = Duration::from_millis(100);
-/// A shorter piece hardly delays the others.
+/// A piece below this length hardly delays the others, so it may exceed the window if a client waits for it.
 const SHORT_LEN: u64 = 64 << 10;
 /// A shorter reply shows the round trip rather than the speed.
 const SAMPLE_LEN: u64 = 16 << 10;

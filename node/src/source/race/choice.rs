@@ -6,9 +6,11 @@
 //! within a speed test, where both sides have the same NARs and the same line. A side that fails or is silent counts as
 //! *absent*, not as slow, and the speed test stays open until it is back.
 //!
-//! Near members may be slow only because many neighbours fetch from them. These neighbours would share the line to the
-//! public cache too. So they form a *queue* and take turns with their speed tests, and the public cache's rate is
-//! divided by the length of that queue.
+//! Near members (on the local network) may be slow only because many neighbours fetch from them. These neighbours would
+//! share the *line*, their Internet connection, to the public cache too. So they form a *queue* and take turns with
+//! their speed tests, and the public cache's rate is divided by the length of that queue.
+//!
+//! Members may send *deltas* against older versions. These *pay off* if few transferred bytes yield many NAR bytes.
 
 use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
@@ -27,7 +29,7 @@ pub(crate) enum RaceSide {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ChoiceInputs {
     pub(super) ranking: SpeedRanking,
-    /// Whether all holders are paused or away.
+    /// Whether all members that have the NAR are paused or away, so that they are used only if the public cache fails.
     pub(super) spares_members: bool,
     /// Whether a side has failed, and has sent nothing since.
     pub(super) has_failed: PerSide<bool>,
@@ -67,7 +69,7 @@ pub(super) fn should_fetch(side: RaceSide, inputs: &ChoiceInputs) -> bool {
     if ranking.is_in_speed_test || side == ranking.leader {
         return true;
     }
-    // The leader has to begin at the first byte, so the slower side may still finish sooner.
+    // The leader begins at the first byte, so the slower side goes on if its bytes left over its rate are less.
     match (bytes_left[side], bytes_left[other]) {
         (Some(own), Some(leaders)) => {
             (own as f64) * ranking.rates[other] < (leaders as f64) * ranking.rates[side]
@@ -76,7 +78,7 @@ pub(super) fn should_fetch(side: RaceSide, inputs: &ChoiceInputs) -> bool {
     }
 }
 
-/// Where the nearest holder of a NAR is.
+/// Whether the nearest member that has a NAR is on the local network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum HolderDistance {
     Near,
@@ -89,8 +91,9 @@ pub(super) struct ProgressSample {
     pub(super) since: Instant,
     pub(super) until: Instant,
     pub(super) nar_bytes: PerSide<u64>,
-    /// The members' bytes, as they were transferred.
+    /// The members' bytes as they were transferred: compressed, or as deltas.
     pub(super) wire_bytes: u64,
+    /// Whether a client was waiting for bytes. Outside a speed test, only such time counts.
     pub(super) is_awaited: bool,
     /// Whether one of the sides was absent for this NAR.
     pub(super) is_side_absent: bool,
@@ -104,8 +107,8 @@ pub(super) struct SpeedMeter {
     window: ProgressTotals,
     /// The totals of all windows since the last speed test.
     total: ProgressTotals,
-    /// The length of the last speed test, times `queue_len`. A shorter window would mistake a pause between two pieces
-    /// for a stall.
+    /// The length of a window between speed tests: that of the last test, times `queue_len`. Members deliver in pieces
+    /// of 512 KiB, and a shorter window would mistake the pause between two for a stall.
     speed_test_time: Option<Duration>,
     /// How long the side that does not lead has taken to its first byte in this speed test.
     warm_up: Duration,
@@ -159,6 +162,7 @@ impl SpeedMeter {
         now.saturating_duration_since(self.sampled_at) > REMEMBERED_FOR
     }
 
+    /// Counts a sample. It advances the running speed test, or else may end a window, after which a test may begin.
     pub(super) fn add(&mut self, sample: &ProgressSample) {
         if self.is_stale(sample.until) {
             *self = Self::new(self.distance, sample.until);
@@ -169,9 +173,8 @@ impl SpeedMeter {
         }
         let mut time = Duration::ZERO;
         if sample.is_awaited || self.ranking.is_in_speed_test {
-            time = sample
-                .until
-                .saturating_duration_since(sample.since.max(self.counted_until));
+            let since = sample.since.max(self.counted_until);
+            time = sample.until.saturating_duration_since(since);
             self.counted_until = self.counted_until.max(sample.until);
         }
         self.window.add(time, sample);
@@ -185,8 +188,8 @@ impl SpeedMeter {
         }
     }
 
-    /// Returns the wait before the first speed test. Far members use the site's line too, so they are waited for only
-    /// to see whether their deltas pay off.
+    /// Returns the wait before the first speed test. Far members save no Internet traffic unless their deltas pay off,
+    /// so the wait is shorter once enough bytes have come to tell.
     fn first_test_delay(&self) -> Duration {
         if self.distance == HolderDistance::Far && self.total.wire_bytes >= YIELD_KNOWN_LEN {
             FIRST_TEST_DELAY / 2
@@ -195,7 +198,7 @@ impl SpeedMeter {
         }
     }
 
-    /// Returns whether to query the queue now, which also joins it. If so, `set_queue_position` must follow.
+    /// Returns whether to query the members for the queue position now, which joins it. `set_queue_position` follows.
     pub(super) fn begin_queue_query(&mut self) -> bool {
         let uses_members =
             self.ranking.leader == RaceSide::Members || self.ranking.is_in_speed_test;
@@ -231,12 +234,13 @@ impl SpeedMeter {
             return false;
         }
         let Some(speed_test_time) = self.speed_test_time else {
-            // A speed test would cost more bytes than a short mass rebuild does.
+            // If deltas pay off, the test is delayed, because it may transfer more than the entire closure does.
             let deltas_pay =
                 self.total.nar_bytes[RaceSide::Members] > DELTA_YIELD * self.total.wire_bytes;
             return !deltas_pay || self.total.time >= FIRST_TEST_DELAY_WITH_DELTAS;
         };
-        // The members may have finished each small NAR before the public cache was seen to be absent.
+        // A test is repeated soon if the public cache sent nothing in it, as when the members finished each small NAR
+        // first. It is also repeated if the leader has fallen to half the other side's rate, and at long intervals.
         let missed_speed_test =
             rates[RaceSide::PublicCache] == 0.0 && self.total.time >= MISSED_SPEED_TEST_AGAIN;
         missed_speed_test
@@ -244,10 +248,10 @@ impl SpeedMeter {
             || self.total.time >= speed_test_time * SPEED_TESTS_APART
     }
 
+    /// Waits for the first bytes of the side that does not lead, then measures both, and finally chooses the leader.
     fn advance_speed_test(&mut self) {
-        let ProgressTotals {
-            time, nar_bytes, ..
-        } = self.window;
+        let time = self.window.time;
+        let nar_bytes = self.window.nar_bytes;
         if !self.is_warm {
             // The time for handshakes says nothing about the rate, so it is not counted.
             if nar_bytes[self.ranking.leader.other()] > 0 || time >= WARM_UP_MAX {
@@ -257,10 +261,8 @@ impl SpeedMeter {
             }
             return;
         }
-        // TCP's slow start takes about as many round trips as the handshakes did.
-        let has_enough = RaceSide::BOTH
-            .iter()
-            .any(|side| nar_bytes[*side] >= SPEED_TEST_LEN);
+        // The test lasts at least as long as the handshakes did, because TCP's slow start takes about that long.
+        let has_enough = nar_bytes.0.iter().any(|len| *len >= SPEED_TEST_LEN);
         if has_enough && time >= SPEED_TEST_TIME_MIN.max(self.warm_up) {
             self.choose_leader();
         }
@@ -274,7 +276,7 @@ impl SpeedMeter {
             rates[RaceSide::Members] =
                 rates[RaceSide::Members].max(self.total.rate(RaceSide::Members));
         }
-        // Near members are preferred because they spare the site's line. Far members use it too, and their own as well.
+        // Near members win a tie, as they save Internet traffic. Far members lose it, as they use two sites' lines.
         let favourite = match self.distance {
             HolderDistance::Near => RaceSide::Members,
             HolderDistance::Far => RaceSide::PublicCache,
@@ -353,7 +355,7 @@ const DELTA_YIELD: u64 = 24;
 const YIELD_KNOWN_LEN: u64 = 16 << 10;
 /// Members with this many NAR bytes per second need no speed test, because xz decodes no faster.
 const RATE_AMPLE: f64 = 100e6;
-/// This is four pieces from a Nix store, which count only when they are complete.
+/// One side must deliver this many bytes in a speed test: four pieces, since only complete ones count.
 const SPEED_TEST_LEN: u64 = 2 << 20;
 const SPEED_TEST_TIME_MIN: Duration = Duration::from_millis(300);
 const WARM_UP_MAX: Duration = Duration::from_secs(1);

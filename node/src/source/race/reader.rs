@@ -25,6 +25,7 @@ use crate::source::race::splice::PrefixHash;
 pub(crate) struct RaceReader {
     race: DownloadRace,
     range: Range<u64>,
+    /// The reader of each side that is running, and the hash of the bytes that it has yielded, to compare with `sent`.
     inputs: PerSide<Option<(DownloadReader, PrefixHash)>>,
     sent: PrefixHash,
     /// The bytes that are read but not returned yet. They precede those of `reserve`.
@@ -56,6 +57,7 @@ impl RaceReader {
         Ok(self.ready.pop_front())
     }
 
+    /// Waits until bytes are ready or the range has ended. While the race is open, each block's end is the new reserve.
     async fn fill(&mut self) -> Result<(), DownloadError> {
         while self.ready.is_empty() {
             self.race.is_awaited.store(true, Ordering::Relaxed);
@@ -91,10 +93,9 @@ impl RaceReader {
         let mut state = self.race.state.subscribe();
         loop {
             let is_over = self.follow_race()?;
-            let [members, public_cache] =
-                self.inputs.0.each_mut().map(|input| {
-                    OptionFuture::from(input.as_mut().map(|(reader, _)| reader.next()))
-                });
+            let inputs = self.inputs.0.each_mut();
+            let [members, public_cache] = inputs
+                .map(|input| OptionFuture::from(input.as_mut().map(|(reader, _)| reader.next())));
             let (side, block) = tokio::select! {
                 Some(block) = members => (RaceSide::Members, block),
                 Some(block) = public_cache => (RaceSide::PublicCache, block),
@@ -102,6 +103,7 @@ impl RaceReader {
             };
             let (reader, prefix) = self.inputs[side].as_mut().expect("it was just read");
             match block {
+                // The other side may still deliver. If it cannot, `follow_race` returns the error.
                 Err(_) if reader.handle().has_failed() => {}
                 // Most NARs are complete before Nix requests them, and then need no splicing and no second hash.
                 Ok(Some(block)) if is_over && self.sent.is_empty() => return Ok(Some(block)),
@@ -116,7 +118,7 @@ impl RaceReader {
         }
     }
 
-    /// Keeps one reader on each running download. Returns whether the race is over.
+    /// Keeps one reader on each running download, or a new one after a restart. Returns whether the race is over.
     fn follow_race(&mut self) -> Result<bool, DownloadError> {
         let state = self.race.state.borrow();
         for side in RaceSide::BOTH {

@@ -1,4 +1,5 @@
-//! Starts and stops the downloads of one NAR from its two *sides*, members and public cache, as [`should_fetch`] says.
+//! Starts and stops the downloads of one NAR from its two *sides*, as [`should_fetch`] says: the cluster's members, and
+//! the public cache (such as cache.nixos.org) that has signed the path. The first verified NAR wins the *race*.
 //!
 //! A side is given up only if it does not have the NAR or has sent wrong bytes. After any other failure, it is tried
 //! again while the other side runs. The race fails when neither side is left.
@@ -36,6 +37,7 @@ pub(crate) struct DownloadRace {
 #[derive(Default)]
 pub(super) struct RaceState {
     pub(super) side_downloads: PerSide<Option<SideDownload>>,
+    /// Whether a client has requested the NAR. Until then, it is only prefetched.
     pub(super) has_client: bool,
     /// The side that has the verified NAR, or the error of the second side that failed.
     pub(super) outcome: Option<Result<RaceSide, DownloadError>>,
@@ -118,6 +120,7 @@ struct RaceTask {
 }
 
 impl RaceTask {
+    /// Repeatedly starts or stops each side, waits for one to end or for the next sample, and reports the progress.
     async fn run(self) {
         let mut fetches: PerSide<Option<BoxFuture<_>>> = PerSide::default();
         let mut attempts: PerSide<AttemptHistory> = PerSide::default();
@@ -134,10 +137,8 @@ impl RaceTask {
                     self.stop(side);
                 }
             }
-            let [members, public_cache] = fetches
-                .0
-                .each_mut()
-                .map(|fetch| OptionFuture::from(fetch.as_mut()));
+            let running = fetches.0.each_mut();
+            let [members, public_cache] = running.map(|fetch| OptionFuture::from(fetch.as_mut()));
             let ended = tokio::select! {
                 Some(outcome) = members => Some((RaceSide::Members, outcome)),
                 Some(outcome) = public_cache => Some((RaceSide::PublicCache, outcome)),
@@ -152,8 +153,8 @@ impl RaceTask {
                 Some((side, Err(failure))) => {
                     let other = side.other();
                     if attempts[other].failure.is_some() {
-                        // The other side may have recovered while it was not needed. Two sides that
-                        // fail slowly must not take turns for ever.
+                        // Both sides have failed. The other one may have recovered since, so it gets a last chance, but
+                        // only once, because two sides that fail slowly must not take turns for ever.
                         if !has_last_chance || !self.may_retry(other, &attempts[other]) {
                             break Err(failure.error);
                         }
@@ -187,7 +188,7 @@ impl RaceTask {
         }
     }
 
-    /// The members are not retried before their link responds. The public cache has its own circuit breaker.
+    /// Returns whether a failed side's pause is over. The members are retried only once their link responds again.
     fn may_retry(&self, side: RaceSide, attempts: &AttemptHistory) -> bool {
         let Some(RetryDecision::At(at)) = attempts.failure else {
             return false;
@@ -196,11 +197,11 @@ impl RaceTask {
             && (side == RaceSide::PublicCache || !self.sources.are_members_silent())
     }
 
+    /// Returns whether a side has failed or is silent. A speed test ignores such time, or the side would seem slow.
     fn is_absent(&self, side: RaceSide, attempts: &AttemptHistory) -> bool {
-        let is_quiet = attempts
-            .active_at
-            .is_some_and(|at| at.elapsed() >= SILENT_AFTER);
-        // A slow member's bytes count only as complete pieces, so its link has to be silent too.
+        let active_at = attempts.active_at;
+        let is_quiet = active_at.is_some_and(|at| at.elapsed() >= SILENT_AFTER);
+        // A member's bytes count only in complete pieces of 512 KiB, so a slow one is quiet although it is sending.
         let is_silent =
             is_quiet && (side == RaceSide::PublicCache || self.sources.are_members_silent());
         attempts.failure.is_some() || is_silent
@@ -226,7 +227,7 @@ impl RaceTask {
             nar_bytes: 0,
             wire_bytes: 0,
         };
-        // Another client may have begun this download long ago.
+        // Another client may have begun this download long ago, and those bytes must not count as new progress.
         running.take_progress();
         self.state
             .send_modify(|state| state.side_downloads[side] = Some(running));
@@ -237,7 +238,7 @@ impl RaceTask {
         Ok(outcome?)
     }
 
-    /// Starts the download of one side. If the spool has no space, this waits until the client has requested the NAR.
+    /// Starts one side's download. Without space in the spool (temporary storage), a prefetch waits for the client.
     async fn open(&self, nar: Arc<dyn RemoteNar>) -> Result<DownloadHandle, DownloadError> {
         let has_client = self.state.borrow().has_client;
         if !has_client
@@ -249,11 +250,8 @@ impl RaceTask {
             return Ok(handle);
         }
         // This cannot fail, because `self` has a sender.
-        let _ = self
-            .state
-            .subscribe()
-            .wait_for(|state| state.has_client)
-            .await;
+        let mut state = self.state.subscribe();
+        let _ = state.wait_for(|state| state.has_client).await;
         self.downloads.start_for_client(nar).await
     }
 
@@ -265,7 +263,8 @@ impl RaceTask {
         });
     }
 
-    /// Reports the progress up to now to the speed meter, and returns the current time.
+    /// Reports the progress to the meter that compares the sides, and clears the failure of a side that has sent bytes.
+    /// Returns the current time. The watchers of `state` are not woken.
     fn take_sample(&self, since: Instant, attempts: &mut PerSide<AttemptHistory>) -> Instant {
         let until = Instant::now();
         let mut progress: PerSide<(u64, u64)> = PerSide::default();
@@ -283,15 +282,14 @@ impl RaceTask {
                 attempts[side].failure = None;
             }
         }
+        let is_absent = |side| self.is_absent(side, &attempts[side]);
         self.sources.measure(&ProgressSample {
             since,
             until,
             nar_bytes: PerSide::from_fn(|side| progress[side].0),
             wire_bytes: progress[RaceSide::Members].1,
             is_awaited: self.is_awaited.load(Ordering::Relaxed),
-            is_side_absent: RaceSide::BOTH
-                .into_iter()
-                .any(|side| self.is_absent(side, &attempts[side])),
+            is_side_absent: RaceSide::BOTH.into_iter().any(is_absent),
         });
         until
     }

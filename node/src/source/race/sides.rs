@@ -1,4 +1,7 @@
 //! The two sources that race for one NAR: the members (or the bucket), and the public cache that has signed its path.
+//!
+//! A *speed test* fetches from both for a moment, and the faster one continues. Nodes on one local network take turns
+//! with their tests, in a *queue* that the *holders* (the members that have the NAR) keep.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,6 +35,7 @@ pub(crate) struct RaceSources {
     pub(super) nar: NarHash,
     /// Whether all holders are paused or away, so that the members are used only if the public cache fails.
     pub(crate) spares_members: bool,
+    /// Whether the public cache may be read through a neighbour that fetches the NAR once for the local network.
     pub(super) delegation: DelegationPolicy,
     pub(super) meter: Arc<Mutex<SpeedMeter>>,
 }
@@ -54,11 +58,8 @@ impl RaceSources {
     /// Returns whether no holder is connected, or none has replied for [`SILENT_AFTER`].
     pub(super) fn are_members_silent(&self) -> bool {
         let network = &self.finder.context.network;
-        let holders = self.members.members();
-        !self.is_in_bucket
-            && holders
-                .into_iter()
-                .all(|holder| network.link(holder).is_silent(SILENT_AFTER))
+        let mut holders = self.members.members().into_iter();
+        !self.is_in_bucket && holders.all(|holder| network.link(holder).is_silent(SILENT_AFTER))
     }
 
     /// Reports the progress of this NAR to the speed meter.
@@ -75,7 +76,7 @@ impl RaceSources {
         }
     }
 
-    /// Queries the nearest holders for this node's position in the queue for speed tests, and tells the speed meter.
+    /// Joins the queue at the nearest holders (`EnterCrowd`). The meter gets the first position that has others in it.
     fn query_queue_position(&self) -> impl Future<Output = ()> + use<> {
         let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);
@@ -84,11 +85,8 @@ impl RaceSources {
             let mut holders = finder.context.source_tiers(&members.members());
             holders.retain(|(_, tier)| tier.is_local());
             holders.sort_by_key(|(_, tier)| *tier);
-            let queried: Vec<_> = holders
-                .iter()
-                .take(HOLDERS_QUERIED_MAX)
-                .map(|(node, _)| *node)
-                .collect();
+            holders.truncate(HOLDERS_QUERIED_MAX);
+            let queried: Vec<_> = holders.iter().map(|(node, _)| *node).collect();
             let mut replies = finder.context.call_each(&queried, EnterCrowd);
             let mut position = SpeedTestPosition::default();
             while position.others == 0

@@ -1,4 +1,4 @@
-//! Joins the streams of a race's two sides, which should have the same bytes, into one. This module does no I/O.
+//! Joins two streams of the same NAR, from the *sides* that race to deliver it, into one. This module does no I/O.
 //!
 //! A side's bytes may be passed on before its NAR is verified, and it may never be verified. So the other side may
 //! continue only if it has had the same bytes up to that point. Its verification then covers all of them.
@@ -17,16 +17,16 @@ impl PrefixHash {
         self.0.count() == 0
     }
 
-    /// Adds one side's `bytes` to its `input`. Returns those that go beyond `self`, the output, and adds them to it.
+    /// Takes the next `bytes` of the side whose hash is `input`. Returns those that the output, `self`, does not have
+    /// yet, and updates both hashes. Fails if the side's earlier bytes differ from the output.
     pub(super) fn splice(
         &mut self,
         input: &mut Self,
         mut bytes: Bytes,
     ) -> Result<Bytes, DownloadError> {
         let behind = self.0.count() - input.0.count();
-        input
-            .0
-            .update(&bytes.split_to(behind.min(bytes.len() as u64) as usize));
+        let already_sent = bytes.split_to(behind.min(bytes.len() as u64) as usize);
+        input.0.update(&already_sent);
         if bytes.is_empty() {
             return Ok(bytes);
         }

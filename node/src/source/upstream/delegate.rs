@@ -1,9 +1,9 @@
 //! Reads an upstream's NAR through a member, so that a local network downloads it once.
 //!
-//! Nodes that want the same NAR rank themselves for it. Each reads it from the highest-ranked node, its *delegate*, and
-//! the top node reads from the upstream. Requests only go up in rank, so there are no cycles even if nodes see
-//! different peers. A node reads from the upstream itself if its delegates fail, or take twice as long as the upstream
-//! would. Far and paused members are never delegates.
+//! An *upstream* is an external binary cache. Nodes that want the same NAR all compute the same ranking from its hash.
+//! Each reads it from the highest-ranked node, its *delegate*, and the top node reads from the upstream. Requests only
+//! go up in rank, so there are no cycles even if nodes see different peers. A node reads from the upstream itself if
+//! its delegates fail, or take twice as long as the upstream would. Far and paused members are never delegates.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -77,11 +77,12 @@ impl DelegateFinder {
     ) -> VecDeque<DownloadDelegate> {
         let context = &self.context;
         let key = (cache, *info.path.hash());
+        // The candidates are the members on the local network, by cable or Wi-Fi, that may learn of this path.
         let mut nodes = context.audience(key, context.sources_within(SourceTier::Wireless));
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let mut ranked = rank(info.nar_hash.as_bytes(), nodes);
-        // Signers come first, because a delegate stores the NAR and can keep its path only if it can sign.
+        // A delegate stores the NAR, so members come first that can sign its path and that keep copies for others.
         ranked.sort_by_cached_key(|node| {
             let takes_no_copies = context.view.copy_policy(*node) == CopyPolicy::Own;
             let cannot_sign = !context.view.may_sign(*node, cache);
@@ -103,8 +104,8 @@ impl DelegateFinder {
             .collect()
     }
 
-    /// Keeps a path that came through a delegate as a replica, so that not every node announces it.
-    /// The delegate stores the NAR at the same time, so its record may take a moment.
+    /// Makes this node one more holder under the delegate's record of the path, so that not every node publishes its
+    /// own. The delegate stores the NAR at the same time, so this waits a moment for that record to arrive.
     pub(super) async fn as_replica(
         &self,
         cache: &Arc<Cache>,
@@ -112,10 +113,8 @@ impl DelegateFinder {
     ) -> Option<PathPublication> {
         let id = cache.settings.shared_as?;
         let hash = *info.path.hash();
-        let mut changes = self
-            .context
-            .events
-            .subscribe(ClusterEvent::DirectoryApplied);
+        let events = &self.context.events;
+        let mut changes = events.subscribe(ClusterEvent::DirectoryApplied);
         let find = async {
             loop {
                 if let Some(record) = self.finder.find_path(id, hash).await {
@@ -145,7 +144,7 @@ impl DownloadDelegate {
         skipped.keep((self.node, self.cache), (), 1, Instant::now());
     }
 
-    /// Pulls a NAR from this peer, and sends its frames into `parts`.
+    /// Pulls a NAR from this peer from its start, sends its zstd frames into `parts`, and counts them in `received`.
     pub(super) async fn pull(
         &self,
         info: &PathInfo,
@@ -170,6 +169,8 @@ impl DownloadDelegate {
     }
 }
 
+/// Gives a delegate twice the `direct` time for the `transfer`. The time that it waits for its own download from the
+/// upstream does not count, up to `peer_download`.
 fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u32) -> TimeLimit {
     let unknown = Duration::from_secs(nar_size / RATE_UNKNOWN).max(DIRECT_UNKNOWN);
     let expected = direct
@@ -179,7 +180,7 @@ fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u3
     let peer_download = match direct {
         // The members may share one line, and then each gets only a part of it.
         Some(_) => transfer * members,
-        // The upstream may be as slow for this node. Only a small NAR is worth finding that out.
+        // A slow upstream would be as slow for this node. Only for a small NAR is it cheap to try that directly.
         None if nar_size <= 2 * RATE_UNKNOWN => Duration::ZERO,
         None => Duration::MAX,
     };
@@ -192,7 +193,7 @@ fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u3
 /// Until an upstream was measured, a download is assumed to have this rate in bytes per second, and this least time.
 const RATE_UNKNOWN: u64 = 2 << 20;
 const DIRECT_UNKNOWN: Duration = Duration::from_millis(2500);
-/// A busy member may take this long, and more for each request that is ahead in its queue.
+/// The expected time is at least this, plus `QUEUED_TIME` for each running download, because a member may be busy.
 const DIRECT_MIN: Duration = Duration::from_millis(400);
 const QUEUED_TIME: Duration = Duration::from_millis(60);
 /// At most this many peers are tried, one after the other, before the upstream.

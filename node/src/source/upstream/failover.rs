@@ -1,6 +1,7 @@
 //! Reads a path's uncompressed NAR from its start, and fails over between upstreams.
 //!
-//! The node's *delegates*, peers that fetch the NAR once for the local network, are tried before the upstreams.
+//! An *upstream* is an external binary cache. Before it, the node tries its *delegates*: peers that fetch the NAR once
+//! for the local network. A peer's bytes are withheld from clients until the entire NAR is verified.
 //!
 //! An interrupted download is resumed. If that fails or the file is wrong, the rest of the same NAR is read from
 //! another upstream. The caller sees one stream, or an error when no source is left, and must verify the NAR's hash.
@@ -42,7 +43,7 @@ pub(super) struct FailoverReader {
     earlier: Vec<NarSupplier>,
     /// The number of bytes of the NAR that were read.
     read_len: u64,
-    /// Whether a peer failed midway. The NAR is then read again from the start, so that it can be streamed to clients.
+    /// Whether a peer failed midway. The read then fails, and the transfer restarts without the withheld bytes.
     peer_broke_off: bool,
     /// Whether any byte came from a peer.
     pub(super) used_peer: bool,
@@ -75,14 +76,12 @@ impl TransferControl {
     }
 }
 
-/// The source of a download.
 #[derive(Clone)]
 enum NarSupplier {
     Upstream(Arc<FoundNarinfo>),
     Peer(DownloadDelegate),
 }
 
-/// A download in flight and its decoder.
 struct DownloadAttempt {
     supplier: NarSupplier,
     /// The number of NAR bytes that earlier sources have supplied.
@@ -142,8 +141,7 @@ impl FailoverReader {
 
     /// Records that the data read is not the expected NAR.
     ///
-    /// If several sources contributed, all but the last are distrusted. Reading the NAR from the
-    /// last alone will show whether it is at fault.
+    /// If several sources contributed, all but the last are blamed. The next read, from the last alone, tests that one.
     pub(super) fn blame_suppliers(&mut self) {
         let last = self.current.take().map(|attempt| attempt.supplier);
         let blamed = if self.earlier.is_empty() {
@@ -161,7 +159,7 @@ impl FailoverReader {
     fn blame(&self, supplier: &NarSupplier, fault: &str) {
         match supplier {
             NarSupplier::Upstream(narinfo) => self.lookups.mark_wrong(narinfo, fault),
-            // The peer may have combined two upstreams, one of them faulty.
+            // A peer is not banned, because it may only have passed on the bytes of a faulty upstream.
             NarSupplier::Peer(peer) => peer.skip(),
         }
     }
@@ -181,7 +179,7 @@ impl FailoverReader {
         }
     }
 
-    /// Abandons the current download, if any, after a read error.
+    /// Abandons the current download after a read error. Unless it was interrupted, its source has sent bad data.
     fn abandon(&mut self, error: &io::Error) {
         let Some(attempt) = self.current.take() else {
             return;
@@ -209,7 +207,7 @@ impl FailoverReader {
         });
     }
 
-    /// Switches to the next peer or upstream. Fails when no source is left.
+    /// Switches to the next peer or upstream, and skips the bytes that were read already. Fails if no source is left.
     fn switch_supplier(&mut self) -> io::Result<()> {
         while let Some(supplier) = Handle::current().block_on(self.next_supplier()) {
             let mut attempt = self.begin_attempt(supplier)?;
@@ -226,6 +224,7 @@ impl FailoverReader {
         Err(io::Error::new(io::ErrorKind::UnexpectedEof, fault))
     }
 
+    /// Chooses a delegate, else the first upstream, else another with the same NAR. For an upstream, it takes a permit.
     async fn next_supplier(&mut self) -> Option<NarSupplier> {
         let lookups = &self.lookups;
         let first = &self.first;
@@ -255,6 +254,7 @@ impl FailoverReader {
         Some(NarSupplier::Upstream(narinfo))
     }
 
+    /// Starts a task that downloads, and chains the readers of its bytes: content encoding, file hash, decompression.
     fn begin_attempt(&self, supplier: NarSupplier) -> io::Result<DownloadAttempt> {
         let (parts, mut body) = BodyReader::channel();
         let hash = Arc::default();
@@ -276,7 +276,7 @@ impl FailoverReader {
             NarSupplier::Upstream(_) => spawn(forwarder.read_upstream()),
             NarSupplier::Peer(peer) => spawn(forwarder.read_peer(peer.clone())),
         };
-        // This waits for the response. The first read returns any error again.
+        // This waits for the response, which sets `content_encoding`. The first read returns any error again.
         let _ = body.fill_buf();
         let input: Box<dyn BufRead + Send> = match content_encoding.get() {
             None | Some(CompressionFormat::Identity) => Box::new(body),
@@ -312,9 +312,8 @@ impl Read for FailoverReader {
                 Ok(len) => {
                     self.used_peer |= matches!(attempt.supplier, NarSupplier::Peer(..));
                     self.read_len += len as u64;
-                    self.control
-                        .nar_bytes
-                        .fetch_add(len as u64, Ordering::Relaxed);
+                    let nar_bytes = &self.control.nar_bytes;
+                    nar_bytes.fetch_add(len as u64, Ordering::Relaxed);
                     if self.read_len <= self.first.info.nar_size {
                         return Ok(len);
                     }
@@ -346,7 +345,7 @@ impl BodyForwarder {
         let wire_bytes = &self.control.wire_bytes;
         let pull = peer.pull(info, &self.parts, wire_bytes);
         let outcome = self.control.stop.run_until_cancelled(pull).await;
-        // The cancellation may be due to this peer stalling.
+        // A cancelled transfer counts against the peer too, because the client may have given up on its stall.
         if let Err(why) = outcome.unwrap_or(Err("it was not quick enough")) {
             peer.skip();
             tracing::debug!(peer = %peer.node, nar = %info.nar_hash, why, "fetch upstream NAR from a peer");
@@ -406,7 +405,7 @@ impl BodyForwarder {
         let client = &upstream.client;
         let opened = client.open(&self.narinfo.url, resume).await?;
         let mut skip = opened.skip;
-        // A compressed NAR is hardly longer than a plain one.
+        // This stops an endless response. A compressed NAR is hardly longer than a plain one.
         let len_max = self.narinfo.info.nar_size.saturating_mul(2) + LEN_SLACK;
         let mut body = opened.body;
         while let Some(mut part) = client.next_part(&mut body).await? {

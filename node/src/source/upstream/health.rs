@@ -24,14 +24,14 @@ pub(crate) struct UpstreamHealth {
     is_slow: bool,
     /// Whether the last response did not look like a binary cache's.
     is_invalid: bool,
-    /// Whether `nix-cache-info` was forbidden, so that a 403 or 404 does not mean a missing path.
+    /// Whether even `nix-cache-info` was refused at `access_checked_at`. A 403 or 404 then means no missing path.
     pub(super) is_all_forbidden: bool,
     access_checked_at: Option<Instant>,
     /// The start of the current series of failures, or `None` if the last request did not fail.
     pub(super) failing_since: Option<Instant>,
     /// The message of the last error. It is kept after a recovery.
     pub(super) last_error: Option<String>,
-    /// Whether that error says that the URL or the credentials are wrong.
+    /// Whether that error says that the URL or the credentials are wrong. The caller sets this, and `status` shows it.
     pub(super) is_refused: bool,
 }
 
@@ -59,7 +59,6 @@ impl UpstreamHealth {
         self.breaker.try_admit(now)
     }
 
-    /// Returns whether requests are blocked.
     pub(crate) fn is_breaker_open(&self) -> bool {
         self.breaker.open_until().is_some()
     }
@@ -75,9 +74,8 @@ impl UpstreamHealth {
 
     /// Returns whether to check now if a 403 or 404 means a refusal. This is true at most once per [`PAUSE_MAX`].
     pub(super) fn try_admit_access_check(&mut self, now: Instant) -> bool {
-        let is_due = self
-            .access_checked_at
-            .is_none_or(|at| now >= at + PAUSE_MAX);
+        let checked_at = self.access_checked_at;
+        let is_due = checked_at.is_none_or(|at| now >= at + PAUSE_MAX);
         if is_due {
             self.access_checked_at = Some(now);
         }
@@ -99,7 +97,7 @@ impl UpstreamHealth {
         }
     }
 
-    /// Records a download that was one of `running` concurrent downloads.
+    /// Records a download. It shared the line with others, `running` in all, so the line carried that many times more.
     pub(super) fn record_download(&mut self, nar_size: u64, running: u32, took: Duration) {
         let (bytes, seconds) = &mut self.download_totals;
         *bytes = *bytes * 0.9 + nar_size as f64 * f64::from(running);
@@ -124,8 +122,7 @@ impl UpstreamHealth {
         self.failing_since = None;
     }
 
-    /// Records a response that does not look like a binary cache's, as from a captive portal. That
-    /// costs no time, so it does not open the breaker.
+    /// Records a response from something else, such as a captive portal. That costs no time, so it opens no breaker.
     pub(crate) fn record_invalid_response(&mut self, now: Instant, error: String) {
         self.is_invalid = true;
         self.failing_since.get_or_insert(now);

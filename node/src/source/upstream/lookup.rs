@@ -1,6 +1,7 @@
-//! Looks up narinfos at the upstreams of a cache, in the order of their priority.
+//! Looks up narinfos at the *upstreams* of a cache, the external binary caches that are configured for it.
 //!
-//! A request to an overloaded upstream is repeated for a few seconds. Every other failure is a miss.
+//! A request to an overloaded upstream is repeated for a few seconds. Every other failure is a miss. So is a narinfo
+//! that the cache would refuse to publish (`may_show`), such as one with a forged signature of the cache's own key.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::sys::tls::client_config;
 /// Finds narinfos for the `UpstreamSource`, and caches hits and misses. Every result has a trusted signature.
 pub(super) struct NarinfoLookups {
     pub(super) upstreams: Vec<UpstreamServer>,
-    /// An upstream that responds later than this is paused.
+    /// The time for which a client waits for a lookup. An upstream that responds later gets no queries for a while.
     pub(super) deadline: Duration,
     nar_size_max: u64,
     state: Mutex<LookupState>,
@@ -43,15 +44,14 @@ pub(super) struct NarinfoLookups {
     pub(super) stop: CancellationToken,
 }
 
-/// Identifies a path of a cache by [`Cache::serial`] and the path's hash part.
+/// Identifies a path of a cache by the cache's local id ([`Cache::serial`]) and the path's hash part.
 type LookupKey = (u32, StorePathHash);
 
 struct LookupState {
     /// The lookups in flight.
     lookups: BTreeMap<LookupKey, RunningLookup>,
     hits: ExpiringMap<LookupKey, Arc<FoundNarinfo>>,
-    /// The hits by cache and NAR, which are retained longer because clients cache narinfos. After that, the path in the
-    /// NAR's URL is looked up again.
+    /// The hits by cache and NAR. They are retained longer, because clients cache a narinfo and request its NAR later.
     nars: ExpiringMap<(u32, NarHash), Arc<FoundNarinfo>>,
     misses: ExpiringMap<LookupKey, ()>,
     /// The NARs that an upstream advertised but did not deliver correctly, by the upstream's index.
@@ -188,7 +188,7 @@ impl NarinfoLookups {
             .collect()
     }
 
-    /// Returns a cached hit, if it is still usable.
+    /// Returns a cached hit, unless its upstream is down or has since failed to deliver the NAR.
     fn cached_hit(&self, cache: &Cache, key: &LookupKey) -> Option<Arc<FoundNarinfo>> {
         let found = self.state().hits.find(key, Instant::now()).cloned()?;
         let is_good = self.is_usable(&found)
@@ -241,7 +241,9 @@ impl NarinfoLookups {
         Some(lookup)
     }
 
-    /// Queries upstreams by priority until one has the path. Slower requests still finish, to update their health.
+    /// Queries upstreams by priority until one has the path. Those of equal priority form a group, and are queried at
+    /// once. The next group starts when the earlier ones have missed, or have used up their head start. Slower requests
+    /// still finish, to update their health. `is_absent` stays true only if every upstream has denied having the path.
     async fn run(
         self: &Arc<Self>,
         cache: &Cache,
@@ -310,7 +312,7 @@ impl NarinfoLookups {
             return UpstreamReply::Unknown;
         };
         let parsed = text.map(|text| NarInfo::parse(&text, &query.store_dir));
-        // A response with a malformed field is still a narinfo.
+        // A malformed field is a fault of one narinfo. Any other error suggests that the server is no binary cache.
         if let Some(Err(error)) = &parsed
             && !matches!(error, NarInfoError::Field { .. })
         {
@@ -331,7 +333,7 @@ impl NarinfoLookups {
         UpstreamReply::Unknown
     }
 
-    /// Accepts a narinfo that is signed by one of the upstream's keys.
+    /// Accepts a narinfo that is signed by one of the upstream's keys, unless its NAR is too large or marked as bad.
     fn verify(
         &self,
         index: usize,
@@ -370,7 +372,7 @@ impl NarinfoLookups {
             if tried.contains(&index) || !self.upstreams[index].try_admit() {
                 continue;
             }
-            // A slow upstream is recorded as failing, then abandoned.
+            // The request records a timeout after `time_limit`, so it must run for longer before it is abandoned.
             let response = timeout(time_limit * 2, self.request(index, query, time_limit)).await;
             if let Ok(UpstreamReply::Found(found)) = response
                 && is_match(&found.info)
@@ -464,7 +466,6 @@ const HEAD_START_DIVISOR: u32 = 4;
 const LOOKUPS_MAX: usize = 1024;
 /// Limits a lookup for a NAR request. This exceeds the default timeout of an upstream.
 const NAR_LOOKUP_MAX: Duration = Duration::from_secs(20);
-/// How long a hit is cached.
 const KNOWN_FOR: Duration = Duration::from_secs(600);
 const NARS_KNOWN_FOR: Duration = Duration::from_secs(24 * 3600);
 /// These limit the number of cached hits and their approximate bytes.

@@ -1,4 +1,4 @@
-//! Limits the downloads from upstreams and public caches, by their number and by the memory of their decoders.
+//! Limits the downloads from external binary caches, by their number and by the memory of their decoders.
 
 use std::sync::Arc;
 use std::time::Duration;

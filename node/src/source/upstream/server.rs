@@ -1,4 +1,6 @@
-//! One upstream cache: its health, and the requests for its narinfos and its `nix-cache-info`.
+//! One *upstream*, an external binary cache: its health, and the requests for its narinfos and its `nix-cache-info`.
+//!
+//! Its health has a *circuit breaker*, which opens after failures and then pauses the requests for a while.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -71,7 +73,7 @@ impl UpstreamServer {
         self.health().try_admit(Instant::now())
     }
 
-    /// Returns whether the circuit breaker allows the download of an advertised NAR now.
+    /// Returns whether a NAR may be downloaded now. Unlike a query, that is allowed while the upstream is merely slow.
     pub(super) fn try_admit_download(&self) -> bool {
         let mut health = self.health();
         !health.is_dead() || health.try_admit(Instant::now())
@@ -80,11 +82,7 @@ impl UpstreamServer {
     /// Records a good response, and logs the end of an outage.
     pub(super) fn record_success(&self, update: impl FnOnce(&mut UpstreamHealth)) {
         let mut health = self.health();
-        let failing_since = if health.is_healthy() {
-            None
-        } else {
-            health.failing_since
-        };
+        let failing_since = health.failing_since.filter(|_| !health.is_healthy());
         update(&mut health);
         let is_healthy = health.is_healthy();
         drop(health);
@@ -135,7 +133,7 @@ impl UpstreamServer {
         tracing::info!(url = %self.config.url, fault, "unexpected upstream behaviour");
     }
 
-    /// Records a path not signed by any of the upstream's keys.
+    /// Records a path that none of the upstream's keys has signed. This is logged once, since a wrong key affects all.
     pub(super) fn record_untrusted(&self, fault: &str) {
         self.metrics.errors.inc();
         if !self.has_logged_untrusted.swap(true, Ordering::Relaxed) {
@@ -162,10 +160,10 @@ impl UpstreamServer {
         let health = self.health();
         let unix = |at: Instant| unix_now().saturating_sub(at.elapsed().as_secs());
         let millis = |latency: Duration| u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
+        // A cache is refused if it is public and the upstream needs a login, unless `allow-public` is set.
         let refused = self.config.caches.iter().filter(|name| {
-            caches
-                .find(name.as_str())
-                .is_some_and(|cache| !self.config.serves(name, cache.settings.public))
+            let cache = caches.find(name.as_str());
+            cache.is_some_and(|cache| !self.config.serves(name, cache.settings.public))
         });
         UpstreamStatus {
             url: self.config.url.to_string(),
@@ -211,6 +209,7 @@ impl UpstreamServer {
             if error.is_not_found() {
                 return Some((None, took));
             }
+            // A response that came after the time limit is not retried, because the client has stopped waiting.
             let may_retry = error.is_overload() && !was_failing && took <= time_limit;
             let pause = match retries.pause_after(&error) {
                 Some(pause) if may_retry => pause,
@@ -235,7 +234,7 @@ impl UpstreamServer {
         reply.await
     }
 
-    /// Returns whether the status may be a refusal. attic-node responds 404 to everything if a token is not accepted.
+    /// Returns whether the status may mean a refused login. An upstream that is an attic-node responds 404 to that.
     fn may_be_refusal(&self, error: &FetchError) -> bool {
         match error.status() {
             Some(403) => true,
@@ -274,15 +273,14 @@ impl UpstreamServer {
     }
 
     async fn fetch_cache_info(&self) -> Result<Bytes, FetchError> {
-        let url = self
-            .root
-            .join("nix-cache-info")
-            .expect("a name can be joined to an http URL");
+        let url = self.root.join("nix-cache-info");
+        let url = url.expect("a name can be joined to an http URL");
         self.client
             .fetch_required(&url, NixCacheInfo::LEN_MAX)
             .await
     }
 
+    /// Fetches the advertised priority. This also reveals a wrong URL or login before any client needs the upstream.
     async fn fetch_priority(&self) -> Option<i32> {
         let text = self.fetch_cache_info().await;
         if let Err(error) = &text
@@ -297,6 +295,7 @@ impl UpstreamServer {
             return None;
         }
         let info = NixCacheInfo::parse(&text, &StoreDir::default()).ok()?;
+        // The parser has a default for a missing line, but `PRIORITY_UNKNOWN` is to apply then.
         let mut lines = text.split(|byte| *byte == b'\n');
         let is_named = lines.any(|line| line.starts_with(b"Priority:"));
         Some(if is_named {

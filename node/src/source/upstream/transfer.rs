@@ -1,4 +1,8 @@
 //! Downloads a NAR from the upstreams, or through a *delegate*: a member that fetches it once for the local network.
+//!
+//! An *upstream* is an external binary cache that is configured for the node. A *public cache* comes from nix.conf
+//! instead, and is read only in competition with members that have the NAR. Clients get bytes before the NAR's hash is
+//! verified, except for the *withheld* ones: all of a small NAR, and the end of a large one or of the requested range.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -75,7 +79,7 @@ impl UpstreamNar {
         }
     }
 
-    /// Returns the NAR's stored chunks, if it is here for another path that the cache's readers may read. This blocks.
+    /// Returns the NAR's stored chunks, safe from eviction, if the cache's readers may read them already. This blocks.
     fn stored_chunks(&self, download: &Download) -> Result<Option<Vec<Block>>, StoreError> {
         let store = download.store();
         let info = &self.narinfo.info;
@@ -92,7 +96,8 @@ impl UpstreamNar {
         Ok(nar.map(|nar| nar.manifest().chunks().iter().map(Block::stored).collect()))
     }
 
-    /// Returns the peers to try first, and blocks. A download that is not stored has none: its bytes would fill memory.
+    /// Returns the peers to try first, and blocks. A peer's bytes are withheld until the end, so a download that only
+    /// passes through memory uses no peers.
     fn delegates(&self, download: &Download) -> VecDeque<DownloadDelegate> {
         let Some(id) = self.cache.settings.shared_as else {
             return VecDeque::new();
@@ -113,6 +118,7 @@ impl UpstreamNar {
 }
 
 impl RemoteNar for UpstreamNar {
+    /// Downloads with equal keys are shared, so a private cache adds its local id (`serial`) to get its own.
     fn spec(&self) -> DownloadSpec {
         let info = &self.narinfo.info;
         let mut spec = DownloadSpec {
@@ -153,6 +159,7 @@ impl RemoteNar for UpstreamNar {
         })
     }
 
+    /// Adds the path to the cache as a new one, or as a further copy if the delegate has published it.
     fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         Box::pin(async {
             if self.came_from_peer.load(Ordering::Relaxed)
@@ -202,6 +209,8 @@ impl NarTransfer for UpstreamTransfer {
         }
     }
 
+    /// Returns whether to run again. That is always so if a peer was involved, since each is tried only once. Otherwise
+    /// the cached narinfo is dropped, and only a wrong NAR is retried, because the reader has tried all else.
     fn on_failure(&mut self, error: &DownloadError) -> bool {
         let Some(reader) = &mut self.reader else {
             return false;
@@ -224,6 +233,7 @@ impl NarTransfer for UpstreamTransfer {
 }
 
 impl UpstreamTransfer {
+    /// Runs one attempt. The first one downloads nothing if the node stores the same NAR for another path.
     async fn fetch(&mut self, download: &Arc<Download>) -> Result<(), DownloadError> {
         let mut reader = match self.reader.take() {
             Some(reader) => reader,
@@ -257,9 +267,8 @@ impl UpstreamTransfer {
         download: &Download,
         delegates: VecDeque<DownloadDelegate>,
     ) -> FailoverReader {
-        let UpstreamNar {
-            context, narinfo, ..
-        } = &*self.nar;
+        let context = &self.nar.context;
+        let narinfo = &self.nar.narinfo;
         let control = Arc::new(TransferControl {
             permits: context.direct_permits.clone(),
             stop: self.stop.clone(),
@@ -293,6 +302,7 @@ fn read_all(
         if std::mem::take(&mut is_first) && !plain.starts_with(NAR_MAGIC) {
             return Err(DownloadError::WrongNar);
         }
+        // A peer is trusted less than an upstream, so clients get none of its bytes before the NAR is verified.
         if reader.used_peer {
             download.withhold_everything();
         }
@@ -303,9 +313,8 @@ fn read_all(
                 frame: None,
             })?;
             let append = stop.run_until_cancelled(download.append(block));
-            Handle::current()
-                .block_on(append)
-                .ok_or(DownloadError::Cancelled)?;
+            let appended = Handle::current().block_on(append);
+            appended.ok_or(DownloadError::Cancelled)?;
         }
         if len < BLOCK_LEN {
             return Ok(());
@@ -335,5 +344,6 @@ const WRONG_NARS_MAX: u32 = 3;
 /// This is long because the requested range may be at the end of the NAR. A stalled upstream times out much earlier,
 /// and Nix gives up after five minutes.
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
+/// A download goes on for this long without a client, so that the client can reconnect.
 const LINGER: Duration = Duration::from_secs(10);
 const STALLED_MAX: Duration = Duration::from_secs(2);

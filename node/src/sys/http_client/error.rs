@@ -58,7 +58,7 @@ impl fmt::Display for RedirectedOrigin {
 }
 
 impl FetchError {
-    /// Classifies the error for the circuit breaker.
+    /// Tells timeouts from other failures. A timeout has delayed a client, so the caller pauses the server for longer.
     pub(crate) fn kind(&self) -> FetchFailureKind {
         match self {
             Self::Timeout(_)

@@ -1,4 +1,4 @@
-//! Adds credentials to the requests to a private upstream. They come from files that are read again when they change.
+//! Adds credentials to the requests to a private binary cache. They come from files that are reread when they change.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::sys::stamp::FileStamp;
 pub(crate) struct ServerLogin {
     server: Url,
     source: LoginSource,
-    /// The credentials, and the stamps of the files that they were read from.
+    /// The credentials, and the stamps (inode, length and change time) of the files that they were read from.
     cached: Mutex<Option<(Vec<FileStamp>, LoadedCredentials)>>,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct ServerLogin {
 pub(crate) enum LoginSource {
     Netrc(PathBuf),
     Token(PathBuf),
-    /// Without the files of id and secret, the SDK finds a key.
+    /// `key_files` contain the access key's ID and its secret. Without them, the key comes from AWS's usual sources.
     S3 {
         region: String,
         key_files: Option<(PathBuf, PathBuf)>,
@@ -117,11 +117,9 @@ impl ServerLogin {
         let read = |file: &Path| read_secret(file).map_err(|error| chain(&error));
         match &self.source {
             LoginSource::Netrc(file) => {
-                let host = self
-                    .server
-                    .host_str()
-                    .unwrap_or_default()
-                    .trim_matches(['[', ']']);
+                let host = self.server.host_str().unwrap_or_default();
+                // A URL has brackets around an IPv6 address, and a netrc file does not.
+                let host = host.trim_matches(['[', ']']);
                 let entry = netrc::credentials(read(file)?.as_bytes(), host).ok_or_else(|| {
                     format!("{} has no password for machine {host}", file.display())
                 })?;

@@ -42,7 +42,7 @@ impl RetryState {
             FetchError::Status { retry_after, .. } => retry_after.unwrap_or_default(),
             _ => Duration::ZERO,
         };
-        // The jitter keeps requests that were refused together from being retried together.
+        // Up to 40 % of jitter keeps requests that were refused together from being retried together.
         let jitter = backoff.mul_f64(share * 0.4);
         Some(backoff.max(retry_after).saturating_add(jitter).min(left))
     }

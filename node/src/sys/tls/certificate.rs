@@ -21,6 +21,7 @@ pub(crate) struct X509Certificate {
 impl X509Certificate {
     /// Parses DER; `None` if it is not a certificate. Does not check its signature.
     pub(crate) fn parse(der: &[u8]) -> Option<Self> {
+        // The fields are in the certificate's first item, `tbsCertificate`. Version 1 omits the version field.
         let fields = items(*items(AnyRef::from_der(der).ok()?)?.first()?)?;
         let has_version = context_tag(*fields.first()?) == Some(VERSION);
         let fields = &fields[usize::from(has_version)..];
@@ -30,10 +31,8 @@ impl X509Certificate {
         let [not_before, not_after] = items(validity)?[..] else {
             return None;
         };
-        let mut hosts = match fields
-            .iter()
-            .find(|field| context_tag(**field) == Some(EXTENSIONS))
-        {
+        let mut all_fields = fields.iter();
+        let mut hosts = match all_fields.find(|field| context_tag(**field) == Some(EXTENSIONS)) {
             Some(extensions) => alternative_names(*extensions)?,
             None => Vec::new(),
         };
