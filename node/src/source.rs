@@ -9,9 +9,10 @@
 //! | [`nix_stores`] | by the filters of the members' Nix stores | not before the NAR is verified |
 //! | [`upstream`] | by a request to each upstream cache | as far as the upstream's signature |
 //!
-//! Each source's module states its rule of trust and its limits. [`resolve`](crate::resolve) orders the sources, and
-//! [`download`](crate::download) verifies, serves and keeps their NARs. In a [`race`], an upstream or one of the
-//! [`public_caches`] competes with the members.
+//! The *directory* indexes the paths that members have announced, a *manifest* lists a NAR's chunks, and a *filter*
+//! lists a store's paths compactly. [`resolve`](crate::resolve) orders the sources, and [`download`](crate::download)
+//! verifies, serves and keeps their NARs. In a [`race`], an upstream or one of the [`public_caches`] competes with the
+//! members. `cluster_path` and `chunks` fetch from peers and the bucket, and `deltas` decodes differences between NARs.
 
 use std::sync::Arc;
 
@@ -68,7 +69,7 @@ pub(crate) struct NarQuery {
 }
 
 impl NarQuery {
-    /// Creates a query for the compressed frames of a NAR, whatever its path.
+    /// Creates a query for a NAR in its compressed form (`.nar.zst`, one zstd frame for each chunk), whatever its path.
     pub(crate) fn frames(cache: &Arc<Cache>, nar: NarHash) -> Self {
         Self {
             cache: Arc::clone(cache),
@@ -84,6 +85,7 @@ impl NarQuery {
 pub(crate) enum SearchScope {
     /// The source searches only where it knows or expects the NAR to be.
     Likely,
-    /// The source searches everywhere else. Nix remembers a NAR's URL for a month, and a miss fails its substitution.
+    /// The source searches everywhere else. Nix remembers a NAR's URL for a month, and a miss fails its substitution,
+    /// so this second pass follows when no source had the NAR in a `Likely` place.
     LastResort,
 }

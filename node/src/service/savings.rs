@@ -23,7 +23,7 @@ pub(crate) struct TrackedFetch {
     pub(crate) nar: NarHash,
     /// The path that the URL names, if any.
     pub(crate) named: Option<StorePathHash>,
-    /// A path that has the NAR at its source. `None` if the NAR is stored here.
+    /// A path that has the NAR at the source (peer, bucket or upstream) that delivers it. `None` if it is stored here.
     pub(crate) info: Option<PathInfo>,
     /// The upstream or the bucket, if any of the bytes came from there.
     pub(crate) external_origin: Option<Origin>,
@@ -49,7 +49,8 @@ impl TrackedFetch {
         });
     }
 
-    /// Adds the fetch's bytes to the savings, and its build unless another output has counted it. Blocks on the disk.
+    /// Adds the fetch's bytes to the savings, unless they came from outside the cluster, and its build, unless another
+    /// output has counted it. The build's duration may become known only with a later output. Blocks on the disk.
     fn count(self) -> Result<(), StoreError> {
         let Services { fetches, local, .. } = &*self.services;
         let candidates = self.candidates()?;
@@ -69,18 +70,17 @@ impl TrackedFetch {
         }
 
         let derivers = candidates.iter().filter_map(deriver_of).copied().collect();
-        let build =
-            fetches
-                .builds
-                .lock()
-                .record_output(self.client, self.nar, derivers, Instant::now());
+        let mut builds = fetches.builds.lock();
+        let build = builds.record_output(self.client, self.nar, derivers, Instant::now());
+        drop(builds);
         // The lock is held to the end, since Nix fetches the outputs of a build at the same time.
         let mut counted = build.counted.lock();
-        let output = build.deriver().and_then(|deriver| {
+        let output_of = |deriver| {
             candidates
                 .iter()
                 .find(|info| deriver_of(info) == Some(deriver))
-        });
+        };
+        let output = build.deriver().and_then(output_of);
         let seconds = match output {
             Some(output) if *counted != BuildCountState::WithTime => self.build_seconds(output)?,
             Some(_) | None => None,
@@ -119,7 +119,8 @@ impl TrackedFetch {
                 .is_some()
     }
 
-    /// Returns the paths that the client may have fetched. If several have this NAR, each fetch counts for another.
+    /// Returns the paths that the client may have fetched, except the samples with which the node tests Nix. Several
+    /// paths may have the same NAR; `count` then attributes each fetch to one that it has not counted yet.
     fn candidates(&self) -> Result<Vec<PathInfo>, StoreError> {
         let at_source = self.info.as_ref().map(|info| *info.path.hash());
         let store = &self.services.local.store;
@@ -140,14 +141,12 @@ impl TrackedFetch {
 
     fn build_seconds(&self, info: &PathInfo) -> Result<Option<u64>, StoreError> {
         let pushed = self.services.pushers_of(&self.cache, info)?.build_seconds();
-        // With `build-once`, a path may come from its builder's Nix store before any push.
+        // With `build-once`, members report their builds to each other, so the duration is known before any push.
         let claimed = || {
             let cluster = self.services.cluster.get()?;
             let build = BuildId::from_output(info.path.hash());
-            let builder = cluster
-                .builds
-                .exchange
-                .read(|claims, _| claims.result(build))?;
+            let exchange = &cluster.builds.exchange;
+            let builder = exchange.read(|claims, _| claims.result(build))?;
             Some(builder.time.as_secs())
         };
         Ok(pushed.map(u64::from).or_else(claimed))
@@ -158,4 +157,5 @@ fn deriver_of(info: &PathInfo) -> Option<&StorePathHash> {
     info.deriver.as_ref().map(StorePath::hash)
 }
 
+/// Limits the paths that are read for one NAR. Very many can share one, such as an empty output.
 const CANDIDATES_MAX: usize = 256;

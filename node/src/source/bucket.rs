@@ -1,17 +1,17 @@
 //! The cluster's S3 bucket as a source of paths.
 //!
-//! **Trust**: the rules of [`peers`](crate::source::peers) apply, but the bucket is never banned. After a wrong chunk,
-//! another copy is read and the pack is checked.
+//! **Trust**: as with [`peers`](crate::source::peers), each chunk must match the signed *manifest* (list of chunks).
+//! But a wrong chunk causes no ban: another copy is read, and its *pack* (the object that contains it) is checked.
 //!
-//! **Limits**: a lookup reads the local index, and after a miss waits at most `mesh.deadline` for a refresh. An
-//! unreachable bucket gets no requests. Requests are billed, so a download takes from the bucket only the chunks that
-//! no peer delivers ([`chunks`](crate::source::chunks)).
+//! **Limits**: a lookup reads the local index of the bucket, and after a miss waits at most `mesh.deadline` for a
+//! refresh. An unreachable bucket gets no requests. Requests are billed, so a download takes from the bucket only the
+//! chunks that no peer delivers ([`chunks`](crate::source::chunks)).
 //!
 //! The bucket has no transfer of its own. It joins the peers' transfer as one more holder,
 //! [`BUCKET`](crate::bucket::chunks::BUCKET), which replies to the same requests from its packs.
 //!
 //! A node that has no bucket, or cannot reach it, uses a *delegate*: a member that reads the bucket for it. The node
-//! does so only for an announced path, so an ordinary miss costs no request.
+//! does so only for a path that a member has *announced* in a signed record, so an ordinary miss costs no request.
 
 use std::sync::Arc;
 
@@ -44,6 +44,7 @@ impl PathSource for BucketSource {
 
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
+            // The first pass covers all that the bucket has, so a wider search has nothing to add.
             if scope != SearchScope::Likely {
                 return None;
             }
@@ -57,12 +58,11 @@ impl PathSource for BucketSource {
 
 impl BucketSource {
     async fn if_in_bucket(&self, record: Arc<PathRecord>) -> Option<Arc<PathRecord>> {
-        let PathFinder {
-            context, deadline, ..
-        } = &*self.finder;
+        let context = &self.finder.context;
+        let deadline = self.finder.deadline;
         let is_there = match &self.bucket {
             Some(bucket) if bucket.is_reachable() => {
-                bucket.can_deliver(record.manifest, *deadline).await
+                bucket.can_deliver(record.manifest, deadline).await
             }
             Some(_) | None => context
                 .find_bucket_delegate(&AnnouncedNar::of(&record))

@@ -1,4 +1,4 @@
-//! Turns a path record of the cluster into a NAR that can be downloaded, from peers or from the bucket.
+//! Turns a *path record*, a member's signed announcement of a path, into a NAR to download from peers or the bucket.
 
 use std::sync::Arc;
 
@@ -29,6 +29,7 @@ pub(crate) struct PathFetcher {
     pub(crate) chunks: Arc<ChunkFetcher>,
     pub(crate) planner: Arc<PathPlanner>,
     pub(crate) finder: Arc<PathFinder>,
+    /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data.
     pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) context: ClusterContext,
     /// Limits the copies that members have requested from this node. Each keeps its permit until it is stored.
@@ -85,7 +86,7 @@ impl PathFetcher {
         })
     }
 
-    /// Makes this node a holder of a path, without checking for disk space. Returns whether the NAR is stored.
+    /// Stores a copy of a path on this node, without checking for disk space. Returns whether the NAR is stored.
     pub(crate) async fn copy(self: &Arc<Self>, record: Arc<PathRecord>) -> bool {
         let Some(cache) = self.context.local.caches.find_shared(&record.cache) else {
             return false;
@@ -107,6 +108,7 @@ struct ClusterNar {
 
 impl RemoteNar for ClusterNar {
     fn spec(&self) -> DownloadSpec {
+        // `serial` is the cache's local id.
         let path = (self.cache.serial, *self.record.info.path.hash());
         ChunkFetcher::spec(&AnnouncedNar::of(&self.record), path)
     }
@@ -128,11 +130,11 @@ impl RemoteNar for ClusterNar {
         self.paths.provenance.is_vouched_for(&self.record)
     }
 
+    /// Describes how the stored NAR enters its cache as a copy, and records that the cache is entitled to its bytes.
     fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         let Self { paths, record, .. } = self;
-        paths
-            .provenance
-            .mark_supplied(AnnouncedNar::of(record).object());
+        let object = AnnouncedNar::of(record).object();
+        paths.provenance.mark_supplied(object);
         Box::pin(async move {
             // The cache's keys may have changed since the download began.
             let cache = paths.context.local.caches.find_shared(&record.cache)?;

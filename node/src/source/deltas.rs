@@ -1,4 +1,4 @@
-//! Decodes deltas: chunks or pieces that a member has encoded against a *base*, a similar NAR that this node has.
+//! Decodes *deltas*: parts of a NAR that a member sends as differences from a *base*, a similar NAR that this node has.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ pub(crate) struct DeltaDecoder {
 /// The bytes that a delta decodes to.
 pub(super) struct DecodedDelta {
     pub(super) plain: Vec<u8>,
-    /// The frame of `plain`, as a store would make it.
+    /// `plain` compressed as a store would do it. Its length less the delta's is the traffic that was saved.
     pub(super) frame: Vec<u8>,
 }
 

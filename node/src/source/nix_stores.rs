@@ -8,7 +8,8 @@
 //! banned.
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A lookup queries at
-//! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`.
+//! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`, and the
+//! source is off without `nix-store.take`. Every entry of an `ExpiringMap` is inserted (`keep`) with the weight 1.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -50,14 +51,14 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
-mod bases;
-mod link;
-mod lookups;
-mod member;
-mod retry;
-mod transfer;
-mod unhashed;
-mod window;
+mod bases; // Finds an older version of a path, so that only differences are sent.
+mod link; // Sends requests to one member, and decides how long to wait.
+mod lookups; // Requests narinfos in batches.
+mod member; // Keeps one member's filters.
+mod retry; // Repeats a request while the member says to retry later.
+mod transfer; // Fetches one NAR from several members, in pieces of 512 KiB.
+mod unhashed; // Tracks the members that have sent pieces without hashing the NAR first.
+mod window; // Limits the pieces in flight from one member.
 
 /// Keeps the members' filters, and finds paths in their Nix stores for the resolver.
 pub(crate) struct NixStoreSource {
@@ -69,6 +70,7 @@ pub(crate) struct NixStoreSource {
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Ends when the members' offers have been fetched for the first time, or the deadline for that has passed.
     sync: StartupSync,
+    /// Counts all members' overdue pieces. While there are any, silence may just mean that this node's line is full.
     late_pieces: Arc<AtomicUsize>,
     /// The paths that a member has just built, and that may still be missing from its filter.
     expected: Mutex<ExpiringMap<StorePathHash, NodeId>>,
@@ -85,7 +87,8 @@ impl PathSource for NixStoreSource {
         )
     }
 
-    /// As a last resort, this queries all members, because just after a start no filter has arrived yet.
+    /// Nix stores send only uncompressed NARs, by path. As a last resort, this reconnects to the members that offered
+    /// the path, and queries all members, because just after a start no filter has arrived yet.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain {
@@ -93,18 +96,10 @@ impl PathSource for NixStoreSource {
             }
             let hash = query.path?;
             if scope == SearchScope::LastResort {
-                let sharers = self
-                    .offered_by
-                    .lock()
-                    .find(&hash, Instant::now())
-                    .cloned()
-                    .unwrap_or_default();
-                join_all(
-                    sharers
-                        .chunks(1)
-                        .map(|sharer| self.context.network.reach(sharer)),
-                )
-                .await;
+                let sharers = self.offered_by.lock().find(&hash, Instant::now()).cloned();
+                let sharers = sharers.unwrap_or_default();
+                let network = &self.context.network;
+                join_all(sharers.chunks(1).map(|sharer| network.reach(sharer))).await;
             }
             self.find(&query.cache, hash, Some(query.nar), scope).await
         })
@@ -173,8 +168,8 @@ impl NixStoreSource {
         self.expected.lock().keep(hash, node, 1, Instant::now());
     }
 
-    /// Returns how long a member's reply is worth waiting for before all peers are queried. Returns `None` unless a
-    /// member's filter has the path and nobody has announced it.
+    /// Returns how long the resolver should wait for a sharing member before it queries all peers' caches. Returns
+    /// `None` unless a member's filter has the path and nobody has announced it as stored in the cache.
     pub(crate) fn head_start(&self, cache: CacheId, hash: &StorePathHash) -> Option<Duration> {
         let sharer = self
             .members
@@ -199,12 +194,11 @@ impl NixStoreSource {
     pub(crate) fn offer_stats(&self) -> (u64, u64) {
         let members = self.connected();
         let offering = members.iter().filter(|member| member.has_offer()).count() as u64;
-        (
-            offering,
-            members.iter().map(|member| member.filter_bytes()).sum(),
-        )
+        let bytes = members.iter().map(|member| member.filter_bytes()).sum();
+        (offering, bytes)
     }
 
+    /// Returns the first trusted narinfo, remembered or newly requested, that has the hash `nar` if that is given.
     async fn find(
         &self,
         cache: &Arc<Cache>,
@@ -238,9 +232,8 @@ impl NixStoreSource {
         }
         if nar.is_none() && self.context.network.is_dialing_on_demand() {
             let sharers = members.iter().map(|member| member.link.node).collect();
-            self.offered_by
-                .lock()
-                .keep(hash, sharers, 1, Instant::now());
+            let mut offered_by = self.offered_by.lock();
+            offered_by.keep(hash, sharers, 1, Instant::now());
         }
         let info = Arc::unwrap_or_clone(info);
         let nar = Arc::new(NixStoreNar {
@@ -280,7 +273,7 @@ impl NixStoreSource {
         }
     }
 
-    /// Returns the members to query, nearest first. Among equals the order differs by path, which spreads the load.
+    /// Returns the members to query that may learn of the path, nearest first. Ties differ by path, to spread the load.
     async fn candidates(
         &self,
         cache: CacheId,
@@ -343,10 +336,8 @@ impl Worker for MemberStoreWatcher {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let stores = &self.0;
-        stores
-            .members
-            .lock()
-            .retain(|_, member| !member.is_forgettable());
+        let is_needed = |_: &NodeId, member: &mut Arc<MemberStore>| !member.is_forgettable();
+        stores.members.lock().retain(is_needed);
         for member in stores.connected() {
             member.lookups.drop_expired();
             if member.has_offer() && member.link.is_silent() {
@@ -390,6 +381,7 @@ impl RemoteNar for NixStoreNar {
         let members = self.members.clone();
         let bases = Arc::clone(&self.bases);
         let mut check = first_check(info.nar_size);
+        // After wrong bytes, Nix can fetch such a path from the public cache, so the member need not hash it first.
         if check == CheckLevel::Hash && self.local.nix_store.is_publicly_signed(&info) {
             check = CheckLevel::Size;
         }
@@ -400,6 +392,8 @@ impl RemoteNar for NixStoreNar {
         self.members.iter().map(|member| member.link.node).collect()
     }
 
+    /// Describes how a kept NAR enters the cache. Returns `None` if the path must not be taken from Nix stores, such as
+    /// after a quarantine (its removal as bad).
     fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
         let view = self.view.clone();
         let id = self.id;
@@ -415,6 +409,7 @@ impl RemoteNar for NixStoreNar {
     }
 }
 
+/// Returns the bytes that clients do not get until the NAR's hash is checked: all, or only the end of each response.
 pub(super) fn withheld_bytes(nar_size: u64) -> WithheldBytes {
     match nar_size {
         ..=VERIFIED_FIRST_MAX => WithheldBytes::Everything,
@@ -439,6 +434,7 @@ const MEMBERS_MAX: usize = 4;
 pub(super) const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
 /// An offer takes two round trips or more.
 const SYNC_DEADLINE_MIN: Duration = Duration::from_secs(1);
+/// A transfer goes on for this long after its last client has left, so that the client can reconnect.
 const LINGER: Duration = Duration::from_secs(2);
 const OFFERED_FOR: Duration = Duration::from_secs(3600);
 const OFFERED_MAX: usize = 16_384;

@@ -1,7 +1,8 @@
-//! Finds the private paths that a push to a public cache would expose, so that the client can leave them out.
+//! Finds the private paths that a push to a public cache would expose, so that the client can leave them out. A path is
+//! *private* if a private cache has signed it or has ever had it, unless it is published already.
 //!
-//! The response must not reveal what a private cache contains. So a caller that may not read that cache
-//! learns only of paths for which it presents the cache's signature.
+//! The response must not reveal what a private cache contains. So a caller that may not read that cache learns only of
+//! paths for which it presents the cache's signature. A *tenant* is an outsider with caches of its own on this node.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -43,11 +44,9 @@ pub(crate) async fn find_private(
     let query = Arc::new(query);
     let mut reported = None;
     if let Some(cluster) = services.cluster.get() {
-        let queried_cluster = Arc::clone(&cluster);
-        let shared_query = Arc::clone(&query);
-        let hashes = services
-            .blocking(move |_| paths_to_query(&queried_cluster, &shared_query.paths))
-            .await;
+        let (queried, query) = (Arc::clone(&cluster), Arc::clone(&query));
+        let find = move |_: &_| paths_to_query(&queried, &query.paths);
+        let hashes = services.blocking(find).await;
         if !hashes.is_empty() {
             cluster.finder.sync.wait().await;
             reported = cluster.context.query_private_paths(&hashes).await;
@@ -58,8 +57,8 @@ pub(crate) async fn find_private(
         .await
 }
 
-/// Returns the paths of which members may know more than this node. A CI job has no privacy history of its own, so
-/// it queries even if it has all keys. Blocks on the disk.
+/// Returns the paths of which members may know more: this node lacks the key to read some private cache's records, or
+/// is a CI job (a temporary member), which does not know what private caches had earlier. Blocks on the disk.
 fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
     let privacy = cluster.context.local.privacy.now();
     let needs_history = cluster.members.files.is_temporary() && privacy.has_private_caches();
@@ -74,7 +73,7 @@ fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
         .collect()
 }
 
-/// Decides the audience of each path, from this node's inputs and the members' reply. Blocks on the disk.
+/// Decides who may see each path, from what this node knows and what the members have `reported`. Blocks on the disk.
 fn build_report(
     services: &Services,
     caller: &Caller,
@@ -100,6 +99,7 @@ fn build_report(
             }
             add_member_keys(&mut inputs, &snapshot, reported, info);
         }
+        // A tenant's cache makes a path private only for those who use that cache, or have pushed the path to it.
         for cache in mem::take(&mut inputs.in_tenant_caches) {
             if has_pushed(services, caller, &cache, info) {
                 inputs.stored_in.push(cache);
@@ -145,8 +145,8 @@ fn add_member_keys(
         .take_if(|cause| *cause == UnknownCause::MissingReadKey);
 }
 
-/// Whether the caller's token subject has pushed the path. It stands in for a machine without a node, which keeps no
-/// record of its pushes.
+/// Whether the subject (user) of the caller's token has pushed the path to the cache `to`. The subject stands in for
+/// the client's machine, which may have no node and then keeps no record of its own pushes.
 fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCache, info: &PathInfo) -> bool {
     let Caller::Token(token) = caller else {
         return false;

@@ -1,5 +1,5 @@
 //! Finds out whether a push would bring back a quarantined path: one that was removed as bad, and that automatic pushes
-//! must not restore. All methods block on the disk.
+//! must not restore. A *version* is one particular NAR of a path. Times are Unix seconds. Methods block on the disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::local::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Looks up the quarantines of one request's paths, in the cluster's logs and in the local removal lists.
+/// Looks up quarantines in the *directory* (this node's index of all members' records), and in the local removal lists.
 pub(super) struct QuarantineCheck<'a> {
     services: &'a Services,
     cache: &'a Cache,
@@ -45,8 +45,8 @@ impl<'a> QuarantineCheck<'a> {
         Ok(found)
     }
 
-    /// For each path in `quarantines`, finds whether its planned NAR is one that was quarantined. Leaves out the paths
-    /// whose latest quarantine names no NAR.
+    /// For each path in `quarantines`, finds whether the NAR to be pushed is a quarantined version. A path is left out
+    /// if that is unknown: no version matches, but its latest quarantine does not say which NAR was bad.
     pub(super) fn compare_contents(
         &self,
         paths: &[PlanPath],
@@ -65,10 +65,8 @@ impl<'a> QuarantineCheck<'a> {
             };
             let mut versions = unshared.remove(&path.hash).unwrap_or_default();
             if let Some((shared, cluster)) = &self.shared {
-                let logged = cluster
-                    .view
-                    .directory()
-                    .quarantined_versions(shared.id, path.hash);
+                let view = &cluster.view;
+                let logged = view.directory().quarantined_versions(shared.id, path.hash);
                 versions.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
             }
             if let Some(is_same) = has_quarantined_contents(&versions, NarTag::of(&path.nar_hash))
@@ -87,15 +85,13 @@ impl<'a> QuarantineCheck<'a> {
         nar: &NarHash,
     ) -> Result<Option<u64>, StoreError> {
         if let Some((shared, cluster)) = &self.shared {
-            // This is read before the directory, because a push stops waiting once the directory has its record.
+            // A push here lifts the quarantine even before its record is in the directory. The wait for the record is
+            // read first, because it ends when the record arrives, and the other order could miss both.
             let awaits_record = cluster.parts.planner.is_awaiting_record((shared.id, hash));
-            let logged =
-                cluster
-                    .view
-                    .directory()
-                    .quarantine_of_version(shared.id, hash, NarTag::of(nar));
+            let (view, tag) = (&cluster.view, NarTag::of(nar));
+            let logged = view.directory().quarantine_of_version(shared.id, hash, tag);
             if let Some(at) = logged {
-                // Any other stored row is one that the quarantine has yet to delete.
+                // A stored path without such a pending record is the bad one, which the quarantine has yet to delete.
                 let is_lifted = awaits_record && self.has_version(&hash, nar)?;
                 return Ok((!is_lifted).then_some(at.0));
             }

@@ -2,7 +2,7 @@
 //! offline, full, or still copying.
 //!
 //! Only a server knows whether a path fits, so it is sent a request to keep the paths. That starts no copy which the
-//! server would not make by itself.
+//! server would not make by itself. A *version* is one particular NAR of a store path.
 
 use std::time::Duration;
 
@@ -43,6 +43,7 @@ impl CopyFindings {
     ) {
         let members = &copies.members;
         // The smallest paths are queried: a server that refuses those has no space for the others either.
+        // If members have pushed different NARs for a path, the query names the one that a server would copy.
         missing.sort_unstable_by_key(|(_, size)| *size);
         let mut versions = Vec::new();
         for (PathVersion { hash, nar }, _) in missing.into_iter().take(QUERIED_PATHS_MAX) {
@@ -54,6 +55,7 @@ impl CopyFindings {
         let request = KeepRequest {
             cache: copies.cache.id,
             versions,
+            // This node keeps its own copies, so the server need not first catch up to any log positions (`frontiers`).
             is_handover: false,
             frontiers: Vec::new(),
         };
@@ -95,6 +97,7 @@ impl ServerQuery {
     }
 }
 
+/// Whether the server has no space for some path, and neither copies nor has promised to keep any of the others.
 fn is_refusal(replies: &[KeepReply]) -> bool {
     let takes_any = replies.contains(&KeepReply::Working) || replies.contains(&KeepReply::Promised);
     replies.contains(&KeepReply::NoCapacity) && !takes_any
@@ -102,6 +105,7 @@ fn is_refusal(replies: &[KeepReply]) -> bool {
 
 /// How long a command that is about these paths waits for a server.
 pub(crate) const SERVER_WAIT: Duration = Duration::from_secs(1);
+/// Limits the extra wait that a server gets for its round trips.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// The query is kept small, so that the reply is quick.
 const QUERIED_PATHS_MAX: usize = 32;

@@ -1,4 +1,5 @@
-//! A worker that ends idle push sessions, so that their chunks can be collected. It is stricter when space is short.
+//! A worker that ends idle push sessions, which protect a client's uploaded chunks from garbage collection. When the
+//! store is short of space, it uses the shorter idle limit for abandoned sessions. `step` returns the time to sleep.
 
 use std::convert::Infallible;
 use std::sync::Arc;

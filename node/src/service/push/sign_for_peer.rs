@@ -1,5 +1,6 @@
-//! The signer's side of remote signing: signs and publishes a path that was pushed to a member without the cache's
-//! key. [`super::signing`] is the requester's side, and explains the protocol.
+//! The signer's side of remote signing: signs and publishes a path that was pushed to a member without the cache's key.
+//! That member (`from`) repeats its request while the reply is `Working`, and tries another signer after `NotHere`.
+//! [`super::signing`] is its side. A *quarantine* removes a path as bad, and keeps automatic pushes from restoring it.
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -50,12 +51,13 @@ pub(crate) async fn sign_for(
         _ => SignReply::Working,
     };
     if let SignReply::Signed(_) = reply {
+        // Distant members must hear of the push before it is confirmed, or their lookups could still miss the path.
         cluster.finder.notices.notify_watchers().await;
     }
     reply
 }
 
-/// Finds or starts the task for a request. `None` if the requester has too many tasks.
+/// Finds or starts the task for a request, whose hash identifies its repetitions. `None` if `from` has too many tasks.
 fn signing_task(
     cluster: &Arc<Cluster>,
     services: &Arc<Services>,
@@ -102,6 +104,7 @@ fn sign(
         // Another signer may know the token's key.
         return Err(SignReply::NotHere);
     }
+    // Without a token, the member requests the signature by its own right to write the cache.
     let may_push = if request.token.as_bytes().is_empty() {
         member_rights(from, cluster, id).push
     } else {
@@ -121,6 +124,7 @@ fn sign(
     let mut push = services.push_by_node(from, &caller);
     push.build_seconds
         .extend(pushers.build_seconds().map(|seconds| (hash, seconds)));
+    // A record without a pusher is of a path that the client has not built, and sends only as a dependency.
     if pushers.is_empty() {
         push.references.insert(hash);
     }
@@ -128,6 +132,7 @@ fn sign(
     let known = local.store.path(&cache.name, &hash)?;
     let fingerprint = info.fingerprint(store_dir);
     if known.is_some_and(|row| row.info.fingerprint(store_dir) == fingerprint) {
+        // The cache has these contents already. Announcing them again protects them from a concurrent removal.
         local.publisher.reannounce(&cache, &[hash], &push)?;
     } else {
         local.publisher.check_quota(&cache, from_ref(&info))?;
@@ -139,10 +144,8 @@ fn sign(
             PathArrival::Put
         };
         services.record_pusher(&caller, &cache, from_ref(&info))?;
-        let published =
-            local
-                .publisher
-                .publish_with_pusher(&cache, vec![info], arrival, Some(&push));
+        let publisher = &local.publisher;
+        let published = publisher.publish_with_pusher(&cache, vec![info], arrival, Some(&push));
         published.into_iter().collect::<Result<(), _>>()?;
     }
     let record = cluster.parts.announcer.path_record(&cache, &hash)?;
@@ -153,23 +156,21 @@ fn sign(
     Ok(SignReply::Signed(record.into()))
 }
 
-/// Refuses a path if publishing it would lift a quarantine that the requester and its client did not know of.
+/// Refuses a path that was quarantined after the last quarantine that the requester has seen, since publishing it would
+/// lift the new one. Older requesters do not say what they have seen (`Unstated`), and are not checked.
 fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<(), SignReply> {
     let PathVersion { hash, nar } = PathVersion::of(&record.info);
-    let quarantine = cluster
-        .view
-        .directory()
-        .quarantine_of_version(record.cache, hash, nar);
+    let (view, cache) = (&cluster.view, record.cache);
+    let quarantine = view.directory().quarantine_of_version(cache, hash, nar);
     if record.origin != PathOrigin::Unstated && quarantine > record.seen_quarantine {
-        return Err(SignReply::Failed(
-            "the path was quarantined meanwhile".to_owned(),
-        ));
+        let why = "the path was quarantined meanwhile";
+        return Err(SignReply::Failed(why.to_owned()));
     }
     Ok(())
 }
 
-/// Refuses a private path from a CI job, whose pushes no person confirms. A job of an older version relies on this.
-/// The job learns only of caches that it may read, or whose signature it presents.
+/// Keeps a CI job, whose pushes no person confirms, from pushing a private cache's path to a public one. Older jobs do
+/// not check that themselves. The job learns only of caches that it may read, or whose signature it presents.
 fn refuse_private(
     cluster: &Cluster,
     cache: &Cache,
@@ -180,7 +181,7 @@ fn refuse_private(
         return Ok(());
     }
     let context = &cluster.context;
-    // Only the job knows which tenants' caches its Nix uses.
+    // No trusted keys are passed, since only the job knows which caches of tenants (outsiders) its Nix uses.
     let mut inputs = context.local.privacy.for_client(&[]).inputs(info);
     inputs
         .stored_in
@@ -197,7 +198,7 @@ fn refuse_private(
     }
 }
 
-/// Decodes the path of a request. A long one is sent as a hash, and this blocks to fetch it from the requester.
+/// Decodes the request's path record. A long one is sent as its 32-byte hash, and this blocks to fetch it from `from`.
 fn read_path_record(
     cluster: &Cluster,
     from: NodeId,

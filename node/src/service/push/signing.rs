@@ -1,11 +1,10 @@
-//! Delegates signing to another node when this node lacks the cache's key.
+//! Delegates signing to a *signer*, a member that has the cache's key, when this node lacks that key.
 //!
-//! A client may push with its token to any member that reads the cache. A member without the key
-//! stores the NAR and forwards the path and token to a signer. The signer checks the token as if it
-//! were presented directly, reads the whole NAR from the requester ([`pull`](crate::cluster::requests::pull)), verifies
-//! it, then signs and publishes the path. So a signer signs only data it has read, and the
-//! requester must have every byte: knowing the hash of a NAR on the signer is not enough. The key
-//! never moves.
+//! A client may push with its token to any member that reads the cache. A member without the key stores the NAR and
+//! forwards the path and token to a signer. The signer checks the token as if it were presented directly, reads the
+//! whole NAR from the requester ([`pull`](crate::cluster::requests::pull)), verifies it, then signs and publishes the
+//! path. So a signer signs only data it has read, and the requester must have every byte: knowing the hash of a NAR on
+//! the signer is not enough. The key never moves.
 //!
 //! A member that may write gets the key only from an owner of the cache, which may be offline. Until then, its admin's
 //! pushes are signed in the same way, by the member's own right and without a token. A member with `--no-key` always
@@ -13,9 +12,8 @@
 //!
 //! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
 //!
-//! The signer always replies promptly. The requester polls until the work is done or times out.
-//!
-//! This file is the requester. The signer is [`super::sign_for_peer`].
+//! This file is the requester, which polls the signer ([`super::sign_for_peer`]) until the work is done or times out.
+//! A *record* is a path's entry in a member's log, by which the cluster learns of the path.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,7 +70,7 @@ impl PublishProgress {
 }
 
 impl Services {
-    /// Like [`PublishProgress::results`], and also notifies distant members, so that they find the paths at once.
+    /// Like [`PublishProgress::results`], and also tells distant members of the push, whose records may arrive late.
     pub(crate) async fn finish_push(
         &self,
         publishing: PublishProgress,
@@ -138,6 +136,7 @@ impl Services {
             _ => {
                 let publisher = &self.local.publisher;
                 let results = publisher.publish_with_pusher(cache, infos, arrival, Some(&push));
+                // An uploaded link to debug info may be waiting for one of these paths.
                 self.local.unattached_uploads.on_path_added();
                 PublishProgress::Done(results)
             }
@@ -145,6 +144,7 @@ impl Services {
     }
 }
 
+/// Whether another member must sign. The admin needs none for paths that already have the cache's signature.
 fn needs_signer(
     caller: &Caller,
     cache: &SharedCache,
@@ -164,7 +164,8 @@ fn needs_signer(
     }
 }
 
-/// Returns the token to forward. Signers must not see a wider one, so a keyless writer then uses its own right.
+/// Returns the token to forward. A token that grants more than writing this cache must not reach the signers, so a
+/// member with `--no-key` then forwards none, and requests the signature by its own right to write.
 fn token_to_show(
     caller: &Caller,
     cache: &SharedCache,
@@ -187,6 +188,7 @@ pub(crate) struct RemoteSigningJob {
     cache: SharedCache,
     /// `None` if this node requests the signatures by its own right.
     token: Option<Box<AuthToken>>,
+    /// Whether a path may replace one with different contents.
     replaces: bool,
     push: PushAttribution,
     /// Protects the NARs from collection.
@@ -264,13 +266,14 @@ impl RemoteSigningJob {
         }
         // An older signer would not check this.
         check_required(&self.cache, info)?;
-        let (request, _long_path) = self.build_request(info).await?;
-        let (signers, is_one_away) = self.find_signers().await?;
+        let (request, _long_record) = self.build_request(info).await?;
+        let (signers, is_any_unreachable) = self.find_signers().await?;
         let issuer = self.token.as_ref().map(|token| token.issuer);
         let mut outage = None;
         let mut refusal = None;
         for signer in signers {
             let reply = {
+                // While this guard lives, the signer may read the NAR from this node.
                 let _grant = self.cluster.signings.grant(signer, info.nar_hash);
                 self.poll(signer, &request).await
             };
@@ -298,16 +301,15 @@ impl RemoteSigningJob {
         }
         // An unreachable signer might accept a path that another refused.
         let error = outage.or(refusal.map(PublishError::NotSigned));
-        Err(error.unwrap_or_else(|| {
-            if is_one_away {
-                self.no_reply_error()
-            } else {
-                self.no_key_error()
-            }
-        }))
+        Err(match error {
+            Some(error) => error,
+            None if is_any_unreachable => self.no_reply_error(),
+            None => self.no_key_error(),
+        })
     }
 
-    /// Builds the signing request. A path too long for it is served for as long as the returned handle lives.
+    /// Builds the signing request. If the encoded record is too long for it, `request.path` is the record's hash
+    /// instead, and the signer can fetch the record from this node for as long as the returned handle lives.
     async fn build_request(
         &self,
         info: &PathInfo,
@@ -318,7 +320,7 @@ impl RemoteSigningJob {
         let owned_info = info.clone();
         let mut record = blocking(move || build_record(&context, id, owned_info)).await?;
         if !self.push.references.contains(hash) {
-            // The signer takes only the build time from this. Without a time, a retry is identical.
+            // The signer needs only the build's duration. The push time (`at`) is 0, so that a retry is identical.
             record.pushers.add_latest(PathPusher {
                 at: 0,
                 ..self.push.pusher_of(hash)
@@ -367,14 +369,12 @@ impl RemoteSigningJob {
         let (mut signers, away): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|node| connected.contains(node));
         // CI jobs come last, as they may still wait for the key. A signer downloads the NAR, so members that take no
-        // copies or are paused come late too.
+        // copies of others' paths (`CopyPolicy::Own`) or are paused come late too.
         let view = &self.cluster.view;
         signers.sort_by_cached_key(|&node| {
-            (
-                view.is_temporary(node),
-                view.copy_policy(node) == CopyPolicy::Own,
-                view.is_paused(node),
-            )
+            let takes_no_copies = view.copy_policy(node) == CopyPolicy::Own;
+            let is_ci_job = view.is_temporary(node);
+            (is_ci_job, takes_no_copies, view.is_paused(node))
         });
         signers.truncate(SIGNERS_MAX);
         Ok((signers, !away.is_empty()))
@@ -391,7 +391,9 @@ impl RemoteSigningJob {
         }
     }
 
-    /// Stores a path that another node signed and published.
+    /// Stores a path that another node signed and published, in place of any other version, and announces that this
+    /// node has its NAR. The signer's record is marked as expected, so that the path is not deleted as unknown to
+    /// the cluster before that record arrives.
     async fn store(&self, info: PathInfo) -> Result<(), PublishError> {
         let cluster = Arc::clone(&self.cluster);
         let cache = self.cache.clone();
@@ -435,11 +437,8 @@ impl RemoteSigningJob {
 
     /// An explanation to append if the token's scope restricts the choice of signers.
     fn hint(&self) -> &'static str {
-        if self
-            .token
-            .as_ref()
-            .is_none_or(|token| grants_only_writing(&token.caches, &self.cache.name))
-        {
+        let token = self.token.as_ref();
+        if token.is_none_or(|token| grants_only_writing(&token.caches, &self.cache.name)) {
             ""
         } else {
             "; a token that grants more rights is shown only to the node that issued it"
@@ -498,17 +497,16 @@ fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
     })
 }
 
-/// Builds the record of a path whose NAR is stored locally.
+/// Builds the record of a path whose NAR is stored locally. It names the last quarantine (removal as bad) of the path
+/// that this node has seen, so that the signer can refuse a push that would lift a newer one.
 fn build_record(
     context: &ClusterContext,
     cache: CacheId,
     info: PathInfo,
 ) -> Result<PathRecord, PublishError> {
     let store = &context.local.store;
-    let seen_quarantine = context
-        .view
-        .directory()
-        .seen_quarantine(cache, *info.path.hash());
+    let hash = *info.path.hash();
+    let seen_quarantine = context.view.directory().seen_quarantine(cache, hash);
     let nar = store.nar(&info.nar_hash)?;
     let manifest = store.manifest(&info.nar_hash)?;
     let (Some(nar), Some(manifest)) = (nar, manifest) else {

@@ -20,9 +20,9 @@ use crate::sys::decode::{CompressionFormat, Decoder, MAGIC_LEN};
 use crate::sys::pipe::BodyReader;
 
 impl Services {
-    /// Re-announces the closure of a newly uploaded path. Nix does not push paths it finds here,
-    /// and a peer unaware of the new path may have removed its references. Skips recently announced
-    /// or uploaded paths. Blocks on the disk.
+    /// Tells the cluster again of the closure of a newly uploaded path. Nix does not push paths that it finds here, and
+    /// a peer unaware of the new path may have removed its references. Paths in `recently_announced` are skipped; its
+    /// key is the cache's local id (`serial`) and the path, and each entry weighs 1. Blocks on the disk.
     pub(crate) fn reannounce_references(
         &self,
         caller: &Caller,
@@ -65,8 +65,8 @@ impl Services {
     }
 }
 
-/// Imports an uploaded NAR, and records its file name once the full body hashes to that name.
-/// Refuses a NAR over the remaining quota: it could never be published, yet would evict other paths.
+/// Imports an uploaded NAR, and once the full body hashes to its file name, records that name for the narinfo that
+/// follows. Refuses a NAR over the remaining quota: it could never be published, yet would evict other paths.
 pub(crate) fn store_nar(
     local: &LocalNode,
     cache: &Cache,
@@ -88,6 +88,7 @@ pub(crate) fn store_nar(
     let imported = {
         let compressed = std::io::BufReader::with_capacity(READ_LEN, start.chain(&mut body));
         let plain = Decoder::new(encoding, compressed).map_err(Failure::internal)?;
+        // One byte more than the quota has left may be read. If the limit then falls to 0, the NAR is too large.
         let mut plain = plain.take(left.saturating_add(1));
         let imported = store.import(&lease, &mut plain);
         if let (Some(quota), 0) = (cache.settings.quota, plain.limit()) {

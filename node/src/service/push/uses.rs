@@ -23,6 +23,7 @@ pub(crate) fn record_uses(
             if local.store.listed_path(&cache.name, hash)?.is_some() {
                 local.store.touch(&cache.name, hash, unix_now());
             }
+            // Another member may store the path. The use is then recorded for the cluster, where it expires too.
             if let Some((shared, cluster)) = &shared
                 && cluster.view.is_announced(shared.id, hash)
             {

@@ -1,5 +1,5 @@
 //! Remembers Nix's latest fetches, so that the savings statistics count retries and range requests as one fetch, and
-//! the outputs of one derivation as one build.
+//! the outputs of one derivation as one build. Every entry of an `ExpiringMap` is inserted (`keep`) with the weight 1.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -32,7 +32,8 @@ impl RecentFetches {
         }
     }
 
-    /// Records a request for a NAR from `offset` to its end. Returns whether the client will then have all of it.
+    /// Records a request for a NAR from `offset` to its end. Returns whether the client will then have all of it, which
+    /// is assumed if it starts at 0 or resumes a recent request that did.
     pub(crate) fn begin(&self, client: ClientIp, nar: NarHash, offset: u64, now: Instant) -> bool {
         let mut begun = self.begun.lock();
         let is_complete = offset == 0 || begun.find(&(client, nar), now).is_some();
@@ -86,7 +87,8 @@ pub(crate) enum BuildCountState {
 }
 
 impl SavedBuilds {
-    /// Records a fetch of an output of one of the `derivers`, and returns its build.
+    /// Records a fetch of an output of one of the `derivers`, and returns its build: a recent one, whose possible
+    /// derivations this narrows down, or else a new one. Expired builds are dropped first.
     pub(crate) fn record_output(
         &mut self,
         client: ClientIp,
@@ -124,7 +126,7 @@ impl SavedBuilds {
         build
     }
 
-    /// The number of the latest build that the fetch can belong to.
+    /// Returns the key in `builds` of the latest build that the fetch can belong to.
     fn find(
         &self,
         client: ClientIp,
@@ -166,11 +168,7 @@ impl SavedBuilds {
 impl SavedBuild {
     /// Returns the build's derivation, or `None` while it could be any of several.
     pub(crate) fn deriver(&self) -> Option<&StorePathHash> {
-        if self.derivers.len() == 1 {
-            self.derivers.first()
-        } else {
-            None
-        }
+        self.derivers.first().filter(|_| self.derivers.len() == 1)
     }
 }
 

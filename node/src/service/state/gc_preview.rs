@@ -62,22 +62,22 @@ impl GcPreview {
         joined(spawn(Arc::clone(self).run(running)).await)
     }
 
-    /// Stores the result of an ordinary dry run. Pass `None` after a real collection, which makes it stale.
+    /// Stores the result of a dry run without `full` (rewriting all packs). Pass `None` after a real collection.
     pub(crate) fn set(&self, reply: Option<GcReply>) {
         *self.last.lock() = reply.map(|reply| (Instant::now(), reply));
     }
 
     async fn run(self: Arc<Self>, _running: OwnedMutexGuard<()>) -> Result<GcReply, Failure> {
-        let dry_run = true;
-        let full = false;
-        let (reply, _) =
-            collect::run_collection(&self.jobs, CollectionOptions { dry_run, full }, false).await?;
+        let (dry_run, full) = (true, false);
+        let options = CollectionOptions { dry_run, full };
+        // `false` also previews the work on shared caches for which it is another member's turn.
+        let (reply, _) = collect::run_collection(&self.jobs, options, false).await?;
         self.set(Some(reply.clone()));
         Ok(reply)
     }
 }
 
-/// Counts the paths that a dry run reads, in the store and in the cluster's directory.
+/// Counts the paths that a dry run reads: those in the store, and those that the cluster's members have announced.
 fn count_paths(jobs: &JobContext) -> Result<u64, StoreError> {
     let cluster = jobs.cluster.get();
     let mut paths = cluster.map_or(0, |cluster| cluster.context.view.sizes().0.paths as u64);

@@ -1,4 +1,5 @@
 //! Detects that writing this node's log, or fetching another member's, has stopped making progress. No I/O.
+//! A *log* is a member's signed list of changes (*records*), which is written and sent in numbered *segments*.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,14 +13,14 @@ pub(crate) struct LogStallTracker(BTreeMap<LogWait, (u64, Instant)>);
 /// Outstanding work on a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LogWait {
-    /// Records wait to be appended to this node's log, which ends with this segment.
+    /// Records wait to be appended to this node's log. The number is its last segment, so a write starts a new wait.
     Append(u64),
     /// This connected member has log segments that this node is missing.
     Fetch(NodeId),
 }
 
 impl LogStallTracker {
-    /// Records how much is left of each wait. Waits that are not listed have ended.
+    /// Records how much is left of each wait: bytes to append, or segments to fetch. Unlisted waits have ended.
     pub(crate) fn observe(&mut self, waits: Vec<(LogWait, u64)>, now: Instant) {
         let earlier = std::mem::take(&mut self.0);
         for (wait, left) in waits.into_iter().filter(|(_, left)| *left > 0) {

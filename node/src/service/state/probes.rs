@@ -67,7 +67,7 @@ impl HealthProbes {
         is_silent
     }
 
-    /// Reads the push queue from disk. Anybody can trigger this, so it is limited to a tenth of the time.
+    /// Reads the push queue from disk. Anybody can trigger this, so a result lasts ten times as long as the read.
     pub(crate) fn queue_health(&self, dir: &Path) -> Arc<QueueHealth> {
         let mut last = self.queue.lock();
         let start = Instant::now();
@@ -81,7 +81,8 @@ impl HealthProbes {
         health
     }
 
-    /// Returns the seconds by which this node's clock is ahead of that of at least half of the queried members.
+    /// Returns the seconds by which this node's clock is ahead of the members': the median by magnitude, so that one
+    /// wrong member is not blamed on this node. A result is reused only while the number of peers is unchanged.
     pub(crate) async fn clock_ahead(
         &self,
         context: &ClusterContext,
@@ -117,5 +118,6 @@ impl HealthProbes {
 
 pub(crate) const BUCKET_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long results are reused: briefly for `Current` or a bucket that is down, and long for other `Recent` requests.
 const AGE_SHORT: Duration = Duration::from_secs(5);
 const AGE_LONG: Duration = Duration::from_secs(120);

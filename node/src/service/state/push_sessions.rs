@@ -1,8 +1,8 @@
 //! Push sessions, which protect a client's uploaded chunks until its paths are published.
 //!
-//! A session's lease protects the chunks it queried or sent from collection. For every chunk of a
-//! path that it did not upload, the client must prove possession, keyed by the session's challenge.
-//! Non-admin clients must prove each chunk before the node confirms having it.
+//! A session's *lease* protects the chunks (parts of NARs) that it queried or sent from garbage collection. Knowing a
+//! chunk's id must not give access to it. So for every chunk that it did not upload, the client must *prove* possession
+//! by a hash keyed with the session's random `challenge`. A non-admin must do so before the node confirms having it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -26,8 +26,8 @@ mod planned;
 
 /// The open sessions. At the limit, abandoned sessions are ended; if that is not enough, new ones are refused.
 ///
-/// A client may use no more sessions or memory than remain free, so however many tokens it has, it
-/// cannot starve other clients.
+/// A client may use no more sessions or memory than remain free, which is at most half. So however many tokens it has,
+/// it cannot starve other clients. Memory is counted in chunk ids.
 pub(crate) struct PushSessionTable {
     max: usize,
     idle: Duration,
@@ -66,11 +66,11 @@ pub(crate) struct Session {
     pub(crate) planned: Mutex<PlanSummary>,
     pub(crate) commits: SessionCommits,
     used_at: Mutex<Instant>,
-    /// Whether the session ran out of space. It may commit chunks already stored, then yields to others.
+    /// Whether the store was too full for this session. It may commit stored chunks, but is the first to be ended.
     is_out_of_space: AtomicBool,
 }
 
-/// Chunk ids of paths to be committed that were sent ahead, since one body may not hold them all.
+/// The chunk ids of paths that are yet to be committed. A client sends long lists ahead, in several requests.
 #[derive(Default)]
 struct ChunkLists {
     by_path: BTreeMap<StorePathHash, Vec<ChunkId>>,
@@ -83,9 +83,9 @@ struct ChunkLists {
 /// Half an id suffices: finding a second chunk with the same half is as hard as breaking the hash.
 #[derive(Default)]
 struct ProvenChunks {
-    /// Uploaded chunks and their frame lengths.
+    /// Uploaded chunks and the lengths of their frames (their compressed form).
     frames: HashMap<[u8; 16], u32>,
-    /// Chunks proven in a `missing` request.
+    /// Chunks proven in a `missing` request, by which the client finds out what it has to upload.
     proven: HashSet<[u8; 16]>,
 }
 
@@ -191,16 +191,16 @@ impl OpenSessions {
             Caller::Token(token) => Some((token.issuer, token.subject.clone())),
             Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
         };
-        self.usage_by_client
-            .retain(|_, usage| usage.strong_count() > 0);
-        if let Some(usage) = self.usage_by_client.get(&client).and_then(Weak::upgrade) {
+        let by_client = &mut self.usage_by_client;
+        by_client.retain(|_, usage| usage.strong_count() > 0);
+        if let Some(usage) = by_client.get(&client).and_then(Weak::upgrade) {
             return usage;
         }
         let usage = Arc::new(ClientUsage {
             ids: AtomicUsize::new(0),
             all: Arc::clone(all),
         });
-        self.usage_by_client.insert(client, Arc::downgrade(&usage));
+        by_client.insert(client, Arc::downgrade(&usage));
         usage
     }
 
@@ -217,7 +217,7 @@ impl OpenSessions {
 }
 
 impl ClientUsage {
-    /// Reserves `count` chunk ids, all or none.
+    /// Reserves `count` chunk ids, all or none. Fails if this client would then have more than remain free.
     fn reserve(&self, count: usize) -> Result<(), SessionError> {
         let own = self.ids.fetch_add(count, Ordering::Relaxed) + count;
         let all = self.all.fetch_add(count, Ordering::Relaxed) + count;
@@ -317,7 +317,7 @@ impl Session {
         }
     }
 
-    /// Records a committed path and drops its chunk list. At the memory limit, a retried commit redoes the work.
+    /// Remembers a committed path for retries, and drops its chunk list. At the memory limit, a retry redoes the work.
     pub(crate) fn committed(&self, path: StorePathHash, committed: CommittedPath) {
         self.remove_chunk_list(&path);
         let has_capacity = || self.usage.reserve(IDS_PER_COMMITTED).is_ok();

@@ -1,4 +1,4 @@
-//! Reads the ticket in `mesh.ticket-file`, with which a node joins its cluster by itself, and checks if it was used.
+//! Reads the *ticket* (password for joining a cluster) in `mesh.ticket-file`, with which a node joins by itself.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::pasted;
 use crate::sys::file::{read_file, read_secret};
 use crate::sys::log::chain;
 
-/// Whether the configuration names a ticket that this node has yet to use. Blocks on the disk.
+/// Whether a ticket is configured whose hash is not the one saved at the last use, if any. Blocks on the disk.
 pub(crate) fn has_unused_ticket(local: &LocalNode) -> bool {
     let Some(file) = &local.config.cluster.ticket_file else {
         return false;

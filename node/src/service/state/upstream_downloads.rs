@@ -15,7 +15,7 @@ use crate::sys::task::spawn;
 /// A bounded queue of these background downloads.
 pub(crate) struct UpstreamPathDownloads {
     resolver: Arc<PathResolver>,
-    /// Running and queued downloads, by cache and path.
+    /// Running and queued downloads, by the cache's local id (`serial`) and the path.
     pending: Mutex<BTreeSet<(u32, StorePathHash)>>,
     permits: Semaphore,
 }

@@ -23,17 +23,20 @@ pub(crate) async fn describe_node(
     match caller {
         Caller::Anonymous => {}
         Caller::Token(token) if services.revocation_reason(token).is_none() => {}
+        // The admin passes. A revoked or invalid token gets the error that explains why it is refused.
         _ => services.require_admin_token(caller)?,
     }
     let local = &services.local;
     let admin = *caller == Caller::Admin;
     let mut problems = overview::node_status(services, freshness).await.problems;
     let service = local.config.is_system_service();
+    // The details of a problem may name private paths and caches.
     if !admin {
         for problem in &mut problems {
             problem.detail.clear();
         }
     }
+    // The commands in the hints are rewritten to the form that works with the system service.
     if service {
         ShellContext::new(NodeLocation::Service).adapt_problems(&mut problems);
     }

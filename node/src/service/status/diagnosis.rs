@@ -1,4 +1,5 @@
-//! Finds out for `doctor PATH` where a store path is, and why it is or is not served.
+//! Finds out for `doctor PATH` where a store path is, and why it is or is not served. A *holder* is a member that has
+//! announced that it stores the path. A member *offers* a path if it shares it straight from its machine's Nix store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,7 @@ use crate::sys::random::random;
 use crate::sys::task::blocking;
 
 /// Looks for a path on this node's disk and at its sources. If none has it, queries the members for the reason.
+/// `own` says whether this machine's Nix store counts as a source. Only the admin learns of its unshared paths.
 pub(crate) async fn diagnose(
     services: &Arc<Services>,
     caller: &Caller,
@@ -143,23 +145,22 @@ pub(crate) async fn find_unreplicated(
     let findings = services
         .blocking(move |services| own_builds::find_for_path(services, &cache, hash))
         .await?;
-    let held_back = findings.builds.count(&[OnlyHereReason::HeldBack]);
-    // A token learns nothing about held-back paths, because they may be private builds.
+    let builds = &findings.builds;
+    let held_back = builds.count(&[OnlyHereReason::HeldBack]);
+    // A token learns nothing about paths that automatic pushes hold back in the queue: they may be private builds.
     if held_back > 0 && matches!(caller, Caller::Token(_)) {
         return None;
     }
-    // Unless it is queued, the diagnosis has a better reason why a path is not served.
-    let queued = held_back
-        + findings
-            .builds
-            .count(&[OnlyHereReason::Queued, OnlyHereReason::NoSigner]);
+    // If the path is neither served nor waiting to be pushed, the diagnosis already has a better explanation.
+    let queued = held_back + builds.count(&[OnlyHereReason::Queued, OnlyHereReason::NoSigner]);
     if diagnosis.served.is_none() && queued == 0 {
         return None;
     }
     Some(findings.query_servers(SERVER_WAIT).await)
 }
 
-/// Whether the caller is a tenant or uses a tenant's cache, and so may learn nothing of members and their Nix stores.
+/// Whether the caller may learn nothing of members and their Nix stores: it is a *tenant* (somebody outside the team
+/// who has caches on this node), or it uses a tenant's cache with a limited token.
 pub(crate) fn is_outsider(caller: &Caller, cache: &Cache) -> bool {
     let is_limited = matches!(caller, Caller::Token(_)) && !caller.may_create_any_name();
     caller.is_tenant() || (is_limited && cache.settings.tenant)
@@ -206,13 +207,8 @@ async fn query_members(
         };
         let context = &cluster.context;
         let reply = context.call(node, StoreQuery::Explain { cache, hash });
-        context
-            .network
-            .link(node)
-            .wait(TIMEOUT, reply)
-            .await
-            .ok()?
-            .ok()
+        let link = context.network.link(node);
+        link.wait(TIMEOUT, reply).await.ok()?.ok()
     };
     let replies = join_all(members.iter().copied().map(query)).await;
     for (node, reply) in members.into_iter().zip(replies) {
@@ -224,13 +220,17 @@ async fn query_members(
             Some(StoreReply::Explanation(offer)) => {
                 diagnosis.stores.push((cluster.name_of(node), offer))
             }
-            _ => diagnosis
-                .unasked
-                .push(describe_unreachable(cluster, node).unwrap_or_else(|| cluster.name_of(node))),
+            _ => {
+                let name = describe_unreachable(cluster, node);
+                diagnosis
+                    .unasked
+                    .push(name.unwrap_or_else(|| cluster.name_of(node)));
+            }
         }
     }
 }
 
+/// Names the members that could read the path from the bucket for this node. `None` if the bucket does not have it.
 async fn bucket_readers(
     cluster: &Cluster,
     cache: CacheId,
@@ -258,6 +258,8 @@ fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
     Some(format!("{} ({reason})", cluster.name_of(node)))
 }
 
+/// Looks the path up as Nix's request would. If a public cache has signed it, that cache and the members are the two
+/// `sides` that compete to deliver it, and the result also says which one would be used, and why.
 async fn find_at_source(
     services: &Services,
     cache: &Arc<Cache>,
@@ -267,12 +269,10 @@ async fn find_at_source(
     let path = services.resolver.resolve_path(cache, hash, own).await?;
     let sides = services.resolver.sides(cache, &path, own).await;
     let config = &services.local.config;
+    let public_keys = &config.nix_store.public_keys;
     let is_public = |signature: &Signature| {
-        config
-            .nix_store
-            .public_keys
-            .iter()
-            .any(|key| key.name() == signature.key_name())
+        let name = signature.key_name();
+        public_keys.iter().any(|key| key.name() == name)
     };
     let is_comparison_off = !config.pull_through.public_caches
         && !matches!(path.origin, Origin::Local | Origin::Upstream)
@@ -333,4 +333,5 @@ fn describe_origin(origin: Origin) -> &'static str {
     }
 }
 
+/// How long the diagnosis waits for a member or a public cache.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,4 +1,6 @@
-//! Turns a node's status into a list of problems, each with a severity and a hint for the user. No I/O.
+//! Turns a node's status into problems, each made by `Severity::of(title, detail, hint)`. No I/O. A *keeper* is a
+//! member that may write the bucket, and a *durable* path is in the bucket. A path should have `mesh.replicas`
+//! *copies*.
 
 use attic_store::clock_offset::ClockOffset;
 
@@ -22,6 +24,7 @@ pub(crate) fn find_problems(
     now: u64,
 ) -> Vec<Problem> {
     let cluster = status.cluster.as_ref();
+    // A node that its cluster shuts out reaches nobody, so absent members are then not reported as well.
     let shut_out = cluster.and_then(|cluster| check_membership(cluster, now));
     let single = [
         check_disk(&status.store),
@@ -48,6 +51,7 @@ pub(crate) fn find_problems(
     problems
 }
 
+/// Reports a full or nearly full store. `is_capped` means that `store.size-cap` is reached before the disk is full.
 fn check_disk(store: &StoreUsage) -> Option<Problem> {
     let free = store.free_bytes.unwrap_or(u64::MAX);
     let detail = format!("{} MiB are free", free >> 20);
@@ -65,11 +69,8 @@ fn check_disk(store: &StoreUsage) -> Option<Problem> {
             Error.of("The disk is full, and pushes are refused", detail, hint)
         }
     } else if !is_capped && free < PUSH_FREE_MIN {
-        Error.of(
-            "The disk is full, and larger pushes are refused",
-            detail,
-            hint,
-        )
+        let title = "The disk is full, and larger pushes are refused";
+        Error.of(title, detail, hint)
     } else if !is_capped && free < FREE_MIN.max(store.disk_bytes / 20) {
         Warning.of("The disk is nearly full", detail, hint)
     } else {
@@ -85,17 +86,11 @@ fn check_damage(store: &StoreUsage) -> Option<Problem> {
             store.lost_packs, store.damaged_nars
         );
         return Some(if store.damaged_nars > 0 {
-            Warning.of(
-                title,
-                detail,
-                "Run `attic-node verify --repair`, and push again what no member has.",
-            )
+            let hint = "Run `attic-node verify --repair`, and push again what no member has.";
+            Warning.of(title, detail, hint)
         } else {
-            Notice.of(
-                title,
-                detail,
-                "To free space, lower `store.size-cap` instead of deleting files.",
-            )
+            let hint = "To free space, lower `store.size-cap` instead of deleting files.";
+            Notice.of(title, detail, hint)
         });
     }
     let detail = format!("{} NARs", store.damaged_nars);
@@ -104,6 +99,7 @@ fn check_damage(store: &StoreUsage) -> Option<Problem> {
     (store.damaged_nars > 0).then(|| Warning.of(title, detail, hint))
 }
 
+/// Reports that the cluster shuts this node out. A `lasting` membership outlives the expiry of its certificate.
 fn check_membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
     let rejoin = "Run `attic-node leave`, and join with a new ticket.";
     Some(match &cluster.revoked {
@@ -133,11 +129,10 @@ pub(crate) fn check_join(state: &JoinState) -> Option<Problem> {
             "",
             "Leave it running and connected to a member. Until then, builds wait in the queue, and other pushes stay on this node.",
         ),
-        JoinState::Failing(cause) => Error.of(
-            title,
-            cause,
-            "Check the node's disk. The node keeps trying.",
-        ),
+        JoinState::Failing(cause) => {
+            let hint = "Check the node's disk. The node keeps trying.";
+            Error.of(title, cause, hint)
+        }
         JoinState::Complete(_) => return None,
     })
 }
@@ -197,6 +192,7 @@ fn check_announcing(cluster: &ClusterStatus) -> Option<Problem> {
     (cluster.paths_to_announce > 0).then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
+/// Reports paths with too few copies: because no member has space, because copying has stalled, or as a mere backlog.
 fn check_copies(cluster: &ClusterStatus) -> Option<Problem> {
     let paths = cluster.paths_lacking_copies;
     let stalled = cluster.copies_stalled_seconds;
@@ -265,6 +261,7 @@ fn check_lost_paths(cluster: &ClusterStatus) -> Option<Problem> {
     Some(Warning.of(title, detail, hint))
 }
 
+/// Reports the paths that are missing on a member that is configured to keep all of them (`mesh.copies = "all"`).
 fn check_keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
     if cluster.paths_without_room > 0 {
         let title = "This member cannot keep all paths, because it has no room";
@@ -351,25 +348,19 @@ fn check_relayed_members(peers: &[PeerView]) -> Option<Problem> {
     (!names.is_empty()).then(|| Notice.of(title, names.join(", "), "Upgrade attic-node on them."))
 }
 
+/// Reports the bucket's most basic fault. `is_other` means that objects are missing and were never seen there.
 fn check_bucket(status: &NodeStatus) -> Option<Problem> {
     let bucket = status.bucket.as_ref()?;
-    let cause = bucket
-        .trouble
-        .as_ref()
-        .or(bucket.last_error.as_ref())
-        .cloned()
-        .unwrap_or_default();
+    let cause = bucket.trouble.as_ref().or(bucket.last_error.as_ref());
+    let cause = cause.cloned().unwrap_or_default();
     let check = "Run `attic-node s3 check`. New paths wait on the nodes meanwhile.";
     if status.cluster.is_none() {
         let title = "The bucket is not used, because this node is in no cluster";
         Some(Warning.of(title, cause, "Run `attic-node cluster init`, or join one."))
     } else if bucket.is_other {
         let hint = "Correct `[s3]`, and restart the node. To move to this bucket instead, run `sudo attic-node s3 adopt` on an administrator.";
-        Some(Warning.of(
-            "The bucket in `[s3]` does not have the cluster's objects",
-            cause,
-            hint,
-        ))
+        let title = "The bucket in `[s3]` does not have the cluster's objects";
+        Some(Warning.of(title, cause, hint))
     } else if bucket.lacks_objects {
         let detail = match bucket.missing {
             0 => String::new(),
@@ -432,15 +423,12 @@ pub(crate) fn unapplied(cause: &String) -> Problem {
     Warning.of("The configuration is not applied in full", cause, hint)
 }
 
+/// Reports why this machine's Nix store, or the local builds in it, cannot be shared with the members as configured.
 fn check_nix_store(offer: &OwnStoreStatus) -> Option<Problem> {
     let admit =
         "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
-    let damaged = offer
-        .damaged
-        .iter()
-        .map(|path| format!("/nix/store/{path}"))
-        .collect::<Vec<_>>()
-        .join(" ");
+    let full_path = |path| format!("/nix/store/{path}");
+    let damaged = Vec::from_iter(offer.damaged.iter().map(full_path)).join(" ");
     Some(match &offer.unreadable {
         _ if !damaged.is_empty() => Warning.of(
             "This machine's Nix store has damaged paths",
@@ -473,7 +461,7 @@ fn check_collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Proble
     Some(Warning.of(title, cause, "See `attic-node gc status`."))
 }
 
-/// `ahead` is the number of seconds by which this node's clock is ahead of the members'.
+/// Warns from two minutes on. `ahead` is the number of seconds by which this node's clock is ahead of the members'.
 pub(crate) fn check_clock(ahead: i64) -> Option<Problem> {
     let title = format!("The node's clock is {} the members'", ClockOffset(ahead));
     let hint = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
@@ -492,8 +480,10 @@ pub(crate) fn regex_like(key: &str, pattern: &RegexLikePattern) -> Problem {
     Warning.of(title, pattern.to_string(), hint)
 }
 
+/// A disk is nearly full below this many free bytes, or below a twentieth of the store's size.
 const FREE_MIN: u64 = 1 << 30;
 const LOST_NAMED_MAX: usize = 5;
+/// Copying has stalled if the number of paths with too few copies has not fallen for this many seconds.
 const COPIES_STALLED_AFTER: u64 = 10 * 60;
 const COPIES_BACKLOG_MIN: u64 = 1000;
 /// The free bytes that about one request of a push needs.

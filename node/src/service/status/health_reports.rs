@@ -20,13 +20,10 @@ use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
 use crate::sys::task::spawn;
 
-/// Adds to `peers` the reports that arrive in time. Does nothing unless this node is an administrator.
+/// Sets each peer's `verdict` to its report, if that arrives in time. Does nothing unless this is an administrator.
 pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]) {
-    let Some(cluster) = services
-        .cluster
-        .get()
-        .filter(|cluster| cluster.members.is_admin())
-    else {
+    let cluster = services.cluster.get();
+    let Some(cluster) = cluster.filter(|cluster| cluster.members.is_admin()) else {
         return;
     };
     let mut replies = Vec::new();
@@ -40,6 +37,7 @@ pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]
         }
         let services = Arc::clone(services);
         let context = cluster.context.clone();
+        // The request is a task, so that it outlives the timeout, and a late report serves the next listing.
         let request = spawn(async move {
             let report = context.call(node, ReadHealth).await.ok().flatten();
             services.health_reports.end_request(node, report);
@@ -71,10 +69,9 @@ pub(crate) async fn reply_to_admin(
 }
 
 async fn own_report(services: &Arc<Services>) -> HealthReport {
+    let status = overview::node_status(services, ProbeFreshness::CachedOnly).await;
     // The details may name paths of local caches, which no other member may read.
-    let status = overview::redact_for_guest(
-        overview::node_status(services, ProbeFreshness::CachedOnly).await,
-    );
+    let status = overview::redact_for_guest(status);
     let mut problems = status.problems;
     problems.retain(|problem| problem.severity != Severity::Notice);
     problems.truncate(PROBLEMS_MAX);

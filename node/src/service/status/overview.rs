@@ -1,4 +1,8 @@
 //! Builds the responses that describe the node (`GET status`), its cluster (`GET cluster`) and its bucket.
+//!
+//! Each member has a *log*, the signed list of its changes, stored in *segments*. `cluster.view` reads the *directory*,
+//! the index of all logs. A *promise* is a member's record that it keeps a copy of a path. A *keeper* is a member that
+//! may write the bucket, and a *durable* path is in the bucket. An *issuer* is an administrator.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +42,8 @@ use crate::sys::clock::unix_now;
 use crate::sys::file::read_file;
 use crate::sys::task::blocking;
 
-/// Gathers the node's status, including all its problems.
+/// Gathers the node's status, including all its problems. `own_builds` are those that would be lost with this machine;
+/// the members that keep all paths (*servers*) are queried briefly for why they do not have them yet.
 pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshness) -> NodeStatus {
     let metrics = &services.local.metrics;
     let mut stalls = StalledWork::find(services).await;
@@ -117,10 +122,8 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
         let members = Arc::clone(&cluster);
         let leaking = blocking(move || leaking_members(&members)).await;
         problems.extend(health::check_key_leaks(&leaking));
-        let ahead = services
-            .probes
-            .clock_ahead(&cluster.context, freshness)
-            .await;
+        let probes = &services.probes;
+        let ahead = probes.clock_ahead(&cluster.context, freshness).await;
         problems.extend(ahead.and_then(health::check_clock));
     }
     for (name, cause) in failures {
@@ -142,7 +145,7 @@ fn dropped_caches(services: &Services) -> Vec<Problem> {
         .collect()
 }
 
-/// The cluster as this node sees it.
+/// Describes the cluster as this node sees it. A member with `--no-key` (`no_key`) writes by having others sign.
 pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView, Failure> {
     let cluster = services.require_cluster()?;
     let certified = cluster.members.effective_certificate().map(|own| own.role);
@@ -193,7 +196,7 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
     })
 }
 
-/// Whether this node is revoked, a member says so, or its log has forked.
+/// Whether this node is revoked, a member says so, or it has *forked*: a copy of its data has run as the same node.
 pub(crate) fn is_shut_out(cluster: &Cluster) -> bool {
     revocation_evidence(cluster).is_some() || is_forked(cluster)
 }
@@ -202,7 +205,7 @@ fn is_forked(cluster: &Cluster) -> bool {
     cluster.view.has_forked(cluster.context.me) || cluster.members.clones.is_clone_running()
 }
 
-/// A cluster summary; `None` outside a cluster.
+/// Summarises the cluster; `None` outside one. An administrator counts only once its certificate has that right.
 pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     let cluster = services.cluster.get()?;
     let status = cluster.context.network.status();
@@ -212,7 +215,9 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     if known.is_issuer {
         admins.insert(known.node);
     }
+    // These are the counts of paths that too few members have promised, as of the last background check.
     let shortage = cluster.parts.promises.shortage.missing();
+    let mut rights = known.rights.values();
     let stalled = (shortage.paths > 0).then(|| unix_now().saturating_sub(shortage.since));
     Some(ClusterStatus {
         name: cluster.name.clone(),
@@ -223,6 +228,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revocation_evidence(&cluster),
         forked: is_forked(&cluster),
+        // These paths have too many references to fit into a record of the log.
         untold_paths: cluster.parts.announcer.count_unannounceable(),
         paths_to_announce: cluster.parts.announcer.estimate_unpaged_paths(),
         paths_lacking_copies: shortage.paths,
@@ -237,10 +243,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         copies_stalled_seconds: stalled.unwrap_or(0),
         lasting: is_lasting(&cluster),
         admins: admins.len() as u64,
-        has_backup: known
-            .rights
-            .values()
-            .any(|rights| rights.value().has_backup),
+        has_backup: rights.any(|rights| rights.value().has_backup),
         has_bucket: cluster.view.has_bucket(),
         lapsing: lapsing_members(&cluster),
     })
@@ -267,21 +270,19 @@ pub(crate) fn redact_for_guest(mut status: NodeStatus) -> NodeStatus {
 
 pub(crate) fn redact_sharing(mut status: SharingStatus) -> SharingStatus {
     status.offer.damaged.clear();
-    status.offer.cannot_sign = status
-        .offer
-        .cannot_sign
-        .map(|_| "this node does not have the key of their cache".to_owned());
+    let reason = "this node does not have the key of their cache";
+    status.offer.cannot_sign = status.offer.cannot_sign.map(|_| reason.to_owned());
     status
 }
 
+/// Whether this node's membership outlasts its certificate's expiry, because the cluster key itself has signed that.
 fn is_lasting(cluster: &Cluster) -> bool {
-    cluster
-        .members
-        .effective_certificate()
-        .is_some_and(|own| own.issuer == CertIssuer::Cluster)
+    let own = cluster.members.effective_certificate();
+    own.is_some_and(|own| own.issuer == CertIssuer::Cluster)
 }
 
-/// Returns the members whose certificates are due for renewal, if no administrator is online to renew them.
+/// Returns the members whose certificates are due for renewal, if no administrator is online to renew them. One that
+/// the cluster key has signed needs no renewal, except on a member that runs the first release.
 fn lapsing_members(cluster: &Cluster) -> Vec<String> {
     let status = cluster.context.network.status();
     let may_be_present = |node: &NodeId| {
@@ -335,9 +336,8 @@ fn shadowed_caches(services: &Services) -> Vec<RenamedCache> {
 /// Evidence of this node's revocation. Claims by non-members are ignored.
 fn revocation_evidence(cluster: &Cluster) -> Option<RevocationEvidence> {
     let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
-    let said_by: Vec<_> = cluster
-        .members
-        .revocation_reporters()
+    let reporters = cluster.members.revocation_reporters();
+    let said_by: Vec<_> = reporters
         .into_iter()
         .filter(|node| cluster.view.member(*node).is_some())
         .map(|node| RevocationReporter {
@@ -388,6 +388,7 @@ fn bucket_state(services: &Services) -> Option<BucketView> {
         &counters.delete,
     ];
     let missing = shared.map_or(0, |shared| shared.losses.missing_paths());
+    // A node that may not write the bucket needs a connected member to get its pushes there.
     let cut_off = cluster.filter(|cluster| {
         !cluster.context.is_keeper() && cluster.context.network.peers().is_empty()
     });

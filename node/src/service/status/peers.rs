@@ -1,4 +1,5 @@
-//! Builds the admin API's peer list, by combining the cluster's logs with the state of the network.
+//! Builds the admin API's peer list from the members' *logs* (signed lists of their changes, read through
+//! `cluster.view`) and the state of the network. A large cluster dials most members only *on demand*.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -83,6 +84,8 @@ struct PeerRecords<'a> {
     ban: Option<&'a PeerBan>,
 }
 
+/// Describes one node. `behind` and `lacks` count the log segments that this node and the peer miss, `strikes` its
+/// recent bans. `quarantined` means that it wrote two logs with one key. `verdict`, its health, is filled in later.
 fn peer_view(cluster: &Cluster, node: NodeId, records: &PeerRecords, started_at: u64) -> PeerView {
     let member = records.member.as_ref();
     let peer = records.peer;
@@ -150,7 +153,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, records: &PeerRecords, started_at:
     }
 }
 
-/// The state, and when it began.
+/// Returns the state and the Unix time at which it began. If that is unknown, it is this node's start time.
 fn peer_state(
     cluster: &Cluster,
     node: NodeId,
@@ -181,7 +184,7 @@ fn peer_state(
     }
 }
 
-/// The route, and the member that relays or sees the node.
+/// Returns how the node is reached, and the member that relays for it or, if it is out of reach, is connected to it.
 fn peer_route(
     cluster: &Cluster,
     node: NodeId,
@@ -203,7 +206,9 @@ fn peer_route(
 fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) -> Option<String> {
     let has_lapsed =
         |certificate: &Certificate| cluster.members.view().has_lapsed(certificate, now());
+    let own = cluster.members.effective_certificate();
     let own_end = UnixTime(cluster.members.certificate_expires());
+    // `end` is the expiry of the certificate that is to blame, which may be this node's or the member's.
     let mut refusals = cluster.members.refusals().into_iter();
     let end = match refusals.find(|(by, _)| *by == node) {
         Some((_, AdmissionRefusal::Expired { not_after })) => not_after,
@@ -212,13 +217,7 @@ fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) ->
             return Some("it reports that this node is revoked".into());
         }
         Some((_, refusal)) => return Some(refusal.to_string()),
-        None if cluster
-            .members
-            .effective_certificate()
-            .is_some_and(|own| has_lapsed(&own)) =>
-        {
-            own_end
-        }
+        None if own.is_some_and(|own| has_lapsed(&own)) => own_end,
         None => member.filter(|member| has_lapsed(member))?.not_after,
     };
     let expired = format!("certificate expired at {end}: an administrator renews it");

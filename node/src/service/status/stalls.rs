@@ -1,5 +1,5 @@
 //! Finds work that makes no progress, for `status` and the metrics: queued builds that are not pushed, settings that
-//! have vanished from nix.conf, and cluster logs that are not written or fetched.
+//! have vanished from nix.conf, and *logs* (members' signed lists of changes) that are not written or fetched.
 
 use std::cell::LazyCell;
 use std::convert::Infallible;
@@ -29,15 +29,18 @@ use crate::sys::worker::Worker;
 /// The stalled work at one moment. `find` gathers it; `problems` and `update_metrics` report it.
 pub(crate) struct StalledWork {
     queue: Arc<QueueHealth>,
+    /// A build that automatic pushes leave in the queue, because of a private path or one that was removed as bad.
     held_back: Option<Problem>,
+    /// Why a push to some cache would not reach the other members now.
     blocker: Option<PushBlocker>,
     /// Whether this node is in a cluster, and no other member is connected.
     is_cut_off: bool,
     /// Whether this node is in no cluster.
     is_alone: bool,
     logs: Vec<Problem>,
-    /// The lines that `install` wrote to nix.conf, and that are gone.
+    /// The lines that `install` wrote to nix.conf, as listed in the file `RECORD`, and that are gone.
     lost: LostSettings,
+    /// The builds that would be lost with this machine.
     pub(crate) own_builds: Option<CopyFindings>,
     pub(crate) dropped: DroppedCounts,
 }
@@ -51,27 +54,20 @@ impl StalledWork {
                 let privacy = LazyCell::new(|| services.local.privacy.now());
                 let is_private =
                     |hash: &StorePathHash| !privacy.unsigned_inputs(hash).stored_in.is_empty();
+                let cluster = services.cluster.get();
+                let caches = services.local.caches.snapshot();
+                let mut caches = caches.values();
+                let nix_conf = system_conf_dir().join("nix.conf");
                 Self {
                     own_builds: own_builds::find_all(services, &queue.entries),
                     dropped: DroppedCounts::read(&dir, unix_now(), is_private),
                     held_back: held_back_problem(services, &queue),
-                    is_cut_off: services
-                        .cluster
-                        .get()
+                    is_alone: cluster.is_none(),
+                    is_cut_off: cluster
                         .is_some_and(|cluster| cluster.context.connected().is_empty()),
-                    is_alone: services.cluster.get().is_none(),
-                    blocker: services
-                        .local
-                        .caches
-                        .snapshot()
-                        .values()
-                        .find_map(|cache| PushBlocker::find(services, cache)),
+                    blocker: caches.find_map(|cache| PushBlocker::find(services, cache)),
                     logs: stalled_logs(services),
-                    lost: LostSettings::find(
-                        RECORD.as_ref(),
-                        &system_conf_dir().join("nix.conf"),
-                        &dir,
-                    ),
+                    lost: LostSettings::find(RECORD.as_ref(), &nix_conf, &dir),
                     queue,
                 }
             })
@@ -155,7 +151,8 @@ fn dropped(dropped: DroppedCounts) -> Option<Problem> {
     ))
 }
 
-/// Reports reserved builds that were never pushed. Any user can reserve one, and an `exec` may be killed early.
+/// Reports builds that were never pushed after `attic-node exec` *reserved* them, so that the service left them to it.
+/// Any local user can reserve a build, and an `exec` may be killed before it pushes.
 fn reserved_builds_problem(builds: u64) -> Option<Problem> {
     if builds == 0 {
         return None;
@@ -167,7 +164,7 @@ fn reserved_builds_problem(builds: u64) -> Option<Problem> {
     ))
 }
 
-/// Reports the first held-back path. One that was pushed by hand is queued until its next attempt, and does not count.
+/// Reports the first held-back path. One that a user has since pushed by hand is skipped, although it is still queued.
 fn held_back_problem(services: &Services, queue: &QueueHealth) -> Option<Problem> {
     let target = own_builds::queue_target(services);
     let privacy = LazyCell::new(|| services.local.privacy.now());
@@ -188,6 +185,7 @@ fn held_back_problem(services: &Services, queue: &QueueHealth) -> Option<Problem
     ))
 }
 
+/// Reports why queued builds are not pushed. A `blocker` is named as the cause, unless the queue has no worker at all.
 fn unpushed_problem(
     queue: &QueueHealth,
     blocker: Option<PushBlocker>,
@@ -228,12 +226,10 @@ fn unpushed_problem(
     })
 }
 
-/// Reports a queued build whose push has failed. In a cluster, the status of unreplicated builds covers that.
+/// Reports a failed push of a build that is not held back. In a cluster, the report on `own_builds` covers that.
 fn failed_push_problem(queue: &QueueHealth) -> Option<Problem> {
-    let mut waiting = queue
-        .entries
-        .iter()
-        .filter(|(_, entry)| entry.hold.is_none());
+    let entries = queue.entries.iter();
+    let mut waiting = entries.filter(|(_, entry)| entry.hold.is_none());
     let detail = waiting
         .find_map(|(path, entry)| Some(format!("{}: {}", path.name(), entry.reason.as_ref()?)))?;
     let hint = "It is tried again. `attic-node queue list` shows the cause.";

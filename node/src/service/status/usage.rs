@@ -42,6 +42,7 @@ enum StorageReason {
     Copy,
 }
 
+/// Sums up a cache's `paths` by the reason for which they are stored. A large cache is sampled, and the sums scaled up.
 fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReason, StoreError> {
     let store = &services.local.store;
     let upstream = UpstreamKeys::all_for_cache(&cache.view());
@@ -63,9 +64,8 @@ fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReas
                 StorageReason::Copy => &mut reasons.copies,
             };
             totals.paths += 1;
-            totals.file_bytes += store
-                .nar(&row.info.nar_hash)?
-                .map_or(0, |nar| nar.file_size);
+            let nar = store.nar(&row.info.nar_hash)?;
+            totals.file_bytes += nar.map_or(0, |nar| nar.file_size);
         }
     }
     reasons.is_estimate = paths > seen;
@@ -91,7 +91,7 @@ fn reason(
     if row.pushers.contains(me.as_bytes()) {
         return StorageReason::Pushed;
     }
-    // An older version has stored a path without pushers, or the node has fetched it by itself.
+    // A path without pushers was stored by an older version, or fetched from an upstream, whose signature shows that.
     let own = || match upstream.key_name(&row.info, &cache.settings.store_dir) {
         Some(_) => StorageReason::Fetched,
         None => StorageReason::Pushed,
@@ -106,6 +106,7 @@ fn reason(
     if row.pushers.is_empty()
         && let Some(record) = cluster.view.own_record(shared.id, row.info.path.hash())
     {
+        // This node has announced the path itself. A push time of 0 marks a path taken from a member's Nix store.
         let is_from_nix_store = matches!(record.origin, PathOrigin::Repeat(at) if at.0 == 0);
         return if is_from_nix_store {
             StorageReason::Fetched
@@ -113,6 +114,7 @@ fn reason(
             own()
         };
     }
+    // A promise is this node's record that it keeps a copy for the cluster.
     if cluster.parts.promises.is_promised(shared.id, row) {
         StorageReason::Copy
     } else {

@@ -1,4 +1,5 @@
-//! Checks the frames (compressed chunks) that peers and the bucket send against the manifest.
+//! Checks the *frames* (compressed chunks) that peers and the bucket send against the manifest, the NAR's list of
+//! chunks. A frame may arrive as a *delta*: its difference from the `base`, a similar NAR that this node has.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ pub(super) struct UncheckedFrame {
     pub(super) frame: ReceivedFrame,
 }
 
-/// Passes the valid frames to the download, and returns the scheduler's events for all frames. Frames from `delegates`
-/// count as coming from the bucket, because those members read them there.
+/// Passes the valid frames to the download, and returns the scheduler's events for all frames. `delegates` are members
+/// that read the bucket for this node, so their frames count as the bucket's. A tiny NAR is not worth another thread.
 pub(super) async fn verify_frames(
     download: Arc<Download>,
     map: Arc<ChunkMap>,
@@ -63,9 +64,8 @@ fn verify_frames_blocking(
         frame,
     } in arrivals
     {
-        download
-            .wire_bytes
-            .fetch_add(frame.bytes.len() as u64, Ordering::Relaxed);
+        let len = frame.bytes.len() as u64;
+        download.wire_bytes.fetch_add(len, Ordering::Relaxed);
         let entry = map.entry(chunk);
         let origin = if node == BUCKET || delegates.contains(&node) {
             Origin::S3
@@ -75,7 +75,7 @@ fn verify_frames_blocking(
         let block = if frame.is_delta {
             let Some(decoded) = base.and_then(|base| base.decode(chunk, entry, &frame.bytes))
             else {
-                // The delta did not decode to the chunk. `Busy` repeats the request without a penalty for the peer.
+                // The local base may be at fault, so `Busy` repeats the request without a penalty for the peer.
                 let retry = Duration::ZERO;
                 events.push(FetchEvent::Busy {
                     node,
@@ -106,6 +106,7 @@ fn verify_frames_blocking(
             chunk,
             delta_len: frame.is_delta.then_some(frame.bytes.len() as u32),
         });
+        // A chunk that occurs several times in the NAR is fetched once, and fills all its positions.
         for position in map.positions(chunk) {
             blocks.push((position, block.clone()));
             if position != chunk {

@@ -18,7 +18,7 @@ pub(super) struct ChunkDeltaBase {
 }
 
 impl ChunkDeltaBase {
-    /// Chooses a region for each chunk. This blocks the thread.
+    /// Chooses a region for each chunk in the new NAR's manifest (list of chunks). This blocks the thread.
     pub(super) fn new(decoder: DeltaDecoder, map: &ChunkMap) -> Self {
         let regions = decoder.base.regions(map.manifest.chunks());
         Self { decoder, regions }

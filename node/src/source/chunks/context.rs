@@ -16,11 +16,12 @@ use crate::source::chunks::holders::HolderLookup;
 
 /// The `ChunkFetcher` creates this once, and every transfer sends its requests through it.
 pub(super) struct ChunkTransferContext {
+    /// Sends requests to peers, and tracks their speed and bans.
     pub(super) exchange: ChunkExchange,
     pub(super) bucket: Option<Arc<BucketChunks>>,
     /// Tells which peers have a NAR.
     pub(super) holders: Arc<dyn HolderLookup>,
-    /// The holders from which many neighbours have lately fetched the same NAR.
+    /// The holders (peers that have a NAR) from which many nearby nodes have lately fetched at once.
     pub(super) crowded_holders: CrowdedHolders,
     /// Tells this node's chunk server which sections (runs of chunks) a transfer has or is fetching.
     pub(super) progress: mpsc::Sender<provider::ProviderEvent>,
@@ -40,7 +41,8 @@ pub(crate) struct ChunkTotals {
 }
 
 impl ChunkTransferContext {
-    /// Sends a request to a peer or the bucket without blocking. Returns `None` if the node cannot take requests now.
+    /// Sends a request to a peer, or to the bucket if `node` is the pseudo id `BUCKET`. The replies go `to` the caller.
+    /// Never blocks. Returns `None` if that node cannot take requests now.
     pub(super) fn send(
         &self,
         node: NodeId,

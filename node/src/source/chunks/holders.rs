@@ -1,4 +1,5 @@
-//! Tells a chunk transfer which peers have a NAR (its *holders*) or parts of it, and which local data it may reuse.
+//! Tells a chunk transfer which peers have a NAR (its *holders*) or parts of it, and which local data it may reuse. A
+//! *tier* is a source's distance, in the order `Lan`, `Crowded`, `Wireless`, `Site`, `Wan`, `Origin` (the bucket).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
     /// Returns how near a node is, or `None` if it is not connected.
     fn tier(&self, node: &NodeId) -> Option<SourceTier>;
 
-    /// Returns whether the NAR may use local chunks and those of the bucket. This blocks the thread.
+    /// Returns whether the NAR may use local chunks and the bucket's without leaking private data. This blocks.
     fn may_reuse(&self, _nar: &AnnouncedNar) -> bool {
         true
     }
@@ -54,7 +55,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
     /// Copies those of `chunks` that it finds in this machine's Nix store into the store. This blocks on the disk.
     fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
 
-    /// Finds an older version of the NAR that both this node and one of `peers` have, as a base for deltas.
+    /// Finds an older version of the NAR that this node and one of `peers` have, so that only differences are sent.
     fn find_delta_base(
         self: Arc<Self>,
         _nar: AnnouncedNar,
@@ -68,7 +69,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
     fn changes(&self) -> EventSubscription;
 }
 
-/// Looks up the holders of a NAR in the cluster's directory.
+/// Looks up the holders of a NAR in the cluster's directory, the index of what the members have announced.
 pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) context: ClusterContext,
@@ -80,9 +81,8 @@ pub(crate) struct ClusterHolders {
 
 impl ClusterHolders {
     fn is_bucket_reachable(&self) -> bool {
-        self.bucket
-            .as_ref()
-            .is_some_and(|bucket| bucket.is_reachable())
+        let bucket = self.bucket.as_ref();
+        bucket.is_some_and(|bucket| bucket.is_reachable())
     }
 
     /// Returns a store path that has the NAR. This blocks the thread.
@@ -118,12 +118,9 @@ impl ClusterHolders {
 impl HolderLookup for ClusterHolders {
     fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, SourceTier)> {
         if self.context.network.is_dialing_on_demand() {
-            // A second holder takes over if the first falls asleep.
-            let (connected, others) = self
-                .finder
-                .holders_to_dial(&nar.nar)
-                .into_iter()
-                .partition(|node| self.context.is_connected(node));
+            // Each request keeps one node of its list connected. The second takes over if the first falls asleep.
+            let holders = self.finder.holders_to_dial(&nar.nar).into_iter();
+            let (connected, others) = holders.partition(|node| self.context.is_connected(node));
             self.context.network.request_connection(connected);
             self.context.network.request_connection(others);
         }
@@ -136,7 +133,7 @@ impl HolderLookup for ClusterHolders {
     }
 
     /// The bucket cannot name the other nodes that read from it, and a far holder names them too late. So the nodes
-    /// find each other by a ranking that all of them share.
+    /// find each other by a ranking that all of them share. The costlier the NAR's source, the farther away they look.
     fn readers(&self, nar: &AnnouncedNar, holders: &[(NodeId, SourceTier)]) -> Vec<NodeId> {
         let farthest = match holders.iter().map(|(_, tier)| *tier).min() {
             _ if self.bucket.is_some() => SourceTier::Wan,
@@ -146,10 +143,8 @@ impl HolderLookup for ClusterHolders {
         };
         let mut nodes = self.context.sources_within(farthest);
         self.context.view.retain_readers(&mut nodes, nar.cache);
-        rank(nar.nar.as_bytes(), nodes)
-            .into_iter()
-            .take(DOWNLOADERS_MAX)
-            .collect()
+        let ranked = rank(nar.nar.as_bytes(), nodes);
+        ranked.into_iter().take(DOWNLOADERS_MAX).collect()
     }
 
     fn delegate(self: Arc<Self>, nar: AnnouncedNar) -> BoxFuture<'static, Option<NodeId>> {

@@ -9,7 +9,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::MANIFEST_PART_LEN_MIN;
 
-/// Collects the parts of a manifest from one peer, and checks the result against the announced manifest id.
+/// Collects the parts of a manifest from one peer, and checks the result against the hash in the path's signed record.
 #[derive(Debug, Default)]
 pub(super) struct ManifestAssembler {
     bytes: BytesMut,
@@ -25,7 +25,8 @@ pub(super) enum AssemblyProgress {
 }
 
 impl ManifestAssembler {
-    /// Appends the next part. Memory grows with the bytes received, not the announced total.
+    /// Appends the next part. Memory grows with the bytes received, not the `total` that the peer claims. Only the last
+    /// part may be short, or a peer could feign progress with tiny ones.
     pub(super) fn add_part(
         &mut self,
         announced: &AnnouncedNar,
@@ -63,7 +64,7 @@ impl ManifestAssembler {
 
 /// Decodes a manifest. Returns `None` if it does not describe the announced NAR.
 ///
-/// The bytes match the announced id, so a mismatch is the announcer's fault.
+/// The bytes match the hash in the record, so a mismatch is the fault of the record's author, not of the sender.
 pub(super) fn decode_chunk_map(announced: &AnnouncedNar, encoded: Bytes) -> Option<ChunkMap> {
     let manifest = Manifest::decode(&encoded).ok()?;
     let file = (*manifest.file_hash(), manifest.file_size());
@@ -85,7 +86,7 @@ fn len_max(announced: &AnnouncedNar) -> usize {
 }
 
 /// This is half the minimum chunk length of any chunking, because a manifest lists the chunks of both the NAR and its
-/// listing, which is at most slightly longer.
+/// listing (the `.ls` index of its files), which is at most slightly longer.
 const CHUNK_LEN_MEAN_MIN: u64 = 8 << 10;
 /// This allows for headers and short final chunks.
 const CHUNKS_EXTRA: u64 = 16;

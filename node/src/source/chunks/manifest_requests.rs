@@ -14,6 +14,7 @@ use crate::source::chunks::manifest::ManifestAssembler;
 
 /// Tracks the open and refused requests for one manifest. The transfer sends the requests, at most one to each peer.
 pub(super) struct ManifestRequests {
+    /// Tells whether the connection to a peer still delivers data, for this or any other download.
     links: LinkTable,
     /// The time at which a peer last sent more of the manifest than it had before. At first it is the start time.
     progressed_at: Instant,
@@ -48,7 +49,7 @@ impl ManifestRequests {
         }
     }
 
-    /// Returns whether a request is waiting on a link that still delivers data.
+    /// Returns whether a request is merely waiting behind other data, on a link that still delivers.
     pub(super) fn is_queued(&self) -> bool {
         self.open.iter().any(|(node, open)| {
             let link = self.links.link_to(*node);
@@ -56,8 +57,8 @@ impl ManifestRequests {
         })
     }
 
-    /// Returns whether to give up. That is so 5 s (`NO_SOURCE_AFTER`) after `deferred_at`, unless a peer still owes a
-    /// reply over a link that delivers. It is always so 240 s (`WAIT_MAX`) after `progressed_at`.
+    /// Returns whether to give up: 5 s (`NO_SOURCE_AFTER`) after `deferred_at`, unless a peer still owes a reply over a
+    /// link that delivers, and in any case 240 s (`WAIT_MAX`) after `progressed_at`.
     pub(super) fn has_failed(&self) -> bool {
         let is_awaited = |(node, open): (&NodeId, &OpenRequest)| {
             let since = match self.refused.get(node) {
@@ -79,10 +80,8 @@ impl ManifestRequests {
     /// active, or two stalled peers would hide every other holder.
     pub(super) fn needs_another(&self) -> bool {
         let now = Instant::now();
-        let active = self
-            .open
-            .values()
-            .filter(|open| now < open.active_at + STALLED_AFTER);
+        let is_active = |open: &&OpenRequest| now < open.active_at + STALLED_AFTER;
+        let active = self.open.values().filter(is_active);
         let has_capacity = self.open.len() < OPEN_MAX && active.count() < ACTIVE_MAX;
         self.open.is_empty() || (has_capacity && self.next_request_at <= Some(now))
     }
@@ -110,10 +109,8 @@ impl ManifestRequests {
 
     /// Records a reply, and returns the assembler that it belongs to, or `None` if it is for another request.
     pub(super) fn parts_for(&mut self, response: &ExchangeReply) -> Option<&mut ManifestAssembler> {
-        let open = self
-            .open
-            .get_mut(&response.node)
-            .filter(|open| open.request.id == response.call)?;
+        let open = self.open.get_mut(&response.node);
+        let open = open.filter(|open| open.request.id == response.call)?;
         open.active_at = Instant::now();
         if matches!(response.body, ReplyBody::Busy(_))
             && !self.best_progress.contains_key(&response.node)
@@ -123,7 +120,7 @@ impl ManifestRequests {
         Some(&mut open.parts)
     }
 
-    /// Records a part of the manifest. A peer that starts over again and again makes no progress.
+    /// Records a part of the manifest. Only a peer's new maximum is progress, or it could start over again and again.
     pub(super) fn record_part(&mut self, node: NodeId) {
         let len = self.open.get(&node).map_or(0, |open| open.parts.len());
         let best_progress = self.best_progress.entry(node).or_default();
@@ -134,7 +131,7 @@ impl ManifestRequests {
         }
     }
 
-    /// Keeps waiting for a holder whose stream broke, unless there was no progress for 30 s (`RATE_SPAN`).
+    /// Keeps waiting for a peer whose stream broke and may resume, unless there was no progress for 30 s (`RATE_SPAN`).
     pub(super) fn defer(&mut self) {
         if self.progressed_at.elapsed() < RATE_SPAN {
             self.deferred_at = Instant::now();

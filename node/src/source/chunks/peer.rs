@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::exchange::link::PendingCall;
 
 pub(super) struct TransferPeer {
-    /// The peer's distance, where less is nearer. [`SourceTier::Origin`] is the bucket.
+    /// The peer's distance, where less is nearer. All tiers are *far* but `Lan` (wired) and `Origin` (the bucket).
     pub(super) tier: SourceTier,
     /// Whether the peer is known to have the complete NAR.
     pub(super) is_holder: bool,
@@ -32,7 +32,8 @@ pub(super) struct TransferPeer {
     /// Whether the peer could not send a chunk of those sections.
     pub(super) has_lost_chunk: bool,
     scheduler_sync: SchedulerSyncState,
-    /// The sections that the peer is fetching from a far source. They are kept here until the scheduler is told.
+    /// The sections that the peer fetches from a far source, so that this node need not. They are kept here until the
+    /// scheduler is told.
     intent: Option<Vec<u32>>,
     link: PeerLink,
     queried_at: Instant,
@@ -96,8 +97,9 @@ impl TransferPeer {
             && (self.scheduler_sync == SchedulerSyncState::Stale || self.intent.is_some())
     }
 
-    /// Returns the events that update the scheduler of a NAR with `len` sections. A neighbour that `shares_work` or has
-    /// an intent is a source even before it has the manifest.
+    /// Returns the events that update the scheduler of a NAR with `len` sections. A neighbour that `shares_work`
+    /// (fetches the same far NAR) or has an intent is reported as an empty source, so that the scheduler does not
+    /// forget it.
     pub(super) fn take_updates(
         &mut self,
         node: NodeId,
@@ -127,9 +129,10 @@ impl TransferPeer {
             return false;
         }
         if tier == SourceTier::Wireless {
-            // The wireless source gets a nearer tier as soon as no wired holder is alive.
+            // Wireless members are a last resort, so the wait is long. It ends early if no wired holder is alive.
             return self.is_holder && self.queried_at.elapsed() < WIRED_REPLY_MAX;
         }
+        // A peer that is only guessed to have chunks gets less time than one that is known to have or fetch the NAR.
         let timeout = if self.is_holder || self.is_downloader {
             STALLED_AFTER
         } else {
@@ -147,6 +150,7 @@ impl TransferPeer {
             && !self.is_silent()
     }
 
+    /// Returns whether the peer has not denied having chunks, and its link has not stalled since the query.
     pub(super) fn may_deliver(&self) -> bool {
         self.have != Some(SectionAvailability::Nothing) && !self.is_silent()
     }
@@ -183,7 +187,8 @@ impl TransferPeer {
         )
     }
 
-    /// Returns a sort key. The manifest is first requested from the peer with the lowest key.
+    /// Returns a sort key. The manifest (list of chunks) is first requested from the peer with the lowest key: one that
+    /// reports chunks, preferably not the bucket, whose requests are billed, and then the nearest known holder.
     pub(super) fn manifest_rank(&self) -> impl Ord + use<> {
         let has_chunks = self.has_chunks();
         let is_guess = !has_chunks && !self.is_holder;

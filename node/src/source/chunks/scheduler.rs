@@ -1,5 +1,6 @@
-//! Drives the [`FetchScheduler`] state machine, which assigns chunks to peers, and sends its requests.
-//! A *reader* is a client that receives the NAR. A *pass-through* is a download that is not stored.
+//! Drives the [`FetchScheduler`] state machine, which assigns chunks to peers, and sends its requests. A *reader* is a
+//! client that receives the NAR, a *pass-through* is a download that is not stored, and a *frame* is a compressed
+//! chunk. The *transfer* owns this scheduler: it finds the peers, and verifies the frames.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub(super) struct ChunkScheduler {
     download: Arc<Download>,
     object: NarObject,
     pub(super) map: Arc<ChunkMap>,
+    /// A similar local NAR. Peers on slow links send only their chunks' differences from it.
     pub(super) base: Option<Arc<ChunkDeltaBase>>,
     context: Arc<ChunkTransferContext>,
     listener: ReplySender,
@@ -40,7 +42,7 @@ pub(super) struct ChunkScheduler {
     pub(super) arrivals: VecDeque<UncheckedFrame>,
     /// The completed sections (runs of chunks) that the transfer has not reported yet.
     pub(super) gained: Vec<u32>,
-    /// The sections on their way from a far source, until the transfer has reported them to the neighbours.
+    /// The sections on their way from a far source, until the neighbours are told that they need not fetch them too.
     pub(super) intent: Option<Vec<u32>>,
     /// Whether the scheduler needs more sources.
     pub(super) needs_sources: bool,
@@ -104,8 +106,8 @@ impl ChunkScheduler {
             .map(|chunk| (chunk, Block::stored(self.map.entry(chunk))));
         self.download.put_chunks(&self.map, blocks);
         let present = self.fetch.stored().iter();
-        self.gained
-            .extend(present.filter(|section| !before.contains(*section)));
+        let gained = present.filter(|section| !before.contains(*section));
+        self.gained.extend(gained);
 
         if self.fetch.stored().is_full() {
             self.outcome = Some(Ok(()));
@@ -119,6 +121,7 @@ impl ChunkScheduler {
         wake.saturating_sub(now)
     }
 
+    /// Tells the state machine how urgent the download is and which chunk is needed next. This may send requests.
     pub(super) fn follow_readers(&mut self) {
         let urgency = self.download.urgency();
         if urgency != self.fetch.urgency() {
@@ -156,6 +159,7 @@ impl ChunkScheduler {
                     retry,
                 });
             }
+            // The peer is missing one chunk or, with `None`, the entire NAR.
             ReplyBody::NotFound(chunk) => {
                 match chunk {
                     Some(_) => self.count_reply(request),
@@ -171,7 +175,7 @@ impl ChunkScheduler {
                 self.end_request(request);
                 self.step(FetchEvent::Error { node, request });
             }
-            // The source's `Have` query reports the disconnect too.
+            // The transfer learns of the disconnect from its own query to that peer, and reports it then.
             ReplyBody::Gone => self.end_request(request),
             ReplyBody::Have(_)
             | ReplyBody::Gained(_)
@@ -195,7 +199,7 @@ impl ChunkScheduler {
         self.requests.is_empty()
     }
 
-    /// Tries to send a request. If a peer had capacity for it, the next idle transfer may try too.
+    /// Tries to send a request after another transfer has freed a peer's capacity. On success, wakes the next idle one.
     pub(super) fn on_capacity_freed(&mut self) {
         self.follow_readers();
         if !self.is_idle() {
@@ -244,10 +248,8 @@ impl ChunkScheduler {
                 deadline,
             } => {
                 let left = ranges.iter().map(|range| range.count).sum();
-                let base = self
-                    .base
-                    .as_ref()
-                    .filter(|_| self.context.exchange.is_slow(&node));
+                let is_slow = |_: &_| self.context.exchange.is_slow(&node);
+                let base = self.base.as_ref().filter(is_slow);
                 let chunks = DataRequest::Chunks {
                     object: self.object,
                     base: base.and_then(|base| base.regions_for(&node, &ranges)),
@@ -266,11 +268,11 @@ impl ChunkScheduler {
             }
             FetchAction::Cancel { request, .. } => {
                 self.requests.remove(&request);
+                // The call stays known, so that a late reply counts. Beyond the limit, the oldest such call is dropped.
+                let mut calls = self.calls.iter();
                 if self.calls.len() > self.requests.len() + LATE_CALLS_MAX
-                    && let Some((&oldest, _)) = self
-                        .calls
-                        .iter()
-                        .find(|(_, id)| !self.requests.contains_key(id))
+                    && let Some((&oldest, _)) =
+                        calls.find(|(_, id)| !self.requests.contains_key(id))
                 {
                     self.calls.remove(&oldest);
                 }
@@ -300,9 +302,8 @@ impl Drop for ChunkScheduler {
         totals.arrived += stats.arrived;
         totals.hedged += stats.hedged;
         drop(totals);
-        self.context
-            .exchange
-            .with_peers(|_, peers| self.fetch.stop(peers));
+        let exchange = &self.context.exchange;
+        exchange.with_peers(|_, peers| self.fetch.stop(peers));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds the wired holders that are so slow that a wireless member should deliver instead.
+//! Finds the wired *holders* (peers that have a NAR) that are so slow that a wireless member should deliver instead.
 //!
 //! Bytes between two wireless members cross the air twice. On a busy access point every holder looks slow, and turning
 //! to wireless members would only add to the load. So a holder is judged by its rate for all its recipients together.
@@ -41,16 +41,15 @@ impl SlowHolders {
         }
     }
 
-    /// Gives the tier `Site` to each wired holder that would be outrun by wireless ones even if it served only this node.
+    /// Moves a wired (`Lan`) holder to the tier `Site`, which ranks after `Wireless`, if wireless members would be much
+    /// faster even if it served only this node.
     pub(super) fn adjust_tiers(&self, holders: &mut [(NodeId, SourceTier)]) {
-        if holders
-            .iter()
-            .all(|(_, tier)| *tier != SourceTier::Wireless)
-        {
+        let is_wireless = |(_, tier): &(NodeId, SourceTier)| *tier == SourceTier::Wireless;
+        if !holders.iter().any(is_wireless) {
             return;
         }
         for (node, tier) in holders {
-            // The first test spares a fast holder the query.
+            // The test with one recipient comes first, so that a fast holder is never queried for its count.
             if *tier == SourceTier::Lan
                 && self.is_outrun(node, 1)
                 && let Some(recipients) = self.recipients(*node)

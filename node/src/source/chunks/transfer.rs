@@ -1,5 +1,7 @@
-//! The transfer of one NAR: it finds peers that have chunks, gets the manifest, and feeds the scheduler.
-//! The *provider* serves what has arrived to other members. A *pass-through* is a download that is not stored.
+//! The transfer of one NAR: it finds peers that have chunks, gets the *manifest* (list of chunks), and feeds the
+//! scheduler, which requests the chunks. A *holder* has the complete NAR, a *section* is a run of chunks, a *frame* is
+//! a compressed chunk, and a peer's *tier* is its distance. The *provider* is this node's server, which passes what has
+//! arrived on to other members. A *pass-through* is a download that is not stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -103,9 +105,9 @@ struct RunningChunkTransfer {
     delegate_search: JoinSet<Option<NodeId>>,
     /// The peers that these searches have found.
     delegates: BTreeSet<NodeId>,
-    /// How often a delegate was queried again for the sections (runs of chunks) that it has.
+    /// How often a delegate was queried again for the sections that it has.
     repeated_queries: u32,
-    /// Whether local chunks and the bucket may be used.
+    /// Whether local chunks and the bucket may be used, which is so unless that could leak a private cache's data.
     may_reuse: bool,
     has_searched_nix_store: bool,
     has_sought_base: bool,
@@ -116,6 +118,7 @@ struct RunningChunkTransfer {
 }
 
 impl RunningChunkTransfer {
+    /// Gets the manifest, and then the chunks: with it for a small NAR, or else from the store and from peers.
     async fn run(mut self) -> Result<(), DownloadError> {
         let holders = Arc::clone(&self.context.holders);
         let nar = self.nar.clone();
@@ -144,8 +147,9 @@ impl RunningChunkTransfer {
         self.fetch(&mut scheduler).await
     }
 
-    /// Requests the manifest from one peer, and from more peers while those are slow. Also returns the request that
-    /// brought the manifest, if the chunks follow on that same request.
+    /// Requests the manifest from one peer, and from more peers while those are slow. A small NAR's chunks follow on
+    /// the request that brought the manifest, which is then returned too. Peers that request the NAR from this node
+    /// download it too, and so are queried as possible sources.
     async fn find_manifest(
         &mut self,
     ) -> Result<(ChunkMap, Option<(NodeId, PendingCall)>), DownloadError> {
@@ -193,7 +197,7 @@ impl RunningChunkTransfer {
 
     /// Requests the manifest from one more peer, preferring near peers that report chunks.
     fn request_manifest(&self, requests: &mut ManifestRequests) {
-        // A request that is only queued would be queued at another busy peer as well.
+        // If a request merely waits behind other data, a second one helps only at a peer that is idle and has replied.
         let is_queued = requests.is_queued();
         let exchange = &self.context.exchange;
         let is_idle = |node| exchange.with_peers(|now, peers| peers.snapshot(now, node).is_idle());
@@ -283,10 +287,8 @@ impl RunningChunkTransfer {
         if !self.may_reuse || self.has_searched_nix_store || !self.download.is_kept() {
             return false;
         }
-        let holders = self
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.is_holder && peer.may_deliver());
+        let peers = self.peers.iter();
+        let holders = peers.filter(|(_, peer)| peer.is_holder && peer.may_deliver());
         let Some(nearest) = holders.clone().map(|(_, peer)| peer.tier).min() else {
             return true;
         };
@@ -297,7 +299,7 @@ impl RunningChunkTransfer {
                 .any(|(node, _)| self.context.exchange.is_slow(node))
     }
 
-    /// Looks for a base (an older version for deltas), the first time that a peer's link is slow.
+    /// Once a peer's link is slow, looks for a *base*: an older local version against which only differences are sent.
     async fn find_base(&mut self, scheduler: &mut ChunkScheduler) {
         if self.has_sought_base
             || scheduler.outcome.is_some()
@@ -321,7 +323,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Fetches the missing chunks.
+    /// Fetches the missing chunks. Each round updates the scheduler and the provider, and then waits for one event.
     async fn fetch(&mut self, scheduler: &mut ChunkScheduler) -> Result<(), DownloadError> {
         self.find_base(scheduler).await;
         scheduler.step(FetchEvent::Urgency(self.download.urgency()));
@@ -362,6 +364,7 @@ impl RunningChunkTransfer {
                 () = context.capacity_freed.notified(), if is_idle => scheduler.on_capacity_freed(),
                 () = sleep_until(search_at) => {
                     self.find_peers();
+                    // While peers are only busy or reconnecting, neither the clients nor the scheduler should give up.
                     self.download.set_queued(self.peers.values().any(TransferPeer::is_delivering));
                     if self.is_resuming() || self.peers.values().any(TransferPeer::is_awaited) {
                         scheduler.step(FetchEvent::Resuming);
@@ -385,6 +388,7 @@ impl RunningChunkTransfer {
             .collect();
         due.sort_unstable();
         for (tier, node) in due {
+            // Neighbours that fetch the same NAR from far holders divide its sections among themselves.
             let shares_work = tier == SourceTier::Lan
                 && self.downloaders.contains(&node)
                 && self.are_holders_far();
@@ -398,9 +402,8 @@ impl RunningChunkTransfer {
 
     /// Returns whether `peer` is far, and a nearer peer has yet to report what it has. That wait lasts 3 s at most.
     fn is_blocked(&self, peer: &TransferPeer) -> bool {
-        self.peers
-            .values()
-            .any(|other| other.is_blocking(peer.tier))
+        let mut others = self.peers.values();
+        others.any(|other| other.is_blocking(peer.tier))
     }
 
     /// Returns whether a holder's stream has just broken although it is still connected, as after a change of route.
@@ -412,13 +415,12 @@ impl RunningChunkTransfer {
 
     fn are_holders_far(&self) -> bool {
         let holders = self.peers.values().filter(|peer| peer.is_holder);
-        holders
-            .map(|peer| peer.tier)
-            .min()
-            .is_some_and(SourceTier::is_far)
+        let nearest = holders.map(|peer| peer.tier).min();
+        nearest.is_some_and(SourceTier::is_far)
     }
 
-    /// Tells the provider which sections come from a far source. If its queue is full, the next renewal tells it.
+    /// Tells the provider which sections come from a far source, so that neighbours do not fetch them too. If its queue
+    /// is full, the report is dropped, since the scheduler repeats it regularly.
     fn report_intent(&self, scheduler: &mut ChunkScheduler) {
         if let Some(sections) = scheduler.intent.take()
             && !self.download.is_pass_through()
@@ -479,7 +481,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Handles a peer's reply and passes it to the scheduler, if that has started.
+    /// Handles a reply to the open query for a peer's sections. Other replies go to the scheduler, if it has started.
     fn on_reply(&mut self, response: ExchangeReply, scheduler: Option<&mut ChunkScheduler>) {
         let node = response.node;
         let mut known = self.peers.get_mut(&node);
@@ -496,9 +498,8 @@ impl RunningChunkTransfer {
         };
         peer.has_replied = true;
         if peer.is_holder && matches!(response.body, ReplyBody::Gone) {
-            self.stream_broke_at
-                .entry(node)
-                .or_insert_with(Instant::now);
+            let entry = self.stream_broke_at.entry(node);
+            entry.or_insert_with(Instant::now);
         } else {
             self.stream_broke_at.remove(&node);
         }
@@ -551,7 +552,7 @@ fn insert_all(set: &mut SectionSet, sections: impl IntoIterator<Item = u32>) {
 const BATCH_MAX: usize = 32;
 /// Limits the replies that are queued for a transfer. Links wait when the queue is full.
 const INBOX_MAX: usize = 256;
-/// This is longer than the network takes to look for another relay.
+/// How long a broken stream may take to resume. This is longer than the network takes to look for another relay.
 const RESUME_MAX: Duration = Duration::from_secs(10);
 const RETRY_AFTER_FAILURE: Duration = Duration::from_millis(500);
 /// The search for sources, which also retries failed links, runs at least this often.

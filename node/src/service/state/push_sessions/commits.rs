@@ -1,4 +1,4 @@
-//! Tracks the commits of one push session, so that a client can retry after a lost response.
+//! Tracks the *commits* of one push session, the requests that publish uploaded paths, so that a client can retry them.
 //!
 //! A proxy may time out a slow commit while the node continues. The retry waits for the first
 //! commit and reuses its result, so chunks are not listed, nor NARs read, twice.
@@ -18,18 +18,18 @@ pub(crate) struct SessionCommits {
     done: Mutex<BTreeMap<StorePathHash, CommittedPath>>,
 }
 
-/// A path that was committed.
+/// The result of committing one path, which a retry gets again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommittedPath {
     pub(crate) nar_hash: NarHash,
     /// Bytes of its `.nar.zst`.
     pub(crate) file_size: u64,
-    /// Bytes of those frames that the session sent.
+    /// The part of `file_size` that this session uploaded, because the node did not have those chunks.
     pub(crate) new_bytes: u64,
 }
 
 impl SessionCommits {
-    /// Serializes commits with the same first path, until the guard is dropped.
+    /// Waits for any running commit whose list of paths begins with `first`, and blocks others until the guard drops.
     pub(crate) async fn begin(&self, first: StorePathHash) -> OwnedMutexGuard<()> {
         let lock = {
             let mut running = self.running.lock();

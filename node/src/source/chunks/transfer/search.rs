@@ -1,5 +1,6 @@
-//! Finds the peers that may have chunks of a NAR, and gives each its *tier* (its distance from this node).
-//! A *holder* has the complete NAR. A *delegate* is a peer that reads the NAR from the bucket for this node.
+//! Finds the peers that may have chunks of a NAR, and gives each its *tier*, or distance: `Lan` is wired and near,
+//! `Crowded` is `Lan` but shared by many downloaders, and `Origin` is the bucket. A *holder* has the complete NAR. A
+//! *delegate* is a peer that reads the NAR from the bucket for this node.
 //!
 //! Bytes between two wireless members cross the air twice. So while a wired holder on the local network is alive,
 //! wireless holders are only a last resort, and wireless downloaders are not queried. Otherwise they count as wired.
@@ -17,15 +18,14 @@ use crate::source::chunks::peer::TransferPeer;
 use crate::source::chunks::transfer::RunningChunkTransfer;
 
 impl RunningChunkTransfer {
-    /// Sends a `Have` query for its sections to each possible source: the holders, and peers that may be downloading.
+    /// Queries the holders, and peers that may be downloading, for the sections (runs of chunks) that they have.
     pub(super) fn find_peers(&mut self) {
         for holder in self.crowded_holders() {
             self.context.crowded_holders.add(holder);
         }
         let mut holders = self.context.holders.holders_of(&self.nar);
-        self.context
-            .crowded_holders
-            .adjust_tiers(&self.nar, &mut holders);
+        let crowded = &self.context.crowded_holders;
+        crowded.adjust_tiers(&self.nar, &mut holders);
         self.nearest = holders
             .iter()
             .filter(|(node, _)| self.peers.get(node).is_none_or(TransferPeer::may_deliver))
@@ -54,10 +54,8 @@ impl RunningChunkTransfer {
 
     /// Looks for a delegate. Reading the bucket is billed, so this happens only if no holder delivers.
     fn seek_delegate(&mut self) {
-        let has_holder = self
-            .peers
-            .values()
-            .any(|peer| peer.is_holder && peer.may_deliver() && !peer.is_missing_chunks());
+        let mut holders = self.peers.values().filter(|peer| peer.is_holder);
+        let has_holder = holders.any(|peer| peer.may_deliver() && !peer.is_missing_chunks());
         if !has_holder && self.delegate_search.is_empty() {
             let holders = Arc::clone(&self.context.holders);
             self.delegate_search
@@ -69,7 +67,7 @@ impl RunningChunkTransfer {
         if let Some(node) = found
             && let Some(tier) = self.context.holders.tier(&node)
         {
-            // The delegate's earlier reply dates from before it offered the NAR, or before a read of the bucket failed.
+            // An earlier reply may predate the delegate's access to the NAR. Removing the peer has it queried again.
             let peer = self.peers.get(&node);
             if peer.is_some_and(TransferPeer::is_missing_chunks)
                 && self.repeated_queries < REPEATED_QUERIES_MAX
@@ -114,6 +112,7 @@ impl RunningChunkTransfer {
             }
             self.query_downloader(node);
         }
+        // The holders may have become crowded by this, and then need their new tier.
         let has_grown = self.downloaders.len() > known;
         if has_grown && self.nearest == Some(SourceTier::Lan) && !self.crowded_holders().is_empty()
         {
@@ -128,7 +127,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Queries a peer that may have chunks, although the directory does not say so.
+    /// Queries a peer that may have chunks, although it has not announced the NAR.
     fn query_neighbour(&mut self, node: NodeId) {
         if self.has_searched
             && !self.peers.get(&node).is_some_and(|peer| peer.is_holder)
@@ -153,6 +152,7 @@ impl RunningChunkTransfer {
         }
     }
 
+    /// Counts a wireless peer as wired, unless a wired holder is alive and can deliver instead.
     fn effective_tier(&self, tier: SourceTier) -> SourceTier {
         if tier == SourceTier::Wireless && !self.has_wired_holder {
             SourceTier::Lan

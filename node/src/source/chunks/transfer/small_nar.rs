@@ -1,7 +1,7 @@
 //! Fetches a NAR of a few kilobytes with a single request, which saves the usual four requests and the scheduler.
 //!
-//! The link sends the requests and replies of many such NARs in one batch. If the holder refuses or is late, the
-//! transfer continues in the usual way.
+//! The manifest (list of chunks) and then the *frames* (compressed chunks) arrive on that request, from one *holder* of
+//! the NAR. Many such requests travel in one batch. If the holder refuses or is late, the usual transfer takes over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::source::chunks::manifest_requests::ManifestRequests;
 use crate::source::chunks::transfer::RunningChunkTransfer;
 
 impl RunningChunkTransfer {
-    /// Requests the manifest and the chunks at once from a near holder, unless deltas or neighbours would save more.
+    /// Requests the manifest and the chunks at once from the nearest holder. Returns `None` if the NAR is so large, or
+    /// the link so slow, that sharing it with neighbours or fetching only differences (deltas) would save more.
     pub(super) fn request_small_nar(&self, requests: &mut ManifestRequests) -> Option<CallId> {
         let (_, len) = self.nar.file;
         if len >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
@@ -30,12 +31,12 @@ impl RunningChunkTransfer {
         let exchange = &self.context.exchange;
         let holders = self.context.holders.holders_of(&self.nar);
         // Only the scheduler can switch away from a slow holder. So with several holders, it fetches all but tiny NARs.
-        let peers = holders
-            .iter()
-            .filter(|(_, tier)| *tier < SourceTier::Origin);
+        let is_peer = |(_, tier): &&(NodeId, SourceTier)| *tier < SourceTier::Origin;
+        let peers = holders.iter().filter(is_peer);
         if peers.count() > 1 && !self.download.is_tiny() {
             return None;
         }
+        // Among equally near holders, a hash (`weight`) picks one. It differs by node, which spreads the load.
         let (node, tier) = holders
             .into_iter()
             .min_by_key(|(node, tier)| (*tier, weight(exchange.me().as_bytes(), node)))?;
@@ -87,6 +88,7 @@ impl RunningChunkTransfer {
             } else if let ReplyBody::Chunk { chunk, bytes } = response.body
                 && chunk as usize == frames.len()
             {
+                // No scheduler has made this request, so any id will do.
                 let request = RequestId::from_number(0);
                 frames.push(UncheckedFrame {
                     node,
