@@ -1,5 +1,8 @@
-//! State shared by all commands: configuration, data directory and node client. "The service" is the node that
-//! `install` sets up, and a guest is a user of the machine who reaches its node without a token.
+//! State shared by all commands: the configuration, the data directory, and the choice of a node and a token.
+//!
+//! *The service* is the node that `install` sets up. A *guest* is a local user who reaches the node without a token.
+//! The *admin token*, a file in the data directory, allows everything. A *login* is a remote node's endpoint and token
+//! that `attic-node login` has stored. *Named* means given by an option, a variable or a login.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -31,6 +34,7 @@ pub(crate) struct Context {
     /// The directory of the stored logins. It may be that of the user who ran sudo, if that user has logins.
     logins_dir: Option<PathBuf>,
     args: GlobalArgs,
+    /// Whether `ATTIC_NODE_TOKEN` counts. It does not for a login, or for the service's context.
     reads_token_variable: bool,
     /// Whether the endpoint is that of a login, which never gets the admin token.
     is_login: bool,
@@ -55,6 +59,7 @@ impl Context {
             flags,
         };
         let existing = sources.config_dir().filter(|dir| LoginsFile::exist_in(dir));
+        // Under sudo, this switches to root's directories. The invoking user's logins, found above, stay usable.
         home::use_own_defaults(&mut sources);
         let logins_dir = existing.or_else(|| sources.config_dir());
         Self {
@@ -164,8 +169,8 @@ impl Context {
 
     /// A node client with the given token, or else the data directory's admin token, if any.
     ///
-    /// A given token may be for pushing only, or for another node. The admin token never replaces it, but on this
-    /// machine's node the client can still read all that a guest may.
+    /// A given token may be for pushing only, or for another node. The admin token never replaces it, but this
+    /// machine's node is queried again as a guest when it forbids a read. Without a home, there is no data directory.
     pub(crate) fn client(&self) -> Result<Client> {
         if self.is_login {
             let current = self.with_current_login();
@@ -177,29 +182,32 @@ impl Context {
         let data = DataDir::new(self.config()?.data_dir);
         match self.named_token()? {
             Some(token) if self.has_named_endpoint() => self.client_with(Some(token)),
-            Some(token) => Ok(self
-                .client_with(Some(token))?
-                .with_guest_fallback(self.guest_client()?)),
+            Some(token) => {
+                let client = self.client_with(Some(token))?;
+                Ok(client.with_guest_fallback(self.guest_client()?))
+            }
             None if self.is_guest(&data)? => self.client_with(None),
             None => self.client_with(read_token(&data.admin_token())?),
         }
     }
 
-    /// With an explicit endpoint, the token is sent to any listener there, unless that is the port of
-    /// the machine's service. Otherwise it is sent only to the node running on the data directory.
+    /// Any local user can listen on a free port, so the client sends its token only after checking that the service or
+    /// the data directory's node is the listener. Only a named endpoint that is not the service's goes unchecked.
     fn client_with(&self, token: Option<BearerToken>) -> Result<Client> {
         let mut named = self.named_endpoint()?;
         if let Some(endpoint) = &named
             && !self.layers()?.has_data_dir()
         {
+            let certificates = self.extra_certificates()?;
             return Ok(Client::with_authorities(
-                self.extra_certificates()?,
+                certificates,
                 endpoint.clone(),
                 token,
             )?);
         }
         let config = self.config()?;
         let data = DataDir::new(&config.data_dir);
+        // A guest cannot read the node's address from the data directory, and uses the configured one.
         if named.is_none() && self.is_guest(&data)? {
             named = Some(endpoint_at(config.http.listen)?);
         }

@@ -1,4 +1,9 @@
-//! Checks of the node and of Nix's settings that find out why Nix does not use a cache. Each yields [`Problem`]s.
+//! Checks of the node and of Nix's settings that find out why Nix does not use a cache. Each yields [`Problem`]s, made
+//! by `Severity::of(title, detail, hint)`. `about` is the node's description of itself, as far as the caller may see
+//! it. A *tenant* is somebody outside the team who has caches on the node. A *shared* cache belongs to the cluster.
+//!
+//! `report` runs all checks. `nix`, `in_use`, `overrides`, `priority` and `settings` examine Nix's settings, `machine`
+//! the host, and `build_once` the build hook. `path` explains one path, using `history`, `nix_plan` and `shell`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -37,6 +42,7 @@ pub(crate) mod report;
 pub(crate) mod settings;
 mod shell;
 
+/// How often a test path is requested, to see whether several nodes respond in turn.
 const BALANCER_PROBES: usize = 8;
 
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
@@ -80,7 +86,7 @@ pub(crate) fn is_tenant(client: &Client, about: &NodeSummary) -> bool {
     !about.admin && !client.is_on_this_machine()
 }
 
-/// Has Nix substitute a new path from `cache`, and returns that path.
+/// Has the node create a random test path in `cache`, and has Nix substitute it. Returns that path.
 pub(crate) async fn prove(
     shell: &ShellContext,
     client: &Client,
@@ -147,7 +153,7 @@ pub(crate) async fn try_cache_alone(client: &Client, cache: &CacheView) -> Trial
     TrialFetch::Failed(problem)
 }
 
-/// Says how Nix's commands get the token for a private cache, if only the daemon can read it.
+/// Says how commands that bypass the daemon get a private cache's token, if this user or sudo's caller cannot read it.
 pub(crate) fn token_of_daemon(settings: &NixSettings, cache: &CacheView) -> Option<Problem> {
     let netrc = settings.get("netrc-file")?;
     let is_closed =
@@ -166,6 +172,7 @@ pub(crate) fn token_of_daemon(settings: &NixSettings, cache: &CacheView) -> Opti
     ))
 }
 
+/// Reports a Nix that caches a miss for over a minute, since it then builds paths that were pushed meanwhile.
 pub(crate) fn check_negative_ttl(settings: &NixSettings) -> Option<Problem> {
     let seconds: u64 = settings.get("narinfo-cache-negative-ttl")?.parse().ok()?;
     let title = format!(
@@ -198,7 +205,8 @@ pub(crate) fn unchecked(
     settings.substituters().filter_map(notice).collect()
 }
 
-/// For `status`: the caches whose paths this machine's Nix rejects, or which it does not query.
+/// For `status`: the caches whose keys Nix does not trust, or which it does not query. Reports nothing unless Nix uses
+/// the node, or would use it if a later line of nix.conf did not override the list.
 pub(crate) async fn check_trusted_keys(client: &Client) -> Vec<Problem> {
     let settings = client.is_on_this_machine().then(NixSettings::of_user);
     let is_of_node = |url: &str| {
@@ -227,15 +235,13 @@ pub(crate) async fn check_trusted_keys(client: &Client) -> Vec<Problem> {
     let check = |cache: &CacheView| {
         nix::check_key_trusted(&settings, cache, &substituter(client.endpoint(), cache)?)
     };
-    let mut problems: Vec<_> = in_use(&settings, client.endpoint(), &about)
-        .into_iter()
-        .filter_map(check)
-        .collect();
+    let used = in_use(&settings, client.endpoint(), &about);
+    let mut problems: Vec<_> = used.into_iter().filter_map(check).collect();
     problems.extend(unused(client, &about, &settings));
     problems
 }
 
-/// The tenants' caches whose keys Nix trusts, perhaps since before they were marked.
+/// Reports the tenants' caches whose keys Nix trusts. Nix may have got a key before its cache was marked as a tenant's.
 pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &NixSettings) -> Vec<Problem> {
     let is_trusted = |cache: &CacheView| {
         let mut keys = cache.old_public_keys.iter().chain([&cache.public_key]);
@@ -255,27 +261,20 @@ pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &NixSettings) -> Ve
             format!("Unless you want that, {hint}."),
         )
     };
-    about
-        .caches
-        .iter()
-        .map(|cache| &cache.view)
-        .filter(|cache| cache.tenant && is_trusted(cache))
-        .map(notice)
-        .collect()
+    let views = about.caches.iter().map(|cache| &cache.view);
+    let trusted = views.filter(|cache| cache.tenant && is_trusted(cache));
+    trusted.map(notice).collect()
 }
 
-/// Whether a tenant's cache is the caller's own. A token of the team may have rights on all caches.
+/// Whether a tenant's cache is the caller's own. A token with rights on any cache of the team is not a tenant's.
 fn is_callers_cache(about: &NodeSummary, cache: &CacheView) -> bool {
     let mut granted = about.caches.iter().filter(|cache| cache.rights.has_any());
     granted.clone().all(|cache| cache.view.tenant) && granted.any(|own| own.view == *cache)
 }
 
 fn team_caches(about: &NodeSummary) -> impl Iterator<Item = &CacheView> {
-    about
-        .caches
-        .iter()
-        .map(|cache| &cache.view)
-        .filter(|cache| !cache.tenant)
+    let views = about.caches.iter().map(|cache| &cache.view);
+    views.filter(|cache| !cache.tenant)
 }
 
 /// The public caches of the cluster that Nix is not set to use, although it uses others of this node.
@@ -317,7 +316,7 @@ pub(crate) fn unused_private_caches(
     unused.map(notice).collect()
 }
 
-/// Runs the short form of the checks, with which other commands end. Prints nothing if there are no problems.
+/// Prints the warnings and errors with which other commands end. Skips caches that the caller has reported on itself.
 pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
     // A node of an older version has no such route.
     if let Ok(about) = client.about().await {
@@ -335,6 +334,7 @@ pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheV
     }
 }
 
+/// Turns a failed request to the node into a problem, with advice that fits who runs the node.
 pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientError) -> Problem {
     let detail = chain(&error);
     let is_down = matches!(
@@ -345,11 +345,8 @@ pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientEr
     ) && !detail.contains("certificate");
     let hangs = matches!(error, ClientError::IdleTimeout { .. });
     if client.is_from_login() && (is_down || hangs) {
-        Error.of(
-            "The node cannot be reached",
-            detail,
-            "Check your network and proxy, or ask the node's operator whether it runs.",
-        )
+        let hint = "Check your network and proxy, or ask the node's operator whether it runs.";
+        Error.of("The node cannot be reached", detail, hint)
     } else if hangs {
         let title = "The node does not answer, and Nix waits for it";
         Error.of(title, detail, restart_advice(shell))
@@ -402,6 +399,7 @@ pub(crate) fn describe(problem: &Problem) -> [String; 2] {
     ]
 }
 
+/// Warns if the node's clock, in Unix seconds, differs from this machine's by two minutes or more.
 pub(crate) fn clock(node_now: u64) -> Option<Problem> {
     let ahead = node_now.cast_signed().saturating_sub_unsigned(unix_now());
     let title = format!("The node's clock is {} this machine's", ClockOffset(ahead));

@@ -1,4 +1,5 @@
 //! The error type of all commands, with the exit code and the hint for each error.
+//! Hints depend on a `ShellContext`, which says whether the node is the machine's service, run by hand, or remote.
 
 use std::io;
 use std::path::PathBuf;
@@ -50,7 +51,7 @@ pub(crate) enum CliError {
     /// This machine's Nix cannot be made to call the build hook.
     #[error("building once cannot be turned on: {0}")]
     BuildOnceUnsupported(String),
-    /// The node tells an unattended push to wait.
+    /// The node tells an automatic push to wait, for this reason.
     #[error("builds wait in the queue, because {0}")]
     Postponed(String),
     #[error(transparent)]
@@ -69,6 +70,7 @@ pub(crate) enum CliError {
         path: PathBuf,
         source: io::Error,
     },
+    /// `command` is printed as the hint.
     #[error("only root may write {}", path.display())]
     OnlyRoot { path: PathBuf, command: String },
     #[error(transparent)]
@@ -181,7 +183,7 @@ impl CliError {
         }
     }
 
-    /// Whether the message may quote several lines from Nix or from a file of this machine.
+    /// Whether the message may span lines because it quotes Nix or a local file, and not a remote node.
     pub(crate) fn quotes_local_lines(&self) -> bool {
         matches!(
             self,
@@ -189,6 +191,7 @@ impl CliError {
         )
     }
 
+    /// A closed pipe, as with `| head`, is no failure. Usage errors yield 2, and an interruption 128 + SIGINT.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
@@ -328,7 +331,7 @@ fn refusal_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
             "check [s3] in the configuration, and test the server with: {}",
             shell.command("s3 check")
         ),
-        // Otherwise the message names the members that have one.
+        // Otherwise the message already names the keepers, which are the members that can write the bucket.
         Some(ErrorKind::NoBucket) if !error.to_string().contains("keeper") => BUCKET_HINT,
         Some(ErrorKind::NoCluster) => &format!(
             "make one with: {}; join one with: {}",
@@ -366,7 +369,7 @@ fn refusal_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
     Some(hint.to_owned())
 }
 
-/// The hints for the user of a login. The usual ones do not fit, since they address the node's operator.
+/// The hints for a user of a remote node (`attic-node login`). The usual ones address the node's operator instead.
 fn login_hint(error: &ClientError, name: &str) -> Option<String> {
     let renew = format!(
         "ask the node's operator for a token, and run `attic-node login {name} ENDPOINT TOKEN`"
@@ -397,7 +400,7 @@ fn no_node_hint(shell: &ShellContext, otherwise: &str) -> String {
     if shell.options.is_empty() {
         return hint;
     }
-    // Nix's settings name the port that the node had.
+    // A node with its own options may have had `--listen` too, and Nix's settings still name that port.
     format!("{hint}; if the node had a --listen, repeat that")
 }
 

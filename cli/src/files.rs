@@ -30,9 +30,10 @@ pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     let Ok(old) = target.metadata() else {
         return rename_over(&target, contents, mode, None);
     };
+    // A rename would detach other hard links to the file, so such a file is overwritten in place.
     if old.nlink() == 1 {
         match rename_over(&target, contents, old.mode(), Some(&old)) {
-            // Another user's file or directory, or a file that is mounted into a container.
+            // A rename fails in another user's directory, for another user's file, and for one mounted in a container.
             Err(error) if NO_RENAME.contains(&error.kind()) => {}
             renamed => return renamed,
         }
@@ -196,10 +197,8 @@ pub(crate) fn controlling_user(path: &Path) -> io::Result<Option<(u32, u32)>> {
 
 /// Follows links, also one to a file that does not exist yet.
 fn writable_target(path: &Path) -> io::Result<PathBuf> {
-    if path
-        .metadata()
-        .is_ok_and(|file| !file.is_file() && !file.is_dir())
-    {
+    let is_special = |file: Metadata| !file.is_file() && !file.is_dir();
+    if path.metadata().is_ok_and(is_special) {
         return Err(io::Error::other(
             "it is a device or a pipe: name a regular file",
         ));
@@ -216,6 +215,7 @@ fn writable_target(path: &Path) -> io::Result<PathBuf> {
     Ok(target)
 }
 
+/// Writes a private temporary file, gives it `mode` and the owner of `old`, and renames it to `path`.
 fn rename_over(path: &Path, contents: &[u8], mode: u32, old: Option<&Metadata>) -> io::Result<()> {
     let dir = directory_of(path);
     fs::create_dir_all(dir)?;
@@ -255,6 +255,7 @@ fn directory_of(path: &Path) -> &Path {
 /// As many links as Linux follows.
 const LINKS_MAX: u32 = 40;
 const TEMPORARY_PREFIX: &str = ".attic-node.";
+/// The errors of [`rename_over`] after which the file may still be writable in place.
 const NO_RENAME: [ErrorKind; 3] = [
     ErrorKind::PermissionDenied,
     ErrorKind::ResourceBusy,

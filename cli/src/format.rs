@@ -20,7 +20,7 @@ pub(crate) fn suffix(text: Option<impl Into<String>>) -> String {
     text.map(Into::into).unwrap_or_default()
 }
 
-/// Formats a duration in the largest unit that divides it: `30 days`.
+/// Formats a duration in the largest unit that divides it: `30 days`. A year has 365.25 days, and a month 30.44.
 pub(crate) fn span(seconds: u64) -> String {
     let units = [
         (31_557_600, "year"),

@@ -9,7 +9,7 @@ use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs
 use crate::build_hook::protocol::HookInput;
 use crate::nix::daemon_proxy::BuildScanner;
 
-/// Checks that the build hook keeps every byte of its input for Nix's own hook, however much of it parses.
+/// Checks that our build hook keeps every byte that Nix sends, even if parsing fails, to replay it to Nix's own hook.
 pub fn hook_input(bytes: &[u8]) {
     let mut input = HookInput::new(bytes);
     let mut kept = Vec::new();
@@ -26,7 +26,7 @@ pub fn hook_input(bytes: &[u8]) {
     assert_eq!(kept, bytes);
 }
 
-/// Checks that the builds that `exec` sees do not depend on how the daemon's bytes are split into reads.
+/// Checks that the scan of the Nix daemon's output finds the same builds, however its bytes are split into reads.
 pub fn daemon_output(bytes: &[u8]) {
     let scan = |part_len: usize| {
         let mut builds = BuildScanner::default();

@@ -1,4 +1,4 @@
-//! Readers for other binary caches. Never prints, and never writes to the source.
+//! Readers for other binary caches, whose paths `import` copies to a node. They never print, and never write.
 //!
 //! Each source lists its paths and provides their NARs ([`NarSource`]). The rest is
 //! an ordinary push, and the node checks every hash.

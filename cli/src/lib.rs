@@ -1,10 +1,10 @@
 //! The command line of attic-node.
 //!
-//! Each subcommand is a file in `commands` and prints through `ui`. Logic that needs no output is
-//! in the other modules, so tests need no terminal. Five terms: the *node* is the server that
-//! stores data; a *cache* is a named set of store paths on it; a *closure* is a set of paths with
-//! their transitive references; *push* uploads a closure to a cache; *use* makes Nix substitute
-//! from a cache.
+//! Each subcommand is a file in `commands`, with its options in `args`, and prints through `ui`, `show` and `format`.
+//! `context` and `logins` choose the *node*, the server that stores data, and `client` talks to it. `push` and
+//! `sending` upload paths to a *cache*, a named set of store paths; `unattended` and `queue` do so automatically, and
+//! `import` reads other caches. `nix` queries the local Nix, `machine` changes its settings and the services, and
+//! `doctor` checks them. `steps` has procedures that commands share. `nix_conf` makes edits that can be undone:
 //!
 //! ```
 //! use attic_node_cli::nix_conf::{NixConf, Substituter};
@@ -84,6 +84,7 @@ pub fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         name_service::use_built_in();
     }
+    // Nix waits for its hooks, so they skip the setup of the other commands.
     if hook::is_invoked() {
         hook::main();
         return ExitCode::SUCCESS;
@@ -93,10 +94,7 @@ pub fn main() -> ExitCode {
     }
     machine::job_log::start_rotating();
     let mut command = command();
-    if env::args_os()
-        .nth(1)
-        .is_some_and(|subcommand| subcommand == "demo")
-    {
+    if env::args_os().nth(1).is_some_and(|first| first == "demo") {
         // The demo ignores the variables, so a malformed one must not stop it.
         command = command.mut_args(|argument| argument.env(None));
     }
@@ -121,6 +119,7 @@ pub fn main() -> ExitCode {
         _ => context.shell(),
     });
     let ui = context.ui.clone();
+    // Other users can read the command line, so `hide` executes the program again with the secret in a pipe.
     match &cli.command {
         CliCommand::Join(args) => ticket::hide(&ui, &args.ticket),
         CliCommand::Install(args) => ticket::hide(&ui, &args.ticket),
@@ -162,4 +161,5 @@ fn redact_passwords(mut error: clap::Error) -> clap::Error {
     error
 }
 
+/// How long the exit waits for blocking threads.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);

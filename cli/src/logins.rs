@@ -54,7 +54,7 @@ impl LoginsFile {
         }
         let file = dir.join(FILE);
         let text = read_secret(&file)?;
-        // The error's own text would quote the line, and so the token.
+        // The parser's own error text is not shown, since it quotes the faulty line, which may contain a token.
         toml::from_str(&text).map_err(|error| {
             let offset = error.span().unwrap_or_default().start;
             let before = text.bytes().take(offset);

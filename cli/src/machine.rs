@@ -7,7 +7,12 @@
 //! ```
 //!
 //! The files are the only state. So a second run plans nothing, and a run that was killed is finished by the next. A
-//! line that something else has removed stays out until `install` restores it from its record of the lines.
+//! line that something else has removed stays out until `install` restores it from its saved copy of the lines.
+//!
+//! - Observing: `system_state`, `daemon`, `service`, `service_manager`, `data` (the data directory) and `proxy`.
+//! - nix.conf: `conf` finds it; `caches`, `blocks`, `allowed_users`, `offline`, `hook` and `build_hook` add lines.
+//! - Tokens for private caches: `token`, `netrc` and `netrc_file`. The services' files: `unit` and `config_text`.
+//! - Applying: `step` lists the actions, `changes` prints them, and `lock` keeps other commands out.
 
 use attic_node_core::api::RenamedCache;
 use rustix::process::geteuid;
@@ -112,7 +117,7 @@ impl<'a> LockedMachine<'a> {
     }
 }
 
-/// Plans the steps that would give Nix the node's current keys, without taking them.
+/// Plans the steps that would give Nix the node's current keys and address, without taking them.
 pub(crate) fn pending_key_updates(scope: ConfScope, node: &NodeCaches) -> Result<Vec<SetupStep>> {
     let observed = MachineState::take(scope)?;
     let mut desired = observed.setup();
@@ -120,8 +125,8 @@ pub(crate) fn pending_key_updates(scope: ConfScope, node: &NodeCaches) -> Result
     Ok(plan::plan(&observed, &desired))
 }
 
-/// Updates the caches and keys in this user's nix.conf after the node has joined or left a cluster, and for root in the
-/// system's too. For other users, `doctor` names the command that does so.
+/// Updates the caches and keys in this user's nix.conf after the node has joined or left a cluster. Root also updates
+/// the system's, or on NixOS and nix-darwin the file that it includes. For others, `doctor` names that command.
 pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -> Result<()> {
     let mut scopes = Vec::new();
     scopes.extend(home::nix_conf().map(ConfScope::User));
@@ -148,10 +153,10 @@ pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) 
         };
         match refreshed.await {
             // The user's file may be generated. That must not keep the system's file from being updated.
-            Err(error) if is_of_user => ui.warn(format_args!(
-                "your nix.conf still has old keys: {}",
-                chain(&error)
-            )),
+            Err(error) if is_of_user => {
+                let cause = chain(&error);
+                ui.warn(format_args!("your nix.conf still has old keys: {cause}"));
+            }
             refreshed => refreshed?,
         }
     }

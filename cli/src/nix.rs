@@ -1,7 +1,8 @@
 //! Queries the local Nix: resolves arguments to store paths and computes closures.
 //!
-//! Uses Nix's command line, or else its database where starting Nix would take most of the time. Only `installable`
-//! fetches or builds. Invalid paths are reported separately.
+//! Uses Nix's command line (`program`, `path_info`, `settings`), or its database where that is faster or tells more
+//! (`database`, `built`, `realisations`). Only `installable` fetches or builds. `store_location` finds the store, and
+//! `roots` protects paths from collection. `daemon_proxy`, `build_log` and `build_time` observe builds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -58,8 +59,8 @@ impl LocalPath {
         }
     }
 
-    /// Whether it is pushed only because another path needs it, and comes from a cache or another
-    /// machine. A source that Nix has added has a content address and no signature.
+    /// Whether it is pushed only as another path's reference, and was fetched from a cache or another machine. So it is
+    /// neither built here (`ultimate`) nor a source, which has a content address and no signature.
     pub(crate) fn is_fetched_reference(&self) -> bool {
         let is_source = self.info.ca.is_some() && self.info.signatures.is_empty();
         !self.is_named && !self.registration.is_ultimate && !is_source
@@ -169,7 +170,7 @@ impl NixStoreReader for LocalStore {
     }
 
     fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, NixError> {
-        // An invalid path would cost two more runs of Nix.
+        // Missing paths are dropped first, since an invalid path would cost two more runs of Nix.
         let mut paths = paths.clone();
         paths.retain(|path| fs::symlink_metadata(self.location(path)).is_ok());
         let closure = self.read_closure(&paths)?;
@@ -181,7 +182,7 @@ impl LocalStore {
     /// Resolves `argument` as `nix path-info` does. A file yields one path; Nix evaluates
     /// derivation outputs and flake outputs such as `nixpkgs#hello`. Builds nothing.
     pub(crate) fn find(&self, argument: &Path) -> Result<Vec<StorePath>, NixError> {
-        // Nix before 2.13 cannot take outputs like this, and later versions only with `^`.
+        // Outputs such as `x.drv!out` are resolved here: Nix before 2.13 cannot, and later versions accept only `^`.
         if let Some((derivation, names)) = argument.to_str().and_then(split_outputs)
             && let Ok(derivation) = self.resolve(derivation.as_ref())
             && let Some(outputs) = self.outputs_named(&derivation, &names)?
@@ -255,7 +256,7 @@ impl LocalStore {
             Err(refusal @ (NixError::Invalid(_) | NixError::Failed(_))) => refusal,
             result => return result,
         };
-        // Nix's error names at most one invalid path.
+        // Nix's error names at most one invalid path, so find them all, and query the rest again.
         let invalid = self.invalid_paths(paths).unwrap_or_default();
         if invalid.is_empty() {
             return Err(refusal);

@@ -12,9 +12,9 @@
 //!
 //! Several nodes may use the same cache name, so a block is identified by name and URL.
 //!
-//! `extra-` settings add to earlier values, so the rest of the file is unchanged. The begin marker
-//! records whether a final line break had to be added or the file created. What a person writes
-//! into a block moves below it when the block changes.
+//! `extra-` settings add to earlier values, so the rest of the file is unchanged. The begin marker records the block's
+//! *adjustment*: whether a final line break had to be added, or the file created. Lines that a person writes into a
+//! block are *foreign*, and move below it when it changes. `block` parses blocks, and `substituter` compares URLs.
 
 use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
 use attic_store::cache_name::CacheName;
@@ -84,6 +84,7 @@ impl NixConf {
         self.warnings.extend(substituter.key_error());
         let keys = substituter.writable_keys();
         let mut desired = substituter.clone();
+        // Duplicate blocks are removed, and the first one is kept.
         let positions = self.positions(cache, &substituter.url);
         for copy in positions.iter().skip(1).rev() {
             self.remove_cache_block(*copy, &keys);
@@ -99,6 +100,7 @@ impl NixConf {
                 self.block(at).body = body_of(&desired);
                 self.keep_foreign_lines(at, old.foreign);
             }
+            // A later line would cancel the block, in which case it is moved to the end of the file.
             if !self.parts[at..].iter().any(ConfPart::replaces_lists) {
                 return self.render() != before;
             }
@@ -128,6 +130,7 @@ impl NixConf {
             self.remove_block(at, foreign);
         }
         let Some(settings) = settings else { return };
+        // Only the first block can record that we created the file, so the new one takes over the adjustment.
         let adjustment = match self.parts.first_mut() {
             Some(ConfPart::Block(first)) => {
                 std::mem::replace(&mut first.adjustment, AppendAdjustment::Nothing)
@@ -137,14 +140,12 @@ impl NixConf {
         };
         let name = kind.name.to_owned();
         let body = settings.into();
-        self.parts.insert(
-            0,
-            ConfPart::Block(MarkedBlock {
-                name,
-                adjustment,
-                body,
-            }),
-        );
+        let block = MarkedBlock {
+            name,
+            adjustment,
+            body,
+        };
+        self.parts.insert(0, ConfPart::Block(block));
     }
 
     /// Like [`NixConf::set_settings`], but at the end, where it overrides any other line.
@@ -242,10 +243,7 @@ impl NixConf {
                 text.pop();
             }
             (AppendAdjustment::NewFile, None) => {}
-            (
-                AppendAdjustment::LineBreak | AppendAdjustment::NewFile | AppendAdjustment::Nothing,
-                _,
-            ) => block.adjustment = AppendAdjustment::Nothing,
+            _ => block.adjustment = AppendAdjustment::Nothing,
         }
         self.parts.push(ConfPart::Block(block));
     }
@@ -269,7 +267,7 @@ impl NixConf {
         self.remove_block(at, foreign);
     }
 
-    /// Replaces the block at index `at` by the lines that a person put into it.
+    /// Replaces the block at index `at` by its `foreign` lines. Its adjustment is undone, or passed to the next block.
     fn remove_block(&mut self, at: usize, foreign: Vec<u8>) {
         let removed = self.block(at).adjustment;
         self.keep_foreign_lines(at, foreign);
@@ -329,10 +327,8 @@ impl ConfPart {
 /// Whether `text` overrides the lists that blocks extend, or includes a file that might.
 fn replaces_lists(text: &[u8]) -> bool {
     lines(text).any(|line| {
-        line.included().is_some()
-            || line
-                .setting()
-                .is_some_and(|(name, _)| LISTS.contains(&name))
+        let name = line.setting().map(|(name, _)| name);
+        line.included().is_some() || name.is_some_and(|name| LISTS.contains(&name))
     })
 }
 

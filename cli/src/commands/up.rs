@@ -1,4 +1,4 @@
-//! `up`: runs a node in the foreground.
+//! `up`: runs a node in the foreground, and settles whether it shares this machine's Nix store with other members.
 
 use crate::args::UpArgs;
 use crate::context::Context;
@@ -16,6 +16,7 @@ pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
     let mut node = RunningNode::start(&context).await?;
     node.print_welcome(&context.ui)?;
     node.print_addresses(&context.ui);
+    // `decide` may wait for the user's answer, and a signal must stop the node during that wait too.
     tokio::select! {
         decided = sharing::decide(&context, args.share) => if let Err(error) = decided {
             node.stop().await?;

@@ -1,4 +1,4 @@
-//! `upgraded`, which the package runs as root after it has replaced an older version or a copy.
+//! `upgraded`, which the Debian package runs as root after it has replaced an older version or a copied program.
 
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -8,7 +8,7 @@ use crate::machine::conf::{ConfScope, SystemConf};
 use crate::machine::setup::ServiceGoal;
 use crate::machine::{LockedMachine, offline};
 
-/// Brings the files of `install` up to date. Starts nothing, and adds no cache.
+/// Brings the units and nix.conf lines of `install` up to date, unless nix.conf is generated. Starts no service.
 pub(super) fn run(context: &Context) -> Result<()> {
     let SystemConf::File(file) = SystemConf::find() else {
         return Ok(());
@@ -19,6 +19,8 @@ pub(super) fn run(context: &Context) -> Result<()> {
     desired.service = Some(ServiceGoal::Updated);
     let mut restart = DaemonRestart::Never;
     if !desired.caches.is_empty() {
+        // On a machine without internet, `install` has made the node query cache.nixos.org in place of Nix. This undoes
+        // that once the site can be reached.
         if desired.is_offline && !offline::is_offline(&file, true) {
             desired.is_offline = false;
             desired.has_upstream = false;

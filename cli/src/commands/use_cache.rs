@@ -1,4 +1,7 @@
 //! `use`: makes the local Nix substitute from a cache, and checks that it does.
+//!
+//! It edits the user's nix.conf, or with `--system` the system's. A *managed* or *generated* nix.conf, as on NixOS,
+//! cannot be edited. A private cache also needs a token in Nix's netrc file, which can be stored even then.
 
 use std::path::{Path, PathBuf};
 
@@ -50,6 +53,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             substituter.nixos_module()
         });
     }
+    // Change nothing if Nix rejects its settings as they are. A Nix that cannot be started is no obstacle.
     if let Err(error @ NixRunError::Failed(_)) = NixSettings::of_user() {
         return Err(CliError::NixSettings(error));
     }
@@ -63,17 +67,9 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
         }
     };
     let as_root = (!geteuid().is_root()).then(|| system_use_command(ui, &args.cache));
-    match add_cache(
-        changes,
-        &client,
-        &target,
-        &cache,
-        &substituter,
-        as_root.as_deref(),
-    )
-    .await
-    {
-        // Root has given Nix a token already.
+    let as_root = as_root.as_deref();
+    match add_cache(changes, &client, &target, &cache, &substituter, as_root).await {
+        // This user cannot store a token. That is harmless if a test fetch shows that root has given Nix one.
         Err(CliError::NoTokenForNix { .. })
             if matches!(target, NixConfTarget::AlreadyIn(_))
                 && !args.dry_run
@@ -100,6 +96,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             "While the node is down, Nix before 2.32 can fail builds; `unuse --system` ends that.",
         );
     }
+    // Whether Nix fetches from the cache. It stays `None` in a dry run, or if Nix cannot be queried.
     let mut fetches = None;
     if !args.dry_run {
         // Nix takes the refusal of an old token for a miss and caches it, so its cached misses are cleared.
@@ -188,6 +185,7 @@ impl NixConfTarget {
             }
             SystemConf::Managed if args.system => Self::AddTo(ConfScope::Generated),
             SystemConf::File(file) if args.system => Self::AddTo(ConfScope::System(file)),
+            // `add` changes only a copy in memory, and returns false if the file has the lines already.
             SystemConf::File(file) if !file.read().add(&args.cache, substituter) => {
                 Self::AlreadyIn(file.path().to_owned())
             }
@@ -198,7 +196,7 @@ impl NixConfTarget {
     }
 }
 
-/// Adds the lines and the token. If there is no token for Nix, nothing is changed.
+/// Adds the lines and the token; without a token for Nix, changes nothing. `as_root` is the sudo command for hints.
 async fn add_cache(
     changes: ChangeReporter<'_>,
     client: &Client,
@@ -208,6 +206,7 @@ async fn add_cache(
     as_root: Option<&str>,
 ) -> Result<()> {
     let scope = match target {
+        // Only root can store a token for a generated nix.conf. The caller prints what to add to the configuration.
         NixConfTarget::AddTo(ConfScope::Generated) if !geteuid().is_root() => return Ok(()),
         NixConfTarget::AddTo(scope) => scope.clone(),
         NixConfTarget::AlreadyIn(_) if cache.public => return Ok(()),
@@ -218,7 +217,7 @@ async fn add_cache(
     if scope.conf_file().is_some() {
         desired.use_cache(&cache.name, substituter);
         desired.has_current_defaults = true;
-        // The keys are read under the lock, so that they are not older than those that `follow` has written.
+        // Refresh the node's other caches too. The lock keeps us from overwriting newer keys of the `follow` service.
         if let Ok(about) = client.about().await {
             NodeCaches::of(client.endpoint(), &about).correct(&mut desired, is_abandoned);
         }
@@ -241,13 +240,11 @@ async fn add_cache(
         .await
 }
 
+/// Whether Nix's system-wide settings already have the cache's URL and all its keys.
 fn is_set_for_all(substituter: &Substituter) -> bool {
+    let (url, keys) = (&substituter.url, &substituter.public_keys);
     NixSettings::of_system().is_ok_and(|settings| {
-        settings.has_substituter(&substituter.url)
-            && substituter
-                .public_keys
-                .iter()
-                .all(|key| settings.has_key(key))
+        settings.has_substituter(url) && keys.iter().all(|key| settings.has_key(key))
     })
 }
 

@@ -1,4 +1,7 @@
 //! `watch-store`: watches the local Nix store's directory, and pushes new paths in batches as they become valid.
+//!
+//! A path is noticed when Nix removes its lock file, and then waits in a *backlog*, as do failed paths until their
+//! retry. A path that is *held back* stays there because it is private or quarantined, or needs such a path.
 
 use std::future::pending;
 use std::io;
@@ -33,13 +36,8 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     let observer = new_observer(ui, args.json, false);
     let mut send = args.send.clone();
     args.packages.apply(&mut send.filter);
-    let mut pusher = BatchPusher::new(
-        context,
-        &args.cache,
-        &send,
-        PushTool::StoreWatcher,
-        observer,
-    )?;
+    let tool = PushTool::StoreWatcher;
+    let mut pusher = BatchPusher::new(context, &args.cache, &send, tool, observer)?;
     if !pusher.evaluator.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }
@@ -68,14 +66,13 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     ended?;
     let left = new_paths.unpushed().count() as u64;
     if left > 0 {
-        return Err(CliError::Incomplete(format!(
-            "{} not pushed",
-            count(left, "path")
-        )));
+        let paths = count(left, "path");
+        return Err(CliError::Incomplete(format!("{paths} not pushed")));
     }
     Ok(())
 }
 
+/// Pushes batches until the first signal, and keeps recording events and writing metrics during each push.
 async fn push_all(
     ui: &Ui,
     args: &WatchArgs,
@@ -105,7 +102,7 @@ async fn push_all(
     flush(pusher, new_paths).await
 }
 
-/// Makes one last attempt to push each path that has become valid so far.
+/// Makes one last attempt at each path. Paths that a finished push has left out go to `given_up`, so the loop ends.
 async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPathTracker) -> Result<()> {
     while let Some(events) = new_paths.watch.try_next().transpose() {
         new_paths.record_events(events)?;
@@ -133,6 +130,7 @@ async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPathTracker) -> 
 struct NewPathTracker {
     dir: PathBuf,
     watch: DirWatch,
+    /// When the watch began, in Unix seconds. A scan for missed paths ignores older ones.
     watched_since: u64,
     backlog: Backlog,
     /// Whether a signal has arrived.
@@ -143,7 +141,7 @@ struct NewPathTracker {
     given_up: Backlog,
     /// New paths since the last batch.
     burst: Option<PathBurst>,
-    /// Paths added since this time may be missing from the backlog.
+    /// Paths added since this Unix time may be missing, because events were lost or the backlog was full.
     missed_since: Option<u64>,
     /// The running scan for missed paths.
     rescan: Option<StoreRescan>,
@@ -178,6 +176,7 @@ impl NewPathTracker {
 
     /// Waits until a batch is due; `None` after a signal.
     async fn next_batch(&mut self, pusher: &BatchPusher<'_>) -> Result<Option<QueueBatch>> {
+        // After a failed push, the next batch is delayed even if paths are due.
         let resume_at = Instant::now() + pusher.retry_pause();
         while !*self.stopped.borrow() {
             self.rescan().await?;
@@ -219,6 +218,7 @@ impl NewPathTracker {
         }
     }
 
+    /// Adds the newly unlocked paths to the backlog and to the current burst. A full backlog leaves them to a rescan.
     fn record_events(&mut self, events: io::Result<WatchEvents>) -> Result<()> {
         let events = events.map_err(CliError::file("watch", &self.dir))?;
         self.mark_missed(events.missed_since);
@@ -304,7 +304,7 @@ async fn metrics_due(metrics: &mut Option<MetricsFileWriter>) {
 
 const NOT_LOCAL: &str =
     "Nix's store has no directory on this machine to watch: name a local one with --store";
-/// Idle time that ends a burst, as in attic.
+/// Idle time that ends a burst, as in the `watch-store` of attic, the cache server that this program can replace.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// Maximum duration of a burst.
 const BURST_MAX: Duration = Duration::from_secs(10);

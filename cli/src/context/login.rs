@@ -1,4 +1,5 @@
-//! Points a command's [`Context`] at the remote node of a stored login, as `NAME:CACHE` or a default login selects.
+//! Points a command's [`Context`] at the remote node of a *login*: an endpoint and a token that `attic-node login` has
+//! stored under a name. An argument `NAME:CACHE` selects a login, and otherwise the user's default one applies.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -14,21 +15,21 @@ use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 
 impl Context {
+    /// Applies the chosen login. Without one, the command goes to the endpoint given, or to this machine's node.
     pub(crate) fn choose_login(&mut self, choice: LoginChoice) -> Result<()> {
         let (dir, name) = match choice {
             LoginChoice::None => return Ok(()),
             LoginChoice::Named(name) => (self.dir_with_login(&name)?, name),
             LoginChoice::Default => {
                 // Another user's default must not redirect this one's commands.
-                let is_own = |dir: &PathBuf| {
-                    dir.metadata()
-                        .is_ok_and(|dir| dir.uid() == geteuid().as_raw())
-                };
+                let me = geteuid().as_raw();
+                let is_own = |dir: &PathBuf| dir.metadata().is_ok_and(|dir| dir.uid() == me);
                 let Some(dir) = self.logins_dir.clone().filter(is_own) else {
                     return Ok(());
                 };
                 let logins = LoginsFile::read(&dir)?;
                 let Some(name) = logins.default else {
+                    // If no local node is found, the error suggests this login.
                     self.ui.unused_login = logins.logins.keys().next().map(ToString::to_string);
                     return Ok(());
                 };
@@ -45,6 +46,7 @@ impl Context {
             name: name.clone(),
             ca_file: self.args.ca_file.clone(),
         });
+        // `remove` takes the login out of the copy in memory only.
         self.apply_login(&LoginsFile::read(&dir)?.remove(&name)?)
     }
 
@@ -63,6 +65,7 @@ impl Context {
         }
     }
 
+    /// A login to suggest, if this user has never run a node and has not pointed the command at one.
     fn login_without_local_node(&self) -> Option<LoginName> {
         let names_node = self.args.data_dir.is_some() || self.args.config.is_some();
         if names_node || self.config().ok()?.data_dir.exists() {
@@ -72,7 +75,7 @@ impl Context {
         logins.default.or(logins.logins.into_keys().next())
     }
 
-    /// Finds the directory that has the login. Under sudo, the invoking user's counts if root has none of that name.
+    /// Finds the directory that has the login. Under sudo, that is the invoking user's unless root has such a login.
     fn dir_with_login(&self, name: &LoginName) -> Result<PathBuf> {
         let own = self.logins_dir()?;
         for dir in [own.clone()].into_iter().chain(self.sources.config_dir()) {

@@ -1,4 +1,5 @@
 //! Works out the program name and options that a command in a hint needs to reach the same node, as user or as root.
+//! The node is that of a stored `attic-node login`, the machine's service, a named endpoint, or one that the user runs.
 
 use std::env;
 use std::ffi::OsStr;
@@ -53,7 +54,7 @@ impl Context {
         options + &file_option("--data-dir", args.data_dir.as_deref())
     }
 
-    /// The data directory has the node's address and token, so root needs no configuration.
+    /// Root has another home, so it needs the data directory. That has the node's address and token, so no `--config`.
     fn options_for_root(&self) -> String {
         let dir = self.config().ok().map(|config| config.data_dir);
         let dir = dir.filter(|dir| !self.has_named_endpoint() || dir.exists());
@@ -69,6 +70,7 @@ impl Context {
     }
 }
 
+/// Whether the environment variable `name` has this value, so that a hint need not repeat it as an option.
 fn is_variable(name: &str, value: Option<impl AsRef<OsStr>>) -> bool {
     env::var_os(name).as_deref() == value.as_ref().map(AsRef::as_ref)
 }

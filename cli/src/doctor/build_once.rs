@@ -1,4 +1,5 @@
-//! Checks for `build-once`: that Nix calls the build hook, and that members can wait for this machine's builds.
+//! Checks for `build-once`, which sets a build hook that makes Nix wait while another member runs the same build.
+//! Nix must call the hook, and this machine must share or push its builds, or the others have nothing to wait for.
 
 use std::path::Path;
 
@@ -14,7 +15,7 @@ use crate::machine::{build_hook, service};
 use crate::nix::program::{QUERY_TIMEOUT, nix_command, run_within};
 use crate::nix::settings::NixSettings;
 
-/// Checks Nix's settings for the hook: its script may be missing, or an upgraded Nix may ignore the setting.
+/// Checks that the hook's script exists, and that Nix has not ignored the setting, as some versions do in nix.conf.
 pub(crate) fn check_settings() -> Option<Problem> {
     let script = build_hook::script_in_use()?;
     if !Path::new(&script).exists() {
@@ -42,7 +43,7 @@ pub(crate) fn check_hook() -> Result<(), Problem> {
             if printed.contains(CHECK_PASSED) {
                 return Ok(());
             }
-            // Every run ends with an error about the derivation's system.
+            // The build always fails for its unknown system, so only a line about the hook tells the cause.
             let line = printed.lines().find(|line| line.contains("hook"));
             line.unwrap_or_default().trim().to_owned()
         }

@@ -11,6 +11,7 @@ use crate::format::count;
 use crate::show::path_details::{expiry_text, holders_text, reference_count};
 use crate::show::pushers::by_whom_and_when;
 
+/// Says who has pushed the path. Empty if it is not in the cache, but comes from an upstream or a Nix store.
 pub(super) fn push_lines(served: &ServedPath) -> Vec<String> {
     if !served.is_in_cache {
         return Vec::new();
@@ -25,7 +26,7 @@ pub(super) fn push_lines(served: &ServedPath) -> Vec<String> {
     lines
 }
 
-/// The holders, reference count and expiry of a path, in each cache that the user may list.
+/// For each cache that the user may list: the members that store a path (its *holders*), and what keeps it from expiry.
 pub(super) async fn retention_lines(
     viewer: &Client,
     caches: &[&CacheView],
@@ -67,20 +68,16 @@ pub(super) fn pushed_here_first(path: &StorePath) -> Problem {
 
 /// `expired` is `None` if the node is too old to tell expiry from removal.
 pub(super) fn removed_problem(what: &str, expired: Option<bool>) -> Problem {
+    let push = "Push it again, unless it was removed for a reason.";
     let (cause, hint) = match expired {
         Some(true) => ("it has expired", "Push it again. Pin it to prevent this."),
-        Some(false) => (
-            "somebody has removed it",
-            "Push it again, unless it was removed for a reason.",
-        ),
-        None => (
-            "it is gone",
-            "Push it again, unless it was removed for a reason.",
-        ),
+        Some(false) => ("somebody has removed it", push),
+        None => ("it is gone", push),
     };
     Error.of(format!("The cache had {what}, but {cause}"), "", hint)
 }
 
+/// A quarantine removes a path as bad, and keeps automatic pushes from bringing it back.
 pub(super) fn quarantined_problem(path: &StorePath) -> Problem {
     Error.of(
         format!("{} was removed from the cache by a quarantine", path.name()),
@@ -97,11 +94,8 @@ pub(super) async fn same_name_notices(
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     for cache in caches {
-        let others = viewer
-            .same_name_paths(&cache.name, path)
-            .await
-            .unwrap_or_default();
-        for other in others {
+        let others = viewer.same_name_paths(&cache.name, path).await;
+        for other in others.unwrap_or_default() {
             let title = format!(
                 "\"{}\" has {}, of the same name but with other inputs",
                 cache.name, other.path

@@ -18,7 +18,7 @@ use crate::nix::settings::{NixSettings, SubstituterStatus, substituter_status};
 use crate::nix_conf::{Substituter, is_same_cache};
 use crate::ui::Ui;
 
-/// Says whether Nix uses those of `caches` that are in the user's nix.conf, and returns their names.
+/// Prints whether Nix uses those `caches` that the user's nix.conf has with their current key. Returns their names.
 pub(crate) async fn report_in_use(
     ui: &Ui,
     client: &Client,
@@ -67,22 +67,21 @@ pub(crate) async fn check_effect(
     path: &Path,
 ) -> Result<Option<bool>> {
     let expected = substituter.clone();
-    let effect =
-        match spawn_blocking(move || substituter_status(&NixSettings::of_user()?, &expected))
-            .await?
-        {
-            Ok(SubstituterStatus::Used) if is_system_conf(path) && daemon::predates(path) => {
-                SubstituterStatus::Outdated
-            }
-            Ok(effect) => effect,
-            Err(error) => {
-                ui.note(format_args!("\"{cache}\" is in {}", path.display()));
-                ui.warn(format_args!(
-                    "Nix cannot be asked whether it substitutes from there: {error}"
-                ));
-                return Ok(None);
-            }
-        };
+    let status = spawn_blocking(move || substituter_status(&NixSettings::of_user()?, &expected));
+    let effect = match status.await? {
+        // The daemon reads the system's nix.conf only when it starts.
+        Ok(SubstituterStatus::Used) if is_system_conf(path) && daemon::predates(path) => {
+            SubstituterStatus::Outdated
+        }
+        Ok(effect) => effect,
+        Err(error) => {
+            ui.note(format_args!("\"{cache}\" is in {}", path.display()));
+            ui.warn(format_args!(
+                "Nix cannot be asked whether it substitutes from there: {error}"
+            ));
+            return Ok(None);
+        }
+    };
     let path = path.display();
     match effect {
         SubstituterStatus::Used => return Ok(Some(true)),
@@ -136,7 +135,7 @@ fn override_hint() -> &'static str {
     }
 }
 
-/// Instructions for adding the substituter system-wide.
+/// Instructions for adding the cache for all users. If NixOS or nix-darwin generates the files, they name its module.
 fn system_wide_hint(ui: &Ui, cache: &CacheName) -> String {
     if ui.shell().location == NodeLocation::Service && service::is_from_module() {
         return service::missing_include().unwrap_or_else(|| service::follow_advice(cache, true));

@@ -12,7 +12,7 @@ use crate::machine::data::other_nodes;
 use crate::machine::unit::push_filter;
 use crate::machine::{daemon, proxy, service};
 
-/// Checks that no proxy is set for the node: Nix downloads with curl, which uses it even for localhost.
+/// Checks that no proxy applies to a local node, since Nix's curl uses one even there. A daemon has its own variables.
 pub(super) fn check_proxy(endpoint: &Endpoint) -> Option<Problem> {
     let host = endpoint.host()?;
     if !endpoint.is_loopback() {
@@ -51,6 +51,7 @@ pub(super) fn check_store_disk() -> Option<Problem> {
     (free < 256 << 20).then(|| Warning.of(title, detail, "Run `nix-collect-garbage`."))
 }
 
+/// Finds a module's settings that Nix does not read, abandoned data directories, and globs written as regexes.
 pub(super) fn service_problems() -> Vec<Problem> {
     let mut problems = Vec::new();
     if let Some(command) = service::missing_include() {

@@ -1,4 +1,5 @@
 //! The checks of `doctor` for this machine's Nix: its version, its settings, and a real substitution.
+//! "The module" is this project's NixOS or nix-darwin module. A `Substituter` lists a cache's current key first.
 
 use std::fs::File;
 use std::io::Read;
@@ -117,6 +118,7 @@ fn check_version() -> Option<Problem> {
     is_old.then(|| Warning.of(title, "", hint))
 }
 
+/// Returns the first obstacle to using the cache. An outdated key or daemon ranks last, since Nix may still work.
 fn check_cache(
     settings: &NixSettings,
     cache: &CacheView,
@@ -127,6 +129,7 @@ fn check_cache(
         let title = format!("Nix cannot trust the key of \"{name}\"");
         return Ok(Some(Error.of(title, "", hint)));
     }
+    // Leave out the keys that Nix does not trust, since `substituter_status` would report them as `Overridden`.
     let mut trusted = substituter.clone();
     trusted.public_keys.retain(|key| settings.has_key(key));
     let is_stale =
@@ -166,11 +169,8 @@ pub(super) fn check_key_trusted(
     substituter: &Substituter,
 ) -> Option<Problem> {
     let name = &cache.name;
-    let (severity, title) = match substituter
-        .public_keys
-        .iter()
-        .position(|key| settings.has_key(key))
-    {
+    let keys = &substituter.public_keys;
+    let (severity, title) = match keys.iter().position(|key| settings.has_key(key)) {
         Some(0) => return None,
         _ if settings.skips_signatures(&substituter.url) => return None,
         Some(_) => (
@@ -185,6 +185,7 @@ pub(super) fn check_key_trusted(
     Some(severity.of(title, "", enable_cache_hint(cache, substituter)))
 }
 
+/// Has Nix fetch the test path `path`. If that fails, the hint is chosen by the wording of Nix's error.
 pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Result<(), Problem> {
     let mut command = nix_command("nix-store");
     command.args(options);
@@ -244,10 +245,8 @@ fn setup_hint(cache: &CacheView) -> String {
     }
     match SystemConf::find() {
         _ if service::is_from_module() => {
-            format!(
-                "In the system's configuration, {}.",
-                service::follow_advice(name, cache.public)
-            )
+            let advice = service::follow_advice(name, cache.public);
+            format!("In the system's configuration, {advice}.")
         }
         SystemConf::Managed => format!(
             "Add the module that `attic-node use {name} --nixos` prints to the system's configuration."

@@ -1,4 +1,5 @@
 //! For `doctor PATH`: compares Nix's dry run, and the narinfos that Nix has cached, with what the node serves.
+//! Nix caches both hits and misses, so it may build a path that the node has by now, or hold on to an old narinfo.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -54,6 +55,7 @@ impl<'a> NeededPaths<'a> {
     }
 }
 
+/// The last check of `doctor PATH`, for paths that the node serves: whether Nix would really fetch them.
 pub(super) struct NixPlanCheck<'a> {
     pub(super) shell: &'a ShellContext,
     pub(super) client: &'a Client,
@@ -70,16 +72,14 @@ impl NixPlanCheck<'_> {
         let narinfo_cache = NarinfoCache::open();
         for (cache, info) in &self.needed_paths.served {
             let url = self.client.endpoint().cache_url(&cache.name)?;
-            for cached in narinfo_cache
-                .iter()
-                .flat_map(|narinfo_cache| narinfo_cache.entries(&url, info.path.hash()))
-            {
+            let entries = |cached: &NarinfoCache| cached.entries(&url, info.path.hash());
+            for cached in narinfo_cache.iter().flat_map(entries) {
                 if let Some(problem) = self.check_cached_narinfo(cache, info, &cached).await {
                     return Some(problem);
                 }
             }
         }
-        // Nix would read the narinfos, which renews the paths and has the node download them.
+        // `doctor --dry-run` stops here: Nix would read the narinfos, which delays their expiry and starts downloads.
         if self.dry_run {
             return None;
         }
@@ -89,13 +89,10 @@ impl NixPlanCheck<'_> {
             None => self.check_nix_plan(),
         };
         let problem_found = problem_found.unwrap_or_else(|error| {
-            Some(Error.of(
-                "Nix cannot say whether it would fetch it",
-                error.to_string(),
-                "Correct what Nix names.",
-            ))
+            let title = "Nix cannot say whether it would fetch it";
+            Some(Error.of(title, error.to_string(), "Correct what Nix names."))
         });
-        // Nix may have made its database just now.
+        // Our dry run must leave no cached misses behind. Open the database again, since Nix may have just made it.
         let Some(narinfo_cache) = NarinfoCache::open() else {
             let title =
                 "The answers that the Nix daemon remembers were not compared with the node's";
@@ -120,6 +117,7 @@ impl NixPlanCheck<'_> {
         None
     }
 
+    /// Reports an unexpired entry of Nix's cache that keeps it from fetching the path: a miss, or an outdated hit.
     async fn check_cached_narinfo(
         &self,
         cache: &CacheView,
@@ -148,6 +146,7 @@ impl NixPlanCheck<'_> {
         Some(Error.of(title, difference, format!("Run {}.", self.fresh_fetch())))
     }
 
+    /// Finds the paths that Nix cannot get, and tells a missing setting from a cached miss or an unpushed reference.
     fn check_nix_plan(&self) -> Result<Option<Problem>, NixRunError> {
         let mut unknown = unknown_elsewhere(&self.needed_paths.unserved);
         if unknown.is_empty() {
@@ -155,20 +154,14 @@ impl NixPlanCheck<'_> {
         }
         for path in &unknown {
             if let Some((cache, _)) = self.served(path) {
-                let url = self
-                    .client
-                    .endpoint()
-                    .cache_url(&cache.name)
-                    .unwrap_or_default();
+                let url = self.client.endpoint().cache_url(&cache.name);
+                let url = url.unwrap_or_default();
                 if self.settings.has_substituter(&url) {
                     let problem = unknown_to_daemon(cache, &url);
                     return Ok(problem.or_else(|| Some(self.remembered_miss(path))));
                 }
-                let title = format!(
-                    "Nix does not ask \"{}\", which has {}",
-                    cache.name,
-                    path.name()
-                );
+                let name = path.name();
+                let title = format!("Nix does not ask \"{}\", which has {name}", cache.name);
                 let hint = format!("Run `attic-node use {}`.", cache.name);
                 return Ok(Some(Error.of(title, "", hint)));
             }
@@ -187,10 +180,8 @@ impl NixPlanCheck<'_> {
     fn check_flake_plan(&self, flake: &str) -> Result<Option<Problem>, NixRunError> {
         let store = LocalStore::system();
         let plan = |more: &[&str]| {
-            stderr_of(store.flake_command(
-                &[&["build", "--dry-run"], &SHORT_TIMEOUT_OPTIONS[..], more].concat(),
-                flake,
-            ))
+            let words = [&["build", "--dry-run"], &SHORT_TIMEOUT_OPTIONS[..], more].concat();
+            stderr_of(store.flake_command(&words, flake))
         };
         let printed = plan(&[])?;
         let builds = printed.contains(WILL_BUILD);
@@ -198,9 +189,9 @@ impl NixPlanCheck<'_> {
             .and_then(|output| store.flake_settings(output))
             .unwrap_or_default();
         let is_ignored = |name: &str| {
-            printed
-                .lines()
-                .any(|line| line.contains("ignoring") && line.contains(&format!("'{name}'")))
+            let quoted = format!("'{name}'");
+            let mut lines = printed.lines();
+            lines.any(|line| line.contains("ignoring") && line.contains(&quoted))
         };
         let replaces = |name: &str| !config[name].is_null() && !is_ignored(name);
         let blame = |name: &str| {
@@ -212,30 +203,22 @@ impl NixPlanCheck<'_> {
             ))
         };
         if !builds {
-            // A dry run checks no signatures.
+            // A dry run checks no signatures, so compare keys. A daemon ignores an untrusted user's flake settings.
             let keys = config[TRUSTED_KEYS].to_string();
-            let is_key_missing = self
-                .needed_paths
-                .served
-                .iter()
-                .any(|(cache, _)| !keys.contains(&cache.public_key));
-            return Ok(
-                if replaces(TRUSTED_KEYS) && is_key_missing && !is_netrc_ignored_by_daemon() {
-                    blame(TRUSTED_KEYS)
-                } else {
-                    None
-                },
-            );
+            let mut served = self.needed_paths.served.iter();
+            let is_key_missing = served.any(|(cache, _)| !keys.contains(&cache.public_key));
+            if replaces(TRUSTED_KEYS) && is_key_missing && !is_netrc_ignored_by_daemon() {
+                return Ok(blame(TRUSTED_KEYS));
+            }
+            return Ok(None);
         }
         if printed.contains("Internet access") && !plan(&["--substitute"])?.contains(WILL_BUILD) {
             let title = "`nix build` asks no cache while this machine has no network";
             let hint = "Give it `--option substitute true`.";
             return Ok(Some(Warning.of(title, "", hint)));
         }
-        if let Some(name) = ["substituters", "binary-caches"]
-            .into_iter()
-            .find(|name| replaces(name))
-        {
+        let lists = ["substituters", "binary-caches"];
+        if let Some(name) = lists.into_iter().find(|name| replaces(name)) {
             return Ok(blame(name));
         }
         let hint =
@@ -245,11 +228,8 @@ impl NixPlanCheck<'_> {
     }
 
     fn remembered_miss(&self, path: &StorePath) -> Problem {
-        let hint = format!(
-            "Wait {} at most, or run {}.",
-            span(self.setting_seconds(MISS_TTL)),
-            self.fresh_fetch()
-        );
+        let ttl = span(self.setting_seconds(MISS_TTL));
+        let hint = format!("Wait {ttl} at most, or run {}.", self.fresh_fetch());
         let title = format!("Nix remembers a miss for {}", path.name());
         Error.of(title, "", hint)
     }
@@ -278,21 +258,17 @@ impl NixPlanCheck<'_> {
     }
 
     fn served(&self, path: &StorePath) -> Option<&(&CacheView, PathInfo)> {
-        self.needed_paths
-            .served
-            .iter()
-            .find(|(_, info)| info.path == *path)
+        let mut served = self.needed_paths.served.iter();
+        served.find(|(_, info)| info.path == *path)
     }
 
     fn setting_seconds(&self, setting: &str) -> u64 {
-        self.settings
-            .get(setting)
-            .and_then(|value| value.parse().ok())
-            .unwrap_or(0)
+        let value = self.settings.get(setting).unwrap_or_default();
+        value.parse().unwrap_or(0)
     }
 }
 
-/// Reports a cache that the daemon does not allow: it fetches for an ordinary user, and follows its own nix.conf.
+/// Reports a cache that the daemon does not list, if it distrusts this user, as its ignoring of `netrc-file` shows.
 fn unknown_to_daemon(cache: &CacheView, url: &str) -> Option<Problem> {
     let system = NixSettings::of_conf_dir("/etc/nix").ok()?;
     let is_allowed = system.has_substituter(url)
@@ -383,6 +359,7 @@ pub(super) fn full_path(path: &StorePath) -> String {
     path.full(&StoreDir::default())
 }
 
+/// The most paths that one message names.
 pub(super) const NAMED_MAX: usize = 5;
 pub(super) const MISS_TTL: &str = "narinfo-cache-negative-ttl";
 const HIT_TTL: &str = "narinfo-cache-positive-ttl";
@@ -394,7 +371,7 @@ const WILL_BUILD: &str = "will be built";
 /// With its defaults, Nix tries a public cache for minutes while the internet is down.
 #[rustfmt::skip]
 const SHORT_TIMEOUT_OPTIONS: [&str; 6] = ["--option", "connect-timeout", "3", "--option", "download-attempts", "1"];
-/// A flake is evaluated within this time.
+/// The time limit of a dry run, which may have to evaluate a flake.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[cfg(test)]

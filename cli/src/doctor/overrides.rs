@@ -25,20 +25,15 @@ pub(super) fn is_url_overridden(is_match: impl Fn(&str) -> bool) -> bool {
     !overriding_lines(URL_SETTINGS, is_match).is_empty()
 }
 
-/// The lines that replace the list `names`, after the last line that has a matching word.
+/// The lines without `extra-` after the last line with a matching word. `names` are a setting's new and old name.
 fn overriding_lines(names: &[&str], is_match: impl Fn(&str) -> bool) -> Vec<SettingAssignment> {
     let lines = assignments(names);
-    let Some(last) = lines
-        .iter()
-        .rposition(|line| line.value.iter().any(|word| is_match(word)))
-    else {
+    let has_match = |line: &SettingAssignment| line.value.iter().any(|word| is_match(word));
+    let Some(last) = lines.iter().rposition(has_match) else {
         return Vec::new();
     };
-    lines
-        .into_iter()
-        .skip(last + 1)
-        .filter(|line| !line.is_extra)
-        .collect()
+    let later = lines.into_iter().skip(last + 1);
+    later.filter(|line| !line.is_extra).collect()
 }
 
 const URL_SETTINGS: &[&str] = &["substituters", "binary-caches"];

@@ -1,4 +1,9 @@
 //! `doctor PATH`: finds out why Nix would build a path instead of fetching it from the node.
+//!
+//! The node *serves* a path if Nix can fetch it there. A member *offers* a path straight from its Nix store, without a
+//! push; a *holder* stores a pushed copy. Each cache returns a [`PathDiagnosis`], with the offers of the node's machine
+//! (`own_store`) and of the members (`stores`). *Findings* are the lines printed as passed checks. *Here* means in the
+//! local Nix store. Reading a path *renews* it, which delays its expiry, so a dry run avoids that.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -32,7 +37,7 @@ use crate::nix::{LocalPath, LocalStore, QueryExtent};
 use crate::path_filter::{explain, explain_no_package};
 use crate::show::own_builds;
 
-/// Explains one requested path. `client` reaches the node as Nix does; `viewer` makes this user's diagnostic requests.
+/// Explains one path. `client` reaches the node as Nix does; `viewer` gets diagnoses, as a guest if it has no token.
 pub(crate) struct PathDiagnoser<'a> {
     pub(crate) shell: &'a ShellContext,
     pub(crate) client: &'a Client,
@@ -84,9 +89,8 @@ impl<'a> PathDiagnoser<'a> {
             retention.extend(history::retention_lines(self.viewer, self.caches, path).await);
         }
         for path in &paths {
-            let (more_findings, more_problems) = self
-                .explain(&requested.path, path, &mut needed_paths)
-                .await?;
+            let explained = self.explain(&requested.path, path, &mut needed_paths);
+            let (more_findings, more_problems) = explained.await?;
             problems.extend(more_problems);
             if !more_findings.is_empty() {
                 problems.extend(self.check_only_here(path, Notice).await);
@@ -94,10 +98,8 @@ impl<'a> PathDiagnoser<'a> {
             findings.extend(more_findings);
         }
         // Nix's dry run on the outputs would report as missing the sources that the derivation supplies.
-        let supplies_sources = is_derivation(&requested.path)
-            && problems
-                .iter()
-                .any(|problem| problem.title == NEEDS_SOURCES);
+        let needs_sources = |problem: &Problem| problem.title == NEEDS_SOURCES;
+        let supplies_sources = is_derivation(&requested.path) && problems.iter().any(needs_sources);
         if let Some(settings) = self.settings
             && settings.get("substitute") != Some("false")
             && !needed_paths.roots.is_empty()
@@ -124,7 +126,7 @@ impl<'a> PathDiagnoser<'a> {
         Ok((findings, problems))
     }
 
-    /// Reports a local path whose closure colleagues cannot get while this machine and other laptops are off.
+    /// Reports a local path whose closure is not "with the team": it is unavailable while all laptops are turned off.
     async fn check_only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
         if !is_here(path) || !self.client.is_on_this_machine() {
             return None;
@@ -140,11 +142,8 @@ impl<'a> PathDiagnoser<'a> {
                 } else {
                     "`attic-node status` tells when it is."
                 };
-                return Some(severity.of(
-                    format!("{} is not with the team yet", path.name()),
-                    own_builds::line(&builds),
-                    hint,
-                ));
+                let title = format!("{} is not with the team yet", path.name());
+                return Some(severity.of(title, own_builds::line(&builds), hint));
             }
         }
         None
@@ -183,10 +182,11 @@ impl<'a> PathDiagnoser<'a> {
         let mut derivation = derivation_of(subject);
         let (cache, served) = match self.find_serving_cache(path).await? {
             Ok(found) => found,
-            // Any advice on how to get it offered would undo the quarantine.
+            // A quarantine has removed the path as bad. Any advice on how to get it offered would undo that.
             Err(diagnoses) if diagnoses.iter().any(|diagnosis| diagnosis.quarantined) => {
                 return Ok((Vec::new(), vec![history::quarantined_problem(path)]));
             }
+            // No cache serves it. It may be a shell, be offered to others only, be left out of pushes, or be withheld.
             Err(diagnoses) => {
                 if let Some(tools) = derivation.as_ref().and_then(shell::tools_if_left_out) {
                     return self.explain_shell(path, tools, needed_paths).await;
@@ -197,10 +197,8 @@ impl<'a> PathDiagnoser<'a> {
                         problems.push(not_served_to_this_client(path));
                         return Ok((Vec::new(), problems));
                     }
-                    problems.extend(
-                        self.missing_references(path, references(path), needed_paths)
-                            .await?,
-                    );
+                    let missing = self.missing_references(path, references(path), needed_paths);
+                    problems.extend(missing.await?);
                     let finding = format!(
                         "This machine offers {} to other members, through \"{}\"",
                         path.name(),
@@ -225,6 +223,7 @@ impl<'a> PathDiagnoser<'a> {
                 return Ok((Vec::new(), problems));
             }
         };
+        // The node lists the path. Check that it can deliver the NAR, and that Nix would accept the whole closure.
         if !served.is_in_own_store
             && !self.dry_run
             && let Err(error) = self.client.probe_nar(&cache.name, path.hash()).await
@@ -264,6 +263,7 @@ impl<'a> PathDiagnoser<'a> {
             "\"{}\" serves {name} from {}",
             cache.name, served.from
         )];
+        // This sentence says whether the members or an external cache, such as cache.nixos.org, would deliver it.
         findings.extend(served.other_source.clone());
         if let Some(fault) = &served.other_source_fault {
             problems.push(Notice.of(
@@ -273,7 +273,7 @@ impl<'a> PathDiagnoser<'a> {
                  proxy (`pull-through.proxy`) and certificates (SSL_CERT_FILE).",
             ));
         }
-        // A tenant is not told who has pushed.
+        // A tenant, who uses the node through a login from outside the team, is not told who has pushed.
         if !(self.client.is_from_login() && served.pushers.is_empty()) {
             findings.extend(history::push_lines(&served));
         }
@@ -324,11 +324,13 @@ impl<'a> PathDiagnoser<'a> {
                 None => diagnoses.push(diagnosis),
             }
         }
+        // A guest is not told that the store has the path, so the local files have to show that.
         if is_here(path) && self.is_guest_of_unshared_store().await {
             for diagnosis in &mut diagnoses {
                 diagnosis.own_store = PathOfferStatus::NotShared;
             }
         }
+        // A remote node's own store is not "this machine", so it is listed like a member's.
         if !self.client.is_on_this_machine() {
             for diagnosis in &mut diagnoses {
                 if why_withheld(&diagnosis.own_store).is_some() {
@@ -355,7 +357,7 @@ impl<'a> PathDiagnoser<'a> {
         self.caches.get(index).copied()
     }
 
-    /// Whether the user is a guest and sharing is not on. The node then does not say what its store has.
+    /// Whether the user is not the node's admin, and sharing is not on. The node then does not say what its store has.
     async fn is_guest_of_unshared_store(&self) -> bool {
         !self.is_admin
             && self
@@ -365,6 +367,7 @@ impl<'a> PathDiagnoser<'a> {
                 .is_ok_and(|sharing| sharing.offer.state != ShareState::On)
     }
 
+    /// Reports a derivation that forbids substitution. `None` if its file is not here, or Nix overrules it.
     fn never_substituted(
         &self,
         path: &StorePath,
@@ -384,7 +387,7 @@ impl<'a> PathDiagnoser<'a> {
         ))
     }
 
-    /// A notice if `--packages-only` keeps a build on this machine, as its operator intends.
+    /// A notice if `--packages-only` keeps a build, such as a dotfile or a system, out of automatic pushes.
     fn check_packages_only(
         &self,
         path: &StorePath,
@@ -427,11 +430,9 @@ impl<'a> PathDiagnoser<'a> {
             return Ok(None);
         }
         let name = pusher_cache();
-        let cache = self
-            .caches
-            .iter()
-            .find(|cache| Some(&cache.name) == name.as_ref());
-        // Without the cache, it is not known which references it has.
+        let mut caches = self.caches.iter();
+        let cache = caches.find(|cache| Some(&cache.name) == name.as_ref());
+        // An excluded reference excludes the path too, unless the cache's readers can get that reference anyway.
         let extent = cache.map_or(QueryExtent::Paths, |_| QueryExtent::Closure);
         let closure = LocalStore::system().query(&BTreeSet::from([path.clone()]), extent)?;
         let upstream = cache
@@ -516,6 +517,7 @@ impl<'a> PathDiagnoser<'a> {
         (why.to_owned(), push)
     }
 
+    /// Reports a path that has no signature by a key that Nix trusts.
     async fn check_signatures(&self, cache: &CacheView, info: &PathInfo) -> Option<Problem> {
         let signatures = if self.dry_run {
             // Reading the narinfo would renew the path. It may have the cache's signature besides these.
@@ -524,11 +526,8 @@ impl<'a> PathDiagnoser<'a> {
             }
             info.signatures.iter().map(ToString::to_string).collect()
         } else {
-            let narinfo = self
-                .client
-                .narinfo(&cache.name, info.path.hash())
-                .await
-                .ok()?;
+            let narinfo = self.client.narinfo(&cache.name, info.path.hash()).await;
+            let narinfo = narinfo.ok()?;
             let lines = narinfo
                 .lines()
                 .filter_map(|line| line.strip_prefix("Sig: "));
@@ -558,6 +557,7 @@ impl<'a> PathDiagnoser<'a> {
         needed_paths: &mut NeededPaths<'a>,
     ) -> Result<Vec<Problem>> {
         let mut seen = BTreeSet::from([root.clone()]);
+        // A reference with a known cause gets a problem. The others are summed up as `sources` or `elsewhere`.
         let mut problems = Vec::new();
         let mut elsewhere = Vec::new();
         let mut sources = Vec::new();
@@ -590,7 +590,7 @@ impl<'a> PathDiagnoser<'a> {
                 }
                 Err(diagnoses) if diagnoses.iter().any(is_source) => sources.push(path.to_string()),
                 Err(mut diagnoses) => {
-                    // Most references are in this store, and come from cache.nixos.org.
+                    // Most references come from cache.nixos.org, so an unshared store is not reported as a cause.
                     for diagnosis in &mut diagnoses {
                         diagnosis
                             .stores
@@ -638,7 +638,7 @@ impl<'a> PathDiagnoser<'a> {
     }
 }
 
-/// The problem of a container that shares its host's network, and that the node mistakes for the host.
+/// The node never serves its Nix store to its own machine, and mistakes a container on the host's network for that.
 fn not_served_to_this_client(path: &StorePath) -> Problem {
     let title = format!(
         "The node has {} in its own Nix store, but does not serve it here",
@@ -649,9 +649,10 @@ fn not_served_to_this_client(path: &StorePath) -> Problem {
     Error.of(title, why, hint)
 }
 
+/// The problems of a requested path that no cache serves.
 fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
     let mut problems = causes(path.name(), diagnoses);
-    // That this machine withholds the path does not say why Nix had to build it here.
+    // Add "Nobody offers" if all known causes are on this machine: they do not explain why Nix built it here.
     let own = withheld_here(path.name(), diagnoses);
     if problems.iter().all(|problem| own.contains(problem)) {
         let stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
@@ -665,10 +666,8 @@ fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem
         let distinct: BTreeSet<_> = closed.chain(unqueried).collect();
         let doubts = Vec::from_iter(distinct).join("; ");
         let mut hint = "Unless Nix finds it in another cache, such as cache.nixos.org, somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
-        if diagnoses
-            .iter()
-            .any(|diagnosis| !diagnosis.unasked.is_empty())
-        {
+        let has_unqueried = |diagnosis: &PathDiagnosis| !diagnosis.unasked.is_empty();
+        if diagnoses.iter().any(has_unqueried) {
             hint.insert_str(0, "A member that is off may have it: turn that on first. ");
         }
         let title = format!("Nobody offers {}", path.name());
@@ -689,13 +688,11 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
                 PathOfferStatus::Offered(keys) => {
                     let title =
                         format!("{member} offers {what}, but this node trusts none of its keys");
-                    Some(Error.of(
-                        title,
-                        keys.join(", "),
-                        "Add one to `nix-store.public-keys` on this machine, and restart the node.",
-                    ))
+                    let hint =
+                        "Add one to `nix-store.public-keys` on this machine, and restart the node.";
+                    Some(Error.of(title, keys.join(", "), hint))
                 }
-                // A build is offered through one cache only.
+                // A build is offered through one cache only, so the other caches report it as withheld.
                 PathOfferStatus::LocalBuild if is_offered_by(member, diagnoses) => None,
                 offer => withheld_by_member(member, what, offer),
             });
@@ -737,11 +734,9 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
 }
 
 fn is_source(diagnosis: &PathDiagnosis) -> bool {
+    let mut stores = diagnosis.stores.iter();
     diagnosis.own_store == PathOfferStatus::Source
-        || diagnosis
-            .stores
-            .iter()
-            .any(|(_, offer)| *offer == PathOfferStatus::Source)
+        || stores.any(|(_, offer)| *offer == PathOfferStatus::Source)
 }
 
 fn is_offered_by(member: &str, diagnoses: &[PathDiagnosis]) -> bool {
@@ -808,6 +803,7 @@ fn withheld_by_member(member: &str, what: &str, offer: &PathOfferStatus) -> Opti
     Some(problem)
 }
 
+/// The problem of a `machine` that has `what` in its Nix store and does not offer it. `lead` begins the hint.
 fn withheld(machine: &str, lead: &str, what: &str, offer: &PathOfferStatus) -> Option<Problem> {
     let (why, hint) = why_withheld(offer)?;
     let title = format!("{machine} has {what}, but does not offer it");

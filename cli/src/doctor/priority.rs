@@ -1,4 +1,5 @@
 //! Finds the substituters that Nix queries before the node, because of a `?priority=` in its settings.
+//! Nix then downloads paths from the internet that members of the cluster could have delivered.
 
 use attic_node_core::api::inspect::Severity::Warning;
 use attic_node_core::api::inspect::{NodeSummary, Problem};
@@ -27,17 +28,13 @@ pub(super) fn check_order(urls: &[&str], endpoint: &Endpoint, about: &NodeSummar
             continue;
         }
         let hint = if priority_in(url).is_some() {
-            format!(
-                "Give it a priority above {own_priority} in {}",
-                location_of(url)
-            )
+            let location = location_of(url);
+            format!("Give it a priority above {own_priority} in {location}")
         } else if priority_in(own_url).is_some() {
-            format!(
-                "Give the node a priority below {priority} in {}",
-                location_of(own_url)
-            )
+            let location = location_of(own_url);
+            format!("Give the node a priority below {priority} in {location}")
         } else {
-            // The cache's owner has chosen this order.
+            // Neither URL has a priority, so the order comes from the cache's own setting, which is intended.
             continue;
         };
         problems.push(Warning.of(

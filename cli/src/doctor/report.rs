@@ -1,4 +1,5 @@
 //! Runs the checks of `doctor`, and collects and prints their results. `install` ends with the same report.
+//! A *tenant* is a remote user outside the team, who has caches on the node but cannot change its setup.
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
@@ -22,10 +23,12 @@ use crate::ui::Ui;
 
 #[derive(Clone, Default, Serialize)]
 pub(crate) struct DoctorReport {
+    /// Whether paths were checked, as opposed to caches.
     #[serde(skip)]
     pub(crate) is_of_path: bool,
     #[serde(skip)]
     is_for_tenant: bool,
+    /// One line for each check that has passed. It is empty if the node has not responded.
     pub(crate) passed: Vec<String>,
     problems: Vec<Problem>,
     /// `None` if the node does not respond, or is of an older version.
@@ -54,6 +57,7 @@ impl DoctorReport {
             .iter()
             .flat_map(|settings| in_use(settings, client.endpoint(), &about))
             .collect();
+        // Other people's caches are left out: a tenant with a token checks only those that the token has rights on.
         if name.is_some() || caches.is_empty() {
             let has_token = report.is_for_tenant && client.token_text().is_some();
             let selected = about.caches.iter().filter(|cache| match name {
@@ -66,9 +70,8 @@ impl DoctorReport {
         report.passed = vec![format!("The node answers at {}", client.endpoint())];
         report.in_cluster = about.in_cluster;
         report.problems = examine(client, &about, &settings, &caches);
-        report
-            .problems
-            .extend(out_of_date(&NodeCaches::of(client.endpoint(), &about)));
+        let node = NodeCaches::of(client.endpoint(), &about);
+        report.problems.extend(out_of_date(&node));
         if caches.is_empty() && name.is_none() && report.is_for_tenant {
             let title = "You have no cache on this node yet";
             let hint =
@@ -91,26 +94,25 @@ impl DoctorReport {
             }
         }
         if let Ok(settings) = &settings {
+            let problems = &mut report.problems;
             if name.is_none() {
-                report.problems.extend(unchecked(client, &about, settings));
+                problems.extend(unchecked(client, &about, settings));
             }
             if name.is_none() && !report.is_for_tenant {
-                report.problems.extend(unused(client, &about, settings));
-                report
-                    .problems
-                    .extend(unused_private_caches(client, &about, settings));
+                problems.extend(unused(client, &about, settings));
+                problems.extend(unused_private_caches(client, &about, settings));
             }
             if !report.is_for_tenant {
-                report.problems.extend(trusted_tenants(&about, settings));
+                problems.extend(trusted_tenants(&about, settings));
             }
             let of_daemon = |cache: &&CacheView| token_of_daemon(settings, cache);
-            report.problems.extend(caches.iter().find_map(of_daemon));
-            report.problems.extend(check_negative_ttl(settings));
+            problems.extend(caches.iter().find_map(of_daemon));
+            problems.extend(check_negative_ttl(settings));
         }
         report
     }
 
-    /// Checks the node and Nix's settings, and then explains each requested path.
+    /// Checks the node and Nix's settings as a dry run, which fetches no test path, and then explains each path.
     pub(crate) async fn check_paths(
         shell: &ShellContext,
         client: &Client,
@@ -123,7 +125,7 @@ impl DoctorReport {
         report
             .problems
             .retain(|problem| problem.severity != Severity::Notice);
-        // A path may have a content address or another signature, so each is checked by itself.
+        // An untrusted key is only a warning here, since a path may have a content address or another signature.
         for problem in &mut report.problems {
             if problem.title.starts_with(UNTRUSTED_KEY_TITLE) {
                 problem.severity = Severity::Warning;
@@ -139,15 +141,12 @@ impl DoctorReport {
             .flat_map(|settings| in_use(settings, client.endpoint(), &about))
             .collect();
         // Advice must not lead to a tenant's cache, whose contents nobody has checked.
-        let mut caches: Vec<_> = about
-            .caches
-            .iter()
-            .filter(|cache| {
-                let is_own = report.is_for_tenant && is_callers_cache(&about, &cache.view);
-                !cache.view.tenant || is_own || used.contains(&&cache.view)
-            })
-            .map(|cache| &cache.view)
-            .collect();
+        let views = about.caches.iter().map(|cache| &cache.view);
+        let mut caches: Vec<_> = views.collect();
+        caches.retain(|cache| {
+            let is_own = report.is_for_tenant && is_callers_cache(&about, cache);
+            !cache.tenant || is_own || used.contains(cache)
+        });
         caches.sort_by_key(|cache| !used.contains(cache));
         let diagnoser = PathDiagnoser {
             shell,
@@ -166,7 +165,7 @@ impl DoctorReport {
         Ok(report)
     }
 
-    /// Checks that members get this machine's builds, if it has the build hook. Skipped if the node has not responded.
+    /// With `build-once`, members wait for this machine's builds. This checks that they get them, if the node responds.
     pub(crate) async fn check_publishing(&mut self, viewer: &Client) {
         if !self.passed.is_empty() && viewer.is_on_this_machine() && build_hook::is_on() {
             self.problems
@@ -174,6 +173,7 @@ impl DoctorReport {
         }
     }
 
+    /// Has Nix fetch a new test path from each cache.
     async fn prove(&mut self, shell: &ShellContext, client: &Client, caches: &[&CacheView]) {
         for cache in caches {
             match prove(shell, client, cache).await {
@@ -188,7 +188,7 @@ impl DoctorReport {
 
     pub(crate) fn print(&self, ui: &Ui) -> Result<()> {
         ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
-        // First, since joining changes the caches that the problems below are about.
+        // This notice comes first, since joining a cluster changes the caches that the problems below are about.
         if self.in_cluster == Some(false) && !self.is_for_tenant {
             let is_installed =
                 ui.shell().location == NodeLocation::Service && !service::is_from_module();
@@ -211,11 +211,8 @@ impl DoctorReport {
     }
 
     pub(crate) fn to_result(&self) -> Result<()> {
-        let is_broken = self
-            .problems
-            .iter()
-            .any(|problem| problem.severity == Severity::Error);
-        if !is_broken {
+        let is_error = |problem: &Problem| problem.severity == Severity::Error;
+        if !self.problems.iter().any(is_error) {
             return Ok(());
         }
         let reason = if self.is_of_path {

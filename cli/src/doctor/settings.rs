@@ -9,7 +9,8 @@ use crate::machine::conf::{ConfScope, FOLLOWED_FILE};
 use crate::machine::step::SetupStep;
 use crate::machine::{home, pending_key_updates, service};
 
-/// Returns one problem for each file that would change, with the command that updates it.
+/// Returns one problem for each file whose keys would change, with the command that updates it. The files are that of
+/// the `follow` service, which keeps keys current on NixOS and nix-darwin, the system's nix.conf, and the user's.
 pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
     let mut scopes = vec![
         ConfScope::Included(FOLLOWED_FILE.into()),
@@ -23,15 +24,10 @@ pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
         }
         for step in pending_key_updates(scope.clone(), node).unwrap_or_default() {
             if let SetupStep::EditConf(edit) = step {
-                let title = format!(
-                    "The lines of attic-node in {} are out of date",
-                    edit.path.display()
-                );
-                let lines: Vec<String> = edit
-                    .lines()
-                    .iter()
-                    .map(|line| line.trim().to_owned())
-                    .collect();
+                let path = edit.path.display();
+                let title = format!("The lines of attic-node in {path} are out of date");
+                let lines = edit.lines();
+                let lines: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
                 problems.push(Warning.of(title, lines.join("; "), update_hint(&scope, node)));
             }
         }
@@ -58,6 +54,7 @@ fn trusted_old_keys(node: &NodeCaches) -> Vec<Problem> {
     problems
 }
 
+/// `use` of any cache updates all lines of the file. If the node has none of them any more, `unuse` is suggested.
 fn update_hint(scope: &ConfScope, node: &NodeCaches) -> String {
     let mut used = scope.read().caches().into_iter().map(|(name, _)| name);
     let first = used.clone().next();

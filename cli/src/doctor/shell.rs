@@ -1,4 +1,6 @@
-//! Recognises development shells and other builds that are not packages, which automatic pushes leave out. Blocks.
+//! For `doctor PATH`: recognises builds that automatic pushes leave out, since they may contain secrets. These are
+//! development shells and, with `--packages-only`, all builds that are not packages. A *package* is built from source
+//! code, unlike a dotfile, a wrapper or a system (`OtherBuild`). The functions block on the disk or on Nix.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +12,10 @@ use attic_store::StorePath;
 
 use crate::nix::{LocalStore, NixError, QueryExtent};
 
-/// The packages that a development shell's derivation depends on. `None` for any other derivation.
+/// The tools of a development shell: the outputs among its inputs that should come from a cache. Returns `None` if
+/// `derivation` is not a shell, or if a derivation cannot be read.
 pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>> {
+    // Only files are read, so the store's location is taken from the environment instead of by running Nix.
     let store = LocalStore::assumed();
     let text = store.derivation(derivation)?;
     if !is_shell(&text) {
@@ -25,6 +29,7 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
         for (input, names) in inputs(&text) {
             let input = StorePath::parse_full(&store.store_dir, input).ok()?;
             let text = store.derivation(&input)?;
+            // Packages and downloads are tools. So is an uncertain build, whose source is not here to tell what it is.
             let is_tool = match classifier.classify_derivation(&text) {
                 PathKind::OtherBuild(reason) => reason.is_uncertain(),
                 kind => kind != PathKind::Shell,
@@ -43,6 +48,7 @@ pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>
 }
 
 /// The attributes of a path that was built on this machine and is not a package. `None` for any other path.
+/// Nix is queried for the path alone, without its closure.
 pub(super) fn attributes_if_no_package(
     path: &StorePath,
 ) -> Result<Option<PathAttributes>, NixError> {

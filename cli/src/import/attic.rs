@@ -50,8 +50,8 @@ pub(crate) struct AtticCache {
 }
 
 impl AtticCache {
-    /// The equivalent settings for a node's cache. Upstream keys not in `known` are passed by name,
-    /// which is all attic stores.
+    /// The equivalent settings for a node's cache. Pushes skip the paths that an upstream key has signed. Attic stores
+    /// only the names of those keys, so a signature can be verified only if its key is in `known`.
     pub(crate) fn settings(&self, known: &[PublicKey]) -> CachePatch {
         let mut keys = Vec::new();
         let mut unknown = Vec::new();
@@ -99,8 +99,8 @@ impl AtticSource {
         self.database.objects(cache.id)
     }
 
-    /// Loads paths by object id, with the NAR compression given in attic's narinfos. Skips objects
-    /// deleted in the meantime.
+    /// Loads paths by object id, and skips those deleted meanwhile. Also returns how attic compressed each NAR: clients
+    /// have cached attic's narinfos, so the node must keep serving that format.
     pub(crate) fn paths(
         &self,
         cache: &AtticCache,
@@ -206,6 +206,7 @@ fn parse_cache(row: CacheRow) -> Result<AtticCache, String> {
     })
 }
 
+/// Converts a row into a path, signed with the cache's key. The error is the reason why it cannot be imported.
 fn parse_object(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
     let store_dir = &cache.store_dir;
     let path =
@@ -261,7 +262,7 @@ fn parse_store_path(store_dir: &StoreDir, text: &str) -> Result<StorePath, Store
     }
 }
 
-/// Chunks of a NAR that are open at once.
+/// The most chunks of a NAR that are open at once. Those in a bucket download concurrently, which hides latency.
 const OPEN_MAX: usize = 8;
-/// A node accepts 64 signatures, and needs some of them for its own.
+/// The most imported signatures of a path. A node accepts 64, and needs some of them for its own.
 const SIGNATURES_MAX: usize = 32;

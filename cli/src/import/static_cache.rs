@@ -76,8 +76,8 @@ impl StaticCache {
         Ok(hashes)
     }
 
-    /// Returns the closure of `roots` in this cache, without the paths already in `seen`, and the hash parts of missing
-    /// paths. Keeps these narinfos in memory, about a KiB each.
+    /// Returns the closure of `roots`, without the paths in `seen`, and the hash parts of missing paths. If `trusted`
+    /// has keys, one must have signed each path. Keeps the narinfos in memory, about a KiB each.
     ///
     /// **Errors**: the first narinfo that cannot be read, unless it is merely malformed.
     pub(crate) async fn closure(
@@ -89,11 +89,8 @@ impl StaticCache {
         let mut found = BTreeMap::new();
         let mut absent = BTreeSet::new();
         let mut unusable = Vec::new();
-        let mut todo: Vec<_> = roots
-            .iter()
-            .copied()
-            .filter(|hash| seen.insert(*hash))
-            .collect();
+        let mut todo = roots.to_vec();
+        todo.retain(|hash| seen.insert(*hash));
         let mut requests = JoinSet::new();
         loop {
             while requests.len() < REQUESTS_MAX
@@ -166,7 +163,7 @@ impl StaticCache {
         }
     }
 
-    /// Opens the file of a NAR, as its narinfo names it.
+    /// Opens the file of a NAR, as its narinfo names it. Refuses a name that could lead out of the cache's directory.
     fn open_nar(&self, url: &Path) -> Result<Box<dyn Read>> {
         let url = url.to_str().unwrap_or_default();
         match &self.location {

@@ -14,10 +14,8 @@ pub(crate) fn check_all_found(
     let absent = requested.iter().filter(|path| !is_found(&path.hash));
     let paths: Vec<_> = absent.map(|path| path.text.clone()).collect();
     if !paths.is_empty() {
-        return Err(CliError::Incomplete(format!(
-            "not in cache {cache}: {}",
-            paths.join(", ")
-        )));
+        let message = format!("not in cache {cache}: {}", paths.join(", "));
+        return Err(CliError::Incomplete(message));
     }
     Ok(())
 }

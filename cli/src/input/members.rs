@@ -1,4 +1,4 @@
-//! Finds the member that a command line names.
+//! Finds the member of the cluster that a command line names by its machine name, its node id or a prefix of that.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ pub(crate) async fn require_cluster(
 
 /// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
 pub(crate) fn find_member(peers: &[PeerView], text: &str) -> Result<NodeId> {
-    // Current members win over nodes that have left: each CI job on a runner leaves one with the runner's name.
+    // Current members win over nodes that have left, since each CI job leaves a node behind with its runner's name.
     let has_left = |peer: &PeerView| matches!(peer.state, PeerState::Left { .. });
     let matches_a_member = peers
         .iter()

@@ -1,4 +1,4 @@
-//! Reads a ticket or token that a command is given, and hides it from the process list.
+//! Reads a secret argument, which is an access token or a ticket for joining a cluster, and hides it from `ps`.
 
 use std::env;
 use std::ffi::OsString;
@@ -46,7 +46,7 @@ fn is_file_or_stdin(given: &str) -> bool {
 
 fn restart(secret: &str, arguments: &[String]) -> io::Result<()> {
     let (reader, mut writer) = io::pipe()?;
-    // Nobody reads yet, so a secret that is longer than the pipe's buffer must fail.
+    // Nobody reads yet, so the write is non-blocking: a secret longer than the pipe's buffer fails instead of hanging.
     ioctl_fionbio(&writer, true)?;
     writer.write_all(secret.as_bytes())?;
     drop(writer);
@@ -54,6 +54,7 @@ fn restart(secret: &str, arguments: &[String]) -> io::Result<()> {
     if !pipe.exists() {
         return Err(ErrorKind::Unsupported.into());
     }
+    // Clear close-on-exec, so that the new program inherits the pipe.
     fcntl_setfd(&reader, FdFlags::empty())?;
     let mut all = env::args_os();
     let name = all.next().unwrap_or_default();

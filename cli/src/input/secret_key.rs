@@ -1,4 +1,4 @@
-//! Reads a cache's secret key from a file.
+//! Reads a cache's secret signing key (`name:base64`) from a file, in which other pasted text may surround it.
 
 use std::io;
 use std::path::Path;
@@ -9,7 +9,7 @@ use attic_node_core::pasted;
 use crate::exit::{CliError, Result};
 use crate::ui::Ui;
 
-/// Reads a file, or standard input for `-`. Error messages never include the key.
+/// Reads a file, or standard input for `-`. Errors never include the key. The request keeps the old key for ever.
 pub(crate) fn read_secret_key(ui: &Ui, path: &Path) -> Result<KeyImport> {
     let text = pasted::read(path).map_err(CliError::file("read key", path))?;
     let secret_key = pasted::secret_key(&text)

@@ -1,4 +1,4 @@
-//! Reads the ticket for joining a cluster from a command's arguments, a file or standard input.
+//! Reads a ticket, the password for joining a cluster, from a command's arguments, a file or standard input.
 
 use attic_node_core::api::ticket_cluster;
 use attic_node_core::pasted;
@@ -14,7 +14,7 @@ pub(crate) fn read(given: &str) -> Result<String> {
     pasted::ticket(&text).map_err(several)
 }
 
-/// Takes a ticket among these `arguments` off the command line; see [`secret::hide`].
+/// If these `arguments` contain a valid ticket, restarts the program without it on the command line: [`secret::hide`].
 pub(crate) fn hide(ui: &Ui, arguments: &[String]) {
     if let Ok(ticket) = pasted::ticket(&arguments.join(" "))
         && ticket_cluster(&ticket).is_ok()

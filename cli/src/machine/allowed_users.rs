@@ -1,4 +1,5 @@
 //! Adds the service's account to Nix's `allowed-users`, if the Nix daemon admits only some users.
+//! The line is in a marked block at the end of nix.conf, so that no other line of that file replaces the list.
 
 use attic_node_core::nix_conf::assignments;
 
@@ -38,9 +39,8 @@ pub(crate) fn confirm() -> Result<()> {
     if !is_service_excluded(&NixSettings::of_system().map_err(CliError::NixSettings)?) {
         return Ok(());
     }
-    let location = assignments(&[SETTING])
-        .pop()
-        .map_or("nix.conf".to_owned(), |last| last.location);
+    let last = assignments(&[SETTING]).pop();
+    let location = last.map_or("nix.conf".to_owned(), |last| last.location);
     Err(CliError::Incomplete(format!(
         "the Nix daemon does not let the service in: add {} to `{SETTING}` in {location}, and restart nix-daemon",
         account()

@@ -1,4 +1,5 @@
 //! Executes the steps that `plan` has produced: writes files, controls services, and restarts the Nix daemon.
+//! `changes.step` and `minor_step` print a step, and return false in a dry run, where it must not be taken.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -62,6 +63,7 @@ struct StepRunner<'a> {
     changes: ChangeReporter<'a>,
     lock: MachineLock,
     restart: DaemonRestart,
+    /// Work that a person has to do. It does not stop the other steps, and makes the command fail at the end.
     left_to_operator: Vec<String>,
 }
 
@@ -146,7 +148,7 @@ impl StepRunner<'_> {
             ));
             return Ok(());
         }
-        // Past its limit of starts, systemd would stop the daemon and not start it again.
+        // Reset systemd's count of starts. Past its limit, it would stop the daemon and not start it again.
         if ServiceManager::find() == Some(ServiceManager::Systemd) {
             run_minor(changes, "systemctl reset-failed nix-daemon")?;
         }
@@ -166,15 +168,15 @@ impl StepRunner<'_> {
         if self.changes.dry_run {
             return remove(self.changes, script);
         }
+        // Work that is left to the operator may be the restart of the daemon, which then still has the old setting.
         let mut is_unused = self.left_to_operator.is_empty();
         if is_unused {
             self.lock
                 .unlock_during(ui, || is_unused = daemon::await_no_commands(self.changes));
         }
         let script_name = script.display().to_string();
-        let named = assignments(&[setting])
-            .into_iter()
-            .find(|assignment| assignment.value.join(" ") == script_name);
+        let mut lines = assignments(&[setting]).into_iter();
+        let named = lines.find(|assignment| assignment.value.join(" ") == script_name);
         if let Some(named) = named {
             ui.warn(format_args!(
                 "Nix still runs {script_name}: remove it from {}",
@@ -191,7 +193,7 @@ impl StepRunner<'_> {
     }
 }
 
-/// Copies the node's backup, or else its cluster key, to where `debian/postrm` puts it too.
+/// Saves the key that administers the cluster, or the backup that includes it, before a purge, as `debian/postrm` does.
 pub(crate) fn save_cluster_key(changes: ChangeReporter) -> Result<()> {
     let read = |name| fs::read(data_dir().join("cluster").join(name));
     let Ok(key) = read("cluster.key") else {
@@ -257,10 +259,9 @@ fn edit_netrc(changes: ChangeReporter, path: &Path, contents: Option<&[u8]>) -> 
         .is_ok_and(|file| file.permissions().mode() & 0o007 != 0);
     files::write_secret(path, contents, SecretReaders::OwnerAndGroup)?;
     if was_open {
-        changes.ui.warn(format_args!(
-            "from now on only its owner can read {}",
-            path.display()
-        ));
+        let path = path.display();
+        let warning = format!("from now on only its owner can read {path}");
+        changes.ui.warn(warning);
     }
     Ok(())
 }
@@ -283,12 +284,10 @@ fn purge(changes: ChangeReporter, kept: &[PathBuf]) -> Result<()> {
     if home.symlink_metadata().is_ok() {
         change_file(changes, "remove", home, || data::remove_except(home, kept))?;
     }
-    // Older daemons make these for each user who connects.
+    // Older Nix daemons create these directories for each user who connects.
     for kind in ["gcroots", "profiles"] {
-        remove(
-            changes,
-            Path::new(&format!("/nix/var/nix/{kind}/per-user/{USER}")),
-        )?;
+        let dir = format!("/nix/var/nix/{kind}/per-user/{USER}");
+        remove(changes, Path::new(&dir))?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
 //! Reads and writes our general blocks in nix.conf: default settings, a CI job's caches, and a replaced link.
+//! A *block* is a group of lines between two marker comments, by which this program can later remove them.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +8,7 @@ use attic_node_core::nix_conf::syntax::lines;
 use crate::machine::offline;
 use crate::nix_conf::{KEYS_SETTING, NixConf, SettingsBlockKind, Substituter, URLS_SETTING};
 
-/// Writes the general settings, which stay for as long as any cache does.
+/// Writes the defaults, which stay as long as any cache does. `is_offline` also turns Nix's use of cache.nixos.org off.
 pub(super) fn set_defaults(conf: &mut NixConf, is_offline: bool) {
     conf.set_settings(&OLD_DEFAULTS, None);
     let has_caches = !conf.caches().is_empty();
@@ -52,7 +53,7 @@ pub(super) fn set_job_caches(conf: &mut NixConf, caches: &[Substituter]) {
     conf.set_last_settings(&JOB, &text.replace('\n', &format!(" {OF_JOB}\n")));
 }
 
-/// The target of the link that this file has replaced.
+/// In container images nix.conf is a link, which we replace by a file. This is its target, for restoring the link.
 pub(super) fn former_link(conf: &NixConf) -> Option<PathBuf> {
     let line = conf.settings(&LINK).pop()?;
     Some(line.strip_prefix(WAS_LINK)?.into())
@@ -69,13 +70,11 @@ const DEFAULT_LINES: &str = include_str!("../../packaging/nix.conf");
 const DEFAULTS: SettingsBlockKind = SettingsBlockKind {
     name: "--system (defaults)",
     is_ours: |line| {
-        DEFAULT_LINES
-            .lines()
-            .chain(offline::NIX_LINES.lines())
-            .any(|ours| ours == line)
+        let mut known = DEFAULT_LINES.lines().chain(offline::NIX_LINES.lines());
+        known.any(|ours| ours == line)
     },
 };
-/// Older versions wrote these, which harm the use of other caches.
+/// Older versions wrote these lines, which harm the use of other caches. They are only recognised and removed.
 const OLD_DEFAULTS: SettingsBlockKind = SettingsBlockKind {
     name: "--system",
     is_ours: |line| {

@@ -1,4 +1,5 @@
 //! Works out how this machine's Nix can be made to call the build hook of `build-once`, and whether it does.
+//! That hook makes Nix wait while another member runs the same build, and otherwise relays to Nix's own build hook.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,7 @@ pub(crate) struct BuildHookSetup {
 }
 
 impl BuildHookSetup {
+    /// Whether the hook was turned on, but something else has removed its lines from nix.conf.
     pub(crate) fn is_lost(&self) -> bool {
         self.hook.is_lost
     }
@@ -37,17 +39,15 @@ impl BuildHookSetup {
             !daemon::is_there() || daemon::restart_command().is_none(),
             "it needs a Nix daemon that systemd or launchd runs",
         )?;
-        let is_foreign = |value: &[String]| !is_ours(&value.join(" "));
-        if let Some(other) = assignments(&[SETTING])
-            .iter()
-            .find(|assignment| is_foreign(&assignment.value))
-        {
+        let mut lines = assignments(&[SETTING]).into_iter();
+        if let Some(other) = lines.find(|line| !is_ours(&line.value.join(" "))) {
             let location = &other.location;
             return Err(refusal(&format!(
                 "Nix runs only one {SETTING}, and has another: remove it from {location}"
             )));
         }
         let default = effective_hook("")?;
+        // If a test value in nix.conf leaves the hook unchanged, this Nix ignores the setting there.
         let needs_variable = effective_hook(&format!("{SETTING} = /bin/sh\n"))? == default;
         refuse_if(
             needs_variable && ServiceManager::find() != Some(ServiceManager::Systemd),
@@ -58,6 +58,7 @@ impl BuildHookSetup {
             variable.is_some() && !has_variable() && needs_variable,
             "this version of Nix takes its hook only from the daemon's NIX_CONFIG, which is in use: move those settings to nix.conf",
         )?;
+        // Our script relays to Nix's own hook, so it needs a command line for that which survives an upgrade of Nix.
         let mut nix_hook: Vec<_> = default.split_whitespace().map(str::to_owned).collect();
         let program = nix_hook
             .first_mut()
@@ -75,7 +76,7 @@ impl BuildHookSetup {
     }
 }
 
-/// The text of [`DROP_IN`].
+/// The text of [`DROP_IN`], the systemd file that gives the daemon the setting in `NIX_CONFIG`.
 pub(super) fn drop_in(script: &Path) -> String {
     let script = script.display();
     format!("# {SIGNATURE}\n[Service]\nEnvironment=\"NIX_CONFIG={SETTING} = {script}\"\n")
@@ -88,9 +89,8 @@ pub(crate) fn is_on() -> bool {
 
 /// The script that nix.conf names.
 pub(crate) fn script_in_use() -> Option<String> {
-    let values = assignments(&[SETTING])
-        .into_iter()
-        .map(|assignment| assignment.value.join(" "));
+    let lines = assignments(&[SETTING]).into_iter();
+    let values = lines.map(|line| line.value.join(" "));
     values.rev().find(|script| is_ours(script))
 }
 
@@ -108,11 +108,8 @@ fn effective_hook(text: &str) -> Result<String> {
     let file = dir.path().join("nix.conf");
     fs::write(&file, text).map_err(CliError::file("write", &file))?;
     let settings = NixSettings::of_conf_dir(&dir.path().display().to_string());
-    Ok(settings
-        .map_err(CliError::NixSettings)?
-        .get(SETTING)
-        .unwrap_or_default()
-        .to_owned())
+    let settings = settings.map_err(CliError::NixSettings)?;
+    Ok(settings.get(SETTING).unwrap_or_default().to_owned())
 }
 
 /// Prefers a program's link in the default profile, since the program itself is collected after Nix is upgraded.
@@ -145,7 +142,7 @@ const SCRIPT_NAME: &str = "attic-node-build-hook";
 const SIGNATURE: &str = "Written by `attic-node build-once on`.";
 /// It sorts first, so that a `NIX_CONFIG` which somebody sets later wins.
 pub(super) const DROP_IN: &str = "/etc/systemd/system/nix-daemon.service.d/00-attic-node.conf";
-/// With the default of 5, a chain of short builds would wait five seconds for each.
+/// Nix offers a postponed build to the hook again after this many seconds. The default of 5 slows short builds down.
 const POLL_LINE: &str = "build-poll-interval = 1\n";
 pub(super) const KIND: HookKind = HookKind {
     setting: SETTING,

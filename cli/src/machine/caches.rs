@@ -1,4 +1,5 @@
 //! A node's caches with their URLs and keys, and how a machine's Nix settings are updated to match them.
+//! The methods edit a [`MachineSetup`], which describes nix.conf. A *shared* cache belongs to the whole cluster.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -25,6 +26,7 @@ pub(crate) struct NodeCaches {
     pub(crate) caches: Vec<NodeCache>,
     /// Whether these are all of the node's caches. Only then does a missing cache count as destroyed.
     pub(super) is_complete: bool,
+    /// The caches that the node has renamed because of a name clash, as on joining a cluster. Nix gets the new names.
     pub(super) renamed: Vec<RenamedCache>,
 }
 
@@ -97,7 +99,7 @@ impl NodeCaches {
                 let renames = self.renamed.iter().filter(|cache| cache.from == used.name);
                 for name in renames.map(|cache| &cache.to).chain([&used.name]) {
                     match self.get(name) {
-                        // A tenant has taken the name of a destroyed cache.
+                        // A tenant has taken the name of a destroyed cache, and must not inherit Nix's trust.
                         Some(cache)
                             if cache.is_tenant_cache
                                 && !cache.has_had_any(&used.substituter.public_keys) =>
@@ -122,7 +124,7 @@ impl NodeCaches {
                 } else {
                     substituter.url.clone_from(url);
                 }
-                // After `leave`, a member that stayed has other keys than this node.
+                // Another node's lines get our keys only for a shared cache: after `leave`, its keys differ from ours.
                 if cache.is_shared || substituter.url != *url {
                     setup.use_cache(&used.name, &substituter);
                 }
@@ -145,8 +147,8 @@ impl NodeCaches {
         setup.new_caches = Some(new_caches);
     }
 
-    /// Makes the changes of `install`. `adds_all` adds all public caches, and is set only for the first `install` or
-    /// after joining a cluster: a later one must not bring back a cache that the operator has refused.
+    /// Makes the changes of `install`. `answer` says whether Nix may use future caches too. `adds_all` adds all public
+    /// caches, and is set only at the first `install` or on joining, so that a refused cache does not come back.
     pub(crate) fn install(
         &self,
         setup: &mut MachineSetup,
@@ -155,11 +157,8 @@ impl NodeCaches {
         answer: Option<bool>,
     ) {
         if adds_all {
-            for cache in self
-                .caches
-                .iter()
-                .filter(|cache| cache.is_for_all(store_dir))
-            {
+            let caches = self.caches.iter();
+            for cache in caches.filter(|cache| cache.is_for_all(store_dir)) {
                 setup.use_cache(&cache.name, &cache.substituter);
             }
         }
@@ -168,15 +167,14 @@ impl NodeCaches {
         if answer.is_some() && answer != new_caches.is_agreed {
             new_caches.is_agreed = answer;
             let shared = self.caches.iter().filter(|cache| cache.is_shared);
-            new_caches
-                .known
-                .extend(shared.map(|cache| cache.name.clone()));
+            let names = shared.map(|cache| cache.name.clone());
+            new_caches.known.extend(names);
         }
         self.add_new_caches(setup, store_dir);
         setup.has_current_defaults = true;
     }
 
-    /// Whether a cache that `setup` has from this node, or has seen there, is missing.
+    /// Whether this node no longer lists a cache that `setup` uses from it, or has recorded as seen.
     pub(crate) fn is_missing_any_of(&self, setup: &MachineSetup) -> bool {
         let used = setup.caches.iter().filter(|used| self.is_here(used));
         let known = setup.new_caches.iter().flat_map(|new| &new.known);
@@ -185,6 +183,7 @@ impl NodeCaches {
             .any(|name| self.get(name).is_none())
     }
 
+    /// Whether the cache's URL in nix.conf is at this node's address.
     fn is_here(&self, used: &UsedCache) -> bool {
         self.endpoint.is_url_of(&used.name, &used.substituter.url)
     }
@@ -207,6 +206,7 @@ impl NodeCache {
         self.ended_keys.iter().filter(|key| !valid.contains(key))
     }
 
+    /// Whether one of `keys` is or was this cache's, which tells it from another cache of the same name.
     fn has_had_any(&self, keys: &[String]) -> bool {
         let mut own = self.substituter.public_keys.iter().chain(&self.ended_keys);
         own.any(|key| keys.contains(key))
@@ -242,10 +242,8 @@ fn local_address(url: &str) -> Option<SocketAddr> {
 pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Substituter> {
     // Expiry is checked here, since the cache drops an expired key only while an administrator is online.
     let has_ended = |key: &String| {
-        cache
-            .retiring_keys
-            .iter()
-            .any(|retiring| retiring.key == *key && retiring.until <= unix_now())
+        let mut retiring = cache.retiring_keys.iter();
+        retiring.any(|retiring| retiring.key == *key && retiring.until <= unix_now())
     };
     let keys = std::iter::once(&cache.public_key)
         .chain(cache.old_public_keys.iter().filter(|key| !has_ended(key)));
@@ -261,12 +259,9 @@ pub(crate) fn in_use<'a>(
     endpoint: &Endpoint,
     about: &'a NodeSummary,
 ) -> Vec<&'a CacheView> {
-    about
-        .caches
-        .iter()
-        .map(|cache| &cache.view)
-        .filter(|cache| url_in_use(settings, endpoint, &cache.name).is_some())
-        .collect()
+    let views = about.caches.iter().map(|cache| &cache.view);
+    let used = views.filter(|cache| url_in_use(settings, endpoint, &cache.name).is_some());
+    used.collect()
 }
 
 /// The substituter in Nix's settings that is this cache of the node, as it is spelled there.

@@ -19,7 +19,7 @@ pub(crate) enum ConfScope {
     System(DaemonConfFile),
     /// A system whose nix.conf is generated, so that only tokens can change.
     Generated,
-    /// A file that a generated nix.conf includes.
+    /// A file that a generated nix.conf includes, such as [`FOLLOWED_FILE`].
     Included(PathBuf),
     /// The nix.conf of one user.
     User(PathBuf),
@@ -67,10 +67,8 @@ impl SystemConf {
         }
         // Some installers overwrite `nix.conf`, and have it include a file for the operator's settings.
         let text = fs::read(&file).unwrap_or_default();
-        let includes_custom = |line: NixConfLine| {
-            line.included()
-                .is_some_and(|file| file.ends_with(CUSTOM_FILE))
-        };
+        let is_custom = |file: &str| file.ends_with(CUSTOM_FILE);
+        let includes_custom = |line: NixConfLine| line.included().is_some_and(is_custom);
         if lines(&text).any(includes_custom) {
             file = dir.join(CUSTOM_FILE);
         }
@@ -106,14 +104,12 @@ impl DaemonConfFile {
 
 /// Whether a tool generates the file, so that a change would not last.
 pub(super) fn is_generated(file: &Path) -> bool {
-    let is_in_store = file
-        .canonicalize()
-        .is_ok_and(|real| real.starts_with("/nix/store"));
-    is_in_store && container_image_link(file).is_none()
+    let real = file.canonicalize();
+    real.is_ok_and(|real| real.starts_with("/nix/store")) && container_image_link(file).is_none()
 }
 
-/// The link's target, if `file` is a link into the store as in container images of Nix. Their root consists of links to
-/// the same paths below a store path, and nothing regenerates those links.
+/// The link's target, if `file` is a link into the store as in Nix's container images. Unlike on NixOS, nothing
+/// regenerates such a link, so it may be replaced by a file.
 pub(super) fn container_image_link(file: &Path) -> Option<PathBuf> {
     let target = file.read_link().ok()?;
     let is_of_image = target.starts_with("/nix/store") && target.ends_with("etc/nix/nix.conf");
@@ -136,6 +132,6 @@ pub(crate) fn sudo_user() -> Option<String> {
     (geteuid().is_root() && user != "root").then_some(user)
 }
 
-/// The file that `attic-node follow` writes under the NixOS and nix-darwin modules.
+/// The file with the caches' current keys, which `attic-node follow` maintains under the NixOS and nix-darwin modules.
 pub(crate) const FOLLOWED_FILE: &str = "/var/lib/attic-node-follow/nix.conf";
 const CUSTOM_FILE: &str = "nix.custom.conf";

@@ -32,6 +32,7 @@ pub(super) fn with_setting(text: &str, (table, key): (&str, &str), value: &str) 
     let old = section.as_table_mut()?.insert(key.to_owned(), value.into());
     // TOML has many ways to write a table, so several edits are tried, and each result is parsed and compared.
     let mut edits = Vec::new();
+    // Try replacing each occurrence of the old value, or else inserting the key after each line break or brace.
     if let Some(old) = old {
         let (old, new) = match old {
             Value::String(old) => (old, value.to_owned()),

@@ -34,6 +34,7 @@ impl RunningDaemon {
                 if property("ActiveState").is_none_or(|state| state == "active") {
                     return Some(managed(unit_start(UNIT)));
                 }
+                // The service is inactive, but its socket unit would start a new daemon, so connecting must be avoided.
                 if unit_property("nix-daemon.socket", "ActiveState")? == "active" {
                     return None;
                 }
@@ -139,8 +140,8 @@ fn is_building() -> bool {
         .any(|lock| is_locked(&lock))
 }
 
-/// Waits until no Nix command is running, and returns whether that happened. The time limit is as long as the node
-/// itself keeps a connection to the daemon.
+/// Waits until no Nix command is running, and returns whether that happened. It gives up at once during a build, and
+/// otherwise after 12 seconds, which covers the time for which the node itself keeps a connection to the daemon.
 ///
 /// **Source**: every process that has the store open shares `big-lock`; see `local-store.cc` of Nix.
 pub(super) fn await_no_commands(changes: ChangeReporter) -> bool {

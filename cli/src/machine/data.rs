@@ -20,10 +20,11 @@ use crate::ui::Ui;
 
 #[derive(Clone, Debug)]
 pub(super) struct DataDirState {
+    /// The directory in which Nix's post-build-hook queues builds for a push.
     pub(super) queue: PathBuf,
     /// Where the data really is, if a setting or a link leads out of [`DATA_DIR`].
     pub(super) moved_to: Option<PathBuf>,
-    /// A directory above it that belongs to another user. The hook would write the queue as that user.
+    /// A directory above `moved_to` that another user owns. The post-build-hook would write its `queue` as that user.
     pub(super) foreign_parent: Option<PathBuf>,
     /// Whether the directory `moved_to` is missing or empty.
     pub(super) is_empty: bool,
@@ -88,7 +89,7 @@ pub(crate) fn check_access(dir: &Path) -> Result<()> {
     )))
 }
 
-/// The former data directories of the service that contain another node's identity, if `dir` is the current one.
+/// If `dir` is the service's data directory, returns its former ones that contain another node's identity key.
 pub(crate) fn other_nodes(dir: &Path) -> Vec<PathBuf> {
     let identity = |dir: &Path| fs::read(DataDir::new(dir).identity()).ok();
     if dir != service::data_dir() {
@@ -99,7 +100,7 @@ pub(crate) fn other_nodes(dir: &Path) -> Vec<PathBuf> {
     others
 }
 
-/// Whether `install` has set the service up with its data in `dir`, and that data is gone.
+/// Whether `install` has written a systemd drop-in for data in `dir`, and that data is gone.
 pub(crate) fn has_vanished(dir: &Path) -> bool {
     service::dir_in_drop_in().as_deref() == Some(dir) && is_empty(dir)
 }
@@ -148,29 +149,24 @@ pub(super) fn remove_except(path: &Path, kept: &[PathBuf]) -> io::Result<()> {
     }
 }
 
+/// The real location of the data, if that is outside the service's home, [`DATA_DIR`].
 fn moved_to() -> Option<PathBuf> {
     let dir = service::data_dir();
-    // Links in the home are not followed, since the service could have made them.
+    // Only the service's home itself may be a link. Links inside it are not followed: the service could have made them.
     if dir.starts_with(DATA_DIR) {
         let target = fs::read_link(DATA_DIR).ok()?;
-        return Some(
-            fs::canonicalize(DATA_DIR)
-                .unwrap_or_else(|_| Path::new(DATA_DIR).with_file_name(target)),
-        );
+        let real = fs::canonicalize(DATA_DIR);
+        return Some(real.unwrap_or_else(|_| Path::new(DATA_DIR).with_file_name(target)));
     }
     Some(fs::canonicalize(&dir).unwrap_or(dir))
 }
 
 fn foreign_parent(dir: &Path) -> Option<PathBuf> {
     let trusted = [Some(0), account_id("-u")];
-    dir.ancestors()
-        .skip(1)
-        .find(|parent| {
-            parent
-                .metadata()
-                .is_ok_and(|parent| !trusted.contains(&Some(parent.uid())))
-        })
-        .map(Path::to_owned)
+    let is_foreign = |dir: fs::Metadata| !trusted.contains(&Some(dir.uid()));
+    let mut parents = dir.ancestors().skip(1);
+    let foreign = parents.find(|parent| parent.metadata().is_ok_and(is_foreign));
+    foreign.map(Path::to_owned)
 }
 
 fn is_empty(dir: &Path) -> bool {

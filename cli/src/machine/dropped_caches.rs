@@ -1,5 +1,5 @@
-//! Records for the node which caches Nix used until they were destroyed. If such a cache is created again, Nix does not
-//! trust it automatically, and the node reports that.
+//! Lists, in a file in the node's data directory, the caches that were taken out of nix.conf because they were
+//! destroyed. If such a cache is created again, Nix does not trust it automatically, and the node warns of that.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,6 +15,7 @@ pub(crate) fn add(caches: impl Iterator<Item = CacheName>) {
     change(|dropped| dropped.extend(caches));
 }
 
+/// Removes the caches that the system's nix.conf has again.
 pub(crate) fn forget_used() {
     change(|dropped| dropped.retain(|name| ConfScope::of_system().read().urls(name).is_empty()));
 }

@@ -2,7 +2,7 @@
 //!
 //! On macOS, and with `-E`, sudo keeps `HOME` and the XDG variables. Root would then talk to that user's
 //! node instead of the service. So on a machine with a service, a default path in another user's directory is replaced
-//! by root's own. Paths that the user names explicitly stay, and so do logins.
+//! by root's own. Paths that the user names explicitly stay, and so do the tokens stored by `attic-node login`.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ pub(crate) fn nix_conf() -> Option<PathBuf> {
     Some(home_instead_of(&file).map_or(file, |home| home.join(".config/nix/nix.conf")))
 }
 
-/// Root's home, if this process must not use `default`.
+/// Root's home, if this process is root, another user controls the path `default`, and the service is set up.
 fn home_instead_of(default: &Path) -> Option<PathBuf> {
     if !is_foreign_to_root(default) || !is_set_up() {
         return None;

@@ -1,4 +1,7 @@
 //! Generates and recognises the hook scripts that Nix runs around a build, and the lines of nix.conf that name them.
+//!
+//! Our post-build-hook adds each build to a *queue*, a directory from which another process pushes. `install --push`
+//! sets one up for the machine. A *run*, which is one `exec` command or CI job, has a hook and a queue of its own.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -34,7 +37,7 @@ impl HookState {
         }
     }
 
-    /// This hook with a new script, but without new lines in nix.conf, which names the operator's own hook.
+    /// This hook with a new script, for when nix.conf names the operator's own hook, which calls ours. Adds no lines.
     pub(crate) fn behind_other(&self, script: String) -> Self {
         Self {
             script: Some(script),
@@ -94,10 +97,11 @@ pub(super) fn with_queue(script: &str, queue: &Path) -> String {
 pub(crate) struct RunHookScript<'a> {
     pub(crate) program: &'a Path,
     pub(crate) queue: PathBuf,
+    /// Nix's directory of garbage collector roots, through which the queued paths are kept until their push.
     pub(crate) gcroots: PathBuf,
     /// The directories in which the script reserves the built paths, so that other pushers leave them out.
     pub(crate) reservations: Vec<PathBuf>,
-    /// Whether the hook of the machine's own queue is to leave the paths out.
+    /// Whether the run pushes to a private cache, so that the machine's own hook must leave its paths out.
     pub(crate) is_exclusive: bool,
 }
 
@@ -109,7 +113,7 @@ impl RunHookScript<'_> {
         for dir in &self.reservations {
             line += &format!(" --claims {}", quote_path(dir));
         }
-        // The run may be over, or belong to root while Nix runs as its single user.
+        // The queue is not writable if the run is over, or if it is root's while a single-user Nix runs as its owner.
         let queues = format!("# {SIGNATURE}\n[ ! -w {queue} ] || {line}\n");
         format!("#!/bin/sh\n{queues}{}", self.pass_on(next))
     }
@@ -193,7 +197,7 @@ pub(crate) fn in_use(settings: &NixSettings) -> Option<&str> {
     settings.get(SETTING).filter(|path| is_ours(path))
 }
 
-/// Whether the hook that Nix runs with these settings keeps the builds from the service.
+/// Whether Nix runs the hook of a run for a private cache, which keeps the builds out of the service's queue.
 pub(crate) fn is_exclusive(settings: &NixSettings) -> bool {
     let script = configured(settings).and_then(|path| fs::read_to_string(path).ok());
     script.is_some_and(|script| script.contains(RESERVED_VARIABLE))

@@ -53,7 +53,7 @@ impl MachineLock {
     }
 }
 
-/// Only root can open the file. A user who held the lock could keep a retired key trusted.
+/// Only root can open the file. A user who held the lock could block the removal of a retired key from nix.conf.
 fn open_for_root() -> io::Result<Option<File>> {
     let opened = fs::create_dir_all(DIR).and_then(|()| {
         let mut options = File::options();
@@ -65,13 +65,13 @@ fn open_for_root() -> io::Result<Option<File>> {
     }
 }
 
-/// A directory serves as the lock, so that `unuse` leaves no file.
+/// Locks the nearest writable directory above the user's nix.conf, so that no lock file is left behind.
 fn open_for_user(scope: &ConfScope) -> Option<File> {
     let is_own = |dir: &&Path| is_writable(dir) && dir.is_dir();
     File::open(scope.conf_file()?.ancestors().find(is_own)?).ok()
 }
 
-/// A shorter wait prints no message: the `follow` service takes the lock briefly whenever the node starts or joins.
+/// A shorter wait prints no message, since the `follow` service takes the lock briefly whenever it updates Nix's keys.
 const SILENT_WAIT_MAX: Duration = Duration::from_secs(3);
 const DIR: &str = "/var/run";
 const FILE: &str = "/var/run/attic-node.lock";

@@ -64,6 +64,7 @@ impl NarinfoCache {
             .collect()
     }
 
+    /// Deletes the misses that were cached since this Unix time, so that a diagnosis does not affect later builds.
     pub(crate) fn forget_misses_since(&self, seconds: u64) {
         for database in &self.0 {
             let _ = database.execute(
@@ -117,7 +118,7 @@ fn forget_in(file: &Path, nodes: &[String]) -> rusqlite::Result<()> {
     for url in urls.collect::<Result<Vec<String>, _>>()? {
         let is_at = |node| is_same_cache(&url, &format!("{node}/{}", cache_name(&url)));
         if nodes.iter().any(is_at) {
-            // A running Nix still refers to the row, so it is renamed and not deleted.
+            // A running Nix still refers to the row, so it is renamed to `URL#id`, which the queries here skip.
             let rename = "UPDATE BinaryCaches SET url = url || '#' || id WHERE url = ?";
             database.execute(rename, [&url])?;
         }

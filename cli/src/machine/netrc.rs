@@ -33,13 +33,12 @@ impl Netrc {
         !self.entries().is_empty()
     }
 
-    /// The same file with these entries in place of ours.
+    /// The same file with these entries in place of ours. A file that we have created goes away with its last entry.
     pub(super) fn with_entries(&self, entries: &TokenEntries) -> Self {
         let mut text = Vec::new();
         for ((login, host), token) in entries {
-            text.extend(
-                format!("machine {host} login {} password {token}\n", login.name()).bytes(),
-            );
+            let line = format!("machine {host} login {} password {token}\n", login.name());
+            text.extend(line.bytes());
         }
         text.extend(self.other_lines().flat_map(|line| line.raw));
         if self.0.is_none() {
@@ -74,6 +73,7 @@ impl TokenUser {
     }
 }
 
+/// Parses one of our entries into its login and host, and its token. `None` for any other line.
 fn entry_in(line: &NetrcLine) -> Option<((TokenUser, String), String)> {
     let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
     let ["machine", host, "login", name, "password", token] = words[..] else {

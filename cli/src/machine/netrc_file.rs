@@ -1,4 +1,5 @@
-//! Chooses the netrc file through which Nix gets a token, and registers that file with Determinate Nix if necessary.
+//! Chooses the netrc file through which Nix gets a token for private caches, and registers that file if necessary with
+//! Determinate Nix, a distribution of Nix that generates its own netrc.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,7 @@ impl NetrcFile {
         }
     }
 
-    /// This file if it is writable. Otherwise one beside `own_conf`, unless that would hide entries.
+    /// This file if writable. If it is missing, one beside the user's nix.conf, since naming that hides no entries.
     pub(super) fn writable(self, own_conf: Option<&Path>) -> Option<Self> {
         if files::is_writable(&self.path()) {
             return Some(self);
@@ -66,10 +67,8 @@ pub(crate) fn is_merge_pending(settings: &NixSettings) -> bool {
     }
     let source = Netrc(fs::read(NetrcFile::Determinate.path()).ok());
     let merged = fs::read_to_string(DETERMINATE_NETRC).unwrap_or_default();
-    source
-        .entries()
-        .values()
-        .any(|token| !merged.contains(token))
+    let tokens = source.entries();
+    tokens.values().any(|token| !merged.contains(token))
 }
 
 /// Whether this configuration of Determinate Nix has our file among the sources of its netrc.

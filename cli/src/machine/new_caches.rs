@@ -33,12 +33,11 @@ impl NewCachePolicy {
     }
 
     pub(super) fn render(&self) -> String {
-        let mut text = match self.is_agreed {
+        let mut text = String::from(match self.is_agreed {
             Some(true) => "yes\n",
             Some(false) => "no\n",
             None => "unasked\n",
-        }
-        .to_owned();
+        });
         for name in &self.known {
             text += name.as_str();
             text.push('\n');

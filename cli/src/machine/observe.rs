@@ -1,4 +1,8 @@
 //! Takes a snapshot of a machine's files and system state, and derives its current [`MachineSetup`] from that.
+//!
+//! [`RECORD`] is a saved copy of our lines in nix.conf. A cache or hook that is only there is *lost*: something else,
+//! such as a Nix upgrade, has removed it. The *pusher* is the service that pushes builds. On an *offline* machine, the
+//! node has cache.nixos.org as its upstream and queries it in place of Nix.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -50,6 +54,7 @@ impl MachineState {
                 observed.files.insert(path, contents);
             }
         }
+        // If we have replaced a link at nix.conf by a file, the plan needs the link's target to restore it.
         if let Some(target) = blocks::former_link(&observed.conf())
             && let Ok(Some(contents)) = read(&target)
         {
@@ -94,6 +99,7 @@ impl MachineState {
         Netrc(self.bytes(file.path()).map(<[u8]>::to_vec))
     }
 
+    /// Derives the current setup. Services, their hooks and the record belong only to the system's scope.
     pub(super) fn setup(&self) -> MachineSetup {
         let conf = self.conf();
         let netrcs = self.system.netrcs.iter();
@@ -107,6 +113,7 @@ impl MachineState {
         let ConfScope::System(file) = &self.scope else {
             return setup;
         };
+        // Our upstream is in the node's configuration if removing it would change the text.
         let has_upstream = self
             .text(CONFIG)
             .is_some_and(|text| offline::node_config(&text, false) != text);
@@ -164,13 +171,11 @@ impl MachineState {
         }
     }
 
+    /// The script of `queue hook` that the operator has named in nix.conf, as opposed to the hooks that we manage.
     fn queue_hook(&self, conf: &Path) -> Option<String> {
         let script = self.system.queue_hook.clone()?;
         let own = [hook::PUSH, hook::JOB].map(|kind| kind.script_path(conf));
-        if own.contains(&PathBuf::from(&script)) {
-            return None;
-        }
-        Some(script)
+        (!own.contains(&PathBuf::from(&script))).then_some(script)
     }
 
     fn tokens(&self, file: &NetrcFile, conf: &NixConf) -> NetrcTokens {
@@ -190,6 +195,7 @@ fn caches_in(conf: &NixConf) -> Vec<UsedCache> {
     let mut caches = Vec::new();
     for (name, substituter) in conf.substituters() {
         caches.push(UsedCache {
+            // The lines are tidy if writing them again would change nothing.
             is_tidy: !conf.clone().add(&name, &substituter),
             name,
             substituter,

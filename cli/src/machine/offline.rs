@@ -19,18 +19,17 @@ pub(crate) const NIX_LINES: &str =
     "# cache.nixos.org was out of reach, so the node asks it instead of Nix.\nsubstituters =\n";
 pub(crate) const NO_SUBSTITUTERS: &str = "substituters =";
 
-/// Whether Nix is set to use cache.nixos.org, and has neither cached its settings nor can reach it. The check then
-/// takes seconds. In doubt the machine counts as online, which changes nothing.
+/// Whether Nix uses cache.nixos.org, or did before `was_offline`, and neither has its settings cached nor can reach it.
+/// The check may take seconds. In doubt, as with a proxy that only Nix may have, the machine counts as online.
 pub(crate) fn is_offline(file: &DaemonConfFile, was_offline: bool) -> bool {
     let Ok(settings) = NixSettings::of_system() else {
         return false;
     };
-    // At the top of an included file, our line would also replace what the including file lists.
+    // Our line empties the list, so all other substituters must be named in the same file, where they follow it.
     let own = format!("{}:", file.path().display());
     let survives = |url: &str| {
-        locations_of(url)
-            .iter()
-            .any(|location| location.starts_with(&own))
+        let locations = locations_of(url);
+        locations.iter().any(|location| location.starts_with(&own))
     };
     let mut others = settings
         .substituters()
@@ -44,7 +43,7 @@ pub(crate) fn is_offline(file: &DaemonConfFile, was_offline: bool) -> bool {
 fn is_upstream_unreachable() -> bool {
     let mut open = nix_command("nix-store");
     open.args(["--store", URL, "--check-validity"]);
-    // Unlike a flag, an option that this Nix does not know is no error. A silent name server costs 5 s.
+    // `--option` is used since Nix ignores unknown options, but not flags. A silent name server alone costs 5 s.
     open.args(["--option", "download-attempts", "2"]);
     open.args(["--option", "connect-timeout", "15"]);
     match output_within(&mut open, PROBE_TIMEOUT) {
@@ -78,7 +77,7 @@ pub(crate) fn node_config(text: &str, is_offline: bool) -> String {
     format!("{text}\n{table}")
 }
 
-/// Removes the table however an editor has saved it, unless a person has added keys to it.
+/// Removes our `[[upstream]]` table, whatever its indentation and line ends, unless a person has added keys to it.
 fn without_table(text: &str, table: &str) -> String {
     let mut lines: Vec<_> = text.split_inclusive('\n').collect();
     let len = table.lines().count();
@@ -89,9 +88,7 @@ fn without_table(text: &str, table: &str) -> String {
     let mut after = lines[start + len..].iter().map(|line| line.trim());
     let next = after.find(|line| !line.is_empty() && !line.starts_with('#'));
     if next.is_none_or(|line| line.starts_with('[')) {
-        let is_after_gap = lines[..start]
-            .last()
-            .is_some_and(|line| line.trim().is_empty());
+        let is_after_gap = start > 0 && lines[start - 1].trim().is_empty();
         lines.drain(start - usize::from(is_after_gap)..start + len);
     }
     lines.concat()

@@ -1,4 +1,5 @@
 //! Computes the ordered steps that take a machine from one [`MachineSetup`] to another. Does no I/O.
+//! `services` plans the units, `netrc` the tokens for private caches, and `nix_conf` the edit of Nix's settings.
 
 use std::path::Path;
 
@@ -22,11 +23,8 @@ pub(super) fn plan(observed: &MachineState, desired: &MachineSetup) -> Vec<Setup
     let hooks = hook_changes(observed, &current, desired);
     let mut steps = services::set_up(observed, &current, desired);
     for hook in &hooks {
-        let text = hook
-            .desired
-            .script
-            .as_ref()
-            .map(|text| services::updated_script(observed, desired, hook.kind, text));
+        let update = |text: &str| services::updated_script(observed, desired, hook.kind, text);
+        let text = hook.desired.script.as_deref().map(update);
         if let Some(text) = text
             && hook.current.script.as_ref() != Some(&text)
         {
@@ -35,6 +33,7 @@ pub(super) fn plan(observed: &MachineState, desired: &MachineSetup) -> Vec<Setup
     }
     steps.extend(netrc::write(observed, &current, desired));
 
+    // Nix's settings: the netrc sources of Determinate Nix, the daemon's environment, our copy of the lines, nix.conf.
     let sources = netrc::name_in_determinate(observed, &current, desired);
     let variable = plan_hook_variable(observed, &current, desired);
     let (record, conf) = nix_conf::edit(observed, &current, desired, &hooks);
@@ -49,6 +48,7 @@ pub(super) fn plan(observed: &MachineState, desired: &MachineSetup) -> Vec<Setup
     steps.extend(netrc::remove(observed, &current, desired));
     steps.extend(record_new_caches(&current, desired));
     steps.extend(services::take_down(observed, &current, desired));
+    // The daemon reads those only when it starts. It is stale if it has missed an earlier change.
     if let Some(daemon) = &observed.system.daemon
         && (is_changed || daemon.is_stale)
     {
@@ -65,6 +65,7 @@ pub(super) fn plan(observed: &MachineState, desired: &MachineSetup) -> Vec<Setup
             });
         }
     }
+    // Once nothing queues builds for a push, their garbage collector roots can go.
     if observed.system.services.has_queue_roots
         && current.is_queueing_builds()
         && !desired.is_queueing_builds()
@@ -95,6 +96,7 @@ fn hook_changes<'a>(
     ]
 }
 
+/// Plans the systemd drop-in that sets the build hook in `NIX_CONFIG`, for versions of Nix that ignore it in nix.conf.
 fn plan_hook_variable(
     observed: &MachineState,
     current: &MachineSetup,
@@ -104,10 +106,8 @@ fn plan_hook_variable(
         return Vec::new();
     };
     let file = Path::new(build_hook::DROP_IN);
-    match (
-        current.build_hook.has_variable,
-        desired.build_hook.has_variable,
-    ) {
+    let had_variable = current.build_hook.has_variable;
+    match (had_variable, desired.build_hook.has_variable) {
         (false, true) => {
             let text = build_hook::drop_in(&build_hook::KIND.script_path(conf.path()));
             vec![SetupStep::write(file, text, 0o644), SetupStep::run(RELOAD)]
@@ -121,6 +121,7 @@ fn plan_hook_variable(
     }
 }
 
+/// Saves whether Nix may use the cluster's future caches, and which caches have been seen.
 fn record_new_caches(current: &MachineSetup, desired: &MachineSetup) -> Option<SetupStep> {
     if current.new_caches == desired.new_caches {
         return None;

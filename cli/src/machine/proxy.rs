@@ -20,7 +20,7 @@ pub(crate) fn is_set_anywhere() -> bool {
     })
 }
 
-/// The variables of this process, and then of each of its ancestors. sudo removes variables, but has them itself.
+/// The variables of this process, and then of each ancestor. sudo hides variables, but its own process has them.
 pub(crate) fn environments() -> impl Iterator<Item = ProcessEnvironment> {
     let own = env::vars_os()
         .map(|(name, value)| (name.display().to_string(), value.display().to_string()));

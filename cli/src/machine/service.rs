@@ -59,7 +59,7 @@ pub(crate) fn is_config(file: &Path) -> bool {
     file == Path::new(CONFIG) || real(file).is_some_and(|file| real(CONFIG.as_ref()) == Some(file))
 }
 
-/// The hint for using a cache under the module. It names no key, since one in the configuration would never expire.
+/// The hint for using a cache under the NixOS or nix-darwin module. It names no key, which would never expire there.
 pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
     let option = if is_public {
         "followCaches"
@@ -69,17 +69,15 @@ pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
     format!("add \"{cache}\" to `services.attic-node.{option}`, and rebuild")
 }
 
-/// The command after which Nix reads the lines of the module, if it does not yet.
+/// The command that adds an `!include` of [`MODULE_LINES`] to nix.conf, if the module needs one and it is missing.
 pub(crate) fn missing_include() -> Option<String> {
     let SystemConf::File(conf) = SystemConf::find() else {
         return None;
     };
     let includes = |file: &Path| {
         let text = fs::read(file).unwrap_or_default();
-        lines(&text).any(|line| {
-            line.included()
-                .is_some_and(|file| Path::new(file) == Path::new(MODULE_LINES))
-        })
+        let is_of_module = |file: &str| Path::new(file) == Path::new(MODULE_LINES);
+        lines(&text).any(|line| line.included().is_some_and(is_of_module))
     };
     let is_included = includes(conf.path()) || includes(&system_conf_dir().join("nix.conf"));
     let is_missing = is_from_module() && exists(MODULE_LINES) && !is_included;
@@ -94,7 +92,7 @@ pub(crate) fn data_dir() -> PathBuf {
         return dir;
     }
     let usual = dir_in_drop_in().unwrap_or_else(|| DATA_DIR.into());
-    // A node changes this directory whenever it starts or stops.
+    // A node changes its store directory whenever it starts or stops, so the newer one was used last.
     let used_at = |dir: &Path| DataDir::new(dir).store().metadata()?.modified();
     if used_at(NESTED_DIR.as_ref()).ok() > used_at(&usual).ok() {
         return NESTED_DIR.into();
@@ -110,7 +108,7 @@ pub(super) fn former_data_dirs() -> Vec<PathBuf> {
     dirs
 }
 
-/// The directory for which `install` has written [`DATA_DROP_IN`].
+/// The directory for which `install` has written [`DATA_DROP_IN`], with systemd's quoting undone.
 pub(super) fn dir_in_drop_in() -> Option<PathBuf> {
     let text = fs::read_to_string(DATA_DROP_IN).ok()?;
     let word = text
@@ -123,6 +121,7 @@ pub(super) fn dir_in_drop_in() -> Option<PathBuf> {
     Some(text.replace("\\\"", "\"").replace("\\\\", "\\").into())
 }
 
+/// Whether a node has ever run in `dir`.
 pub(crate) fn has_node(dir: &Path) -> bool {
     DataDir::new(dir).admin_token().exists()
 }
@@ -139,12 +138,12 @@ pub(super) fn configured_path(text: &str) -> Option<PathBuf> {
     Some(Path::new("/").join(path))
 }
 
-/// The queue of `install --push`.
+/// The directory in which the hook of `install --push` queues builds for the pusher service.
 pub(crate) fn queue() -> PathBuf {
     DataDir::new(data_dir()).queue()
 }
 
-/// The links through which Nix finds the roots of a queue.
+/// The directory of the garbage collector roots that protect queued builds until they are pushed.
 pub(super) fn queue_roots() -> PathBuf {
     Path::new(GC_ROOTS).with_file_name(QUEUE_ROOTS)
 }
@@ -205,7 +204,7 @@ pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
 const MODULE_LINES: &str = "/etc/attic-node/nix.conf";
 /// The service's home, and its usual data directory.
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
-/// The data directory of released versions, if the configuration named none.
+/// The data directory that earlier releases used if the configuration named none.
 const NESTED_DIR: &str = "/var/lib/attic-node/.local/share/attic-node";
 pub(super) const USER: &str = "attic-node";
 /// On Debian only this group reaches the Nix daemon.

@@ -38,8 +38,8 @@ pub(super) fn unit_start(unit: &str) -> Option<SystemTime> {
     SystemTime::now().checked_sub(now.checked_sub(started)?)
 }
 
-/// When launchd started the job, or up to two seconds later. Apple's `ps` subtracts whole seconds, so
-/// the age that it prints can be up to a second too high.
+/// When launchd started the job, or up to two seconds later. The age that Apple's `ps` prints can be up to a second too
+/// high, so a second is added: a file that was written just before the start must not seem newer.
 pub(super) fn job_start(job: &str) -> Option<SystemTime> {
     let printed = output_of(&format!("launchctl print system/{job}"))?;
     let pid = printed

@@ -1,4 +1,5 @@
 //! A plain-data description of all that this program has set up on a machine, or is to set up.
+//! A command edits a copy of the current [`MachineSetup`], and `plan` turns the differences into steps.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +31,7 @@ pub(crate) struct MachineSetup {
     /// The same for `store.size-cap`.
     pub(crate) size_cap: Option<String>,
     pub(super) netrcs: Vec<NetrcTokens>,
+    /// The post-build-hook of `install --push`, which queues each build.
     pub(crate) push_hook: HookState,
     /// The cache to which a service pushes what that hook queues.
     pub(crate) pusher: Option<CacheName>,
@@ -37,11 +39,12 @@ pub(crate) struct MachineSetup {
     pub(crate) push_filter: FilterArgs,
     /// A script of `queue hook` that the operator has named in nix.conf. A plan can only remove it.
     pub(crate) queue_hook: Option<String>,
+    /// The hook of `build-once`, which makes Nix wait while another member runs the same build.
     pub(crate) build_hook: BuildHookSetup,
     /// The caches of a CI job. They have lines of their own, so that ending the job leaves those of the machine.
     pub(crate) job_caches: Vec<Substituter>,
     pub(crate) job_hook: HookState,
-    /// `None` until `install` has finished.
+    /// Whether Nix may use the cluster's future caches, and which are known already. `None` until `install` finishes.
     pub(crate) new_caches: Option<NewCachePolicy>,
     /// Whether the Nix daemon has to admit the services. `None` leaves `allowed-users` as it is.
     pub(crate) needs_daemon: Option<bool>,
@@ -82,11 +85,8 @@ impl MachineSetup {
     /// Adds the cache, or sets its keys.
     pub(crate) fn use_cache(&mut self, name: &CacheName, substituter: &Substituter) {
         let keys = substituter.public_keys.clone();
-        match self
-            .caches
-            .iter_mut()
-            .find(|cache| cache.matches(name, &substituter.url))
-        {
+        let mut caches = self.caches.iter_mut();
+        match caches.find(|cache| cache.matches(name, &substituter.url)) {
             Some(cache) => {
                 // A URL that is there may have parameters which a person added.
                 if cache.substituter.url.is_empty() {
@@ -166,7 +166,7 @@ impl MachineSetup {
         self.push_hook != HookState::default() || self.queue_hook.is_some()
     }
 
-    /// Takes out the lines and the token of a job.
+    /// Removes the caches, the hook and the token of a CI job.
     pub(crate) fn end_job(&mut self) {
         self.job_caches.clear();
         self.job_hook = HookState::default();
@@ -188,7 +188,7 @@ impl MachineSetup {
         of_machine.map(|(_, token)| token.as_str()).collect()
     }
 
-    /// Gives the host of `to` the token of that of `from`, unless it has one.
+    /// Copies the netrc token for the host of the URL `from` to the host of `to`, unless that host has one.
     pub(super) fn copy_token(&mut self, from: &str, to: &str) {
         let (Some(from), Some(to)) = (host_of(from), host_of(to)) else {
             return;
@@ -201,14 +201,14 @@ impl MachineSetup {
         }
     }
 
-    /// `None` if the file cannot be read.
+    /// Our entries in `file`; `None` if the file could not be read.
     pub(super) fn tokens_in(&mut self, file: &NetrcFile) -> Option<&mut NetrcTokens> {
         self.netrcs.iter_mut().find(|tokens| tokens.file == *file)
     }
 }
 
 impl UsedCache {
-    /// Whether its block has a URL and a key.
+    /// Whether its lines in nix.conf have both a URL and a key. A person may have deleted either.
     pub(super) fn is_complete(&self) -> bool {
         !self.substituter.url.is_empty() && !self.substituter.public_keys.is_empty()
     }

@@ -38,6 +38,7 @@ pub(crate) enum SetupStep {
     Purge {
         kept: Vec<PathBuf>,
     },
+    /// Copies the key that administers the cluster to /var/backups, before a purge would destroy it.
     SaveClusterKey,
     /// Runs a command, which is split at spaces and so must be made of constants.
     Run(String),
@@ -45,7 +46,7 @@ pub(crate) enum SetupStep {
     Restart(&'static str),
     /// Takes a job out of launchd, and waits until it is gone.
     Unload(&'static str),
-    /// Makes Nix forget what it knows of the nodes at these URLs.
+    /// Clears Nix's cached narinfos of the nodes at these URLs, since they may have outdated signatures.
     ForgetNarinfos(Vec<String>),
     /// Runs this command, and waits until the Nix daemon responds. With `None`, the operator must restart it.
     RestartDaemon(Option<String>),

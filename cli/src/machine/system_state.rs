@@ -32,11 +32,11 @@ pub(super) struct SystemState {
     pub(super) is_determinate_config_generated: bool,
     /// Whether Nix's `allowed-users` leaves the services out.
     pub(super) is_service_excluded: bool,
-    /// A script of `queue hook` that Nix runs.
+    /// The post-build-hook that Nix runs, if it is a script of ours that queues builds for a push.
     pub(super) queue_hook: Option<String>,
     /// The operator's own post-build-hook, if it calls ours.
     pub(super) chained_hook: Option<String>,
-    /// The target of the link that nix.conf is in a container image of Nix.
+    /// The target of nix.conf, if that is a link into the store, as in Nix's container images.
     pub(super) conf_link: Option<PathBuf>,
     pub(super) services: ServicesState,
     pub(super) data: DataDirState,
@@ -56,16 +56,17 @@ pub(super) struct ServicesState {
     /// Whether systemd has not read a unit as it is now.
     pub(super) needs_reload: bool,
     pub(super) units: BTreeMap<&'static str, UnitState>,
+    /// Whether the Debian package has installed the program and the units. Otherwise `install` copies the program.
     pub(super) is_packaged: bool,
     pub(super) has_user: bool,
     /// Whether the service's user is in [`NIX_GROUP`]; `None` if there is no such group.
     pub(super) is_nix_user: Option<bool>,
     pub(super) has_data_dir: bool,
-    /// Whether [`COPIED_PROGRAM`] is the running program, and only root may change it; `None` if it does not exist.
+    /// Whether [`COPIED_PROGRAM`] equals the running program, and only root may change it; `None` if it is missing.
     pub(super) is_copy_current: Option<bool>,
     /// Names of the store paths that the running program needs.
     pub(super) needed_paths: BTreeSet<String>,
-    /// Names of the links in [`GC_ROOTS`].
+    /// Names of the links in [`GC_ROOTS`], which keep those paths from being collected.
     pub(super) roots: BTreeSet<String>,
     /// Whether [`service::queue_roots`] exists.
     pub(super) has_queue_roots: bool,
@@ -110,10 +111,11 @@ impl SystemState {
             ConfScope::User(conf) => state.netrcs.push(NetrcFile::BesideUserConf(conf.clone())),
             ConfScope::Generated => {}
         }
+        // A netrc that this user cannot read is left out, so that no plan edits it.
         let mut seen = BTreeSet::new();
-        state
-            .netrcs
-            .retain(|file| seen.insert(file.path()) && files::read(&file.path()).is_ok());
+        let netrcs = &mut state.netrcs;
+        netrcs.retain(|file| seen.insert(file.path()) && files::read(&file.path()).is_ok());
+        // An ordinary user's change to their own nix.conf never restarts the daemon.
         if geteuid().is_root() || !matches!(scope, ConfScope::User(_)) {
             state.daemon = RunningDaemon::find().map(|daemon| DaemonState {
                 is_stale: read_by_daemon.iter().any(|file| daemon.predates(file)),
@@ -131,9 +133,8 @@ impl ServicesState {
 
     fn gather(manager: ServiceManager) -> Self {
         let groups = output_of(&format!("id -Gn {USER}"));
-        let is_member = groups
-            .as_ref()
-            .is_some_and(|groups| groups.split(' ').any(|group| group == NIX_GROUP));
+        let mut names = groups.as_deref().unwrap_or_default().split(' ');
+        let is_member = names.any(|group| group == NIX_GROUP);
         let has_group = is_member || output_of(&format!("getent group {NIX_GROUP}")).is_some();
         let roots = fs::read_dir(GC_ROOTS).into_iter().flatten().flatten();
         let reload = unit_property("nix-daemon.service attic-node.service", "NeedDaemonReload");
@@ -206,8 +207,8 @@ fn is_copy_current() -> bool {
     compare().unwrap_or(false)
 }
 
-/// The store paths with this program, its loader and its libraries. Linux lists the files that are
-/// loaded. On macOS, the header of the program names them, and a copy keeps that.
+/// The store paths of this program, its loader and its libraries, found by searching for `/nix/store/`. Linux lists
+/// the loaded files in `/proc`. On macOS, they are named in the program's first [`HEADER_LEN`] bytes.
 fn needed_paths() -> BTreeSet<String> {
     let program = env::current_exe()
         .and_then(fs::canonicalize)

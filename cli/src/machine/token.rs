@@ -1,6 +1,7 @@
 //! Keeps a token for private caches in the netrc file that Nix reads.
 //!
-//! A netrc has one password for each host, so one token covers all private caches in use there.
+//! A netrc has one password for each host, so one token covers all private caches in use there. The machine's token
+//! may only pull. A CI job adds an entry of its own, which takes precedence.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,8 +22,8 @@ use crate::nix::settings::{NixSettings, is_netrc_ignored_by_daemon, locations_of
 use crate::nix_conf::{cache_name, is_same_cache};
 use crate::ui::Ui;
 
-/// Puts a token for `cache` into `desired`. The cache is for the user's `own_conf`, or else for the system's nix.conf.
-/// `as_root` is the same command with sudo, to suggest to a user who is not root.
+/// Puts a token for `cache` into `desired`, for the user's `own_conf` or else for the system. The node's admin creates
+/// one; anybody else's own token is narrowed to pulling. `as_root` is the command with sudo, for hints.
 pub(crate) async fn store(
     changes: ChangeReporter<'_>,
     client: &Client,
@@ -67,11 +68,8 @@ pub(crate) async fn store(
     if about.admin {
         let mut caches = BTreeSet::from([cache.clone()]);
         for view in about.caches.iter().map(|cache| &cache.view) {
-            let is_used = used
-                .0
-                .iter()
-                .any(|url| client.endpoint().is_url_of(&view.name, url));
-            if is_used && !view.public {
+            let mut urls = used.0.iter();
+            if urls.any(|url| client.endpoint().is_url_of(&view.name, url)) && !view.public {
                 caches.insert(view.name.clone());
             }
         }
@@ -100,6 +98,7 @@ pub(crate) async fn store(
     Ok(())
 }
 
+/// Warns if the `new` token for `host` belongs to somebody else than the `old` one, or cannot read a cache in use.
 fn warn_of_replaced(ui: &Ui, used: &SubstituterUrls, host: &str, old: &str, new: &str) {
     let subject = |token| claims(token).and_then(|claims| claims.sub);
     if let Some(old_subject) = subject(old)
@@ -159,12 +158,8 @@ pub(crate) async fn withdraw(
     desired: &mut MachineSetup,
     urls: &[String],
 ) -> Result<()> {
-    if urls.is_empty()
-        || desired
-            .netrcs
-            .iter()
-            .all(|tokens| tokens.entries.is_empty())
-    {
+    let is_empty = |tokens: &NetrcTokens| tokens.entries.is_empty();
+    if urls.is_empty() || desired.netrcs.iter().all(is_empty) {
         return Ok(());
     }
     let used = SubstituterUrls::after(current, desired);
@@ -176,6 +171,7 @@ pub(crate) async fn withdraw(
     Ok(())
 }
 
+/// Removes the token for the host of `url`, or replaces it by one for the `rest` of its caches. Only an admin can.
 async fn withdraw_from(
     changes: ChangeReporter<'_>,
     client: Option<&Client>,
@@ -191,10 +187,8 @@ async fn withdraw_from(
     };
     let mut rest = used.readable_with(token, &host);
     // A token that reads no cache in use is left over from one that was destroyed.
-    let is_left_over = used
-        .0
-        .iter()
-        .all(|url| host_of(url).as_ref() != Some(&host));
+    let mut hosts = used.0.iter().map(|url| host_of(url));
+    let is_left_over = hosts.all(|other| other.as_ref() != Some(&host));
     if !is_left_over && (!may_pull(token, &cache) || rest.contains(&cache)) {
         return Ok(());
     }
@@ -221,7 +215,7 @@ async fn withdraw_from(
     Ok(())
 }
 
-/// Sets a token that may pull exactly `caches`.
+/// Sets a token that may pull exactly `caches`. The old one stays if this node accepts it with just those rights.
 async fn issue(
     changes: ChangeReporter<'_>,
     admin: &Client,
@@ -254,11 +248,10 @@ async fn issue(
         }
     }
     let names: Vec<&str> = caches.iter().map(CacheName::as_str).collect();
+    let names = names.join(", ");
+    // A dry run creates no token, and plans with this placeholder.
     let mut token = "TOKEN".to_owned();
-    if changes.step(format_args!(
-        "create a token that may only pull {}",
-        names.join(", ")
-    )) {
+    if changes.step(format_args!("create a token that may only pull {names}")) {
         let create = TokenCreateRequest {
             subject: subject(),
             validity_seconds: VALIDITY_SECONDS,
@@ -270,7 +263,7 @@ async fn issue(
     Ok(())
 }
 
-/// Revokes the tokens that Nix has lost, if they were made here: any other may be in use elsewhere.
+/// Revokes the tokens that were removed from the netrc, if this machine made them: others may be in use elsewhere.
 pub(super) async fn revoke_dropped(
     changes: ChangeReporter<'_>,
     client: &Client,
@@ -287,9 +280,8 @@ pub(super) async fn revoke_dropped(
                 .revoke_token(&TokenRevoke::Id(TokenId::of(token)))
                 .await
         {
-            changes
-                .ui
-                .warn(format_args!("Nix's old token was not revoked: {error}"));
+            let warning = format!("Nix's old token was not revoked: {error}");
+            changes.ui.warn(warning);
         }
     }
 }
@@ -300,6 +292,7 @@ struct SubstituterUrls(Vec<String>);
 impl SubstituterUrls {
     /// The URLs that Nix will use once `desired` has replaced `current`.
     fn after(current: &MachineSetup, desired: &MachineSetup) -> Self {
+        // A URL that only our lines in `current` name goes away with them, unless `desired` has it too.
         let is_only_ours = |url: &str| {
             let mut blocks = current.caches.iter();
             blocks.any(|cache| is_same_cache(&cache.substituter.url, url))
@@ -307,10 +300,8 @@ impl SubstituterUrls {
         };
         let settings = NixSettings::of_user().unwrap_or_default();
         let others = settings.substituters().filter(|url| !is_only_ours(url));
-        let ours = desired
-            .caches
-            .iter()
-            .map(|cache| cache.substituter.url.as_str());
+        let ours = desired.caches.iter();
+        let ours = ours.map(|cache| cache.substituter.url.as_str());
         Self(others.chain(ours).map(str::to_owned).collect())
     }
 
@@ -345,12 +336,13 @@ struct AtticClaim {
     caches: CacheRights,
 }
 
-/// The token's claims, unverified, so that no node is needed. `None` for the admin token.
+/// The claims of a JWT, unverified, so that no node is needed. `None` for the node's admin token, which is not a JWT.
 fn claims(token: &str) -> Option<TokenClaims> {
     let payload = BASE64URL_NOPAD.decode(token.split('.').nth(1)?.as_bytes());
     serde_json::from_slice(&payload.ok()?).ok()
 }
 
+/// The subject of the tokens that this machine creates, by which it recognises them later.
 fn subject() -> String {
     format!("nix@{}", uname().nodename().to_string_lossy())
 }

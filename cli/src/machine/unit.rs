@@ -1,4 +1,5 @@
-//! Generates and reads the systemd units and launchd plists of the three services: node, `follow` and pusher.
+//! Generates and reads the systemd units and launchd plists of the three services: the node, `follow`, which keeps the
+//! keys in nix.conf current, and the pusher, which uploads the builds that Nix's post-build-hook has queued.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -45,6 +46,7 @@ impl ServiceUnit {
     }
 }
 
+/// Fills the template of [`PUSHER`] with the cache, the filter's options and the queue's directory.
 pub(super) fn pusher_text(
     manager: ServiceManager,
     program: &str,
@@ -74,12 +76,12 @@ pub(super) fn pusher_text(
     }
 }
 
-/// The text of [`DATA_DROP_IN`](super::service::DATA_DROP_IN), if the node needs one.
+/// The text of [`DATA_DROP_IN`](super::service::DATA_DROP_IN), if the data is outside the node's sandboxed home.
 pub(super) fn data_drop_in(data: &DataDirState) -> Option<String> {
     let access = access_to(data.moved_to.as_ref()?);
     let mut text = format!("{MARK} It follows `data-dir`.\n{access}");
     if data.is_link {
-        // systemd refuses a link there.
+        // systemd refuses a state directory that is a link, so the setting is cleared.
         text += "StateDirectory=\n";
     }
     Some(text)
@@ -91,7 +93,7 @@ fn access_to(dir: &Path) -> String {
     let mut text =
         format!("\n[Unit]\nRequiresMountsFor={name}\n\n[Service]\nReadWritePaths={name}\n");
     if HIDDEN_DIRS.iter().any(|hidden| dir.starts_with(hidden)) {
-        // Unlike `true`, this lets a mount through. All else in the homes stays hidden.
+        // Unlike `ProtectHome=true`, `tmpfs` lets a bind mount through. All else in the homes stays hidden.
         text += &format!("ProtectHome=tmpfs\nBindPaths={name}\n");
     }
     text
@@ -100,10 +102,8 @@ fn access_to(dir: &Path) -> String {
 /// A path as one word of a unit. **Source**: systemd.syntax(7), and "Specifiers" in systemd.unit(5).
 fn quote_for_unit(path: &Path) -> String {
     let text = path.display().to_string();
-    if text
-        .chars()
-        .all(|c| c.is_alphanumeric() || "/-_.".contains(c))
-    {
+    let is_plain = |c: char| c.is_alphanumeric() || "/-_.".contains(c);
+    if text.chars().all(is_plain) {
         return text;
     }
     let escaped = text
@@ -121,7 +121,7 @@ pub(super) fn is_ours(manager: ServiceManager, text: &str) -> bool {
     }
 }
 
-/// The cache that a Nix with these settings has its builds pushed to.
+/// The pusher's cache, if Nix with these settings runs our hook, directly or through the operator's own.
 pub(crate) fn pushed_cache(settings: &NixSettings) -> Option<CacheName> {
     if hook::in_use(settings).is_none() {
         ForeignHook::find(settings, &system_conf_dir().join("nix.conf"))
@@ -144,7 +144,7 @@ fn read_pusher() -> Option<String> {
     fs::read_to_string(PUSHER.file(ServiceManager::find()?)).ok()
 }
 
-/// The cache in a file of [`PUSHER`].
+/// The cache in a file of [`PUSHER`], whose command is `queue run CACHE`.
 pub(super) fn cache_in(text: &str) -> Option<CacheName> {
     let text = text.replace("<string>", " ").replace("</string>", " ");
     let words: Vec<&str> = text.split_whitespace().collect();

@@ -1,4 +1,4 @@
-//! Resolves command-line arguments through symlinks.
+//! Follows the symlinks of a command-line argument, such as `./result`, to find the store path that it stands for.
 
 use std::ffi::OsString;
 use std::io;

@@ -53,8 +53,9 @@ impl ProcessStat {
     }
 }
 
+/// How many levels of parent processes are searched for Nix.
 const ANCESTORS_MAX: usize = 8;
-/// The times of files and of processes are both coarse.
+/// The tolerance when the two ages are compared, since the times of files and of processes are both coarse.
 const CLOCK_TICKS: Duration = Duration::from_millis(50);
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
-//! Queries Nix's database for the paths that were built after a checkpoint. All functions block.
+//! Queries Nix's database for the paths that were built after a checkpoint (a *mark*), so that `exec` and CI jobs also
+//! push the builds that no hook has reported. All functions block.
 //!
-//! **Source**: `schema.sql` of Nix, whose ids only grow, and `registerOutputs`, which sets `ultimate`.
+//! **Source**: `schema.sql` of Nix, whose ids only grow, and `registerOutputs`, which marks local builds as `ultimate`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,6 +29,7 @@ pub(crate) struct StoreMark {
 }
 
 impl StoreMark {
+    /// This mark's id with the earlier time of `other`, since a remote build's log may be much older than its result.
     pub(crate) fn with_time_of(self, other: Self) -> Self {
         Self {
             id: self.id,
@@ -68,11 +70,8 @@ impl LocalStore {
     pub(crate) fn logged_since(&self, mark: StoreMark) -> BTreeSet<StorePath> {
         let since = UNIX_EPOCH + Duration::new(mark.time, mark.nanos);
         let mut derivations = BTreeSet::new();
-        for dir in fs::read_dir(self.log_dir.join("drvs"))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        let shards = fs::read_dir(self.log_dir.join("drvs"));
+        for dir in shards.into_iter().flatten().flatten() {
             for log in fs::read_dir(dir.path()).into_iter().flatten().flatten() {
                 if is_modified_since(log.metadata(), since) {
                     let name =
@@ -113,6 +112,7 @@ impl LocalStore {
         let is_new = if is_thorough {
             "(id > ?1 OR registrationTime BETWEEN ?2 + 1 AND unixepoch())"
         } else {
+            // The second condition is always true, and only makes both queries take the same parameters.
             "id > ?1 AND ?2 >= 0"
         };
         let query = format!(
@@ -153,14 +153,12 @@ impl LocalStore {
             let rows = query.query_map(params, |row| row.get(0))?;
             rows.collect::<rusqlite::Result<Vec<String>>>()
         })?;
-        Ok(paths
-            .unwrap_or_default()
-            .iter()
-            .filter_map(|path| base_name(path).parse().ok())
-            .collect())
+        let paths = paths.unwrap_or_default();
+        let parsed = paths.iter().filter_map(|path| base_name(path).parse().ok());
+        Ok(parsed.collect())
     }
 
-    /// The database has the result of a remote builder like any import, but Nix keeps its log here.
+    /// Whether a derivation's log was written since `time`. Only that tells a remote build from a substituted path.
     fn has_log_since(&self, derivation: &str, time: u64) -> bool {
         let Some((dir, name)) = derivation.split_at_checked(2) else {
             return false;
@@ -210,4 +208,5 @@ fn base_name(path: &str) -> &str {
 }
 
 const ATTEMPTS_MAX: u32 = 5;
+/// How many of the newest paths are searched for the outputs of a build that has just ended.
 const RECENT_PATHS: i64 = 4096;

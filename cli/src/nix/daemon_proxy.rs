@@ -1,8 +1,7 @@
 //! A proxy between Nix clients and their daemon, with which `exec` notices the derivations that are built for them.
 //!
-//! The daemon takes a post-build-hook from trusted users only, but it tells every client of the
-//! builds that it runs for that client. All bytes pass unchanged, so the protocol's version does not
-//! matter.
+//! `exec` runs a command and pushes what that builds. The daemon takes a post-build-hook from trusted users only, but
+//! tells every client of the builds that it runs for it. All bytes pass unchanged, so any protocol version works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -59,6 +58,7 @@ pub(crate) async fn serve(
     }
 }
 
+/// Relays one connection. Holds the daemon's bytes back until each build that they end has been handled.
 async fn relay(
     mut client: UnixStream,
     daemon: PathBuf,
@@ -78,6 +78,7 @@ async fn relay(
     let mut builds = BuildScanner::default();
     // Builds that have ended without valid outputs so far.
     let mut awaiting_outputs = BTreeSet::new();
+    // This connection's share of `reports.running`.
     let mut counted = 0;
     let mut begun = BTreeSet::new();
     let (mut from_client, mut to_client) = client.split();
@@ -111,9 +112,8 @@ async fn relay(
             let open = builds.running.len() + awaiting_outputs.len();
             let before = mem::replace(&mut counted, open);
             if open != before {
-                reports
-                    .running
-                    .send_modify(|count| *count = *count + open - before);
+                let running = &reports.running;
+                running.send_modify(|count| *count = *count + open - before);
             }
             to_client.write_all(&buffer[..len]).await?;
         }
@@ -211,6 +211,7 @@ fn read_message(bytes: &[u8]) -> io::Result<DaemonMessage> {
     })
 }
 
+// These four are Nix's `STDERR_*` message tags. `BUILD` and `POST_BUILD_HOOK` are values of its `ActivityType`.
 const START_ACTIVITY: u64 = 0x5354_5254;
 const STOP_ACTIVITY: u64 = 0x5354_4f50;
 const LAST: u64 = 0x616c_7473;

@@ -40,10 +40,8 @@ impl LocalStore {
         &self,
         paths: &BTreeSet<StorePath>,
     ) -> Result<BTreeSet<StorePath>, NixError> {
-        let paths: Vec<String> = paths
-            .iter()
-            .map(|path| path.full(&self.store_dir))
-            .collect();
+        let full = |path: &StorePath| path.full(&self.store_dir);
+        let paths: Vec<String> = paths.iter().map(full).collect();
         let mut referrers = BTreeSet::new();
         if self.is_local
             && let Some(found) = read_referrers(&self.state_dir.join("db/db.sqlite"), &paths)
@@ -53,10 +51,8 @@ impl LocalStore {
         }
         for group in paths.chunks(ARGUMENTS_MAX) {
             let mut command = nix_command("nix-store");
-            command
-                .args(["--query", "--referrers"])
-                .args(&self.options)
-                .args(group);
+            command.args(["--query", "--referrers"]);
+            command.args(&self.options).args(group);
             let printed = stdout_or_error(&mut command, |message| {
                 NixError::Command("nix-store --query", message)
             })?;
@@ -65,8 +61,8 @@ impl LocalStore {
         Ok(referrers)
     }
 
-    /// Whether the paths of `closure` are in these directories. Another store may have the same
-    /// paths with other contents, so their hashes are compared if the database is readable.
+    /// Whether this store has the paths of `closure`. Another store may have the same paths with other contents, so
+    /// their hashes are compared too, if the database is readable.
     pub(crate) fn contains_closure(&self, closure: &Closure) -> bool {
         let exists = |path: &LocalPath| path.location.symlink_metadata().is_ok();
         let is_there = closure.store_dir == self.store_dir && closure.paths.iter().all(exists);

@@ -28,6 +28,7 @@ impl FlakeOutput<'_> {
 
     /// `None` for an argument that cannot be one.
     pub(crate) fn parse(argument: &Path) -> Option<FlakeOutput<'_>> {
+        // An argument counts as a flake if it has a `#` or a URL scheme, or is a directory with a flake.nix.
         let text = argument.to_str()?;
         let (flake, attribute) = text.split_once('#').unwrap_or((text, ""));
         let is_url = flake
@@ -50,27 +51,19 @@ impl LocalStore {
         dry_run: bool,
     ) -> Result<Vec<StorePath>, NixError> {
         if dry_run {
-            return self
-                .evaluate(output.text.as_ref())
-                .map_err(|error| match error {
-                    NixError::Failed(message) if message.contains("is not valid") => {
-                        NixError::Command(
-                            "--dry-run",
-                            "it is not built yet, so its closure is unknown; a real push builds it"
-                                .to_owned(),
-                        )
-                    }
-                    other => other,
-                });
+            let not_built = "it is not built yet, so its closure is unknown; a real push builds it";
+            return match self.evaluate(output.text.as_ref()) {
+                Err(NixError::Failed(message)) if message.contains("is not valid") => {
+                    Err(NixError::Command("--dry-run", not_built.to_owned()))
+                }
+                result => result,
+            };
         }
         if output.is_shell() {
             return self.build_environment(output);
         }
-        let built = run_json(
-            "nix build",
-            self.flake_command(&["build", "--no-link", "--json"], output.text)
-                .stderr(Stdio::inherit()),
-        )?;
+        let mut command = self.flake_command(&["build", "--no-link", "--json"], output.text);
+        let built = run_json("nix build", command.stderr(Stdio::inherit()))?;
         match built_paths(&built) {
             Some(paths) => parse_paths(paths),
             None => Err(unknown_shape("nix build")),
@@ -82,20 +75,15 @@ impl LocalStore {
         let dir = tempfile::tempdir().map_err(NixError::Run)?;
         let profile = dir.path().join("profile");
         let words = ["print-dev-env", "--profile", &profile.to_string_lossy()];
-        run(
-            "nix print-dev-env",
-            self.flake_command(&words, shell.text)
-                .stderr(Stdio::inherit()),
-        )?;
+        let mut command = self.flake_command(&words, shell.text);
+        run("nix print-dev-env", command.stderr(Stdio::inherit()))?;
         Ok(vec![self.resolve(&profile)?])
     }
 
     /// Fetches the locked inputs of the flake into the store, and returns them.
     pub(crate) fn flake_inputs(&self, output: FlakeOutput<'_>) -> Result<Vec<StorePath>, NixError> {
-        let archived = run_json(
-            "nix flake archive",
-            &mut self.flake_command(&["flake", "archive", "--json"], output.flake),
-        )?;
+        let mut command = self.flake_command(&["flake", "archive", "--json"], output.flake);
+        let archived = run_json("nix flake archive", &mut command)?;
         match input_paths(&archived) {
             Some(paths) => parse_paths(paths),
             None => Err(unknown_shape("nix flake archive")),
@@ -116,7 +104,7 @@ impl LocalStore {
         output: FlakeOutput<'_>,
     ) -> Result<Vec<(StorePath, Vec<String>)>, NixError> {
         let words = ["build", "--dry-run", "--json"];
-        // Try without substituters first, since Nix would cache its misses. An evaluation that builds needs them.
+        // Try without substituters first, since Nix would cache its misses. Import-from-derivation needs the retry.
         let alone = ["--no-substitute", "--no-allow-import-from-derivation"];
         let plan =
             |words: &[&str]| run_json("nix build", &mut self.flake_command(words, output.text));
@@ -167,12 +155,9 @@ impl LocalStore {
     pub(crate) fn flake_settings(&self, output: FlakeOutput<'_>) -> Option<Value> {
         let mut command = self.flake_command(&["flake", "metadata", "--json"], output.flake);
         let metadata = run_json("nix flake metadata", &mut command).ok()?;
-        // With lazy trees, a flake has no path in the store.
-        let dir = match metadata["path"]
-            .as_str()
-            .map(Path::new)
-            .filter(|root| root.exists())
-        {
+        // With lazy trees, Nix does not copy a flake to the store, so its own directory is read.
+        let root = metadata["path"].as_str().map(Path::new);
+        let dir = match root.filter(|root| root.exists()) {
             Some(root) => root.join(metadata["locked"]["dir"].as_str().unwrap_or_default()),
             None => std::path::absolute(output.flake).ok()?,
         };
@@ -200,8 +185,8 @@ impl LocalStore {
         }
     }
 
-    /// The derivations with their sources, and those outputs in the store that some build among them
-    /// uses. Unless it is a `dry_run`, the direct inputs are fetched or built first.
+    /// All that is needed to build the derivations again: they, their sources, and the outputs in the store that any of
+    /// their builds uses. Unless it is a `dry_run`, the direct inputs are fetched or built first.
     pub(crate) fn build_closure(
         &self,
         derivations: &[StorePath],
@@ -216,13 +201,11 @@ impl LocalStore {
             }
             self.nix_store_with(&["--realise"], &requested)?;
         }
-        let mut paths = self.nix_store(
-            &["--query", "--requisites", "--include-outputs"],
-            derivations,
-        )?;
+        let query = ["--query", "--requisites", "--include-outputs"];
+        let mut paths = self.nix_store(&query, derivations)?;
         let unused = self.unused_outputs(derivations)?;
         paths.retain(|path| !unused.contains(&path.full(&self.store_dir)));
-        // An output that no build names may be a reference of another.
+        // Take the closure again, since an output that no build uses may be a reference of one that is used.
         self.nix_store(&["--query", "--requisites"], &paths)
     }
 
@@ -245,7 +228,7 @@ impl LocalStore {
                 }
             }
         }
-        // Several downloads may have one output.
+        // Compare paths and not names, since several fixed-output derivations may have the same output.
         let used: BTreeSet<&String> = used.iter().filter_map(|name| outputs.get(name)).collect();
         let unused = outputs.values().filter(|path| !used.contains(path));
         Ok(unused.cloned().collect())
@@ -259,10 +242,8 @@ impl LocalStore {
 
     /// The paths that `nix-store` prints.
     fn nix_store(&self, words: &[&str], paths: &[StorePath]) -> Result<Vec<StorePath>, NixError> {
-        let paths: Vec<String> = paths
-            .iter()
-            .map(|path| path.full(&self.store_dir))
-            .collect();
+        let full = |path: &StorePath| path.full(&self.store_dir);
+        let paths: Vec<String> = paths.iter().map(full).collect();
         self.nix_store_with(words, &paths)
     }
 

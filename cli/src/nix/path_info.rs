@@ -29,7 +29,7 @@ pub(crate) struct PathInfoOutput {
     pub(crate) store_dir: StoreDir,
     /// The valid paths, ordered by path, each once.
     pub(crate) valid: Vec<PathInfo>,
-    /// How each came into the store.
+    /// When each valid path came into the store, and whether this Nix has built it (`ultimate`).
     pub(crate) registrations: BTreeMap<StorePath, PathRegistration>,
     /// Paths that were requested and are not valid, as Nix names them.
     pub(crate) invalid: Vec<String>,
@@ -120,7 +120,7 @@ impl PathInfoParser {
         }
         let signatures = entry["signatures"].as_array().into_iter().flatten();
         for text in signatures.filter_map(signature_text) {
-            // Nix 2.8 does not validate signatures.
+            // Nix 2.8 stores signatures without validating them, so a malformed one is skipped.
             let _ = info.add_signature_text(&text);
         }
         if !entry["provenance"].is_null() {

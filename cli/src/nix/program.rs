@@ -84,15 +84,14 @@ pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Outpu
     let Ok(output) = ended.recv_timeout(limit) else {
         let _ = kill_process(pid, Signal::KILL);
         let output = ended.recv_timeout(KILL_TIMEOUT).ok().and_then(Result::ok);
-        let printed = output
-            .map(|output| messages(&output).replace('\n', " "))
-            .unwrap_or_default();
+        let printed = output.map(|output| messages(&output).replace('\n', " "));
+        let printed = printed.unwrap_or_default();
         return Err(NixRunError::TimedOut { limit, printed });
     };
     output.map_err(NixRunError::Start)
 }
 
-/// Nix's errors in one line. The first has the cause, and later ones name what has failed for it.
+/// Nix's errors in one line, with passwords redacted. Falls back to its last line, and then to its exit status.
 pub(super) fn error_message(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let mut lines = lines_from(&text, &["error"]);
@@ -137,7 +136,7 @@ fn lines_from<'a>(text: &'a str, starts: &[&str]) -> Vec<&'a str> {
 const ERROR_LINES_MAX: usize = 40;
 /// The time limit for a query that needs no network.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
-/// A child of the killed process may keep its output open.
+/// How long to wait for the output after a kill. It is limited, since a child of the process may keep the pipe open.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -39,6 +39,7 @@ pub(crate) fn read_all(state_dir: &Path) -> Vec<Realisation> {
 ///
 /// **Source**: `Realisation::toJSON` in Nix's `realisation.cc`, `ca-specific-schema.sql`.
 fn by_hash(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> {
+    // For each realisation, by row id: the realisations that it depends on, with their output paths.
     let mut needs = BTreeMap::<i64, BTreeMap<String, String>>::new();
     let mut statement = connection.prepare(NEEDS)?;
     let mut rows = statement.query([])?;
@@ -57,11 +58,8 @@ fn by_hash(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> {
             "outPath": base_name(&path),
             "signatures": words(signatures.as_deref()),
         });
-        Ok(new_realisation(
-            &path,
-            format!("realisations/{id}.doi"),
-            text,
-        ))
+        let object = format!("realisations/{id}.doi");
+        Ok(new_realisation(&path, object, text))
     };
     query(connection, REALISATIONS, realisation)
 }

@@ -17,18 +17,14 @@ pub(crate) fn add_indirect_root(gcroots: &Path, link: &Path) -> io::Result<()> {
     ensure_link(link, &gcroots.join("auto").join(name_for(link)))
 }
 
-/// The same for a link in the queue of the machine's post-build-hook.
+/// The same for a link in the queue of the machine's post-build-hook. These roots have a directory of their own.
 ///
-/// Outside `auto`, Nix leaves dangling links alone. So each call removes some, and they do not pile up
-/// on a machine that never collects.
+/// Nix removes dangling links only from `auto`. So each call removes some itself, and they do not pile up even on a
+/// machine that never collects garbage.
 pub(crate) fn add_queue_root(gcroots: &Path, link: &Path) -> io::Result<()> {
     let dir = gcroots.join(QUEUE_ROOTS);
-    for old in fs::read_dir(&dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .take(SWEPT_MAX)
-    {
+    let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
+    for old in entries.take(SWEPT_MAX) {
         if fs::read_link(old.path()).is_ok_and(|link| link.symlink_metadata().is_err()) {
             // Another hook may have been faster.
             let _ = fs::remove_file(old.path());
@@ -54,20 +50,15 @@ impl LocalStore {
         self.state_dir.join("gcroots")
     }
 
-    /// Makes `link` a root of `path`, for any user. Errors are ignored: a collected path is noticed later.
+    /// Makes `link` a root of `path`, through Nix if this user may not. Ignores errors: a lost path is noticed later.
     pub(crate) fn add_root(&self, link: &Path, path: &StorePath) {
         let path = path.full(&self.store_dir);
         let linked = ensure_link(path.as_ref(), link);
         if linked.is_err() || add_indirect_root(&self.gcroots(), link).is_err() {
             let mut command = nix_command("nix-store");
             command.args(&self.options).args(["--realise", &path]);
-            command.args([
-                "--option",
-                "substitute",
-                "false",
-                "--indirect",
-                "--add-root",
-            ]);
+            command.args(["--option", "substitute", "false"]);
+            command.args(["--indirect", "--add-root"]);
             stdout_of(command.arg(link));
         }
     }

@@ -22,6 +22,8 @@ pub(crate) enum SubstituterStatus {
     Outdated,
 }
 
+/// Checks the user's settings, `ours`, and then what the daemon refuses of them. Refused keys are harmless if the
+/// system has them too. If it also has a refused URL, the daemon was started before that was added.
 pub(crate) fn substituter_status(
     ours: &NixSettings,
     substituter: &Substituter,
@@ -45,7 +47,7 @@ pub(crate) fn substituter_status(
     })
 }
 
-/// Whether a daemon downloads for this user, and would ignore the user's `netrc-file`.
+/// Whether a daemon downloads for this user and would ignore the user's `netrc-file`, as it does for untrusted users.
 pub(crate) fn is_netrc_ignored_by_daemon() -> bool {
     refused_settings(&["--option", "netrc-file", "/dev/null"])
         .is_ok_and(|refused| refused.contains("'netrc-file'"))

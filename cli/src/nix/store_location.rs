@@ -12,23 +12,19 @@ use super::settings::NixSettings;
 use super::{LocalStore, NixError};
 
 impl LocalStore {
-    /// The store that Nix uses by default. Runs Nix to locate it.
+    /// The store that Nix uses by default. Runs Nix to locate it. Without `/nix`, that may be a user's chroot store.
     pub(crate) fn system() -> Self {
         let settings = NixSettings::of_user().ok();
-        let url = settings
-            .as_ref()
-            .and_then(|settings| settings.get("store"))
-            .map_or_else(url_of_environment, str::to_owned);
+        let configured = settings.as_ref().and_then(|settings| settings.get("store"));
+        let url = configured.map_or_else(url_of_environment, str::to_owned);
         let store = Self::at(&url, Vec::new(), query_store_dir);
         let is_missing = matches!(&*url, "" | "auto") && !store.state_dir.exists();
-        let fallback = is_missing
-            .then(fallback_root)
-            .flatten()
-            .and_then(|root| Self::named(&root).ok());
+        let root = is_missing.then(fallback_root).flatten();
+        let fallback = root.and_then(|root| Self::named(&root).ok());
         fallback.unwrap_or(store)
     }
 
-    /// The default store as the environment describes it. Nix's build or settings may overrule that.
+    /// The default store as the environment describes it. This avoids running Nix, whose settings may differ.
     pub(crate) fn assumed() -> Self {
         Self::at(&url_of_environment(), Vec::new(), |_| {
             store_dir_of_environment()
@@ -58,7 +54,7 @@ impl LocalStore {
         })
     }
 
-    /// Calls `locate` with the options if the URL omits the store directory.
+    /// Takes the directories from the URL's parameters or the defaults. `locate` finds an omitted store directory.
     fn at(url: &str, options: Vec<OsString>, locate: fn(&[OsString]) -> StoreDir) -> Self {
         let parameters = parameters(url);
         let parameter = |key: &str| {

@@ -13,7 +13,7 @@ pub(super) struct MarkedBlock {
     pub(super) body: Vec<u8>,
 }
 
-/// The change made to the file before appending a block.
+/// The change made to the file before appending a block. The begin marker records it, so that removal can undo it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AppendAdjustment {
     Nothing,
@@ -28,7 +28,7 @@ pub(super) struct CacheBlockBody {
     /// Empty if somebody has deleted it.
     pub(super) url: String,
     pub(super) keys: Vec<String>,
-    /// Whether the keys will still be recognised as ours once the cache has dropped them.
+    /// Whether the block's comment lists all `keys`, so that they are still recognised as ours after a key rotation.
     pub(super) are_keys_marked: bool,
     /// All that a person has added, as complete lines.
     pub(super) foreign: Vec<u8>,
@@ -60,23 +60,18 @@ impl MarkedBlock {
         };
         let len =
             end.or(Some(rest.iter().take_while(is_of_cache).count()).filter(|len| *len > 0))?;
-        let mut body: Vec<_> = rest[..len]
-            .iter()
-            .flat_map(|line| line.raw)
-            .copied()
-            .collect();
+        let raw = rest[..len].iter().flat_map(|line| line.raw);
+        let mut body: Vec<_> = raw.copied().collect();
         if body.last().is_some_and(|last| *last != b'\n') {
             body.push(b'\n');
         }
         let name = name.to_owned();
-        Some((
-            Self {
-                name,
-                adjustment,
-                body,
-            },
-            1 + len + usize::from(end.is_some()),
-        ))
+        let block = Self {
+            name,
+            adjustment,
+            body,
+        };
+        Some((block, 1 + len + usize::from(end.is_some())))
     }
 
     pub(super) fn write(&self, text: &mut Vec<u8>) {
@@ -95,7 +90,7 @@ impl MarkedBlock {
         foreign.flat_map(|line| line.raw).copied().collect()
     }
 
-    /// Takes a cache's block apart. The keys in `current` count as ours in any case.
+    /// Takes a cache's block apart. Marked keys and those in `current` count as ours, or else the first key does.
     pub(super) fn cache_body(&self, current: &[&str]) -> CacheBlockBody {
         let all = self.values(KEYS_SETTING);
         let is_ours = |key: &String| self.is_marked(key) || current.contains(&key.as_str());
@@ -123,8 +118,8 @@ impl MarkedBlock {
         }
     }
 
-    /// Whether the block lists the key as ours. Older blocks have no list: there a key is ours if
-    /// it is named as nodes name keys.
+    /// Whether the block's comment lists the key as ours. Older blocks have no list: there a key is ours if it is named
+    /// as nodes name keys, which is the cache's name, optionally with a dash and eight hex digits.
     fn is_marked(&self, key: &str) -> bool {
         let name = key_name(key);
         let mut texts = lines(&self.body).map(|line| line.normalised());
@@ -148,11 +143,8 @@ impl MarkedBlock {
 
 /// The body of the block for `substituter`.
 pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
-    let mut names: Vec<_> = substituter
-        .writable_keys()
-        .into_iter()
-        .map(key_name)
-        .collect();
+    let keys = substituter.writable_keys();
+    let mut names: Vec<_> = keys.into_iter().map(key_name).collect();
     names.dedup();
     let settings = substituter.nix_conf_lines();
     format!("{KEY_NAMES} {}\n{settings}", names.join(" ")).into()
@@ -161,11 +153,8 @@ pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
 /// A setting's line without the words `ours`; empty if neither a value nor a comment is left.
 fn line_without(line: &NixConfLine, ours: &[String]) -> Vec<u8> {
     let (name, value) = line.setting().unwrap_or_default();
-    let theirs: Vec<_> = value
-        .iter()
-        .filter(|word| !ours.contains(word))
-        .cloned()
-        .collect();
+    let mut theirs = value.to_vec();
+    theirs.retain(|word| !ours.contains(word));
     let mut rest = Vec::new();
     if !theirs.is_empty() {
         rest.extend(format!("{name} = {} ", theirs.join(" ")).bytes());

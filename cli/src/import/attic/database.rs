@@ -1,7 +1,7 @@
 //! SQL queries and raw rows of attic's database.
 //!
-//! Supports attic's SQLite files since 2023, and tables copied from PostgreSQL as text, where
-//! numbers are strings, booleans are `t` or `f`, and NULL is empty.
+//! Supports attic's SQLite files since 2023, and tables copied from PostgreSQL as text. There, numbers are strings
+//! (hence `+ 0` in the queries), booleans are `t` or `f`, and NULL is empty. The state `V` means valid.
 //!
 //! **Source**: `server/src/database` of attic: `migration` for the tables, `entity` for their contents.
 
@@ -88,7 +88,7 @@ impl AtticDatabase {
         })
     }
 
-    /// Ids of the objects of a cache, references first. Takes some hundred bytes of memory for each.
+    /// Ids of a cache's objects (store paths), references first. One pass numbers them, and a second reads references.
     pub(super) fn objects(&self, cache: i64) -> Result<Vec<i64>> {
         let connection = self.lock();
         let mut statement = connection.prepare(OBJECTS)?;
@@ -150,7 +150,7 @@ impl AtticDatabase {
         self.rows(NARS, &[&hash], |row| row.get(0))
     }
 
-    /// The chunks of a NAR in order; `None` for a missing row.
+    /// The chunks of a NAR in order, with `None` for a missing row, or at the end if the NAR should have more chunks.
     pub(super) fn chunks(&self, nar: i64) -> Result<Vec<Option<ChunkRow>>> {
         let mut chunks = self.rows(CHUNKS, &[&nar], |row| {
             let hash: Option<String> = row.get(0)?;
@@ -174,11 +174,9 @@ impl AtticDatabase {
         parameters: &[&dyn ToSql],
         read: fn(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Vec<T>> {
-        let rows: Result<_, _> = self
-            .lock()
-            .prepare(sql)?
-            .query_map(parameters, read)?
-            .collect();
+        let connection = self.lock();
+        let mut statement = connection.prepare(sql)?;
+        let rows: Result<_, _> = statement.query_map(parameters, read)?.collect();
         Ok(rows?)
     }
 

@@ -52,10 +52,8 @@ impl AtticStorage {
 
     /// The file of a chunk, if it is there.
     pub(super) fn find(&self, row: &ChunkRow) -> Result<Option<StoredChunk>> {
-        let compression = row
-            .compression
-            .parse::<Compression>()
-            .map_err(|error| ImportError::Malformed(error.to_string()))?;
+        let compression = row.compression.parse::<Compression>();
+        let compression = compression.map_err(|error| ImportError::Malformed(error.to_string()))?;
         let name = file_name(&row.remote_file)?;
         let path = match self {
             Self::Directory(dir) => find_file(dir, &name)?,
@@ -90,7 +88,7 @@ fn find_file(dir: &Path, name: &str) -> Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// The name of a file below the storage.
+/// Extracts the file name from a chunk's location in the database. Refuses a name that could lead out of the storage.
 fn file_name(json: &str) -> Result<String> {
     let malformed = |why: String| ImportError::Malformed(format!("chunk location: {why}"));
     let name = match serde_json::from_str(json).map_err(|error| malformed(error.to_string()))? {

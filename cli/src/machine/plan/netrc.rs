@@ -1,4 +1,5 @@
-//! Plans the steps for netrc files. Order matters: Determinate Nix does not start if a file that it names is missing.
+//! Plans the steps for the netrc files in which Nix finds tokens. A file is *named* if Nix's settings lead to it.
+//! Order matters: Determinate Nix, which merges the files that its configuration lists, fails if one is missing.
 
 use crate::machine::netrc::{NEW_FILE, TokenUser};
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile, with_source};
@@ -6,7 +7,7 @@ use crate::machine::observe::MachineState;
 use crate::machine::setup::{MachineSetup, NetrcTokens};
 use crate::machine::step::SetupStep;
 
-/// The edits after which the file exists. They come before the settings that name it.
+/// The edits after which the file exists, to run before it is named. Warns if our entry hides somebody else's.
 pub(super) fn write(
     observed: &MachineState,
     current: &MachineSetup,
@@ -45,6 +46,7 @@ pub(super) fn remove(
         .collect()
 }
 
+/// Adds our file to Determinate Nix's list, or removes it. If that list cannot be edited, the operator must add it.
 pub(super) fn name_in_determinate(
     observed: &MachineState,
     current: &MachineSetup,
@@ -87,6 +89,7 @@ fn changed_files<'a>(
     pairs.filter(|(old, new)| old.entries != new.entries)
 }
 
+/// The file's new contents, or `None` to remove it. It stays, without tokens, if Determinate's list cannot be edited.
 fn contents(observed: &MachineState, old: &NetrcTokens, new: &NetrcTokens) -> Option<Vec<u8>> {
     let contents = observed.netrc(&new.file).with_entries(&new.entries).0;
     let stays_named = new.file == NetrcFile::Determinate
@@ -100,18 +103,16 @@ fn contents(observed: &MachineState, old: &NetrcTokens, new: &NetrcTokens) -> Op
 
 fn edit_step(old: &NetrcTokens, new: &NetrcTokens, contents: Option<Vec<u8>>) -> SetupStep {
     let path = new.file.path();
+    let shown = path.display();
     let mut parts = Vec::new();
     for (key @ (_, host), token) in &new.entries {
         if old.entries.get(key) != Some(token) {
-            parts.push(format!("store the token for {host} in {}", path.display()));
+            parts.push(format!("store the token for {host} in {shown}"));
         }
     }
     for key @ (_, host) in old.entries.keys() {
         if !new.entries.contains_key(key) {
-            parts.push(format!(
-                "remove the token for {host} from {}",
-                path.display()
-            ));
+            parts.push(format!("remove the token for {host} from {shown}"));
         }
     }
     SetupStep::EditNetrc {

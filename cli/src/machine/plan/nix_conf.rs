@@ -1,4 +1,5 @@
-//! Plans the edit of nix.conf, and of the record of our lines from which `install` restores those that were lost.
+//! Plans the edit of nix.conf, and of the *record*, a saved copy of our lines. A line that is only in the record is
+//! *lost*: something else, such as a Nix upgrade, has removed it. The node reports that, and `install` restores it.
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,7 @@ use crate::machine::unit::NODE;
 use crate::machine::{allowed_users, blocks, new_caches};
 use crate::nix_conf::{NixConf, node_url};
 
+/// The current and the desired state of one of our Nix hooks, with the path of its script.
 pub(super) struct HookChange<'a> {
     pub(super) kind: &'static HookKind,
     pub(super) script: PathBuf,
@@ -23,11 +25,7 @@ pub(super) struct HookChange<'a> {
 
 impl HookChange<'_> {
     fn write_lines(&self, conf: &mut NixConf) {
-        let HookKind {
-            setting,
-            more_lines,
-            ..
-        } = self.kind;
+        let (setting, more_lines) = (self.kind.setting, self.kind.more_lines);
         let lines = format!("{setting} = {}\n{more_lines}", self.script.display());
         conf.set_last_settings(&self.kind.block, &lines);
     }
@@ -70,7 +68,7 @@ pub(super) fn edit(
     (recording, steps)
 }
 
-/// The lines that the service expects in Nix's settings; `None` if there are none.
+/// The record's text; `None` if it is empty, or `install` has not run. A CI job's lines are temporary and left out.
 fn render_record(
     observed: &MachineState,
     conf: &NixConf,
@@ -100,6 +98,7 @@ fn render_record(
         allowed_users::add_service(&mut record);
     }
     let mut text = record.render().filter(|text| !text.is_empty())?;
+    // The operator's own hook, which calls ours, is recorded too, so that ours does not count as lost.
     if let Some(other) = &observed.system.chained_hook
         && desired.push_hook.is_desired()
     {
@@ -111,11 +110,10 @@ fn render_record(
 fn write_record(observed: &MachineState, text: Option<Vec<u8>>) -> Vec<SetupStep> {
     match text {
         _ if text.as_deref() == observed.bytes(RECORD) => Vec::new(),
-        Some(text) => vec![SetupStep::write(
-            RECORD,
-            String::from_utf8_lossy(&text),
-            0o644,
-        )],
+        Some(text) => {
+            let text = String::from_utf8_lossy(&text);
+            vec![SetupStep::write(RECORD, text, 0o644)]
+        }
         None => vec![
             SetupStep::Remove(RECORD.into()),
             SetupStep::RemoveIfEmpty(new_caches::DIR.into()),
@@ -139,6 +137,7 @@ fn set_caches(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup
     }
 }
 
+/// Adds and removes the lines of our hooks. `queue_hook` is a script of ours that the operator has set by hand.
 fn set_hooks(
     conf: &mut NixConf,
     current: &MachineSetup,
@@ -169,6 +168,7 @@ fn name_netrc(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup
     }
 }
 
+/// Rewrites the general settings only on request or if their conditions change, and not with every edit.
 fn set_defaults(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
     let is_due = (desired.has_current_defaults && !current.has_current_defaults)
         || desired.is_offline != current.is_offline
@@ -179,15 +179,13 @@ fn set_defaults(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSet
     }
 }
 
+/// Clears Nix's cached narinfos for each node that has a cache which is new, or has a new URL or new keys.
 fn forget_narinfos(current: &MachineSetup, desired: &MachineSetup) -> Option<SetupStep> {
     let mut nodes = Vec::new();
     for cache in &desired.caches {
         let substituter = &cache.substituter;
-        if current
-            .caches
-            .iter()
-            .all(|old| old.substituter != *substituter)
-        {
+        let mut old = current.caches.iter();
+        if old.all(|old| old.substituter != *substituter) {
             nodes.push(node_url(&substituter.url).to_owned());
         }
     }
@@ -195,7 +193,8 @@ fn forget_narinfos(current: &MachineSetup, desired: &MachineSetup) -> Option<Set
     (!nodes.is_empty()).then_some(SetupStep::ForgetNarinfos(nodes))
 }
 
-/// The step that writes `conf`. In a container image, a file replaces the link for as long as it has our lines.
+/// The step that writes `conf`. In a container image, nix.conf is a link into the store: a file replaces it for as long
+/// as it has our lines, and the link is restored if the rest still equals the link's target.
 fn write_step(observed: &MachineState, path: &Path, conf: &mut NixConf) -> SetupStep {
     let link = observed.system.conf_link.as_deref();
     if link.is_some() {

@@ -1,4 +1,8 @@
 //! Plans the steps that install, update and remove the services, their program, their user and their configuration.
+//!
+//! [`NODE`] runs the node, [`FOLLOWER`] keeps the keys in nix.conf current, and [`PUSHER`] pushes queued builds. The
+//! Debian package brings the program and the first two units. Without it, `install` writes those and copies the
+//! program, with garbage collector *roots* for its libraries. Units that the operator has written are never changed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +21,7 @@ use crate::machine::step::SetupStep;
 use crate::machine::system_state::ServicesState;
 use crate::machine::unit::{self, FOLLOWER, NODE, PUSHER, ServiceUnit};
 
-/// The steps that come before Nix's settings.
+/// The steps that come before the edit of nix.conf, so that all that it names exists by then.
 pub(super) fn set_up(
     observed: &MachineState,
     current: &MachineSetup,
@@ -42,6 +46,7 @@ pub(super) fn set_up(
         }
         steps.extend(units.set_data_drop_in(unit::data_drop_in(data)));
     }
+    // Any step so far has changed the configuration, program or account, so the services must restart.
     let has_new_input = !steps.is_empty();
     // The pusher is stopped or changed first, since it starts with the node.
     if current.pusher.is_some() && desired.pusher.is_none() {
@@ -77,7 +82,7 @@ pub(super) fn set_up(
     steps
 }
 
-/// The steps that come after Nix's settings.
+/// The steps that come after the edit of nix.conf, which remove what it no longer names.
 pub(super) fn take_down(
     observed: &MachineState,
     current: &MachineSetup,
@@ -90,11 +95,11 @@ pub(super) fn take_down(
         if current.pusher.is_some() && desired.pusher.is_none() {
             steps.extend(units.remove(&[PUSHER]));
         }
+        let start = desired.service == Some(ServiceGoal::Running);
         match desired.service {
             Some(ServiceGoal::Removed | ServiceGoal::Purged) => steps.extend(units.remove_node()),
             Some(ServiceGoal::Running | ServiceGoal::Updated) if services.is_packaged => {
-                steps
-                    .extend(units.switch_to_package(desired.service == Some(ServiceGoal::Running)));
+                steps.extend(units.switch_to_package(start));
             }
             Some(ServiceGoal::Running) => {
                 steps.extend(remove_roots(services, &services.needed_paths))
@@ -137,6 +142,7 @@ pub(super) fn updated_script(
     script
 }
 
+/// Removes the service's data and account. Saves the cluster's key first, and keeps files that the configuration names.
 fn purge(observed: &MachineState) -> Vec<SetupStep> {
     let services = &observed.system.services;
     let data = &observed.system.data;
@@ -149,10 +155,8 @@ fn purge(observed: &MachineState) -> Vec<SetupStep> {
         steps.extend(job_log::follower_logs().map(SetupStep::Remove));
     }
     for file in &data.named_files {
-        steps.push(SetupStep::Warn(format!(
-            "{} stays, since {CONFIG} names it",
-            file.display()
-        )));
+        let warning = format!("{} stays, since {CONFIG} names it", file.display());
+        steps.push(SetupStep::Warn(warning));
     }
     // The account is kept if its files remain, and for the package until that is purged itself.
     if let Some(dir) = &data.moved_to
@@ -184,6 +188,7 @@ impl UnitPlanner<'_> {
         text.is_some_and(|text| unit::is_ours(self.manager, &text))
     }
 
+    /// Writes or removes the systemd drop-in that lets the node write a data directory outside its home.
     fn set_data_drop_in(&self, text: Option<String>) -> Vec<SetupStep> {
         if self.manager == Launchd || text == self.observed.text(DATA_DROP_IN) {
             return Vec::new();
@@ -200,8 +205,10 @@ impl UnitPlanner<'_> {
         steps
     }
 
+    /// Writes the units of the node and the follower. With `start`, also starts them, or restarts them after a change.
     fn set_up_node(&self, start: bool, has_new_input: bool) -> Vec<SetupStep> {
         let mut steps = Vec::new();
+        // The units of an earlier `install` hide the package's. `switch_to_package` removes them and starts the node.
         if self.services().is_packaged && self.has_written(&NODE) {
             return steps;
         }
@@ -225,6 +232,7 @@ impl UnitPlanner<'_> {
         steps
     }
 
+    /// Writes a unit if it is missing, or is ours and differs. Returns no steps otherwise.
     fn write(&self, unit: &ServiceUnit, text: String) -> Vec<SetupStep> {
         let file = unit.file(self.manager);
         let is_needed = match self.observed.text(&file) {
@@ -241,6 +249,7 @@ impl UnitPlanner<'_> {
         steps
     }
 
+    /// Enables a unit, and restarts it if it is stopped, `is_changed`, or has missed an earlier change (`is_stale`).
     fn start(&self, unit: &ServiceUnit, is_changed: bool) -> Vec<SetupStep> {
         let name = unit.name;
         let state = self.services().of(unit);
@@ -262,10 +271,8 @@ impl UnitPlanner<'_> {
             Launchd if is_due => {
                 steps.extend(self.stop(unit));
                 let file = unit.file(Launchd);
-                steps.push(SetupStep::run(format!(
-                    "launchctl bootstrap system {}",
-                    file.display()
-                )));
+                let line = format!("launchctl bootstrap system {}", file.display());
+                steps.push(SetupStep::run(line));
                 // launchd may put off a job that it has only loaded.
                 steps.push(SetupStep::run(format!("launchctl kickstart system/{name}")));
             }
@@ -306,9 +313,8 @@ impl UnitPlanner<'_> {
         steps.extend(self.stop(&NODE));
         steps.extend(self.set_data_drop_in(None));
         if self.services().is_nix_user == Some(true) {
-            steps.push(SetupStep::run(format!(
-                "gpasswd --delete {USER} {NIX_GROUP}"
-            )));
+            let line = format!("gpasswd --delete {USER} {NIX_GROUP}");
+            steps.push(SetupStep::run(line));
         }
         steps.extend(self.remove_own_files());
         steps
@@ -332,10 +338,8 @@ impl UnitPlanner<'_> {
         }
         let mut steps = self.remove_own_files();
         if start || self.services().of(&NODE).is_enabled {
-            steps.push(SetupStep::run(format!(
-                "systemctl reenable --quiet {}",
-                NODE.name
-            )));
+            let line = format!("systemctl reenable --quiet {}", NODE.name);
+            steps.push(SetupStep::run(line));
         }
         if start {
             steps.push(SetupStep::Restart(NODE.name));
@@ -352,6 +356,8 @@ fn program(services: &ServicesState) -> &'static str {
     }
 }
 
+/// Creates the node's config.toml, or edits the settings that `install` has options for. `has_upstream` makes the node
+/// query cache.nixos.org in place of Nix, on a machine without internet.
 fn write_config(
     observed: &MachineState,
     current: &MachineSetup,
@@ -393,7 +399,7 @@ fn write_config(
     steps
 }
 
-/// Removes the configuration, unless the operator has changed it or it belongs to the package.
+/// Removes the configuration. If the operator has changed it or it is the package's, only our upstream is taken out.
 fn remove_config(observed: &MachineState) -> Vec<SetupStep> {
     let Some(old) = observed.text(CONFIG) else {
         return Vec::new();
@@ -401,10 +407,8 @@ fn remove_config(observed: &MachineState) -> Vec<SetupStep> {
     let text = node_config(&old, false);
     if text == CONFIG_TEXT && !observed.system.services.is_packaged {
         let dir = Path::new(CONFIG).with_file_name("");
-        vec![
-            SetupStep::Remove(CONFIG.into()),
-            SetupStep::RemoveIfEmpty(dir),
-        ]
+        let remove_file = SetupStep::Remove(CONFIG.into());
+        vec![remove_file, SetupStep::RemoveIfEmpty(dir)]
     } else if text != old {
         vec![SetupStep::write(CONFIG, text, 0o644)]
     } else {
