@@ -6,9 +6,9 @@ use std::thread::available_parallelism;
 
 /// Limits the number of arenas, unless `MALLOC_ARENA_MAX` is set. Call it before the first thread starts.
 ///
-/// glibc makes eight arenas for each processor, and reuses freed memory only within an arena. A scan
-/// of the index moves the whole page cache into the arena of its thread, so in time every arena
-/// grows to that size. With a single arena, threads would wait for each other.
+/// glibc makes eight arenas for each processor, and reuses freed memory only within an arena. A scan of the store's
+/// index, a sled database, reallocates all of sled's page cache in the arena of the scanning thread, so in time every
+/// arena grows to that size. With a single arena, threads would wait for each other.
 pub(crate) fn limit_arenas() {
     if env::var_os("MALLOC_ARENA_MAX").is_some() {
         return;
@@ -24,9 +24,9 @@ pub(crate) fn limit_arenas() {
 
 /// Keeps the buffers of transfers in the heap, so that the kernel need not clear their pages anew.
 ///
-/// glibc raises its thresholds to the largest block that was freed, unless the user has set them:
-/// see `M_MMAP_THRESHOLD` in mallopt(3). Call it once the index is open, whose large tables take
-/// no memory only while they are mapped.
+/// glibc maps each large block separately, but raises the threshold for that to the largest block that was freed: see
+/// `M_MMAP_THRESHOLD` in mallopt(3). Freeing 8 MiB thus puts all smaller buffers into the heap. Call this only after
+/// the store's index is open: its large, mostly untouched tables cost no memory as long as they get fresh mappings.
 pub(crate) fn reuse_buffers() {
     drop(black_box(Vec::<u8>::with_capacity(8 << 20)));
 }

@@ -1,4 +1,8 @@
-//! Command-line definitions. The doc comments are the `--help` text.
+//! Command-line definitions for clap. The doc comments are the `--help` text.
+//!
+//! Most submodules define the options of one group of commands. `flags` has the options that commands share, `file` and
+//! `names` parse values, and `help` lays out `--help`. A *keeper* is a cluster member that may write the S3 bucket, and
+//! a *login* is the stored address and token of a remote node.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -781,7 +785,7 @@ pub(crate) enum ConfigCommand {
     Check,
 }
 
-/// A key, or the empty argument that empties a list of keys.
+/// The value of an option that lists public keys. `None` stands for the empty argument, which empties the list.
 pub(crate) type OptionalKey = Option<Box<PublicKey>>;
 
 fn parse_optional_key(text: &str) -> Result<OptionalKey, PastedKeyError> {

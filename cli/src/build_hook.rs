@@ -1,8 +1,11 @@
-//! Nix's `build-hook`: postpones a build while another member of the cluster runs it.
+//! Nix's `build-hook`, which Nix consults before each build: postpones a build while another cluster member runs it.
 //!
-//! A hook that crashes or hangs fails every build. So the main thread only relays requests to Nix's own hook, and
-//! queries the `adviser`, which runs on another thread, with a time limit. A wrapper script runs this program as
-//! `build-hook ID HOOK… VERBOSITY`, where ID is Nix's process id and HOOK is the command of Nix's own hook.
+//! A hook that crashes or hangs fails every build. So the main thread only speaks Nix's `protocol`, passes requests to
+//! Nix's own hook for remote builders (`relay`), and queries the `adviser` with a time limit (`adviser_thread`). The
+//! adviser talks to the node, tracks local builds (`running`, `slots`), and downloads members' results (`fetch`).
+//!
+//! A wrapper script runs this program as `build-hook ID HOOK… VERBOSITY`, where ID is Nix's process id and HOOK is the
+//! command of Nix's own hook.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -10,7 +13,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use std::{env, io};
 
-use crate::build_hook::adviser::{AdviceQuery, BuildAdviser, HookAdvice};
+use crate::build_hook::adviser::{AdviceQuery, BuildAdviser};
 use crate::build_hook::adviser_thread::AdviserThread;
 use crate::build_hook::protocol::{HookInput, HookReply, HookRequest, send_message};
 use crate::build_hook::relay::NixHookRelay;
@@ -35,6 +38,7 @@ pub(crate) fn main() -> ExitCode {
     let args: Vec<_> = env::args_os().skip(2).collect();
     let id = args.first().and_then(|id| id.to_str()?.parse().ok());
     match (id, args.as_slice()) {
+        // The wrapper script first checks with `--check` that this program can run.
         (None, [check]) if check == "--check" => {
             println!("ready");
             ExitCode::SUCCESS
@@ -76,7 +80,7 @@ fn serve(id: u32, hook: &[OsString]) -> io::Result<ExitCode> {
             break;
         }
     }
-    // A remote build has begun, or Nix has finished, or speaks a protocol that is not known here.
+    // Nix has begun a remote build, has finished, or speaks an unknown protocol. Its own hook handles the rest.
     relay.hand_over(input)
 }
 
@@ -87,8 +91,8 @@ struct HookSession {
 }
 
 impl HookSession {
-    /// Decides the reply. A remote build is never claimed (announced to the cluster as running here): its builder may
-    /// be a member, which would then wait for this machine.
+    /// Decides the reply. Remote builders are tried before a local build. Only a local build is claimed (announced to
+    /// the cluster as running here): a remote builder may be a member, which would then wait for this machine.
     fn reply(
         &mut self,
         request: &HookRequest,
@@ -110,6 +114,7 @@ impl HookSession {
         })
     }
 
+    /// Whether to postpone the build. `is_local` says that it would run here. Shows the adviser's message, if any.
     fn must_wait(&mut self, request: &HookRequest, is_local: bool) -> io::Result<bool> {
         let postponed_at = self.postponed.remove(&request.derivation);
         let query = AdviceQuery {
@@ -119,11 +124,9 @@ impl HookSession {
         };
         let adviser = self.adviser.as_mut();
         let since = match adviser.and_then(|adviser| adviser.request(query)) {
-            Some(HookAdvice {
-                must_wait, message, ..
-            }) => {
-                message.as_deref().map_or(Ok(()), send_message)?;
-                must_wait.then(Instant::now)
+            Some(advice) => {
+                advice.message.as_deref().map_or(Ok(()), send_message)?;
+                advice.must_wait.then(Instant::now)
             }
             None => postponed_at.filter(|at| at.elapsed() < UNADVISED_WAIT_MAX),
         };

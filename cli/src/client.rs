@@ -3,6 +3,9 @@
 //! Transient failures (no connection, a reset, [some statuses](attic_node_core::sys::http_status)) are
 //! retried after a random delay, if the request is safe to repeat or has had no effect. There is no
 //! overall timeout; a request fails after being idle for its `idle_timeout`.
+//!
+//! `routes` has one method for each request. `local_node`, `service_port` and `redirect` keep the token from reaching
+//! anybody but the node, and `activity` and `send_queue` measure the progress of uploads.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -50,6 +53,7 @@ pub struct Client {
     service_port: Option<ServicePort>,
     /// A client without a token, which repeats the GET requests that the token is not allowed to make.
     guest: Option<Arc<Client>>,
+    /// Whether the endpoint and token come from `attic-node login`, which stores them for somebody else's node.
     is_from_login: bool,
     retries: RetryPolicy,
 }
@@ -116,7 +120,7 @@ impl Client {
         self.is_from_login
     }
 
-    /// Whether hints to the user may assume that the node is this machine's own.
+    /// Whether the node is presumably this machine's own, which is good enough for hints and for `doctor`'s checks.
     pub(crate) fn is_on_this_machine(&self) -> bool {
         self.endpoint.is_loopback() && !self.is_from_login
     }
@@ -128,8 +132,7 @@ impl Client {
         }
     }
 
-    /// Whether the node is known to run on this machine. A loopback address is not proof: it may be
-    /// a tunnel.
+    /// Whether the node is proven to run on this machine. A loopback address is not proof: it may be a tunnel.
     pub(crate) fn is_node_local(&self) -> bool {
         self.local_node.is_some()
     }
@@ -175,6 +178,7 @@ impl Client {
         self.call(ApiRequest::post(path, body))
     }
 
+    /// Attempts `call` until it succeeds. Returns the body, and whether a failed attempt may have been executed too.
     async fn retry(&self, call: &ApiRequest) -> Result<(Bytes, bool)> {
         let mut failed = 0;
         let mut response_lost = false;
@@ -206,7 +210,7 @@ impl Client {
         }
     }
 
-    /// Total attempts allowed, given the last error.
+    /// Returns the total attempts allowed after `error`. The node is `NotServing` while it starts or stops.
     fn attempts_allowed(&self, call: &ApiRequest, error: &ClientError) -> u32 {
         let RetryPolicy {
             attempts_max,
@@ -261,8 +265,8 @@ impl Client {
         }
     }
 
-    /// Follows redirects to other origins, without the token. Only downloads are followed: any other request would get
-    /// its response from an unknown server, or has a body that may be secret.
+    /// Follows redirects to other origins, without the token. Only downloads of a cache's files and GET requests
+    /// without a token are followed: others would get their response from an unknown server, or have a secret body.
     async fn follow(&self, call: &ApiRequest, mut response: Response) -> Result<Response> {
         let needs_no_token = self.token.is_none() || call.prefix != PREFIX;
         for _ in 0..redirect::HOPS_MAX {
@@ -290,11 +294,8 @@ impl Client {
         let status = response.status();
         let retry_after = parse_seconds(response.headers().get(RETRY_AFTER));
         let mut body = BytesMut::new();
-        while let Some(part) = response
-            .chunk()
-            .await
-            .map_err(|e| self.transport_error(call, e))?
-        {
+        let transport_error = |error: reqwest::Error| self.transport_error(call, error);
+        while let Some(part) = response.chunk().await.map_err(transport_error)? {
             activity.record();
             if body.len() + part.len() > RESPONSE_LEN_MAX {
                 return Err(ClientError::BadResponse(call.describe(), None));
@@ -347,15 +348,17 @@ impl ApiResponse {
 
 struct ApiRequest {
     method: Method,
-    /// [`PREFIX`], or `/` for an object of a cache.
+    /// [`PREFIX`] for a route of the API, or `/` for a file that a cache serves to Nix.
     prefix: &'static str,
     path: String,
     /// The content type, and the body in segments.
     body: Option<(&'static str, Vec<Bytes>)>,
+    /// Counts how much of the body is sent, for the caller's progress bar.
     written: BytesWritten,
     content_encoding: Option<&'static str>,
     /// Whether the request is idempotent.
     repeatable: bool,
+    /// Whether to give up after fewer attempts: see [`ApiRequest::fail_fast`].
     fails_fast: bool,
     idle_timeout: Option<Duration>,
     /// The rest of the response is dropped once this many bytes have arrived.
@@ -438,5 +441,5 @@ const IDLE_TIMEOUTS_MAX: u32 = 3;
 const FAST_ATTEMPTS_MAX: u32 = 8;
 /// Attempts while a node starts: about three seconds.
 const STARTING_ATTEMPTS_MAX: u32 = 8;
-/// A page of 4096 paths with a thousand references each fits.
+/// Large enough for the largest response: a listing of 4096 paths with a thousand references each.
 const RESPONSE_LEN_MAX: usize = 512 << 20;

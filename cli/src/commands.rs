@@ -1,4 +1,7 @@
-//! The subcommands, one per file. Each only calls the node, the store or a pure module, and prints the result.
+//! Dispatches the subcommands. Each module is named after its subcommand, calls the node, and prints the result.
+//!
+//! `of_job` points a command at the node of a CI job that is running on this machine, if there is one, and
+//! `RequiredAccess` says what the command needs of that node. `interruptible` makes Ctrl-C cancel a command.
 
 use crate::args::CliCommand;
 use crate::args::unattended::{CiCommand, QueueCommand};
@@ -51,10 +54,9 @@ mod verify;
 mod watch_store;
 
 pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> {
-    for pattern in filter_of(&subcommand)
-        .iter()
-        .flat_map(|filter| filter.regex_like())
-    {
+    // Patterns are globs, so warn of those that look like regular expressions.
+    let filter = filter_of(&subcommand);
+    for pattern in filter.iter().flat_map(|filter| filter.regex_like()) {
         context.ui.warn(format_args!("--exclude {pattern}"));
     }
     match subcommand {

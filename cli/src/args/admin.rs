@@ -1,4 +1,4 @@
-//! Options of the commands that change the rights of members.
+//! Options of `admin` and `member`, which change the rights of cluster members. The doc comments are the `--help` text.
 
 use clap::{ArgGroup, Args, Subcommand};
 

@@ -23,8 +23,8 @@ pub(super) fn parse_location(text: &str) -> Result<String, String> {
     Ok(expand_unless_url(text)?.display().to_string())
 }
 
-/// Replaces a leading `~/`. Refuses other text that only a shell can expand, like `$HOME/x`, unless a file has that
-/// literal name.
+/// Replaces a leading `~/` with the home directory, as `config::path` does. That function refuses other text that only
+/// a shell can expand, like `$HOME/x`. Such text is accepted here if a file has that literal name.
 pub(super) fn expand_home(text: &str) -> Result<PathBuf, String> {
     let home = env::var_os("HOME").map(PathBuf::from);
     match path(text, home.as_deref().filter(|home| home.is_absolute())) {

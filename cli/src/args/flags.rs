@@ -1,4 +1,4 @@
-//! Options that several commands have in common.
+//! Options that several commands have in common. The doc comments are the `--help` text.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -36,6 +36,7 @@ pub(crate) struct SendArgs {
 
 impl Default for SendArgs {
     fn default() -> Self {
+        // Parsing an empty command line yields the defaults above, so they need not be repeated.
         let command = Self::augment_args(Command::default());
         Self::from_arg_matches(&command.get_matches_from([""])).expect("no option is required")
     }

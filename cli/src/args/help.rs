@@ -11,7 +11,7 @@ struct HelpEntry {
     subcommand: &'static str,
     /// The page's path, relative to `docs/`.
     page: &'static str,
-    /// Has at least one example for each nested subcommand.
+    /// Example command lines, at least one for each nested subcommand.
     examples: &'static [&'static str],
 }
 
@@ -20,9 +20,8 @@ pub fn command() -> Command {
     let mut command = Cli::command();
     let template = template(&command);
     for entry in GROUPS.iter().flat_map(|(_, entries)| *entries) {
-        command = command.mut_subcommand(entry.subcommand, |subcommand| {
-            entry.add_examples(subcommand)
-        });
+        let add_examples = |subcommand| entry.add_examples(subcommand);
+        command = command.mut_subcommand(entry.subcommand, add_examples);
     }
     command.help_template(template)
 }
@@ -44,6 +43,7 @@ fn summary_line(command: &Command, name: &str) -> String {
     format!("  {name:<11}  {}\n", about.cloned().unwrap_or_default())
 }
 
+/// Builds the template of the top-level `--help`. clap fills in the placeholders in double braces.
 fn template(command: &Command) -> String {
     let mut text = format!("{{about}}\n\n{OFFICE_SETUP}\n\n{{usage-heading}} {{usage}}\n");
     let style = command.get_styles().get_header();

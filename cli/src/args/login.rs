@@ -1,6 +1,5 @@
-//! Options of `login`, and the parsing of `NAME:CACHE` arguments, in which NAME selects a stored login.
-//!
-//! A command's own options keep only the CACHE part. [`LoginChoice`] extracts NAME, for all commands alike.
+//! Options of `login`, and the parsing of `NAME:CACHE` arguments. NAME selects a *login*: the stored address and token
+//! of a remote node. A command's own options keep only the CACHE part, and [`LoginChoice`] extracts NAME for all.
 
 use std::env;
 
@@ -39,6 +38,7 @@ pub(crate) enum LoginChoice {
 }
 
 impl LoginChoice {
+    /// Uses the NAME in the innermost subcommand's arguments, or else the default login unless a node is named.
     pub(crate) fn of(matches: &ArgMatches) -> Result<Self> {
         let subcommand = matches.subcommand_name().unwrap_or_default();
         let mut options = matches;
@@ -68,6 +68,7 @@ impl LoginChoice {
     }
 }
 
+/// Finds NAME by clap's argument ids: `login` of `cache list`, `subject` of `doctor`, `to` of `import`, or `cache`.
 fn named_login(options: &ArgMatches) -> Option<LoginName> {
     let text = |id: &str| options.try_get_raw(id).ok()??.next()?.to_str();
     if let Some(name) = text("login") {
@@ -80,7 +81,7 @@ fn named_login(options: &ArgMatches) -> Option<LoginName> {
     name.parse().ok()
 }
 
-/// Splits `NAME:CACHE` or `NAME:`, for an argument that may also be a path or a flake. Returns `None` for those.
+/// Splits the argument of `doctor` if it is `NAME:CACHE` or `NAME:`. Returns `None` if it is a path or a flake.
 pub(crate) fn split_subject(text: &str) -> Option<(LoginName, Option<CacheName>)> {
     match text.split_once(':')? {
         ("path" | "flake", _) => None,
@@ -95,9 +96,8 @@ pub(super) fn parse_cache_name(text: &str) -> Result<CacheName, String> {
         Some((name, cache)) => name.parse::<LoginName>().map(|_| cache)?,
         None => text,
     };
-    cache
-        .parse::<CacheName>()
-        .map_err(|error| error.to_string())
+    let parsed = cache.parse::<CacheName>();
+    parsed.map_err(|error| error.to_string())
 }
 
 /// Reads `NAME` or `NAME:`.

@@ -40,6 +40,7 @@ impl FromStr for StorePathArg {
     }
 }
 
+/// Finds the store path that `file` links to or lies in: in `/nix/store`, or else in any directory named `store`.
 fn resolve(file: &Path) -> Option<StorePath> {
     let parse = |name: OsString| name.to_str()?.parse::<StorePath>().ok();
     let in_usual_store = |path: &Path| below(path, Path::new("/nix/store")).and_then(parse);
@@ -52,7 +53,7 @@ fn resolve(file: &Path) -> Option<StorePath> {
         .ok()
         .flatten()
         .or_else(|| follow_links(file, in_some_store).ok().flatten());
-    // The path may belong to a store on another machine.
+    // The path may belong to a store on another machine, so as a last resort any component with the right form counts.
     let named = || {
         let mut parts = file.components();
         parts.find_map(|part| parse(part.as_os_str().to_owned()))
@@ -60,6 +61,7 @@ fn resolve(file: &Path) -> Option<StorePath> {
     followed.or_else(named)
 }
 
+/// The name of a pin, which protects a path from removal. It can be used in a URL without escaping.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PinName(String);
 
@@ -147,11 +149,8 @@ fn parse_date(text: &str) -> Option<u64> {
     };
     let month = Month::try_from(month.parse::<u8>().ok()?).ok()?;
     let date = Date::from_calendar_date(year.parse().ok()?, month, day.parse().ok()?).ok()?;
-    let clock: Vec<u8> = clock
-        .split(':')
-        .map(str::parse)
-        .collect::<Result<_, _>>()
-        .ok()?;
+    let numbers = clock.split(':').map(str::parse);
+    let clock: Vec<u8> = numbers.collect::<Result<_, _>>().ok()?;
     let time = match clock[..] {
         [hour, minute] => date.with_hms(hour, minute, 0),
         [hour, minute, second] => date.with_hms(hour, minute, second),

@@ -1,4 +1,4 @@
-//! Options of the commands that set a machine up.
+//! Options of `install`, `uninstall`, `doctor`, `build-once` and `follow`. The doc comments are the `--help` text.
 
 use std::path::PathBuf;
 
@@ -111,12 +111,7 @@ pub(crate) struct DoctorArgs {
 
 /// Validates a size cap, and returns it as it was typed, for the configuration file.
 fn parse_size_cap_text(text: &str) -> Result<String, String> {
-    let usage_error = |_| {
-        String::from(
-            "wanted 1 MiB or more, such as 50GiB; for no limit, delete size-cap in /etc/attic-node/config.toml, and run `install` again",
-        )
-    };
-    size_cap(text)
-        .map(|_| text.trim().to_owned())
-        .map_err(usage_error)
+    let usage = "wanted 1 MiB or more, such as 50GiB; for no limit, delete size-cap in /etc/attic-node/config.toml, and run `install` again";
+    size_cap(text).map_err(|_| usage.to_owned())?;
+    Ok(text.trim().to_owned())
 }

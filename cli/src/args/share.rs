@@ -1,4 +1,4 @@
-//! Options for sharing the Nix store.
+//! Options for *sharing*: letting other members of the cluster fetch from this machine's Nix store without a push.
 
 use clap::{Args, Subcommand};
 
@@ -51,7 +51,7 @@ pub(crate) struct ShareArgs {
 }
 
 impl ShareArgs {
-    /// Whether the store is to be shared; `None` leaves it as it is.
+    /// Whether the store is to be shared, which `--share-builds` implies. `None` leaves the setting as it is.
     pub(crate) fn should_share_store(self) -> Option<bool> {
         self.share_store
             .or(self.share_builds.filter(|shares| *shares))

@@ -1,4 +1,4 @@
-//! Options of the token commands.
+//! Options of `token`, which manages the access tokens of clients. The doc comments are the `--help` text.
 
 use attic_node_core::api::token::{CachePattern, CacheRights, Rights, TokenId};
 use clap::{ArgGroup, Args, Subcommand};
@@ -77,7 +77,7 @@ pub(crate) struct TokenCreateArgs {
 }
 
 impl TokenCreateArgs {
-    /// The requested rights; `None` if there are too many cache patterns.
+    /// Merges the options into one set of rights for each cache pattern. Returns `None` if there are too many patterns.
     pub(crate) fn rights(&self) -> Option<CacheRights> {
         let mut granted = Vec::new();
         let mut grant = |patterns: &[CachePattern], right: fn(&mut Rights) -> &mut bool| {

@@ -1,4 +1,5 @@
-//! Options for unattended pushing: `exec`, `ci`, `watch-store`, `hook`, `queue`.
+//! Options of the commands that push builds automatically: `exec`, `ci`, `watch-store`, `hook` and `queue`.
+//! The *queue* is a directory of paths that wait to be pushed. To *reserve* a path keeps other pushers from sending it.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -114,7 +115,7 @@ pub(crate) struct QueueDirArgs {
 }
 
 impl QueueDirArgs {
-    /// The option to append to a command in a hint.
+    /// Formats `--queue DIR`, if it was given, for a command that a hint suggests to the user.
     pub(crate) fn for_shell(&self) -> String {
         file_option("--queue", self.dir.as_deref())
     }

@@ -1,5 +1,8 @@
-//! The part of the build hook that requests advice from the node, claims builds (tells the cluster that they run here),
-//! and starts fetches. It may block and fail. Of Nix's settings, the node learns only which of its caches Nix uses.
+//! The part of Nix's build hook that decides whether to build a derivation or to wait for a member that builds it.
+//!
+//! It requests advice from the local node, *claims* builds (tells the cluster that they run here), and fetches the
+//! outputs that members offer. A *slot* is one of Nix's `max-jobs`. This code has its own thread, so it may block and
+//! fail. Of Nix's settings, the node learns only which of its caches Nix uses.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,7 +39,7 @@ pub(super) struct AdviceQuery {
 }
 
 impl AdviceQuery {
-    /// Whether the query to the node can wait until a build slot is free. Nix then repeats its request.
+    /// Whether the node need not be queried until a build slot is free, at which point Nix repeats its request.
     pub(super) fn needs_slot(&self) -> bool {
         self.is_local && !self.was_postponed
     }
@@ -52,6 +55,7 @@ pub(super) struct HookAdvice {
 }
 
 pub(super) struct BuildAdviser {
+    /// The id of the Nix process that has started the hook.
     id: u32,
     settings: NixSettings,
     runtime: Runtime,
@@ -75,20 +79,14 @@ impl BuildAdviser {
             && settings.get("store").is_some_and(is_own_store)
     }
 
-    /// Returns `None` if the user may not manage the service.
+    /// Connects to the node that runs as this machine's service. Returns `None` if this user has no token for it.
     pub(super) fn new(id: u32, settings: NixSettings) -> Option<Self> {
-        let service = Context::new(&GlobalArgs::default(), Ui::new())
-            .for_service()
-            .ok()?;
-        let client = service
-            .client()
-            .ok()
-            .filter(|client| client.token_text().is_some())?;
+        let context = Context::new(&GlobalArgs::default(), Ui::new());
+        let client = context.for_service().ok()?.client().ok()?;
+        client.token_text()?;
+        let runtime = runtime::Builder::new_current_thread().enable_all().build();
         Some(Self {
-            runtime: runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .ok()?,
+            runtime: runtime.ok()?,
             client: client.with_retries(RetryPolicy::NONE),
             command: None,
             last_response_at: Instant::now(),
@@ -118,6 +116,7 @@ impl BuildAdviser {
         let Some(outputs) = shared_outputs(request) else {
             return Some(HookAdvice::default());
         };
+        // A build starts at once only if it has both a slot and one of Nix's build users.
         let has_slot =
             query.is_local && !are_slots_full && is_buildable_here(&self.settings, request);
         let would_start = has_slot && self.running.len() < self.slots.users;
@@ -143,14 +142,15 @@ impl BuildAdviser {
         if would_start && result.as_ref().is_none_or(|result| !result.must_wait) {
             self.running.add(&request.derivation, outputs, claim);
         } else if let Some(result) = &mut result {
-            // No build user is free. Nix would wait just as long for one, and then build without a new request.
+            // With a slot but no free build user, postpone: Nix would wait as long for one, then build without a query.
             result.must_wait |= has_slot;
         }
         result
     }
 
-    /// Decides when to claim a build, given that small local builds can take the free slot again and again. Their count
-    /// may be too high, which risks a duplicate build, so it is used only once Nix has passed this build over.
+    /// Decides when to claim a build. Small builds that bypass the hook can take the free slot again and again, so a
+    /// claim could block members in vain. The count of builds ahead may be too high, and a late claim risks a duplicate
+    /// build. So the count is used only for a build that Nix has already failed to give a slot.
     fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> ClaimTiming {
         if !self.running.was_passed_over(&request.derivation) {
             return ClaimTiming::Now;
@@ -168,7 +168,7 @@ impl BuildAdviser {
         }
     }
 
-    /// Whether a fetch runs. Its end is reported at once: Nix may finish and kill the hook.
+    /// Whether a fetch runs. The caller then polls often, to report its end before Nix finishes and kills the hook.
     pub(super) fn is_fetching(&self) -> bool {
         !self.fetches.is_idle()
     }
@@ -181,10 +181,8 @@ impl BuildAdviser {
     /// Renews the claims, and fetches the outputs that members now offer. Returns `None` if the node does not respond.
     pub(super) fn report(&mut self) -> Option<()> {
         self.collect_ended_builds(None);
-        let waiting = self
-            .waiting
-            .keys()
-            .filter(|outputs| !self.fetches.was_tried(outputs));
+        let postponed = self.waiting.keys();
+        let waiting = postponed.filter(|outputs| !self.fetches.was_tried(outputs));
         let offers = self.send_report(waiting.take(WAITING_MAX).cloned().collect())?;
         for offer in offers {
             if self.waiting.contains_key(&offer.outputs) {
@@ -194,6 +192,7 @@ impl BuildAdviser {
         Some(())
     }
 
+    /// Acts on the node's advice. The user gets a message when a wait begins, changes member, lasts long, or fails.
     fn apply_advice(&mut self, advice: BuildAdvice, outputs: &BuildOutputs) -> HookAdvice {
         let name = main_output(outputs).map_or("", |path| path.name());
         let reported = self.waiting.remove(outputs);
@@ -218,12 +217,9 @@ impl BuildAdviser {
         };
         let reported =
             reported.filter(|(known, at)| *known == member && at.elapsed() < REMINDER_AFTER);
-        let message = reported.is_none().then(|| {
-            format!(
-                "{activity} {name}, which {member} {progress} {}",
-                elapsed(seconds)
-            )
-        });
+        let time = elapsed(seconds);
+        let text = format!("{activity} {name}, which {member} {progress} {time}");
+        let message = reported.is_none().then_some(text);
         let last_message = reported.unwrap_or((member, Instant::now()));
         self.waiting.insert(outputs.clone(), last_message);
         HookAdvice {
@@ -256,7 +252,8 @@ impl BuildAdviser {
             .extend(ended.map(|outputs| (outputs, BuildEvent::Ended)));
     }
 
-    /// Sends each event only once. If events are lost, claims lapse, and still no build is fetched twice.
+    /// Reports to the node, and returns its offers. Lost events are not resent: the claims then expire by themselves,
+    /// and `fetches` still keeps a build from being fetched twice.
     fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<BuildOffer>> {
         let report = BuildHookReport {
             events: std::mem::take(&mut self.events),
@@ -267,6 +264,7 @@ impl BuildAdviser {
         self.call(async |client| client.report_builds(&report).await.ok())
     }
 
+    /// Tells which caches this Nix trusts and pushes to, so that the node knows whose builds it can use and share.
     fn command(&mut self) -> Option<NixCommand> {
         if self.command.is_none() {
             let caches = self.call(async |client| client.caches().await.ok())?;
@@ -276,16 +274,14 @@ impl BuildAdviser {
             };
             let filter = push_filter();
             let mut pushes_to = pushed_cache(&self.settings);
+            // The builds of an `exec` for a private cache are kept from the service's pusher.
             if hook::is_exclusive(&self.settings) {
                 pushes_to = None;
             }
+            let used = caches.into_iter().filter(is_used);
             self.command = Some(NixCommand {
                 id: self.id,
-                caches: caches
-                    .into_iter()
-                    .filter(is_used)
-                    .map(|cache| cache.name)
-                    .collect(),
+                caches: used.map(|cache| cache.name).collect(),
                 pushes_to,
                 push_exclude: filter.exclude,
                 push_size_max: filter.size_max,
@@ -296,9 +292,8 @@ impl BuildAdviser {
 
     fn call<T>(&mut self, request: impl AsyncFnOnce(&Client) -> Option<T>) -> Option<T> {
         let reply = async { timeout(CALL_TIME_MAX, request(&self.client)).await.ok()? };
-        self.runtime
-            .block_on(reply)
-            .inspect(|_| self.last_response_at = Instant::now())
+        let reply = self.runtime.block_on(reply);
+        reply.inspect(|_| self.last_response_at = Instant::now())
     }
 }
 
@@ -314,8 +309,8 @@ fn is_own_store(url: &str) -> bool {
     base_url.starts_with("unix://") || (is_local && !is_moved)
 }
 
-/// Returns the derivation's outputs, or `None` if every machine builds it itself: a download may be a private source,
-/// and the paths of a content-addressed derivation are not known yet.
+/// Returns the derivation's outputs, or `None` if every machine must build it itself: a fixed-output download may be a
+/// private source, and the output paths of a content-addressed derivation are not known yet.
 ///
 /// The derivation file exists even on a remote builder: Nix's `tryBuildHook` calls no hook without it.
 fn shared_outputs(request: &HookRequest) -> Option<BuildOutputs> {
@@ -331,6 +326,7 @@ fn shared_outputs(request: &HookRequest) -> Option<BuildOutputs> {
         .collect()
 }
 
+/// The time limit of one request to the node.
 const CALL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Fetches are abandoned after this long without a response from the node.
 const SILENCE_MAX: Duration = Duration::from_secs(8);

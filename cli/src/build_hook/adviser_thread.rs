@@ -1,4 +1,5 @@
-//! Runs the build hook's adviser on its own thread, so that a hang or panic in it cannot block Nix.
+//! Runs the adviser of Nix's build hook on its own thread, so that a hang or panic in it cannot block Nix.
+//! The adviser queries the node whether a build should wait for a cluster member that is running the same build.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +15,7 @@ pub(super) struct AdviserThread {
     is_stalled: Arc<AtomicBool>,
     /// The unused part of [`SPARE_TIME`].
     spare_time: Duration,
-    /// The time of the latest query in a burst that found all build slots taken.
+    /// When a query last found all of Nix's build slots (`max-jobs`) taken. See [`FULL_FOR`].
     full_at: Option<Instant>,
 }
 
@@ -39,6 +40,7 @@ impl AdviserThread {
         if self.is_stalled.load(Ordering::Relaxed) {
             return None;
         }
+        // While all slots are taken, Nix cannot start this build anyway, and will repeat its request later.
         if query.needs_slot() && self.full_at.is_some_and(|at| at.elapsed() < FULL_FOR) {
             self.full_at = Some(Instant::now());
             return Some(HookAdvice::default());
@@ -50,12 +52,12 @@ impl AdviserThread {
         let overrun = sent_at.elapsed().saturating_sub(REPLY_TIMEOUT);
         self.spare_time = self.spare_time.saturating_sub(overrun);
         self.is_stalled.store(advice.is_err(), Ordering::Relaxed);
-        advice
-            .ok()?
-            .inspect(|advice| self.full_at = advice.are_slots_full.then(Instant::now))
+        let advice = advice.ok()?;
+        advice.inspect(|advice| self.full_at = advice.are_slots_full.then(Instant::now))
     }
 }
 
+/// The thread's loop. Between queries it reports the running builds to the node, which keeps members waiting for them.
 fn serve_queries(
     mut adviser: BuildAdviser,
     queries: &Receiver<(AdviceQuery, Sender<Option<HookAdvice>>)>,
@@ -86,10 +88,11 @@ fn serve_queries(
     }
 }
 
+/// How long Nix may be kept waiting for one piece of advice, not counting [`SPARE_TIME`].
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The total by which replies may exceed [`REPLY_TIMEOUT`]: at startup, and while builds take every processor.
 const SPARE_TIME: Duration = Duration::from_millis(800);
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 const FETCH_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// After each build, Nix offers all ready derivations in one burst. No slot becomes free within so short a gap.
+/// How long all slots are assumed to stay taken. Nix offers all ready derivations in one burst, with shorter gaps.
 const FULL_FOR: Duration = Duration::from_millis(1);

@@ -1,4 +1,5 @@
-//! Fetches the outputs that a member has built, by running a second Nix, which checks their signatures.
+//! Lets Nix's build hook fetch the outputs that another cluster member has built, by running a second Nix, which checks
+//! their signatures. The local node names the available outputs and their cache in a [`BuildOffer`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Stdio};
@@ -47,7 +48,7 @@ impl OutputFetches {
             ("substituters", substituter),
             ("substitute", "true"),
             ("require-sigs", "true"),
-            // Nix has looked for these paths before they existed.
+            // Nix has looked for these paths before they existed, and must not rely on that cached miss.
             ("narinfo-cache-negative-ttl", "0"),
         ];
         let mut command = nix_command("nix-store");
@@ -58,12 +59,9 @@ impl OutputFetches {
         for path in &offer.outputs {
             command.arg(format!("/nix/store/{path}"));
         }
+        command.stdout(Stdio::null()).stderr(Stdio::null());
         let fetch = FetchProcess {
-            child: command
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-                .ok(),
+            child: command.spawn().ok(),
             started: Instant::now(),
             time_limit: Duration::from_secs(offer.seconds_left),
         };

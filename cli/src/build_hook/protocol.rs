@@ -1,4 +1,4 @@
-//! The messages between Nix and its build hook.
+//! The messages between Nix and its build hook, the program that Nix offers each derivation to before it builds it.
 //!
 //! **Shape**: Nix writes numbers and strings to the hook's standard input, and the hook replies in lines on its
 //! standard error. **Source**: `hook-instance.cc`, `tryBuildHook` and `build-remote.cc` of Nix 2.8 to 2.35.
@@ -29,7 +29,7 @@ pub(super) enum HookReply {
     Decline,
 }
 
-/// Reads Nix's messages, and keeps their bytes for Nix's own hook.
+/// Reads Nix's messages, and records their bytes, so that they can be passed on to Nix's own hook for remote builds.
 pub(crate) struct HookInput<R>(NixWireReader<RecordingReader<R>>);
 
 struct RecordingReader<R> {
@@ -74,7 +74,7 @@ impl<R: Read> HookInput<R> {
             derivation: self.0.read_text().ok()?,
             features: self.0.read_texts().ok()?,
         };
-        // Nix sends nothing more before it has the reply, so these bytes would be further fields.
+        // Nix sends nothing more before it has the reply, so leftover bytes mean a newer format with more fields.
         self.0.source.reader.buffer().is_empty().then_some(request)
     }
 

@@ -1,4 +1,5 @@
-//! Relays requests to Nix's own build hook, a child process that runs builds on the machines in `builders`.
+//! This program replaces Nix's own build hook, which runs builds on the machines in `builders`. To keep remote builds
+//! working, this module runs that hook as a child process, and relays Nix's requests to it.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -55,7 +56,7 @@ impl NixHookRelay {
                 Some(b"accept") => return Ok(HookReply::Accept),
                 Some(b"postpone") => return Ok(HookReply::Postpone),
                 Some(b"decline") => return Ok(HookReply::Decline),
-                // After `decline-permanently`, Nix would not call this program again either.
+                // This is `decline-permanently`. It is not passed on, or Nix would stop calling this program too.
                 Some(_) => break,
                 None => io::stderr().write_all(&[&line[..], b"\n"].concat())?,
             }
@@ -67,24 +68,20 @@ impl NixHookRelay {
     }
 
     /// Connects Nix directly to its own hook until the hook exits, and returns its exit code. Without a hook this
-    /// returns failure, so that the wrapper script declines any pending request.
+    /// returns failure, so that the shell script through which Nix calls this program declines any pending request.
     pub(super) fn hand_over(
         self,
         from_nix: HookInput<impl Read + Send + 'static>,
     ) -> io::Result<ExitCode> {
-        let Some(NixHookProcess {
-            mut child,
-            mut input,
-            mut output,
-        }) = self.0
-        else {
+        let Some(mut hook) = self.0 else {
             return Ok(ExitCode::FAILURE);
         };
+        let mut input = hook.input;
         thread::Builder::new().spawn(move || io::copy(&mut from_nix.into_rest(), &mut input))?;
-        if io::copy(&mut output, &mut io::stderr()).is_err() {
-            child.kill()?;
+        if io::copy(&mut hook.output, &mut io::stderr()).is_err() {
+            hook.child.kill()?;
         }
-        let status = child.wait()?;
+        let status = hook.child.wait()?;
         let code = status.code().and_then(|code| u8::try_from(code).ok());
         Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
     }

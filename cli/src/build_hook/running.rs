@@ -1,4 +1,5 @@
-//! Tracks the builds that Nix is running on this machine, by watching the lock files of their outputs.
+//! Tracks the builds that Nix is running on this machine, by watching the lock files of their outputs. Nix tells its
+//! build hook only that a build is ready, not whether it then gets a slot (one of `max-jobs`), or when it ends.
 //!
 //! **Source**: `pathlocks.cc` of Nix. It locks `OUTPUT.lock` for as long as it builds.
 
@@ -16,7 +17,7 @@ use crate::files::is_locked;
 pub(super) struct RunningBuilds {
     /// Keyed by the path of the derivation.
     builds: BTreeMap<String, RunningBuild>,
-    /// All derivations that were ever added.
+    /// All derivations that were ever added, including those that are no longer in `builds`.
     added: BTreeSet<String>,
 }
 
@@ -31,7 +32,7 @@ struct RunningBuild {
 pub(super) enum ClaimTiming {
     /// Before it starts, so that no other member starts it too.
     Now,
-    /// Only if Nix keeps its lock, since it will probably get no slot.
+    /// Only once Nix has held its lock for a while, because the build will probably get no slot.
     OnceBegun,
 }
 
@@ -70,10 +71,11 @@ impl RunningBuilds {
         Some(self.len() + others.count())
     }
 
-    /// Removes the builds that have ended or got no slot, including the `requested` one. Returns the claimed ones.
+    /// Removes the builds that have ended or got no slot, and returns the claimed ones among them. `requested` is the
+    /// derivation that Nix is offering to the hook right now, which therefore is not running.
     ///
-    /// A newer Nix releases the lock for a moment before it builds. So builds that have just started are kept, unless
-    /// Nix is blocked waiting for a reply.
+    /// A newer Nix releases the lock for a moment before it builds. So builds that have just started are kept, except
+    /// during a request, when Nix is blocked and cannot be in that moment.
     pub(super) fn take_ended(&mut self, requested: Option<&str>) -> Vec<BuildOutputs> {
         let mut ended = Vec::new();
         self.builds.retain(|derivation, build| {
@@ -83,6 +85,7 @@ impl RunningBuilds {
             let is_running =
                 requested != Some(derivation) && (is_starting || is_locked(Path::new(&lock)));
             if is_running {
+                // A build that still has its lock after the grace period has really begun, so it is claimed now.
                 build.is_claimed |= !is_new;
             } else if build.is_claimed {
                 ended.push(build.outputs.clone());
@@ -95,12 +98,9 @@ impl RunningBuilds {
     /// The builds to claim, each with the milliseconds that it has run.
     pub(super) fn claimed_builds(&self) -> Vec<(BuildOutputs, u64)> {
         let claimed = self.builds.values().filter(|build| build.is_claimed);
-        claimed
-            .map(|build| {
-                let millis = build.started.elapsed().as_millis() as u64;
-                (build.outputs.clone(), millis)
-            })
-            .collect()
+        let millis = |build: &RunningBuild| build.started.elapsed().as_millis() as u64;
+        let entries = claimed.map(|build| (build.outputs.clone(), millis(build)));
+        entries.collect()
     }
 }
 

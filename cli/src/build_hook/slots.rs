@@ -1,4 +1,5 @@
-//! Which builds Nix can run on this machine, and how many at once.
+//! Works out from Nix's settings which builds it can run on this machine, and how many at once. The build hook needs
+//! this so that it announces a build to the cluster only if the build will really start.
 
 use std::process::{Command, Stdio};
 
@@ -15,10 +16,8 @@ pub(super) struct BuildSlots {
 
 impl BuildSlots {
     pub(super) fn of(settings: &NixSettings) -> Self {
-        let jobs = settings
-            .get("max-jobs")
-            .and_then(|jobs| jobs.parse().ok())
-            .unwrap_or(1);
+        let max_jobs = settings.get("max-jobs");
+        let jobs = max_jobs.and_then(|jobs| jobs.parse().ok()).unwrap_or(1);
         let needs_users = jobs > 1 && settings.get("auto-allocate-uids") != Some("true");
         let users = match settings.get("build-users-group") {
             Some(group) if needs_users => count_members(group).unwrap_or(jobs),
@@ -30,11 +29,9 @@ impl BuildSlots {
 
 pub(super) fn is_buildable_here(settings: &NixSettings, request: &HookRequest) -> bool {
     let has = |list, word: &String| settings.list(list).any(|listed| listed == word);
+    let mut features = request.features.iter();
     (has("system", &request.system) || has("extra-platforms", &request.system))
-        && request
-            .features
-            .iter()
-            .all(|feature| has("system-features", feature))
+        && features.all(|feature| has("system-features", feature))
 }
 
 /// Counts the members of a Unix group, at least one. Returns `None` on macOS, which has no `getent`.

@@ -1,4 +1,4 @@
-//! Tracks an HTTP request's progress: when data was last transferred, and how much of its body is written.
+//! Tracks an HTTP request's progress: the time of its last transfer, for idle timeouts, and the body bytes written.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -21,7 +21,7 @@ pub(super) struct ActivityClock {
 }
 
 impl ActivityClock {
-    /// Creation counts as activity.
+    /// Starts a clock whose last activity is now.
     pub(super) fn new() -> Self {
         Self {
             start: Instant::now(),
@@ -65,7 +65,7 @@ impl BytesWritten {
     }
 }
 
-/// Counts as written when it is dropped: hyper reads several parts ahead, and drops each once it has written it.
+/// A part of a body that counts as written when it is dropped: hyper reads ahead, and drops each part once written.
 struct BodyPart {
     bytes: Bytes,
     /// The offset in the body at which this part ends.
@@ -142,7 +142,7 @@ impl Body for TrackedBody {
     }
 }
 
-/// Small enough to show activity every few seconds on a 10 kB/s link.
+/// The most bytes in one part, which is few enough to show activity every few seconds on a 10 kB/s link.
 const PART_LEN: usize = 16 << 10;
 
 #[cfg(test)]

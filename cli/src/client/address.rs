@@ -97,10 +97,9 @@ impl FromStr for Endpoint {
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         if let Some(path) = text.strip_prefix("unix:") {
-            let absolute = path
-                .starts_with('/')
-                .then(|| EndpointAddress::Unix(path.into()));
-            return absolute.map(Self).ok_or(EndpointError);
+            let address = Self(EndpointAddress::Unix(path.into()));
+            let is_absolute = path.starts_with('/');
+            return is_absolute.then_some(address).ok_or(EndpointError);
         }
         let url = Url::parse(text.trim_end_matches('/')).map_err(|_| EndpointError)?;
         let web = matches!(url.scheme(), "http" | "https") && url.has_host();

@@ -50,6 +50,7 @@ pub enum ClientError {
         "{endpoint} redirects to {to}, and a token goes to no other address than the one given"
     )]
     Redirected { endpoint: String, to: String },
+    /// A path was banned from the cache after the push began. Opening a new push session would have lifted that ban.
     #[error("a path of this push was quarantined meanwhile")]
     Quarantined,
     /// The response is too long, or does not match this API version.
@@ -86,17 +87,17 @@ impl ClientError {
         self.is(ErrorKind::NotFound)
     }
 
-    /// Whether the node is too old to know the route. Released nodes report that only in the message text.
+    /// Whether the node is too old to know the route. Older nodes report that only in the message text.
     pub(crate) fn is_unknown_route(&self) -> bool {
         self.is(ErrorKind::NotFound) && self.to_string() == "no such route"
     }
 
-    /// Whether the node is too old to know a field of the request. Released nodes report that only in the message text.
+    /// Whether the node is too old to know a field of the request. Older nodes report that only in the message text.
     pub(crate) fn is_unknown_field(&self) -> bool {
         self.status() == Some(400) && self.to_string().contains("unknown field")
     }
 
-    /// Whether it is the token, not the node, that is missing a right. Released nodes report that only in the text.
+    /// Whether a 403 means that the token is missing a right, and not the node in its cluster. Only the text tells.
     pub(crate) fn is_token_insufficient(&self) -> bool {
         let is_forbidden = self.status() == Some(403) && !self.is(ErrorKind::WrongToken);
         is_forbidden && self.to_string().contains("token")
@@ -192,11 +193,8 @@ pub(super) fn is_web_page(headers: &HeaderMap) -> bool {
 
 /// The responding program's name, from the `Server` header.
 fn server_name(headers: &HeaderMap) -> String {
-    let server = headers
-        .get(SERVER)
-        .and_then(|server| server.to_str().ok())
-        .unwrap_or_default()
-        .trim();
+    let server = headers.get(SERVER).and_then(|server| server.to_str().ok());
+    let server = server.unwrap_or_default().trim();
     if server.is_empty() {
         "another program".to_owned()
     } else {

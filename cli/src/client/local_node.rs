@@ -1,4 +1,5 @@
-//! Checks that the node of a data directory is still the process that listens at the recorded address.
+//! Finds the node of a data directory, and checks that it is still the process that listens at the recorded address, so
+//! that the admin token is never sent to another program.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -73,7 +74,7 @@ pub(crate) fn connectable_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, address.port())
 }
 
-/// The address of the node that runs on `data`, once it serves.
+/// Reads the address that the node has recorded in `data`. Fails if no node runs there, or it is not serving yet.
 pub(crate) fn serving_address(data: &DataDir) -> Result<SocketAddr> {
     if !data.is_in_use()? {
         return Err(ClientError::NotRunning(data.root().to_owned()));

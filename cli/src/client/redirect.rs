@@ -28,8 +28,8 @@ pub(crate) fn cross_origin_target(response: &Response) -> Option<Url> {
     (target.origin() != response.url().origin()).then_some(target)
 }
 
-/// The endpoint that `target` implies, if a request for `route` was redirected there. The query is left out, since it
-/// may contain a secret.
+/// Derives the node's address from the `target` to which a request for `route` was redirected, for an error message.
+/// The query is left out, since it may contain a secret.
 pub(crate) fn endpoint_of(target: &Url, route: &str) -> String {
     let route = route.split('?').next().unwrap_or(route);
     let path = target.path().strip_suffix(route).unwrap_or(target.path());

@@ -1,4 +1,7 @@
-//! The routes of the node's API as typed methods. Their meaning is in [`attic_node_core::api`].
+//! The routes of the node's API as typed methods. [`attic_node_core::api`] documents their messages.
+//!
+//! A request is retried after a transient failure. `once()` forbids that where a repetition would do harm,
+//! `fail_fast()` shortens the time limits, and `without_timeout()` is for requests on which the node may work long.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +51,7 @@ impl Client {
         self.get("status").await?.json()
     }
 
-    /// Like [`Client::status`], for which the node need not probe its bucket again.
+    /// Like [`Client::status`], but cheaper: the node may reuse its last check of the S3 bucket.
     pub(crate) async fn recent_status(&self) -> Result<NodeStatus> {
         self.get("status?recent=true").await?.json()
     }
@@ -110,14 +113,12 @@ impl Client {
         self.post("nix-store", &change).await?.json()
     }
 
-    /// The paths of the node's Nix store that are offered, or would be.
+    /// Lists the paths that the node offers to members from its machine's Nix store, or would if sharing were on.
     pub(crate) async fn offered_paths(
         &self,
         with_builds: Option<bool>,
     ) -> Result<BTreeSet<StorePath>> {
-        let query = with_builds
-            .map(|builds| format!("?builds={builds}"))
-            .unwrap_or_default();
+        let query = with_builds.map_or_else(String::new, |builds| format!("?builds={builds}"));
         self.get(&format!("nix-store/paths{query}")).await?.json()
     }
 
@@ -214,7 +215,7 @@ impl Client {
         self.get(&route).await?.json()
     }
 
-    /// Returns the part of a diagnosis that [`Client::diagnosis`] omits, because the node reads the closure for it.
+    /// Finds the builds in a path's closure that only this machine has. That is slow, so `diagnosis` omits it.
     pub(crate) async fn builds_only_here(
         &self,
         name: &CacheName,
@@ -279,15 +280,14 @@ impl Client {
         name: &CacheName,
         hash: StorePathHash,
     ) -> Result<Option<PathView>> {
-        let after = hash
-            .predecessor()
-            .map(|previous| format!("&after={previous}"));
+        let previous = hash.predecessor();
+        let after = previous.map(|previous| format!("&after={previous}"));
         let query = format!("?limit=1&elsewhere=list{}", after.unwrap_or_default());
         let first = self.paths(name, &query).await?.paths.pop();
         Ok(first.filter(|view| *view.info.path.hash() == hash))
     }
 
-    /// Returns nothing if the node is too old for this route. Such a node refuses unknown routes to all but its admin.
+    /// Gets the reference count and expiry of each path. Empty for an old node, which refuses the unknown route.
     pub(crate) async fn lifetimes(&self, name: &CacheName) -> Result<Lifetimes> {
         match self.get(&format!("caches/{name}/lifetimes")).await {
             Err(error) if matches!(error.status(), Some(401 | 403 | 404)) => Ok(Lifetimes::new()),
@@ -305,6 +305,7 @@ impl Client {
             Err(error) if error.status() == Some(404) => return Ok(None),
             reply => reply?.json()?,
         };
+        // Such a path is only offered from the machine's Nix store, and is not in the cache.
         if report["from_nix_store"] == true {
             return Ok(None);
         }
@@ -325,24 +326,29 @@ impl Client {
         Ok(removal)
     }
 
+    /// Finds the paths that come from a private cache, so that pushing them to a public one would disclose them.
     pub(crate) async fn private_paths(&self, query: &PrivateQuery) -> Result<PrivateReply> {
         self.post("push/private", query).await?.json()
     }
 
+    /// Tells this machine's node that the paths were pushed to a private cache, so that it treats them as private.
     pub(crate) async fn remember_private(&self, paths: &[StorePathHash]) -> Result<()> {
         let call = ApiRequest::post("nix-store/private", &paths).fail_fast();
         self.call(call).await.map(drop)
     }
 
+    /// Tells the node which builds belong to an `exec`, so that the machine's automatic pusher leaves them out.
     pub(crate) async fn reserve(&self, reservations: &BuildReservations) -> Result<()> {
         let call = ApiRequest::post("queue/reservations", reservations).fail_fast();
         self.call(call).await.map(drop)
     }
 
+    /// Finds the pushed paths that would still be lost with this machine.
     pub(crate) async fn copies(&self, query: &ReplicationQuery) -> Result<UnreplicatedBuilds> {
         self.post("push/copies", query).await?.json()
     }
 
+    /// Names the paths that pushed builds were made with, such as compilers, so that those do not expire.
     pub(crate) async fn record_uses(&self, uses: &UsedPathsRequest) -> Result<()> {
         self.post("push/uses", uses).await.map(drop)
     }
@@ -354,6 +360,7 @@ impl Client {
         self.call(call.without_timeout()).await?.json()
     }
 
+    /// Lists the nodes that a name or id prefix in `quarantine --by-member` may mean.
     pub(crate) async fn known_nodes(&self, name: &CacheName) -> Result<Vec<KnownNode>> {
         let call = ApiRequest::new(Method::GET, &format!("caches/{name}/pushers"));
         self.call(call.without_timeout()).await?.json()
@@ -380,6 +387,7 @@ impl Client {
         self.get(&route).await?.json()
     }
 
+    /// Records how attic compressed imported NARs, since its former clients still request them in that form.
     pub(crate) async fn record_attic_nars(
         &self,
         name: &CacheName,
@@ -492,6 +500,7 @@ impl Client {
         self.call(call.without_timeout()).await?.json()
     }
 
+    /// Applies a ticket to a node that is a member of its cluster already.
     pub(crate) async fn redeem(&self, request: &JoinRequest) -> Result<RedeemReply> {
         let call = ApiRequest::post("cluster/redeem", request).without_timeout();
         self.call(call).await?.json()
@@ -501,6 +510,7 @@ impl Client {
         self.get("cluster/backup").await?.json()
     }
 
+    /// Announces to the cluster that a backup was saved.
     pub(crate) async fn record_backup(&self) -> Result<()> {
         self.post("cluster/backup", &EmptyBody {}).await.map(drop)
     }
@@ -541,7 +551,7 @@ impl Client {
     }
 }
 
-/// Routes of a push session.
+/// Routes of a push session. The client sends a plan, splits NARs into chunks, uploads the missing ones, and commits.
 impl Client {
     /// Opens a session, and learns which paths are missing. With `recheck`, the node first reads all NARs.
     pub async fn plan_push(&self, plan: &PushPlan) -> Result<PushPlanReply> {
@@ -552,7 +562,7 @@ impl Client {
         self.call(call).await?.json()
     }
 
-    /// Sends all chunk ids of a path, in bodies of at most `body_max` bytes.
+    /// Sends all chunk ids of a path, 32 bytes each, in bodies of at most `body_max` bytes.
     pub async fn list(
         &self,
         session: &str,
@@ -569,7 +579,8 @@ impl Client {
         Ok(())
     }
 
-    /// For each of the `count` ids or proofs in `body`, whether the node wants the chunk.
+    /// Tells for each of the `count` chunks in `body` whether the node is missing it. A chunk is named by its id, or by
+    /// a *proof* that the client has its bytes, so that a token cannot probe for the contents of other caches.
     pub(crate) async fn missing(
         &self,
         session: &str,
@@ -590,12 +601,12 @@ impl Client {
     ) -> Result<ChunksReply> {
         let mut call = ApiRequest::new(Method::PUT, &format!("push/{session}/chunks")).binary(body);
         call.written = written;
-        // Probe whether the session still exists. The zeros parse as two ids or one proof, for nonexistent chunks.
+        // Before a retry, check cheaply that the session exists. The zeros parse as ids or a proof of no real chunk.
         call.probe = Some(Box::new(missing(session, None, vec![0; CHUNK_PROOF_LEN])));
         self.call(call).await?.json()
     }
 
-    /// Commits paths, and returns one outcome for each. The node reads and hashes `nar_bytes` before it responds.
+    /// Adds uploaded paths to the cache, and returns one outcome for each. The node first reads and hashes `nar_bytes`.
     pub(crate) async fn commit(
         &self,
         session: &str,

@@ -23,16 +23,14 @@ fn socket_inodes() -> BTreeSet<String> {
     descriptors
         .filter_map(|descriptor| {
             let target = fs::read_link(descriptor.ok()?.path()).ok()?;
-            let inode = target
-                .to_str()?
-                .strip_prefix("socket:[")?
-                .strip_suffix(']')?;
+            let name = target.to_str()?;
+            let inode = name.strip_prefix("socket:[")?.strip_suffix(']')?;
             Some(inode.to_owned())
         })
         .collect()
 }
 
-/// **Source**: `proc_net_tcp` in the documentation of Linux.
+/// Sums the `tx_queue` column for the sockets in `inodes`. **Source**: `proc_net_tcp` in the documentation of Linux.
 fn queued_bytes_in(table: &str, inodes: &BTreeSet<String>) -> u64 {
     let mut sum = 0;
     for line in table.lines() {

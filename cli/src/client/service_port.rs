@@ -1,4 +1,4 @@
-//! Checks that no other account has taken the port of the machine's service.
+//! Checks, before a token is sent, that no other account has taken the port of the node that runs as a system service.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -15,6 +15,7 @@ use crate::client::error::{ClientError, Result};
 pub(crate) struct ServicePort {
     pub(crate) port: u16,
     pub(crate) data_dir: PathBuf,
+    /// The Unix socket on which the node serves local users who have no token.
     pub(crate) guest_socket: PathBuf,
 }
 
@@ -23,21 +24,19 @@ impl ServicePort {
     pub(super) fn check(&self) -> Result<()> {
         let not_running = || ClientError::NotRunning(self.data_dir.clone());
         let Ok(listeners) = listening_users(self.port) else {
-            // macOS does not say who listens. There the service has its port while it serves guests.
-            return UnixStream::connect(&self.guest_socket)
-                .map(drop)
-                .map_err(|_| not_running());
+            // macOS does not say who listens. There, a node that serves on its socket is taken to have its port too.
+            let connected = UnixStream::connect(&self.guest_socket);
+            return connected.map(drop).map_err(|_| not_running());
         };
         if listeners.is_empty() {
             return Err(not_running());
         }
+        // The service's user is the owner of its data directory.
         let service = self.data_dir.metadata().map_or(0, |dir| dir.uid());
         let trusted = [0, service, geteuid().as_raw()];
+        let port = self.port;
         match listeners.into_iter().find(|user| !trusted.contains(user)) {
-            Some(user) => Err(ClientError::PortTaken {
-                port: self.port,
-                user,
-            }),
+            Some(user) => Err(ClientError::PortTaken { port, user }),
             None => Ok(()),
         }
     }

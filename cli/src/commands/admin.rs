@@ -1,4 +1,5 @@
 //! `admin add`, `admin remove` and `member set`: change the rights of a cluster member.
+//! An *administrator* has the cluster key. A change is `pending` until the member connects and applies it.
 
 use attic_node_core::api::admins::{RightsChange, RightsReply};
 use attic_node_core::api::cluster::is_first_version;
@@ -21,6 +22,7 @@ pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<(
     let members = fetch_members(&client).await?;
     let node = find_member(&members, &args.node)?;
     let name = &args.node;
+    // `done` and `pending` are the messages for a change that the member has applied, and for one that it has not.
     let (reply, done, pending) = match subcommand {
         AdminCommand::Add(_) => {
             let question = format_args!(
@@ -36,10 +38,8 @@ pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<(
         AdminCommand::Remove(_) => {
             let is_connected =
                 |member: &PeerView| member.is_self || member.state == PeerState::Connected;
-            if !members
-                .iter()
-                .any(|member| member.admin && member.node != node && is_connected(member))
-            {
+            let mut admins = members.iter().filter(|member| member.admin);
+            if !admins.any(|member| member.node != node && is_connected(member)) {
                 ui.warn("no other administrator is connected: nobody could invite or revoke until one is");
                 if ui.is_interactive() {
                     ui.confirm(args.confirm, "Go on?")?;
@@ -66,6 +66,7 @@ pub(super) async fn run_member(
     let client = context.client()?;
     let members = fetch_members(&client).await?;
     let node = find_member(&members, &args.node)?;
+    // An option that is left out changes nothing, while an empty argument clears the list.
     let given = |texts: Vec<String>| {
         (!texts.is_empty()).then(|| texts.into_iter().filter(|text| !text.is_empty()).collect())
     };
@@ -83,10 +84,8 @@ pub(super) async fn run_member(
     if let Ok(caches) = client.caches().await {
         warn_of_unshared(ui, &reply.read, &reply.write, &caches);
     }
-    if members
-        .iter()
-        .any(|member| is_first_version(member.version.as_deref()) && member.node == node)
-    {
+    let mut changed = members.iter().filter(|member| member.node == node);
+    if changed.any(|member| is_first_version(member.version.as_deref())) {
         ui.warn("it runs version 0.1.0, which keeps its earlier rights: upgrade it, or revoke it");
     }
     Ok(())
@@ -104,6 +103,7 @@ fn print_rights(ui: &Ui, name: &str, reply: &RightsReply) {
         ui.note("It gains the new rights when it next connects to an administrator");
     }
     warn_of_unknown(ui, &reply.unknown_caches);
+    // A member that may no longer sign for a cache still knows its key. With `no_key`, it may still write the cache.
     if !reply.no_key {
         advise_rotation(ui, "NODE", &reply.keys_to_rotate);
         return;

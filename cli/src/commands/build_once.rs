@@ -1,4 +1,5 @@
-//! `build-once on | off | status`: controls the build hook with which Nix waits for builds that members run.
+//! `build-once on | off | status`: adds a build hook to the system's nix.conf, or removes it. With the hook, Nix waits
+//! for a build that another cluster member is running, and fetches the result.
 
 use serde_json::json;
 
@@ -34,6 +35,7 @@ pub(super) async fn run(context: &Context, subcommand: BuildOnceCommand) -> Resu
             return Err(CliError::Incomplete(message.to_owned()));
         }
         set(changes, BuildHookSetup::for_this_nix()?)?;
+        // Check that Nix really calls the hook, and then that members can get this machine's builds in return.
         confirm(changes)?;
         if let Some(problem) = check_builds_published(&context.viewer()?).await {
             ui.notes(describe(&problem));

@@ -1,4 +1,8 @@
 //! `cache create | list | info | configure | destroy`: manages a node's caches through its API.
+//!
+//! A *shared* cache exists on all members of the cluster. If its name was taken on this node, it has another name here,
+//! and `founded_as` is the cluster's. Pushes skip paths that are signed by a key in `skip_signed_by`, or by a key whose
+//! name is in `upstream_key_names`, a list that imports from attic fill.
 
 use attic_node_core::api::{CacheCreateRequest, CachePatch, CacheView, RetentionPeriod};
 use attic_node_core::config::keys::NIXOS_KEY;
@@ -37,6 +41,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     let client = context.client()?;
     let mut settings = patch_from_args(&args.settings);
     settings.shared = args.local.then_some(false);
+    // On somebody else's node, which a login names, a new cache is private by default.
     if client.is_from_login() {
         settings.public.get_or_insert(false);
     }
@@ -71,9 +76,10 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
 }
 
 async fn list(context: &Context, json: JsonArgs) -> Result<()> {
+    let ui = &context.ui;
     let caches = context.client()?.caches().await?;
     if json.json {
-        return context.ui.json(&caches);
+        return ui.json(&caches);
     }
     let row = |view: &CacheView| {
         [
@@ -83,12 +89,10 @@ async fn list(context: &Context, json: JsonArgs) -> Result<()> {
         ]
     };
     let head = ["CACHE", "VISIBILITY", "PRIORITY"];
-    context.ui.table(head, 2..3, caches.iter().map(row))?;
+    ui.table(head, 2..3, caches.iter().map(row))?;
     for view in &caches {
         if let Some(founded) = &view.founded_as {
-            context
-                .ui
-                .note(format_args!("{} is the cluster's \"{founded}\"", view.name));
+            ui.note(format_args!("{} is the cluster's \"{founded}\"", view.name));
         }
     }
     Ok(())
@@ -118,13 +122,11 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
         ));
     }
     let client = context.client()?;
-    // A token may configure a cache that it may not read.
-    let may_drop = patch.skip_signed_by.is_some()
-        && client
-            .cache(&args.cache)
-            .await
-            .ok()
-            .is_none_or(|view| is_nixos_key_skipped(&view));
+    // A new list of keys may drop that of cache.nixos.org. Assume so if the token may not read the old list.
+    let may_drop = patch.skip_signed_by.is_some() && {
+        let before = client.cache(&args.cache).await.ok();
+        before.is_none_or(|view| is_nixos_key_skipped(&view))
+    };
     let view = client.patch_cache(&args.cache, &patch).await?;
     if may_drop {
         warn_of_dropped_upstream(ui, &view);
@@ -227,10 +229,8 @@ fn print_cache(ui: &Ui, view: &CacheView) -> Result<()> {
         ("PublicKey", view.public_key.clone()),
     ];
     let each = |name, values: &[String]| {
-        values
-            .iter()
-            .map(|value| (name, value.clone()))
-            .collect::<Vec<_>>()
+        let fields = values.iter().map(|value| (name, value.clone()));
+        fields.collect::<Vec<_>>()
     };
     lines.extend(each("OldPublicKey", &view.old_public_keys));
     lines.extend(each("SkipSignedBy", &view.skip_signed_by));

@@ -1,6 +1,7 @@
 //! `ci start` and `ci finish`: make Nix use a cache and push all builds for the duration of one CI job.
 //!
-//! They need no service manager, as jobs often run in containers.
+//! They need no service manager, as jobs often run in containers: a job's state is in files in a [`JobDir`]. `settings`
+//! edits nix.conf, and `identity` gets a token from the CI service. Nix's post-build-hook queues the builds.
 
 use std::time::Duration;
 
@@ -44,8 +45,11 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
         return Ok(());
     };
     let context = job.context(ui);
+    // The observer prints text and not JSON, and reports each failure as it happens.
     let args = job.send_args();
-    let mut pusher = job.batch_pusher(&context, &args, new_observer(ui, false, false))?;
+    let observer = new_observer(ui, false, false);
+    let mut pusher = job.batch_pusher(&context, &args, observer)?;
+    // The run holds the job's queue, and the mark is the state of Nix's database when the job started.
     let run = job.run();
     let unhooked = job.mark.map(|start| MissedBuildFinder {
         run: run.clone(),
@@ -57,7 +61,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
             queue_unhooked(ui, unhooked.clone()).await;
         }
     };
-    // A search comes before each push too, or a pushed path that is deleted at once would look lost.
+    // The search also runs before each push. Otherwise a path that is pushed and then deleted at once would look lost.
     let pushing = push_forever(&context, &run.queue, &mut pusher, &search);
     let searching = async {
         loop {
@@ -71,7 +75,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     }
 }
 
-/// Queues the builds that the post-build-hook misses, so that they too get a GC root and an early push.
+/// Searches Nix's database for builds that the hook has missed, and queues them, which also gives them a GC root.
 async fn queue_unhooked(ui: &Ui, unhooked: MissedBuildFinder) {
     if let Ok(Err(error)) = spawn_blocking(move || unhooked.queue_new()).await {
         ui.warn(chain(&error));

@@ -1,4 +1,7 @@
-//! `cluster init | info | rebuild`: creates a cluster, shows it, or rebuilds it from its bucket.
+//! `cluster`: creates a cluster, shows it, or rebuilds it from its S3 bucket. `backup` has the other subcommands.
+//!
+//! Each member writes its changes to a signed *log*, in *segments*. The bucket keeps copies of them in *journals*, from
+//! which a rebuild restores the caches. A node whose log has `forked`, as after copying its data, is ignored by all.
 
 use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInitRequest, ClusterView, RenamedCache};
@@ -27,14 +30,10 @@ pub(super) async fn run(context: &Context, subcommand: ClusterCommand) -> Result
             file,
             from_s3,
             json,
-        } => {
-            let (text, request) = backup::read(&file)?;
-            if from_s3 {
-                rebuild(context, request, json).await
-            } else {
-                backup::restore(context, &text, json).await
-            }
-        }
+        } => match backup::read(&file)? {
+            (_, request) if from_s3 => rebuild(context, request, json).await,
+            (text, _) => backup::restore(context, &text, json).await,
+        },
         ClusterCommand::Refound {
             force,
             confirm,
@@ -75,12 +74,12 @@ async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> 
     let name = &rebuilt.name;
     ui.note(format_args!("✅ Rebuilt cluster \"{name}\" on this node"));
     for cache in &rebuilt.caches {
-        let lost = match cache.lost {
-            0 => String::new(),
-            lost => {
-                format!(", {lost} more have no NAR in the bucket: never durable, or lost there")
-            }
-        };
+        let lost = suffix((cache.lost > 0).then(|| {
+            format!(
+                ", {} more have no NAR in the bucket: never durable, or lost there",
+                cache.lost
+            )
+        }));
         let paths = count(cache.paths, "path");
         let key = &cache.public_key;
         ui.note(format_args!("{}: {paths}{lost}", cache.name));
@@ -112,6 +111,7 @@ async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> 
     }
     ui.note("Run `attic-node invite` to add other machines");
     ui.data(rebuilt.cluster)?;
+    // `refused` counts damaged objects, and `left_out` the segments that are unusable because an earlier one is lost.
     match rebuilt.refused + rebuilt.left_out {
         0 => Ok(()),
         _ => Err(CliError::Incomplete(format!(
@@ -131,6 +131,7 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
         cluster.forked,
     );
     let mut members = format!("{} ({} connected)", cluster.members, cluster.connected);
+    // A terminal gets friendlier text. The output for a pipe stays as scripts expect it.
     if ui.data_screen().is_some() && revoked.is_none() && !cluster.forked {
         members = connected_text(cluster.connected, cluster.members);
         if cluster.certificate_expires >= unix_now() {

@@ -1,4 +1,4 @@
-//! `config show | check`: prints the effective configuration, or validates it.
+//! `config show | check`: prints the configuration that file, variables and flags add up to, or validates it.
 
 use std::path::PathBuf;
 
@@ -19,6 +19,7 @@ pub(super) fn run(context: &Context, subcommand: &ConfigCommand) -> Result<()> {
         ConfigCommand::Show { defaults: false } => ui.text(&context.layers()?.show()?),
         ConfigCommand::Check => {
             let mut faults = ConfigLayers::all_errors(&context.sources);
+            // All errors are shown. The last one is returned, which prints it and sets the exit code.
             let last = faults.pop();
             for fault in faults {
                 ui.fail(&fault.into());
@@ -57,10 +58,8 @@ fn warn_of_unknown_caches(ui: &Ui, config: &Config) {
     }
     for upstream in &config.upstreams {
         let is_unknown = |path: PathBuf| path.try_exists().is_ok_and(|is_there| !is_there);
-        let named = upstream
-            .caches
-            .iter()
-            .filter(|name| config.caches.iter().all(|cache| cache.name != **name));
+        let names = upstream.caches.iter();
+        let named = names.filter(|name| config.caches.iter().all(|cache| cache.name != **name));
         for cache in named.filter(|name| is_unknown(data.cache_settings(name))) {
             let url = &upstream.url;
             ui.warn(format_args!(

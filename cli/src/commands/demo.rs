@@ -1,7 +1,8 @@
 //! `demo`: starts three nodes on loopback, and shows a push, a crash, a fetch and a removal.
 //!
-//! Every process and file belongs to a value that removes it when dropped. So the demo cleans up in the same way after
-//! a normal end, an error and a signal.
+//! `node` is the code of each node process, `member` is the demo's handle on one, `packages` makes the paths to push,
+//! and `fetch` downloads them. Every process and file belongs to a value that removes it when dropped. So the demo
+//! cleans up in the same way after a normal end, an error and a signal.
 
 use std::fs::Permissions;
 use std::io::{self, IsTerminal};
@@ -32,7 +33,7 @@ mod node;
 mod packages;
 mod process;
 
-/// Takes no `Context`, so that no setting of the machine can reach it.
+/// Runs the demo, or with `--node` one of its nodes. Takes no `Context`, so that no setting of the machine reaches it.
 pub(super) async fn run(ui: &Ui, args: DemoArgs) -> Result<()> {
     if let Some(name) = args.node {
         return node::serve(name).await;
@@ -165,7 +166,7 @@ async fn fetch_update(ui: &Ui, dir: &Path, ci: &DemoMember, closure: &Closure) -
     Ok(())
 }
 
-/// Removes each application with its closure on bob, and watches the library on ci.
+/// Removes each application with its closure on bob, and shows on ci how the library's reference count falls.
 async fn remove_both_versions(
     ui: &Ui,
     bob: &DemoMember,
@@ -191,10 +192,10 @@ async fn remove_both_versions(
         .await?;
         lifetime = ci.lifetime(library).await?;
         let outcome = match &lifetime {
-            Some(lifetime) => format!(
-                "the library stays, with a count of {}",
-                reference_count(lifetime)
-            ),
+            Some(lifetime) => {
+                let counted = reference_count(lifetime);
+                format!("the library stays, with a count of {counted}")
+            }
             None => "nothing else needs the library, so it goes too".to_owned(),
         };
         let line = format!("{} with --closure on bob: {outcome}", app.name());
@@ -233,10 +234,10 @@ fn private_dir(parent: &Path) -> io::Result<TempDir> {
         .tempdir_in(parent)
 }
 
-/// Catches the signals from this call on, and not only from the first poll.
+/// Resolves on SIGINT, SIGTERM or SIGHUP. The signals are caught from this call on, not only from the first poll.
 fn stop_signal() -> impl Future<Output = ()> {
     let mut signals = StopSignals::new();
-    // Only Linux tells whether the demo runs below `nohup`.
+    // `hangups` leaves SIGHUP ignored under `nohup`, which it can only detect on Linux.
     let mut hangups = if cfg!(target_os = "linux") {
         hangups()
     } else {

@@ -1,4 +1,5 @@
 //! `doctor`: parses what is to be checked, a cache or paths, and prints the report that [`crate::doctor`] makes.
+//! `context.viewer()` is a read-only client that also works for a local user without a token.
 
 use std::fs;
 use std::path::Path;
@@ -44,6 +45,7 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
         None => DoctorReport::check_caches(ui.shell(), &client, None, args.dry_run).await,
     };
     if !report.is_of_path {
+        // A report on the whole machine also checks that other members can get its builds.
         report.check_publishing(&context.viewer()?).await;
     }
     drop(waiting);
@@ -54,7 +56,7 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
         if report.passed.is_empty() {
             ui.suggest_login();
         }
-        // Only the admin may see the sharing status. A node that has not responded so far is not queried again.
+        // If no check has passed, the node is not responding. Other errors mean that this user may not see the status.
         if !report.passed.is_empty()
             && !report.is_of_path
             && let Ok(sharing) = client.sharing().await
@@ -66,7 +68,7 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
 }
 
 enum CheckTarget {
-    /// `None` for all caches of a login.
+    /// `None` stands for `NAME:`, which means all caches of the remote node that is stored under that name.
     Cache(Option<CacheName>),
     Paths(Vec<RequestedPath>),
 }
@@ -79,11 +81,8 @@ async fn path_of_hash(context: &Context, text: &str) -> Result<Option<StorePath>
     };
     let viewer = context.viewer()?;
     // Errors are ignored here, since the report explains a node that does not respond.
-    let caches = viewer
-        .about()
-        .await
-        .map(|about| about.caches)
-        .unwrap_or_default();
+    let about = viewer.about().await;
+    let caches = about.map(|about| about.caches).unwrap_or_default();
     if caches.iter().any(|cache| cache.view.name.as_str() == text) {
         return Ok(None);
     }
@@ -98,6 +97,7 @@ async fn path_of_hash(context: &Context, text: &str) -> Result<Option<StorePath>
             return Ok(Some(served.info.path));
         }
     }
+    // No cache knows the hash, so look in the local store, where a lock file has the same hash as its path.
     let entries = fs::read_dir("/nix/store").into_iter().flatten().flatten();
     let mut here =
         entries.filter_map(|entry| entry.file_name().to_str()?.parse::<StorePath>().ok());
@@ -110,7 +110,7 @@ fn parse_subject(text: &str) -> Result<CheckTarget> {
         return Ok(CheckTarget::Cache(cache));
     }
     let (name, outputs) = split_outputs(text).unwrap_or((text, Vec::new()));
-    // A link is more likely meant than a cache called `result`.
+    // Paths are tried before cache names, since `result` more likely means the link than a cache.
     if let Some(path) = name.parse::<StorePathArg>().ok().and_then(|name| name.path) {
         return Ok(CheckTarget::Paths(vec![RequestedPath {
             path,

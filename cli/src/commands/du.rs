@@ -10,14 +10,16 @@ use crate::format::{bytes, count, suffix};
 use crate::show::storage::print_store;
 
 pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
+    let ui = &context.ui;
     let client = context.client()?;
     let mut usage = client.usage().await?;
     if let Some(name) = &args.cache {
+        // This request only serves to fail if there is no such cache.
         client.cache(name).await?;
         usage.caches.retain(|cache| cache.name == *name);
     }
     if args.json {
-        return context.ui.json(&usage);
+        return ui.json(&usage);
     }
     let row = |cache: &CacheUsage| {
         let quota = suffix(cache.quota.map(|quota| format!(" of {}", bytes(quota))));
@@ -29,11 +31,9 @@ pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
         ]
     };
     let head = ["CACHE", "PATHS", "PLAIN", "COMPRESSED"];
-    context.ui.table(head, 1..4, usage.caches.iter().map(row))?;
-    print_store(&context.ui, &usage.store)?;
-    context
-        .ui
-        .extra_lines(usage.caches.iter().flat_map(reason_lines))
+    ui.table(head, 1..4, usage.caches.iter().map(row))?;
+    print_store(ui, &usage.store)?;
+    ui.extra_lines(usage.caches.iter().flat_map(reason_lines))
 }
 
 /// Breaks a cache's size down by the reason why its paths are on this disk.

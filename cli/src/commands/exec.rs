@@ -1,4 +1,8 @@
 //! `exec`: runs a command, and pushes each path that the command builds.
+//!
+//! `child` runs the command, and `watcher` detects its builds through a hook or socket in a directory from `dir`. They
+//! go into a *run*, an on-disk queue that a later `exec` takes over if this one fails. For a private cache, `private`
+//! *reserves* the builds, so that the machine's service does not also push them to a public one.
 
 use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
@@ -32,7 +36,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let store = pusher.evaluator.store.clone();
     let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
     let is_private = checked.map_err(|error| error.for_push_to(&args.cache))?;
-    // The port of a data directory's node may differ from one start to the next.
+    // Runs are matched by their destination. A local node is named by its data directory, since its port may change.
     let node = match context.named_endpoint()? {
         Some(endpoint) => endpoint.to_string(),
         None => context.config()?.data_dir.display().to_string(),
@@ -49,6 +53,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     ended
 }
 
+/// Pushes while the command runs, and the rest afterwards. A failing command's exit code takes precedence.
 async fn run_and_push(
     context: &Context,
     args: &ExecArgs,
@@ -62,7 +67,7 @@ async fn run_and_push(
     pusher.excluded = Some(run.excluded.clone());
     run.inherit_leftovers(ui, pusher).await?;
     let started = unix_now();
-    // Without the database, only the warning about other builds is lost.
+    // The mark is the current state of Nix's database. Without it, only the warning about other builds is lost.
     let mark = store.mark().ok();
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
@@ -89,21 +94,19 @@ async fn run_and_push(
             "this machine's service may push those builds to its own cache, which may be public",
         );
     }
-    let pushed = run
-        .push_remaining(ui, pusher, started, PushLimits::from_now(None))
-        .await;
+    let limits = PushLimits::from_now(None);
+    let pushed = run.push_remaining(ui, pusher, started, limits).await;
     let pushed = pushed.and_then(|paths| {
         queued?;
         if paths == 0 && !has_missed && status.success() && !run.has_seen_any() {
             print_nothing_built(ui, &args.cache);
         } else if paths > 0 && !has_missed {
-            ui.note(format_args!(
-                "✅ All done! ({} built)",
-                count(paths, "path")
-            ));
+            let built = count(paths, "path");
+            ui.note(format_args!("✅ All done! ({built} built)"));
         }
         Ok(())
     });
+    // As in a shell, a command that a signal has killed counts as exit code 128 plus the signal's number.
     match status.code().or(status.signal().map(|signal| 128 + signal)) {
         Some(0) | None => pushed,
         Some(code) => {

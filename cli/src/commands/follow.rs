@@ -1,6 +1,7 @@
-//! `follow`, which runs as root beside the service and keeps Nix's keys in step with the node's.
+//! `follow`, which runs as root beside the service, polls the node's caches, and updates their keys in nix.conf.
 //!
-//! It changes only the lines that `install` and `use --system` wrote, or a file of its own.
+//! It changes only the lines that `install` and `use --system` wrote, or with `--file` a file of its own, which a
+//! generated nix.conf includes. The error `LeftToOperator` means that a person must do the rest, so it is not retried.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -46,17 +47,14 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
                     }
                 }
             }
+            // Drop the record of a destroyed cache once Nix uses a cache of that name again.
             dropped_caches::forget_used();
             connected = Some(client);
         }
         // Poll faster at first, since a node that has just started learns of the key rotations that it has missed.
         let is_catching_up = started.elapsed() < CATCH_UP_PERIOD;
-        sleep(if is_catching_up {
-            POLL_INTERVAL / 10
-        } else {
-            POLL_INTERVAL
-        })
-        .await;
+        let speedup: u32 = if is_catching_up { 10 } else { 1 };
+        sleep(POLL_INTERVAL / speedup).await;
     }
 }
 
@@ -69,11 +67,7 @@ fn is_activation_running() -> bool {
         let age = modified.elapsed().ok()?;
         let text = fs::read_to_string(ACTIVATION_PID).ok()?;
         let id = text.trim().parse().ok()?;
-        if age < ACTIVATION_MAX {
-            Pid::from_raw(id)
-        } else {
-            None
-        }
+        (age < ACTIVATION_MAX).then(|| Pid::from_raw(id))?
     };
     process().is_some_and(|process| test_kill_process(process).is_ok())
 }
@@ -85,10 +79,8 @@ async fn sync_settings(
     client: &Client,
     node: &NodeCaches,
 ) -> Result<bool> {
-    let scope = args
-        .file
-        .clone()
-        .map_or_else(ConfScope::of_system, ConfScope::Included);
+    let file = args.file.clone();
+    let scope = file.map_or_else(ConfScope::of_system, ConfScope::Included);
     // A node that is joining a cluster briefly has no caches. Wait without the lock, which `install` needs then.
     let is_any_missing =
         node.is_missing_any_of(&LockedMachine::lock(changes, scope.clone())?.setup());
@@ -104,14 +96,14 @@ async fn sync_settings(
     if args.file.is_some() {
         select_caches(changes, args, client, node, &mut desired).await?;
     } else {
+        // Update keys and URLs, drop destroyed caches, and add new ones if the operator has agreed to that.
         node.correct(&mut desired, is_abandoned);
         node.add_new_caches(&mut desired, &store_dir());
-        let destroyed = current
-            .caches
-            .iter()
-            .filter(|cache| desired.urls(&cache.name).is_empty());
+        let used = current.caches.iter();
+        let destroyed = used.filter(|cache| desired.urls(&cache.name).is_empty());
         dropped_caches::add(destroyed.map(|cache| cache.name.clone()));
     }
+    // Nix's token loses the right to read the caches that are gone.
     let dropped = current.urls_missing_in(&desired);
     token::withdraw(changes, Some(client), &current, &mut desired, &dropped).await?;
     let restart = if current.caches.is_empty() && desired.caches.is_empty() {
@@ -126,7 +118,7 @@ async fn sync_settings(
 }
 
 /// Sets exactly the caches that the options name. A pattern with `*` matches only the cluster's public caches that do
-/// not belong to a tenant.
+/// not belong to a tenant, an outside user who could otherwise run code on this machine.
 async fn select_caches(
     changes: ChangeReporter<'_>,
     args: &FollowArgs,
@@ -154,10 +146,8 @@ async fn select_caches(
             }
         }
     }
-    let names = args
-        .cache
-        .iter()
-        .filter_map(|pattern| pattern.as_str().parse().ok());
+    let patterns = args.cache.iter();
+    let names = patterns.filter_map(|pattern| pattern.as_str().parse().ok());
     for name in names.chain(args.private.iter().cloned()) {
         if node.get(&name).is_none() {
             changes.ui.warn(format_args!(

@@ -1,4 +1,8 @@
 //! `gc` and `gc status`: run a garbage collection on the node, or show the results of the last ones.
+//!
+//! A collection *expires* unused paths on all members, *evicts* local copies above the size cap, and frees *packs*, the
+//! files that contain the data. A *keeper*, a member that may write the S3 bucket, also collects the bucket. There,
+//! packs are first *condemned* (marked for deletion), and `stops` lists the reasons why none were.
 
 use attic_node_core::api::inspect::OperationProgress;
 use attic_node_core::api::{ExpiringPaths, GcFailure, GcProgress, GcReply, GcRequest, GcStatus};
@@ -108,10 +112,8 @@ fn expiring_line(expiring: &ExpiringPaths) -> String {
     } else {
         format!("the first after {first}, the last after {last}")
     };
-    format!(
-        "Will expire unless used: {paths} of cache {}, {when}",
-        expiring.cache
-    )
+    let cache = &expiring.cache;
+    format!("Will expire unless used: {paths} of cache {cache}, {when}")
 }
 
 fn print_status(ui: &Ui, status: &GcStatus) -> Result<()> {

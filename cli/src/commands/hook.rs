@@ -1,7 +1,10 @@
 //! `hook`: Nix's post-build-hook, which adds the paths that were just built to the push queue.
 //!
-//! Nix waits for its hook and stops building if the hook fails, so this command does minimal work
-//! and always exits with 0.
+//! Nix waits for its hook and stops building if the hook fails, so this command does minimal work and exits with 0.
+//!
+//! With `--gcroots`, the queue is a *run*: the private queue of one `exec` or CI job. Otherwise it is the machine's
+//! queue. If an `exec` for a private cache has set `RESERVED_VARIABLE`, the paths are not added to that queue, but
+//! *reserved*: marked so that the machine's pusher leaves them out. Queued paths get a GC root until they are pushed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -82,7 +85,7 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
             && args.gcroots.is_some()
             && let Some(dir) = &args.queue.dir
         {
-            // The derivation was built in another store. If this fails too, only the warning above remains.
+            // The derivation was built in another store. Record it as lost, which makes the run fail at its end.
             let _ = PushRun::at(dir).add_lost(derivation);
         }
         if let HookError::Queue(error) = error
@@ -124,7 +127,7 @@ fn queue_built_paths(context: &Context, args: &HookArgs) -> Result<(), HookError
         None if env::var_os(RESERVED_VARIABLE).is_some() => reserve(&queue, &batch, &store),
         None => add_to_queue(&queue, &batch, &store),
     })?;
-    // Only root may write below `gcroots`. Nix does not collect the outputs until its hook has returned.
+    // Register the links as GC roots, which only root may do. Nix does not collect the outputs until its hook returns.
     let rooted = match args.gcroots {
         Some(_) => batch.keys().collect(),
         None => with_derivations(&batch),
@@ -143,7 +146,8 @@ fn queue_built_paths(context: &Context, args: &HookArgs) -> Result<(), HookError
     Ok(())
 }
 
-/// Adds the derivations, which the push policy reads, and which Nix collects under `keep-derivations = false`.
+/// Returns the paths and their derivations. The pusher reads a derivation to decide whether its outputs may be pushed,
+/// so it needs a GC root too, or Nix would collect it under `keep-derivations = false`.
 fn with_derivations(batch: &QueueBatch) -> BTreeSet<&StorePath> {
     let derivations = batch.values().flat_map(|entry| &entry.derivation);
     batch.keys().chain(derivations).collect()
@@ -179,7 +183,7 @@ fn reserve(queue: &PushQueue, batch: &QueueBatch, store: &LocalStore) -> Result<
     for (path, entry) in batch {
         let derivation = entry.derivation.as_ref();
         let text = derivation.and_then(|path| store.read_derivation(path).ok());
-        // A shell is not counted: the command may leave it out, which is no loss.
+        // The count of reserved builds omits development shells: the `exec` may leave them out, which is no loss.
         if !text.is_some_and(|text| is_shell(&text)) {
             queue.count_reserved(path);
         }
@@ -187,6 +191,7 @@ fn reserve(queue: &PushQueue, batch: &QueueBatch, store: &LocalStore) -> Result<
     Ok(())
 }
 
+/// Links and queues the paths of a run, and reserves them in the directories of other jobs, which then leave them out.
 fn add_to_run(
     queue: &PushQueue,
     batch: &QueueBatch,
@@ -232,9 +237,8 @@ fn as_user(
             owner::switch_thread(user, group, &[])?;
             Ok(work())
         })?;
-        worker
-            .join()
-            .unwrap_or_else(|panic| panic::resume_unwind(panic))
+        let joined = worker.join();
+        joined.unwrap_or_else(|panic| panic::resume_unwind(panic))
     })
 }
 
@@ -257,10 +261,8 @@ fn built_paths() -> Result<QueueBatch, HookError> {
     let named = text("OUT_PATHS").ok_or(HookError::NoPaths)?;
     let parse =
         |path: &str| parse_store_path(path).ok_or_else(|| HookError::InvalidPath(path.to_owned()));
-    let mut paths: Vec<StorePath> = named
-        .split_whitespace()
-        .map(parse)
-        .collect::<Result<_, _>>()?;
+    let parsed = named.split_whitespace().map(parse);
+    let mut paths: Vec<StorePath> = parsed.collect::<Result<_, _>>()?;
     let derivation = text("DRV_PATH");
     if paths.is_empty()
         && let Some(derivation) = &derivation
@@ -285,10 +287,8 @@ fn built_paths() -> Result<QueueBatch, HookError> {
         derivation,
         ..QueueEntry::new(unix_now())
     };
-    Ok(paths
-        .into_iter()
-        .map(|path| (path, entry.clone()))
-        .collect())
+    let entries = paths.into_iter().map(|path| (path, entry.clone()));
+    Ok(entries.collect())
 }
 
 fn parse_store_path(path: &str) -> Option<StorePath> {

@@ -1,4 +1,5 @@
 //! `import attic | nix-cache`: reads paths from attic or from a file-based binary cache, and pushes them to a node.
+//! attic is another Nix cache server. `attic` reads its caches, `target` creates their counterparts, `report` counts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -129,6 +130,7 @@ impl<'a> ImportRun<'a> {
         })
     }
 
+    /// Starts on the next cache. `status` tells the user whether it is new, or "there" if it existed before.
     fn begin_cache(&mut self, cache: &CacheName, status: &str, paths: u64) -> Result<()> {
         self.failed_paths.clear();
         self.report.begin_cache(cache, status, paths)
@@ -136,12 +138,11 @@ impl<'a> ImportRun<'a> {
 
     fn record_unusable(&mut self, argument: &str, reason: &str) {
         self.observer.event(&PushEvent::Unusable(argument, reason));
-        self.report
-            .failed
-            .push((argument.to_owned(), reason.to_owned()));
+        let failure = (argument.to_owned(), reason.to_owned());
+        self.report.failed.push(failure);
     }
 
-    /// Imports the found paths, or lists them in a dry run.
+    /// Has the node plan which of the found paths it is missing, and uploads those, or lists them in a dry run.
     ///
     /// **Errors**: node errors that affect more than one path.
     async fn import_paths(&mut self, to: &ImportDestination, found: SourcePaths) -> Result<()> {
@@ -155,6 +156,7 @@ impl<'a> ImportRun<'a> {
             return self.explain(to, found.paths).await;
         }
         let closure = Closure::new(to.store_dir.clone(), found.paths);
+        // An import also copies paths that upstream caches have, but does not bring back those that were removed here.
         let plan_options = PlanOptions {
             ignore_upstream: true,
             recheck: false,
@@ -183,9 +185,8 @@ impl<'a> ImportRun<'a> {
         let total = self.report.expected().max(done + tally.send);
         bar.show("Importing", done, total);
         let observer = Arc::new(CountingObserver(Arc::clone(&self.observer), bar));
-        let failed = plan
-            .push(&UploadOptions::new(self.how.jobs), observer)
-            .await?;
+        let options = UploadOptions::new(self.how.jobs);
+        let failed = plan.push(&options, observer).await?;
         self.report.imported += tally.send - failed.len() as u64;
         self.record_failed(failed);
         Ok(())

@@ -1,4 +1,11 @@
 //! `install`: sets up the node as a system service, joins a cluster, and makes Nix use the caches and push builds.
+//!
+//! Each change locks the machine, edits a copy of its [`MachineSetup`] (`desired`), and applies the difference, so the
+//! command can be repeated. `push_hook` is the post-build-hook that queues builds, and `pusher` names the cache to
+//! which a service sends them. `build_hook` makes Nix wait for a member that runs the same build ("build once"). To
+//! *share* is to offer the Nix store to members, and a *ticket* is the password for joining a cluster.
+//!
+//! `rights` and `questions` check and ask before the first change, and `summary` prints the result.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -50,6 +57,7 @@ mod summary;
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
     let ticket = read_ticket(ui, args)?;
+    // On NixOS and nix-darwin, nix.conf is generated and cannot be edited.
     let ConfScope::System(file) = service::scope() else {
         print_module(ui, args)?;
         return Err(CliError::Incomplete(GENERATED.to_owned()));
@@ -67,10 +75,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let scope = ConfScope::System(file.clone());
     let machine = LockedMachine::lock(changes, scope.clone())?;
     let earlier = machine.setup();
-    let builds_once = args
-        .build_once
-        .or(earlier.build_hook.is_lost().then_some(true));
-    let build_hook = match builds_once {
+    // Without the option, a build hook whose line has vanished from nix.conf is restored.
+    let restored = earlier.build_hook.is_lost().then_some(true);
+    let build_hook = match args.build_once.or(restored) {
         Some(true) => Some(or_warn(ui, BuildHookSetup::for_this_nix())?),
         Some(false) => Some(BuildHookSetup::default()),
         None => None,
@@ -79,15 +86,18 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         .as_ref()
         .is_some_and(|hook| *hook != BuildHookSetup::default());
     let was_enabled = machine.is_service_enabled();
+    // Nix would keep waiting for an unreachable cache.nixos.org, so an offline machine reaches it through the node.
     let is_offline = offline::is_offline(&file, earlier.is_offline);
     let client = start_service(&service, machine, args, is_offline).await?;
     warn_of_replaceable_program(ui);
     let has_joined = join_with(changes, &client, ticket).await?;
+    // If the node may not push to the cache, the rest is still installed, and the error is returned at the end.
     let may_push = match &args.push {
         Some(cache) if !changes.dry_run => check_cache(&service, cache).await,
         Some(_) | None => Ok(()),
     };
 
+    // Now that the node knows its caches, configure Nix: restore lost lines, update keys, and add the caches.
     let machine = LockedMachine::lock(changes, scope)?;
     let mut desired = machine.setup();
     desired.is_offline = is_offline;
@@ -95,7 +105,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     match NodeCaches::fetch(&client).await {
         Ok(node) => {
             node.correct(&mut desired, is_abandoned);
-            // Released versions left no record of an `install` that did not ask the user about new caches.
+            // All public caches are added only the first time, which older versions did not record in `new_caches`.
             let is_first =
                 desired.new_caches.is_none() && !(was_enabled && node.is_used_in(&desired));
             node.install(&mut desired, &store_dir(), is_first || has_joined, follows);
@@ -109,6 +119,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if let Some(build_hook) = build_hook {
         desired.build_hook = build_hook;
     }
+    // Pushing and sharing read the Nix store, so the daemon's `allowed-users` must admit the service.
     if desired.pusher.is_some() || will_share(&client, share).await {
         desired.needs_daemon = Some(true);
     }
@@ -121,7 +132,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         return sharing::preview(&service, share);
     }
 
-    // None of these failures keeps the rest from being done.
+    // Errors of applying, pushing and sharing are returned only now, so that none keeps the others from being done.
     let shared = sharing::set(&service, share).await;
     applied?;
     if builds_once {
@@ -141,10 +152,8 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         && !other.is_chained
         && desired.push_hook.is_desired()
     {
-        ui.warn(format_args!(
-            "builds are not pushed. {}",
-            other.chaining_hint()
-        ));
+        let hint = other.chaining_hint();
+        ui.warn(format_args!("builds are not pushed. {hint}"));
     }
     if desired.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
@@ -211,7 +220,7 @@ async fn await_node(service: &Context) -> Result<()> {
     }
 }
 
-/// Only warns if this Nix cannot build once: a team pastes one command on all machines, and the rest must be done.
+/// Turns a Nix without build-once support into a warning, since a team runs the same command on all its machines.
 fn or_warn<T: Default>(ui: &Ui, result: Result<T>) -> Result<T> {
     match result {
         Err(CliError::BuildOnceUnsupported(reason)) => {
@@ -224,6 +233,7 @@ fn or_warn<T: Default>(ui: &Ui, result: Result<T>) -> Result<T> {
     }
 }
 
+/// Applies `--push` or `--no-push`. If the operator has a post-build-hook already, that one must call our script.
 fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: bool) {
     if args.no_push {
         desired.push_hook = HookState::default();
@@ -236,12 +246,13 @@ fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: b
         if desired.pusher.is_none()
             && let Some(earlier) = queue_target(&service::queue())
         {
-            // After `--no-push`, the queue may still have dotfiles.
+            // After `--no-push`, the queue may still have builds that `--packages-only` would leave out, so keep that.
             desired.push_filter.packages_only = earlier.packages_only;
         }
         desired.pusher = Some(cache.clone());
         desired.push_filter = args.filter.or(&desired.push_filter);
         args.packages.apply(&mut desired.push_filter);
+        // A script that the operator has set up with `queue hook` is replaced by the service's own.
         desired.queue_hook = None;
     } else if !desired.push_hook.is_desired() {
         return;
@@ -260,9 +271,8 @@ async fn will_share(client: &Client, share: ShareArgs) -> bool {
     if let Some(shares) = share.should_share_store() {
         return shares;
     }
-    client
-        .sharing()
-        .await
+    let status = client.sharing().await;
+    status
         .is_ok_and(|status| !matches!(status.offer.state, ShareState::Undecided | ShareState::Off))
 }
 
@@ -297,7 +307,7 @@ fn check_machine(
     };
     service.config()?;
     match ForeignHook::find(&settings, conf) {
-        // A team's command is run again to repair a machine, and must then do the rest.
+        // A hook that does not call ours is an error only when pushing is first set up. A repair must do the rest.
         Some(other) if args.push.is_some() && !other.is_chained && pusher_cache().is_none() => {
             Err(CliError::Incomplete(other.chaining_hint()))
         }
@@ -319,6 +329,7 @@ fn warn_of_replaceable_program(ui: &Ui) {
     }
 }
 
+/// Warns if builds are pushed to the cache of a tenant, who is somebody outside the team.
 async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &MachineSetup) {
     if let Some(cache) = &setup.pusher
         && client.cache(cache).await.is_ok_and(|view| view.tenant)
@@ -459,12 +470,8 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
         lines.push(format!("packagesOnly = {is_on};"));
     }
     if !args.filter.exclude.is_empty() {
-        let patterns: Vec<String> = args
-            .filter
-            .exclude
-            .iter()
-            .map(|pattern| format!("\"{pattern}\""))
-            .collect();
+        let patterns = args.filter.exclude.iter();
+        let patterns: Vec<String> = patterns.map(|pattern| format!("\"{pattern}\"")).collect();
         lines.push(format!("pushExclude = [ {} ];", patterns.join(" ")));
     }
     if let Some(size) = args.filter.size_max {
@@ -479,13 +486,11 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     if let Some(size) = &args.size_cap {
         lines.push(format!("settings.store.size-cap = \"{size}\";"));
     }
+    let shares_store = args.share.share_store == Some(true);
     let switches = [
         ("buildOnce", args.build_once == Some(true)),
         ("shareBuilds", args.share.share_builds == Some(true)),
-        (
-            "settings.nix-store.share",
-            args.share.share_store == Some(true),
-        ),
+        ("settings.nix-store.share", shares_store),
     ];
     for (option, is_on) in switches {
         if is_on {

@@ -1,4 +1,4 @@
-//! `invite`: creates a ticket with which other machines can join the cluster.
+//! `invite`: creates a ticket, the password with which other machines can join the cluster.
 
 use std::collections::BTreeSet;
 
@@ -43,14 +43,12 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
         ui.data(format_args!("attic-node join {}", reply.ticket))?;
     } else {
         ui.note(format_args!("{SECRET_WARNING} On the other machine, run:"));
-        ui.data(format_args!(
-            "sudo attic-node install {}{options}",
-            reply.ticket
-        ))?;
+        let ticket = &reply.ticket;
+        ui.data(format_args!("sudo attic-node install {ticket}{options}"))?;
     }
     explain_reachability(ui, &client, &request, &reply.ticket).await;
 
-    // A new cluster does not list the node's caches yet.
+    // Warn of patterns that match no cache of the cluster. This follows the invitation, which may create the cluster.
     if let Ok(caches) = client.caches().await {
         warn_of_unknown(ui, &unknown_caches(&request, &caches));
         warn_of_unshared(ui, &request.read, &request.write, &caches);
@@ -86,6 +84,7 @@ fn print_created(ui: &Ui, request: &InviteRequest) {
     ));
 }
 
+/// Says where machines can join: at this node's port, or with an open ticket (no limit on `uses`) at any member.
 async fn explain_reachability(ui: &Ui, client: &Client, request: &InviteRequest, ticket: &str) {
     let public = ticket_public_addresses(ticket);
     if request.uses.is_some() {
@@ -94,14 +93,12 @@ async fn explain_reachability(ui: &Ui, client: &Client, request: &InviteRequest,
     if public.is_empty() {
         ui.note("The ticket names no public address. To join from home or hosted CI, first add a member that has one, then print a new ticket");
     } else {
-        ui.note(format_args!(
-            "From other networks, machines join at {}",
-            public.join(" or ")
-        ));
+        let list = public.join(" or ");
+        ui.note(format_args!("From other networks, machines join at {list}"));
     }
 }
 
-/// The patterns that match no cache, and so may be misspelt.
+/// Returns the patterns that match no cache, and so may be misspelt. `founded_as` is a renamed cache's cluster name.
 fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> {
     let names = caches
         .iter()
@@ -109,11 +106,9 @@ fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> 
     let is_known = |pattern: CachePattern| {
         pattern == CachePattern::any() || names.clone().any(|name| pattern.matches(name))
     };
-    let patterns: BTreeSet<_> = request.read.iter().chain(&request.write).collect();
-    let unknown = patterns
-        .into_iter()
-        .filter(|pattern| !pattern.parse().is_ok_and(is_known));
-    unknown.cloned().collect()
+    let mut unknown: BTreeSet<_> = request.read.iter().chain(&request.write).collect();
+    unknown.retain(|pattern| !pattern.parse().is_ok_and(is_known));
+    unknown.into_iter().cloned().collect()
 }
 
 const SECRET_WARNING: &str = "Treat it like a password.";

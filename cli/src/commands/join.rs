@@ -1,4 +1,5 @@
-//! `join`: makes the node a member of the cluster that a ticket names, and shows how to use its caches.
+//! `join`: makes the node a member of a cluster, and shows how to use its caches. The *ticket* is the password that
+//! `invite` has printed. A *keyless* ticket grants no signing key, which sharing local builds would need.
 
 use attic_node_core::api::cluster::is_ticket_keyless;
 use attic_node_core::api::sharing::KEYLESS_BUILDS;
@@ -33,9 +34,8 @@ pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
         ticket: ticket::read(&args.ticket.join(" "))?,
     };
     if args.share.share_builds == Some(true) && is_ticket_keyless(&request.ticket) {
-        return Err(CliError::Incomplete(format!(
-            "nothing was changed, since {KEYLESS_BUILDS}"
-        )));
+        let message = format!("nothing was changed, since {KEYLESS_BUILDS}");
+        return Err(CliError::Incomplete(message));
     }
     if args.share.dry_run {
         ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
@@ -63,7 +63,7 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     let ui = &context.ui;
     // Do not start a node for a mistyped ticket.
     ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
-    // The key of the cache created on first start is valid only until the cluster's cache replaces it.
+    // Only the addresses are printed: the key of a new node's own cache is about to be replaced by the cluster's.
     let mut node = RunningNode::start(context).await?;
     node.print_addresses(ui);
     let client = context.client()?;
@@ -97,6 +97,7 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     }
 }
 
+/// Reports the join, updates the keys in nix.conf (`refresh`), checks the setup, and asks about sharing the Nix store.
 async fn finish_join(
     context: &Context,
     client: &Client,
@@ -110,6 +111,7 @@ async fn finish_join(
     };
     match joined {
         JoinOutcome::NewMember(reply) if args.json.json => ui.json(reply)?,
+        // For an existing member, `redeemed` says what the ticket has changed.
         JoinOutcome::AlreadyMember(cluster, redeemed) if args.json.json => ui.json(&json!({
             "cluster": cluster.cluster.to_string(), "name": cluster.name, "caches": caches,
             "renamed": redeemed.renamed, "dropped": redeemed.dropped, "ticket": redeemed,
@@ -131,18 +133,16 @@ async fn finish_join(
 
 async fn show_progress(ui: &Ui, client: &Client, joined: &JoinOutcome) -> Result<()> {
     show_joined(ui, client, joined).await;
-    if client
-        .cluster()
-        .await
-        .is_ok_and(|cluster| cluster.taken_port.is_some())
-    {
+    // `taken_port` means that the usual port for members was in use.
+    let cluster = client.cluster().await;
+    if cluster.is_ok_and(|cluster| cluster.taken_port.is_some()) {
         show_port(ui, client).await;
     }
     watch_peers(ui, client).await
 }
 
 async fn show_caches(ui: &Ui, client: &Client, mut caches: Vec<JoinedCache>) -> Result<()> {
-    // Tenants' caches are left out: the user pastes these lines as a block, which would make Nix trust the tenants.
+    // The caches of tenants (outside users) are left out, since pasting these lines would make Nix trust them.
     for view in client.caches().await? {
         caches.retain(|cache| !(view.tenant && cache.name == view.name));
     }

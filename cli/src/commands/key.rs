@@ -32,6 +32,7 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
             confirm,
             json,
         } => {
+            // Here and below, the look-up makes an unknown cache fail before the question is asked.
             client.cache(cache).await?;
             let question =
                 format_args!("Sign \"{cache}\" with a new key, which its users must trust?");

@@ -1,4 +1,4 @@
-//! `leave`: takes the node out of its cluster, and updates the caches in Nix's settings.
+//! `leave`: takes the node out of its cluster, and updates the caches and their keys in nix.conf (`refresh`).
 
 use crate::args::cluster::LeaveArgs;
 use crate::context::Context;
@@ -24,6 +24,7 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     } else {
         show_left(ui, &name, &reply)
     }
+    // `install --push` may have set up the service to push every build to a cache, which is now only local.
     if context.is_for_service()
         && let Some(cache) = pushing::cache()
     {

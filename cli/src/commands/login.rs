@@ -26,14 +26,13 @@ pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
         return Ok(());
     }
     let login = login_from_args(context, args, &dir, name)?;
-    // Choosing the default needs no node.
+    // The node is contacted unless the command only changes which login is the default.
     if args.address.is_some()
         || args.set_default.is_none()
         || context.global_args().token_file.is_some()
     {
-        check_login(&context.client_for_login(&login)?)
-            .await
-            .map_err(CliError::Login)?;
+        let client = context.client_for_login(&login)?;
+        check_login(&client).await.map_err(CliError::Login)?;
     }
     let endpoint = login.endpoint.clone();
     let has_token = login.token.is_some();
@@ -73,6 +72,7 @@ async fn check_login(client: &Client) -> Result<(), ClientError> {
     Ok(())
 }
 
+/// Merges the arguments into the stored login. A new endpoint starts afresh, so the old token is never sent there.
 fn login_from_args(
     context: &Context,
     args: &LoginArgs,
@@ -84,10 +84,9 @@ fn login_from_args(
         None => stored?,
         Some(address) => {
             // The text is left out of the error, since it may be the token.
-            let endpoint: Endpoint = address
-                .trim()
-                .parse()
-                .map_err(|error| CliError::Usage(format!("the endpoint is {error}")))?;
+            let parsed = address.trim().parse::<Endpoint>();
+            let endpoint =
+                parsed.map_err(|error| CliError::Usage(format!("the endpoint is {error}")))?;
             match stored {
                 Ok(stored) if stored.endpoint == endpoint => stored,
                 Ok(_) | Err(_) => Login {

@@ -1,4 +1,7 @@
 //! `ls`: lists the paths of a cache, on this node or in the whole cluster.
+//!
+//! A path is *elsewhere* if only other members or the S3 bucket store it, and a view's `copies` says who does. A path's
+//! *lifetime* is its reference count, last use and expiry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +37,7 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     let mut elsewhere = BTreeMap::new();
     if !args.cluster {
         (found, elsewhere) = found.into_iter().partition(|(_, view)| is_here(view));
+        // Without `--cluster`, the output does not say who else stores a path.
         for view in found.values_mut() {
             view.copies = None;
         }
@@ -91,9 +95,8 @@ async fn lifetimes_of(client: &Client, args: &LsArgs, paths: &PathsByHash) -> Re
 
 /// Fails if the node is too old for `--cluster`: it would list only its own paths, without saying so.
 async fn require_cluster_listing(client: &Client, args: &LsArgs) -> Result<()> {
-    let page = client
-        .paths(&args.cache, "?elsewhere=count&limit=1")
-        .await?;
+    let query = "?elsewhere=count&limit=1";
+    let page = client.paths(&args.cache, query).await?;
     if page.elsewhere.is_none() {
         let message = "the node is too old for --cluster: upgrade and restart it";
         return Err(CliError::Incomplete(message.to_owned()));
@@ -121,11 +124,8 @@ async fn check_named(
     listed: &PathsByHash,
     elsewhere: &PathsByHash,
 ) -> Result<()> {
-    let missing = || {
-        args.paths
-            .iter()
-            .filter(|path| !listed.contains_key(&path.hash))
-    };
+    let is_missing = |path: &&StorePathArg| !listed.contains_key(&path.hash);
+    let missing = || args.paths.iter().filter(is_missing);
     if missing().count() > SINGLE_QUERIES_MAX {
         let names: Vec<&str> = missing().map(|path| path.text.as_str()).collect();
         let scope = if args.cluster {
@@ -139,9 +139,9 @@ async fn check_named(
     let mut errors = Vec::new();
     for StorePathArg { hash, text, .. } in missing() {
         if let Some(copies) = elsewhere.get(hash).and_then(|view| view.copies.as_ref()) {
+            let holders = holders_text(copies);
             errors.push(format!(
-                "{text} is not stored on this node, but by {}",
-                holders_text(copies)
+                "{text} is not stored on this node, but by {holders}"
             ));
         } else if let Ok(diagnosis) = client.diagnosis(&args.cache, hash).await
             && let Some(served) = diagnosis.served

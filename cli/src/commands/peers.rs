@@ -1,4 +1,8 @@
 //! `peers`: lists the other members of the cluster, with their state, health and traffic.
+//!
+//! A peer's `verdict` is its own health report, which only an administrator gets. Members exchange logs of their
+//! changes in *segments*: `behind` counts those that this node is missing, and `lacks` those that the peer is missing.
+//! `strikes` counts a peer's recent bans, and `no_key` marks a writer that gets no signing keys.
 
 use std::collections::BTreeSet;
 
@@ -33,6 +37,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
         let hint = format!("All columns: {} | less -S", ui.command("peers"));
         ui.lines(screen.wrap("", &hint))?;
     } else {
+        // The range names the numeric columns, which are aligned to the right.
         ui.table(PIPED_HEADINGS, 4..10, members.into_iter().map(piped_row))?;
     }
     if let Some(last) = left.iter().map(|peer| peer.since).max() {
@@ -43,20 +48,18 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
         ))?;
     }
     let mut team = team_lines(&all);
-    // The node's own fault may be why the others are away.
+    // Without any health report, show this node's own problems, which may be why the others are away.
     if all.iter().all(|peer| peer.verdict.is_none())
         && let Ok(status) = client.recent_status().await
     {
-        let faults = status
-            .problems
-            .iter()
-            .filter(|problem| problem.severity != Severity::Notice);
-        team.extend(faults.map(|problem| {
-            format!(
-                "⚠️ this machine: {}; see `sudo attic-node status`",
-                problem.title
-            )
-        }));
+        for problem in &status.problems {
+            if problem.severity != Severity::Notice {
+                let title = &problem.title;
+                team.push(format!(
+                    "⚠️ this machine: {title}; see `sudo attic-node status`"
+                ));
+            }
+        }
     }
     if let Some(screen) = ui.data_screen() {
         team = team.iter().flat_map(|line| screen.wrap("", line)).collect();
@@ -64,7 +67,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     ui.extra_lines(team)
 }
 
-/// The members' own problems and builds, and the sum of their savings. Only an administrator gets these.
+/// Summarises the health reports: problems, builds that only one member has, and the sum of what the cache has saved.
 fn team_lines(all: &[PeerView]) -> Vec<String> {
     let mut reports = all.iter().filter_map(|peer| peer.verdict.as_ref());
     let Some(mut total) = reports.next().map(|report| report.savings) else {
@@ -159,10 +162,8 @@ fn table_for_screen(screen: TerminalSize, peers: &[&PeerView]) -> Vec<String> {
             notes.push(count(peer.strikes.into(), "strike"));
         }
         if let Some(behind @ 1..) = peer.behind {
-            notes.push(format!(
-                "this node is {} behind it",
-                count(behind, "log segment")
-            ));
+            let segments = count(behind, "log segment");
+            notes.push(format!("this node is {segments} behind it"));
         }
         lines.extend(screen.wrap("  └ ", &notes.join("; ")));
     }
@@ -242,6 +243,7 @@ fn piped_row(peer: &PeerView) -> [String; 13] {
 }
 
 fn note_cell(peer: &PeerView) -> String {
+    // The peer's records are ignored, because its log has forked, as happens when its data directory is copied.
     if peer.quarantined {
         return FORKED_NOTE.to_owned();
     }

@@ -1,4 +1,5 @@
 //! `pin add | rollback | list | rm`: manages pins, the names that protect a path and its closure from removal.
+//! A pin keeps its last `keep` paths as *revisions*. A *published* pin's path can be read from a URL of the cache.
 
 use std::collections::BTreeSet;
 
@@ -59,10 +60,8 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
             if json.json {
                 return ui.json(&pin);
             }
-            ui.note(format_args!(
-                "✅ Rolled \"{}\" back to {}",
-                pin.name, pin.path
-            ));
+            let (name, path) = (&pin.name, &pin.path);
+            ui.note(format_args!("✅ Rolled \"{name}\" back to {path}"));
             Ok(())
         }
         PinCommand::List(args) => {

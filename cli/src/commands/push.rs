@@ -1,4 +1,8 @@
 //! `push`: selects store paths, has the node plan which of them are missing, uploads those, and reports the result.
+//!
+//! `selection` resolves the arguments, `wait` implements `--wait`, and `report` prints. Paths are *with the team* once
+//! they would survive the loss of this machine, and *durable* once they are in the cluster's S3 bucket. A *server* is a
+//! member that keeps every path, and a *signer* is one that has the cache's signing key.
 
 use std::sync::Arc;
 
@@ -56,6 +60,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         store,
         unusable,
     };
+    // Nix marks the paths that it has built locally as "ultimate".
     let builds = PushedBuilds::of(&closure, |path| path.registration.is_ultimate);
     let plan = push.make_plan(closure).await?;
     let tally = DecisionCounts::from_plan(plan.as_ref().map_or(&[], PlannedPush::paths));
@@ -67,8 +72,8 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     }
 }
 
-/// Warns if builds for a private cache may be published by the service: only `exec` sees which derivations Nix builds
-/// for it. Errors are ignored here, since the planning reports them.
+/// Warns that the machine's service may publish what this push builds for a private cache. Only `exec` can prevent
+/// that, since it sees which derivations Nix builds. Errors are ignored here, since the planning reports them.
 async fn warn_of_private_builds(context: &Context, client: &Client, cache: &CacheName) {
     let store_dir = LocalStore::assumed().store_dir;
     if !matches!(is_cache_private(client, cache, &store_dir).await, Ok(true)) {
@@ -105,9 +110,9 @@ impl PushInvocation<'_> {
             dry_run: args.dry_run,
             ..args.send.plan_options()
         };
-        let plan = args
-            .send
-            .plan(&self.client, &args.cache, &self.store, closure, options)
+        let send = &args.send;
+        let planned = send.plan(&self.client, &args.cache, &self.store, closure, options);
+        let plan = planned
             .await
             .map_err(|error| error.for_push_to(&args.cache))?;
         let ui = &self.context.ui;
@@ -117,6 +122,7 @@ impl PushInvocation<'_> {
         Ok(Some(plan))
     }
 
+    /// Prints the plan of a dry run, and closes its session on the node.
     async fn explain(&self, plan: Option<PlannedPush>, tally: DecisionCounts) -> Result<()> {
         let ui = &self.context.ui;
         let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
@@ -130,10 +136,8 @@ impl PushInvocation<'_> {
         }
         let bad = self.unusable.reasons.len() as u64 + tally.too_large;
         if bad > 0 {
-            return Err(CliError::Incomplete(format!(
-                "{} cannot be pushed",
-                count(bad, "path")
-            )));
+            let paths = count(bad, "path");
+            return Err(CliError::Incomplete(format!("{paths} cannot be pushed")));
         }
         Ok(())
     }
@@ -149,11 +153,13 @@ impl PushInvocation<'_> {
         let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
         let excluded = plan.as_ref().map_or(0, |plan| plan.excluded.len() as u64);
         let left_out = upstream_skip_hint(planned);
+        // `--wait` covers all paths except those that are left to an upstream cache, or that fail.
         let mut awaited: Vec<StorePath> = planned
             .iter()
             .filter(|planned| !matches!(planned.decision, SendDecision::Upstream { .. }))
             .map(|planned| planned.path.info.path.clone())
             .collect();
+        // Without `--wait`, the user is told if the paths still depend on this machine.
         let outlook = match &plan {
             _ if !self.client.is_on_this_machine() => None,
             Some(plan) if plan.is_any_only_here(&awaited) => Some("only here so far"),
@@ -226,11 +232,12 @@ impl PushInvocation<'_> {
         let too_large = report_too_large(&**observer, plan.paths());
         wait::check(&self.client, args).await?;
         wait::await_signer(&self.context.ui, &plan, args, &self.store.store_dir).await?;
+        // For a private cache, the local node must remember that these paths are private.
         report_private_push(self.context, &plan).await;
         let sends_any = plan.to_send().next().is_some();
         let options = args.send.upload_options(&self.store);
         let mut failed = plan.push(&options, Arc::clone(observer)).await?;
-        // Inputs are reported only if something was sent: a repeated push is no new build, and should cost one request.
+        // Report what the builds were made with, so that compilers do not expire. A repeated push is no new build.
         if sends_any && failed.is_empty() {
             let inputs = InputGraph::default();
             builds

@@ -1,4 +1,7 @@
 //! `queue run | flush | list`: pushes or lists the paths that Nix's post-build-hook has queued on disk.
+//!
+//! `script` writes that hook. The pusher skips paths with a *reservation*, which an `exec` command makes for builds
+//! that belong in a private cache. Paths are *with the team* once they would survive the loss of this machine.
 
 use std::time::{Duration, Instant};
 
@@ -48,6 +51,7 @@ async fn run_worker(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let queue = open_queue(context, &args.queue)?;
     let observer = new_observer(&context.ui, args.json, false);
     let send = send_args(&queue, args);
+    // Record in the queue where it is pushed to, for the node and for a later `install`.
     let target = QueuePushTarget {
         cache: args.cache.clone(),
         filter: send.filter.to_filter(),
@@ -61,6 +65,7 @@ async fn run_worker(context: &Context, args: &QueueRunArgs) -> Result<()> {
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
         .await?;
+    // A non-zero pause means that the pusher is backing off after a failure, so a last attempt is pointless.
     if pusher.retry_pause().is_zero() && queue.read().is_ok_and(|queued| queued.len() > 0) {
         // Paths that are not pushed in time stay queued.
         let _ = timeout(STOP_MAX, push_last(context, &queue, &mut pusher)).await;
@@ -75,15 +80,10 @@ async fn push_last(
     pusher: &mut BatchPusher<'_>,
 ) -> Result<()> {
     if !context.has_named_endpoint()
-        && let Ok(status) = context
-            .client()?
-            .with_retries(RetryPolicy::NONE)
-            .recent_status()
-            .await
+        && let client = context.client()?.with_retries(RetryPolicy::NONE)
+        && let Ok(status) = client.recent_status().await
         && status.cluster.is_some_and(|cluster| cluster.connected == 0)
-        && !status
-            .bucket
-            .is_some_and(|bucket| bucket.writes && bucket.reachable)
+        && !status.bucket.is_some_and(|s3| s3.writes && s3.reachable)
     {
         return Ok(());
     }
@@ -92,9 +92,8 @@ async fn push_last(
         outage_max: Duration::ZERO,
         retries_since: 0,
     };
-    push_queued(&context.ui, queue, pusher, retry)
-        .await
-        .map(drop)
+    push_queued(&context.ui, queue, pusher, retry).await?;
+    Ok(())
 }
 
 async fn push_all(
@@ -104,8 +103,8 @@ async fn push_all(
     pusher: &mut BatchPusher<'_>,
 ) -> Result<()> {
     let checked = pusher.check_cache_or_warn().await;
-    if let Err(error) = reset_backlog(queue, checked.as_ref().err().map(|error| chain(error))).await
-    {
+    let refusal = checked.as_ref().err().map(|error| chain(error));
+    if let Err(error) = reset_backlog(queue, refusal).await {
         context.ui.warn(chain(&error));
     }
     checked?;
@@ -117,7 +116,7 @@ async fn push_all(
     push_forever(context, queue, pusher, async || {}).await
 }
 
-/// The hook queues all builds, so the service's queue needs the filter of `install --push`.
+/// Returns the push options. The hook queues all builds, so the service's queue gets the filter of `install --push`.
 fn send_args(queue: &PushQueue, given: &QueueRunArgs) -> SendArgs {
     let mut args = given.send.clone();
     if let Ok(dir) = service::queue().canonicalize()
@@ -134,6 +133,7 @@ fn send_args(queue: &PushQueue, given: &QueueRunArgs) -> SendArgs {
 async fn reset_backlog(queue: &PushQueue, refusal: Option<String>) -> Result<()> {
     let queue = queue.clone();
     spawn_blocking(move || {
+        // If another process has the queue locked, it is left as it is.
         let Some(mut locked) = queue.try_lock()? else {
             return Ok(());
         };
@@ -172,7 +172,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let deadline = Instant::now() + limit;
     let pushed = async {
         pusher.check_cache_or_warn().await?;
-        // A node that is still starting is waited for.
+        // Fail early if copies could never be made. A node that is merely unavailable may still be starting.
         if awaits_copies
             && let Err(error) = copies::check(&context.client()?, cache).await
             && !is_unavailable(&error)
@@ -217,6 +217,7 @@ fn rerun_as_queue_owner(queue: &PushQueue) -> Result<()> {
     Ok(())
 }
 
+/// Prints the result of a flush, and fails if paths stay queued. `gone` paths have vanished from the Nix store.
 fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &FlushResult) -> Result<()> {
     let &FlushResult {
         total,
@@ -263,11 +264,8 @@ fn flush_command_excluding(name: &str, args: &QueueRunArgs, send: &SendArgs) -> 
     if let Some(store) = &send.store {
         words += &format!(" --store {}", quote_path(store));
     }
-    format!(
-        "{words}{} --exclude {}",
-        send.filter.for_shell(),
-        quote(name)
-    )
+    let filter = send.filter.for_shell();
+    format!("{words}{filter} --exclude {}", quote(name))
 }
 
 /// Lists queued paths, oldest first.

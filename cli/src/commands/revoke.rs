@@ -1,4 +1,5 @@
 //! `revoke`: permanently removes a member from the cluster, and tells the user what else must be done.
+//! A *ticket* is a password for joining, and an *open* one admits any number of nodes.
 
 use attic_node_core::api::cluster::{LostPath, LostPaths};
 use serde_json::json;
@@ -92,11 +93,9 @@ fn warn_of_lost(ui: &Ui, lost: &LostPaths) {
         "no copy is left of {}:",
         count(lost.count, "path")
     ));
-    ui.notes(
-        lost.paths
-            .iter()
-            .map(|LostPath { cache, path }| format!("  {path} in \"{cache}\"")),
-    );
+    for LostPath { cache, path } in &lost.paths {
+        ui.note(format_args!("  {path} in \"{cache}\""));
+    }
     ui.hint(format_args!(
         "push each again from a machine that has or builds it, or remove it: {}",
         ui.command(format_args!("rm {} PATH...", first.cache))

@@ -1,4 +1,5 @@
 //! `rm` and `quarantine`: remove paths from a cache. `quarantine` also keeps automatic pushes from restoring them.
+//! It can select paths by who pushed them: a token's *subject* (its holder's name), or a member of the cluster.
 
 use std::collections::BTreeSet;
 
@@ -32,6 +33,8 @@ pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
     removal.run(context, &[]).await
 }
 
+/// Removes the named paths and those of `--by` and `--by-member`. Fails afterwards if the list may be incomplete,
+/// because members were `silent` (did not respond) or have `cut` their history of pushes.
 pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Result<()> {
     let mut pushed = match &args.by {
         Some(subject) => pushed_by(context, &args.cache, subject).await?,
@@ -46,9 +49,8 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         hint_at_member(context, &args.cache, subject).await?;
     }
     let of_member = pushed_by_member(context, args).await?;
-    pushed
-        .paths
-        .extend(of_member.pushed.iter().map(StorePath::hash));
+    let hashes = of_member.pushed.iter().map(StorePath::hash);
+    pushed.paths.extend(hashes);
     let removal = PathRemoval {
         cache: &args.cache,
         paths: &args.paths,
@@ -85,9 +87,8 @@ async fn pushed_by_member(context: &Context, args: &QuarantineArgs) -> Result<Me
     let now = unix_now();
     let since = args.since.map_or(0, |since| since.unix_seconds(now));
     if since > now {
-        return Err(CliError::Usage(
-            "--since is in the future; it is read as UTC".to_owned(),
-        ));
+        let message = "--since is in the future; it is read as UTC";
+        return Err(CliError::Usage(message.to_owned()));
     }
     Ok(client.pushes_of(&args.cache, node, since).await?)
 }
@@ -106,10 +107,8 @@ fn list_doubtful(ui: &Ui, cache: &CacheName, pushes: &MemberPushes) {
         (&pushes.unknown_origin, "it is unknown who has pushed them"),
     ];
     for (paths, reason) in lists.iter().filter(|(paths, _)| !paths.is_empty()) {
-        ui.warn(format_args!(
-            "{} left in the cache, as {reason}:",
-            count(paths.len() as u64, "path")
-        ));
+        let number = count(paths.len() as u64, "path");
+        ui.warn(format_args!("{number} left in the cache, as {reason}:"));
         ui.notes(paths.iter().map(|path| format!("  {path}")));
     }
     if lists.iter().any(|(paths, _)| !paths.is_empty()) {
@@ -120,6 +119,7 @@ fn list_doubtful(ui: &Ui, cache: &CacheName, pushes: &MemberPushes) {
     }
 }
 
+/// Suggests `--by-member` if the subject given to `--by` is also the name of a member.
 async fn hint_at_member(context: &Context, cache: &CacheName, name: &str) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
@@ -182,9 +182,8 @@ impl PathRemoval<'_> {
         if ui.ask("Remove it all the same?") {
             return Ok(());
         }
-        Err(CliError::Incomplete(
-            "nothing was removed; --force skips the question".to_owned(),
-        ))
+        let message = "nothing was removed; --force skips the question";
+        Err(CliError::Incomplete(message.to_owned()))
     }
 
     /// Removes `self.paths` and `more`. Paths in `more` need not exist.
@@ -192,9 +191,8 @@ impl PathRemoval<'_> {
         let ui = &context.ui;
         let mut named: BTreeSet<_> = self.paths.iter().map(|path| path.hash).collect();
         named.extend(more);
-        let reply = self
-            .send(&context.client()?, &named, self.how.dry_run)
-            .await?;
+        let client = context.client()?;
+        let reply = self.send(&client, &named, self.how.dry_run).await?;
         ui.report(self.how.json, &reply, |ui, reply| ui.lines(&reply.removed))?;
         let paths = count(reply.removed.len() as u64, "path");
         let mood = if self.how.dry_run { " would be" } else { "" };
@@ -212,6 +210,7 @@ impl PathRemoval<'_> {
                 "{path} stays in the cache, and needs a removed path"
             ));
         }
+        // Only a named path that a pin has kept makes the command fail. Paths of its closure just get the warning.
         let mut kept = 0;
         for pinned in &reply.pinned {
             let pin = match pinned.pin.as_str() {
@@ -245,6 +244,7 @@ impl PathRemoval<'_> {
         Ok(())
     }
 
+    /// Sends the removal in batches that the node accepts, and merges the replies.
     async fn send(
         &self,
         client: &Client,

@@ -1,4 +1,5 @@
-//! `s3 check | gc | adopt`: tests the cluster's bucket, collects its garbage, or moves to another bucket.
+//! `s3 check | gc | adopt`: tests the cluster's S3 bucket, collects its garbage, or moves to another bucket.
+//! *Keepers* are the members that may write the bucket. A collection's `stops` say why it marked nothing for deletion.
 
 use attic_node_core::api::bucket::{BucketCheckReport, BucketCheckStep, BucketGcRequest};
 
@@ -18,27 +19,25 @@ pub(super) async fn run(context: &Context, subcommand: S3Command) -> Result<()> 
 }
 
 async fn adopt(context: &Context) -> Result<()> {
+    let ui = &context.ui;
     let name = context.client()?.adopt_bucket().await?.name;
-    context.ui.note(format_args!(
+    ui.note(format_args!(
         "✅ Keepers with this `[s3]` now write to {name}"
     ));
-    context.ui.hint(
+    ui.hint(
         "give all members this `[s3]`; `attic-node status` counts the paths that are not there yet",
     );
     Ok(())
 }
 
 async fn check(context: &Context, args: JsonArgs) -> Result<()> {
+    let ui = &context.ui;
     let report = context.client()?.check_bucket().await?;
-    context.ui.report(args.json, &report, print)?;
+    ui.report(args.json, &report, print)?;
     let status = context.client()?.status().await.ok();
-    if status
-        .and_then(|status| status.bucket)
-        .is_some_and(|bucket| bucket.is_other)
-    {
-        context
-            .ui
-            .warn("this bucket does not have the cluster's objects: see `attic-node status`");
+    let bucket = status.and_then(|status| status.bucket);
+    if bucket.is_some_and(|bucket| bucket.is_other) {
+        ui.warn("this bucket does not have the cluster's objects: see `attic-node status`");
     }
     fail_with(failure_message(&report))
 }
@@ -62,13 +61,10 @@ fn unknown(step: &BucketCheckStep) -> Option<&str> {
 }
 
 fn print(ui: &Ui, report: &BucketCheckReport) -> Result<()> {
-    // If nothing could be written, omit the untried steps and the leftovers.
+    // If no step was conclusive, the bucket is unreachable, so the untried steps and leftover objects are omitted.
     let is_reachable = report.steps.iter().any(|step| unknown(step).is_none());
-    for step in report
-        .steps
-        .iter()
-        .filter(|step| is_reachable || step.tries > 0)
-    {
+    let steps = report.steps.iter();
+    for step in steps.filter(|step| is_reachable || step.tries > 0) {
         let mark = match (step.holds, unknown(step)) {
             (true, _) => "✅",
             (false, Some(_)) => "❔",

@@ -1,7 +1,8 @@
 //! `share on | off | pause | resume | status`: controls whether members may fetch from this machine's Nix store.
+//! Only some paths are *offered*. A *missing reference* is a path that an offered build needs, but that is not offered.
 
 use attic_node_core::api::diagnosis::PathOfferStatus;
-use attic_node_core::api::sharing::{MissingReference, ShareChange, ShareState};
+use attic_node_core::api::sharing::{ShareChange, ShareState};
 use serde_json::json;
 
 use crate::args::share::ShareCommand;
@@ -14,9 +15,7 @@ pub(super) async fn run(context: &Context, subcommand: ShareCommand) -> Result<(
     let ui = &context.ui;
     let client = context.client()?;
     let change = match subcommand {
-        ShareCommand::Status(args) => {
-            return print_status(context, args.json).await;
-        }
+        ShareCommand::Status(args) => return print_status(context, args.json).await,
         ShareCommand::On {
             builds,
             dry_run: true,
@@ -43,7 +42,7 @@ async fn print_status(context: &Context, json: bool) -> Result<()> {
     let ui = &context.ui;
     let client = context.viewer()?;
     let status = client.sharing().await?;
-    // Only the node's operator may see the names of paths.
+    // Only the node's operator may see the names of paths, so for other users the list stays empty.
     let missing = client.missing_references().await.unwrap_or_default();
     if json {
         let mut report = json!(status);
@@ -51,12 +50,8 @@ async fn print_status(context: &Context, json: bool) -> Result<()> {
         return ui.json(&report);
     }
     print(ui, &status)?;
-    for MissingReference {
-        build,
-        reference,
-        offer,
-    } in &missing
-    {
+    for entry in &missing {
+        let (build, reference, offer) = (&entry.build, &entry.reference, &entry.offer);
         let push = ui.command(format_args!("push CACHE /nix/store/{reference}"));
         if *offer == PathOfferStatus::Source {
             ui.note(format_args!(
@@ -64,7 +59,7 @@ async fn print_status(context: &Context, json: bool) -> Result<()> {
             ));
             ui.hint(format_args!("for those without one, run: {push}"));
         } else if *offer == PathOfferStatus::LocalBuild {
-            // Builds are shared, or there would be no such reference.
+            // The usual hint, to share builds, does not apply: only shared builds have missing references.
             ui.warn(format_args!(
                 "to fetch {build}, members must build {reference} or get it elsewhere: it is not offered"
             ));

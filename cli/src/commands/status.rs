@@ -1,4 +1,5 @@
 //! `status`: shows the node's health and activity, once or every two seconds.
+//! `snapshot` fetches the data. `plain` prints it for a pipe, and `summary` for a terminal, fitted by `layout`.
 
 use tokio::time::sleep;
 
@@ -40,7 +41,7 @@ async fn print_snapshot(
             }
             Ok(Some(snapshot))
         }
-        // A node without a socket for guests tells a guest only its health.
+        // This user may not see the full status of the local node, so show only its health, which anybody may see.
         Err(CliError::Client(error))
             if error.status() == Some(403) && !context.has_named_endpoint() =>
         {

@@ -1,4 +1,5 @@
 //! `stopped`: clears the node's entries from Nix's narinfo cache. systemd runs it as root when the node's port closes.
+//! Before 2.32, Nix fails a build if a substituter that it has cached does not respond, but skips one that it has not.
 
 use crate::context::{Context, endpoint_at};
 use crate::machine::conf::SystemConf;

@@ -1,7 +1,7 @@
-//! `ticket list | revoke`: lists the valid tickets for joining the cluster, and withdraws them.
+//! `ticket list | revoke`: lists and withdraws tickets, the passwords with which machines join the cluster.
 
 use attic_node_core::api::NodeId;
-use attic_node_core::api::tickets::{TicketRevoke, TicketView, UnawareMember, ticket_id};
+use attic_node_core::api::tickets::{TicketRevoke, TicketView, ticket_id};
 
 use crate::args::cluster::{TicketCommand, TicketRevokeArgs};
 use crate::client::Client;
@@ -26,9 +26,8 @@ async fn list(context: &Context, client: &Client, json: bool) -> Result<()> {
         return context.ui.json(&tickets);
     }
     if tickets.is_empty() {
-        context
-            .ui
-            .note("This node knows of no ticket that is valid.");
+        let message = "This node knows of no ticket that is valid.";
+        context.ui.note(message);
         return Ok(());
     }
     let head = ["ID", "ADMITS", "ROLE", "READS", "WRITES", "EXPIRES"];
@@ -61,6 +60,7 @@ fn row(ticket: &TicketView) -> [String; 6] {
 async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> Result<()> {
     let ui = &context.ui;
     let given = args.ticket.join(" ");
+    // A ticket's id has the same form as a node's. Any other text is the ticket itself, or a file with it.
     let (id, request) = match given.trim().parse::<NodeId>() {
         Ok(id) => (id, TicketRevoke::Id(id.to_string())),
         Err(_) => {
@@ -82,14 +82,10 @@ async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> 
     ui.note(format_args!(
         "✅ Withdrew ticket {id}; nodes that have joined with it stay members"
     ));
+    // Any member can admit nodes, so warn of those that do not know of the withdrawal.
     for member in &reply.unheeding {
-        let UnawareMember {
-            node,
-            name,
-            too_old,
-        } = member;
-        let name = show::cluster::member_label(ui, *node, name.as_deref());
-        if *too_old {
+        let name = show::cluster::member_label(ui, member.node, member.name.as_deref());
+        if member.too_old {
             ui.warn(format_args!("{name} is too old to heed this, and admits the ticket's holders until it is upgraded"));
         } else {
             ui.warn(format_args!(

@@ -1,4 +1,5 @@
 //! `token create | exchange | inspect | list | revoke`: manages the access tokens of clients.
+//! `exchange` trades an OpenID Connect token for one of the node's. A token's *subject* is the name of its holder.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -43,7 +44,7 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
         caches,
     };
     let created = context.client()?.create_token(&request).await?;
-    // A node drops the rights that it does not know.
+    // A node drops the rights that it does not know, and `pin` is the only right that older nodes do not.
     if created.view.caches != request.caches {
         let message = "the node is too old for --pin: upgrade it, then create the token again";
         return Err(CliError::Incomplete(message.to_owned()));
@@ -61,7 +62,7 @@ fn print_created(ui: &Ui, created: &TokenCreateReply) -> Result<()> {
     ui.data(&created.token)
 }
 
-/// Extracts the token from `given`, or from standard input for `-`.
+/// Extracts the token from `given`, or from standard input for `-`, without the stray text that pasting may add.
 fn read(given: String) -> Result<String> {
     if given != "-" {
         return Ok(pasted::token(&given));
@@ -87,11 +88,9 @@ fn print_report(ui: &Ui, report: &TokenReport) -> Result<()> {
 }
 
 fn grant_lines(caches: &CacheRights) -> Vec<String> {
-    caches
-        .entries()
-        .iter()
-        .map(|(pattern, rights)| format!("{pattern}: {}", rights_text(*rights)))
-        .collect()
+    let entries = caches.entries().iter();
+    let lines = entries.map(|(pattern, rights)| format!("{pattern}: {}", rights_text(*rights)));
+    lines.collect()
 }
 
 async fn list(context: &Context, json: bool) -> Result<()> {

@@ -1,4 +1,7 @@
 //! `uninstall`: undoes `install`. It restores Nix's settings, leaves the cluster, and removes the service.
+//!
+//! Each change locks the machine, edits a copy of its setup (`desired`), and applies the difference. The *cluster key*
+//! makes a node an administrator (`issuer`). The last node that has it stays in the cluster, unless it is purged.
 
 use attic_node_core::api::{ClusterView, ErrorKind};
 
@@ -37,6 +40,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         }
         cleared => cleared?,
     }
+    // Warn of builds that are still queued, and will no longer be pushed.
     pushing::warn_of_leftovers(changes, (!args.purge).then_some(&filter));
     if args.keep_node {
         return Ok(());
@@ -95,13 +99,10 @@ async fn confirm(service: &Context, args: &UninstallArgs) -> Result<()> {
     ui.confirm(args.confirm, questions.join("\n"))
 }
 
-/// Without `--purge`, the last administrator stays in its cluster.
+/// Whether this node is the cluster's only administrator.
 async fn is_last_admin(client: &Client, cluster: &ClusterView) -> bool {
-    let brief = client
-        .recent_status()
-        .await
-        .ok()
-        .and_then(|status| status.cluster);
+    let status = client.recent_status().await.ok();
+    let brief = status.and_then(|status| status.cluster);
     cluster.issuer && brief.is_some_and(|cluster| cluster.admins == 1)
 }
 
@@ -136,19 +137,18 @@ async fn leave_cluster(
     if !changes.step(format_args!("leave cluster \"{}\"", cluster.name)) {
         return Ok(());
     }
-    let is_revoked = cluster
-        .revoked
-        .as_ref()
-        .is_some_and(|revoked| revoked.proven_at.is_some());
+    // Peers can falsely claim a revocation, so it counts only with the proof that the cluster key has signed.
+    let revoked = cluster.revoked.as_ref();
+    let is_revoked = revoked.is_some_and(|revoked| revoked.proven_at.is_some());
+    // The argument allows deleting the cluster key. Without it, the last administrator is refused.
     let reply = match client.leave(false).await {
         Err(error) if error.is(ErrorKind::HoldsClusterKey) && is_purge => {
             save_cluster_key(changes)?;
             client.leave(true).await?
         }
         Err(error) if error.is(ErrorKind::HoldsClusterKey) && is_revoked => {
-            changes
-                .ui
-                .warn("this node was revoked, but its data still holds the cluster's key");
+            let warning = "this node was revoked, but its data still holds the cluster's key";
+            changes.ui.warn(warning);
             return Ok(());
         }
         Err(error) if error.is(ErrorKind::HoldsClusterKey) => {

@@ -1,10 +1,12 @@
-//! `unuse`: undoes `use`, so that Nix no longer substitutes from a cache.
+//! `unuse`: undoes `use`, so that Nix no longer substitutes from a cache. It locks the user's or the system's nix.conf,
+//! edits a copy of the setup (`desired`), and applies the difference.
 
 use std::path::Path;
 
 use attic_store::cache_name::CacheName;
 
 use crate::args::UnuseArgs;
+use crate::client::Endpoint;
 use crate::context::{Context, user_nix_conf};
 use crate::exit::{CliError, Result};
 use crate::machine::apply::DaemonRestart;
@@ -20,21 +22,15 @@ use crate::ui::Ui;
 pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
     let ui = &context.ui;
     let cache = &args.cache;
-    let named = context
-        .named_endpoint()?
-        .and_then(|endpoint| endpoint.cache_url(cache));
+    let url_at = |endpoint: Endpoint| endpoint.cache_url(cache);
+    let named = context.named_endpoint()?.and_then(url_at);
     // Find the node as other commands do. An unreadable configuration matches no node.
-    let own = context
-        .own_endpoint()
-        .ok()
-        .and_then(|endpoint| endpoint.cache_url(cache));
+    let own = context.own_endpoint().ok().and_then(url_at);
     let (scope, changes) = if args.system {
         (ConfScope::of_system(), ChangeReporter::as_root(ui, false)?)
     } else {
-        (
-            ConfScope::User(user_nix_conf()?),
-            ChangeReporter { ui, dry_run: false },
-        )
+        let changes = ChangeReporter { ui, dry_run: false };
+        (ConfScope::User(user_nix_conf()?), changes)
     };
     let machine = LockedMachine::lock(changes, scope.clone())?;
     let current = machine.setup();
@@ -46,9 +42,11 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
     }
     let was_in_use = !urls.is_empty();
     if !was_in_use {
+        // The lines may be gone while Nix still has the token, so the token is withdrawn all the same.
         urls.extend(named.or(own));
     }
     let mut desired = current.clone();
+    // If something else has removed the lines, `install` must not restore them.
     desired.forget_lost(cache);
     if was_in_use {
         for url in &urls {
@@ -60,6 +58,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
     machine
         .apply_with_tokens(&desired, DaemonRestart::AfterBuilds, client.as_ref())
         .await?;
+    // With a generated nix.conf, only the token could be removed.
     let Some(path) = scope.conf_file() else {
         return Err(CliError::Incomplete(format!(
             "this system's nix.conf is built from a configuration: {}",
@@ -74,7 +73,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
     Ok(())
 }
 
-/// Picks the one of the user's `urls` that the command means, if there is any.
+/// Picks the one of the user's `urls` that the command means. An empty URL is an entry whose URL line was removed.
 fn choose_url(
     cache: &CacheName,
     urls: Vec<String>,
@@ -135,10 +134,8 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
         "Nix still substitutes from \"{cache}\", which is named in {files}"
     ));
     let has_block = |file: &DaemonConfFile| {
-        file.read()
-            .urls(cache)
-            .iter()
-            .any(|listed| is_same_cache(listed, url))
+        let listed = file.read().urls(cache);
+        listed.iter().any(|listed| is_same_cache(listed, url))
     };
     ui.hint(match SystemConf::find() {
         SystemConf::File(file) if has_block(&file) => {

@@ -1,4 +1,7 @@
 //! `ci finish`, which pushes a job's last builds and undoes `ci start`. Also cleans up failed and killed jobs.
+//!
+//! A job pushes either to a remote node or to a temporary node of its own, which has joined the cluster. Its state is
+//! on disk: `job.run()` is the queue of its builds, and `job.pusher()` and `job.node()` are its background processes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -23,6 +26,7 @@ use crate::unattended::run::PushLimits;
 use crate::unattended::runner::JobIdentity;
 use crate::unattended::unhooked::MissedBuildFinder;
 
+/// `results` are further paths to push. Clean-up goes on after a failed push, which is recorded for a repeated call.
 pub(super) async fn run(
     ui: &Ui,
     dir: &JobDir,
@@ -44,9 +48,8 @@ pub(super) async fn run(
     let mut pushed = Ok(0);
     if !job.is_read_only {
         let queued = queue_results(&job, results);
-        pushed = push_remaining(ui, &job, limits)
-            .await
-            .and_then(|paths| queued.map(|()| paths));
+        let remaining = push_remaining(ui, &job, limits).await;
+        pushed = remaining.and_then(|paths| queued.map(|()| paths));
     }
     // Remove Nix's settings first, so that Nix stops using the node before the node stops.
     let restored = settings::remove(ui, &job);
@@ -61,14 +64,15 @@ pub(super) async fn run(
         0 if job.is_read_only => {}
         _ if !results.is_empty() => ui.note("✅ All done!"),
         0 => print_nothing_built(ui, &job.cache),
-        paths => ui.note(format_args!(
-            "✅ All done! ({} built)",
-            count(paths, "path")
-        )),
+        paths => {
+            let built = count(paths, "path");
+            ui.note(format_args!("✅ All done! ({built} built)"));
+        }
     }
     Ok(())
 }
 
+/// Explains why there is no job to finish. `has_other` says that a different job is running on the machine.
 fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &JobIdentity, has_other: bool) -> Result<()> {
     let is_of_other_user = JobDir::all().iter().any(|other| {
         let job = other.job().ok().flatten();
@@ -96,11 +100,10 @@ fn queue_results(job: &CiJob, results: &[PathBuf]) -> Result<()> {
     for result in results {
         match store.find(result) {
             Ok(paths) => found.extend(paths.into_iter().map(|path| (path, None))),
-            Err(error) => missing.push(format!(
-                "not pushed: {}: {}",
-                result.display(),
-                chain(&error)
-            )),
+            Err(error) => {
+                let name = result.display();
+                missing.push(format!("not pushed: {name}: {}", chain(&error)));
+            }
         }
     }
     let run = job.run();
@@ -111,14 +114,14 @@ fn queue_results(job: &CiJob, results: &[PathBuf]) -> Result<()> {
 /// Pushes all that is still queued. Returns the number of paths that the job has built.
 async fn push_remaining(ui: &Ui, job: &CiJob, limits: PushLimits) -> Result<u64> {
     if job.url.is_none() {
-        return Err(CliError::Incomplete(
-            "`ci start` has not run to its end".to_owned(),
-        ));
+        let message = "`ci start` has not run to its end";
+        return Err(CliError::Incomplete(message.to_owned()));
     }
     let context = job.context(ui);
     let args = job.send_args();
     let mut pusher = job.batch_pusher(&context, &args, new_observer(ui, false, true))?;
     let run = job.run();
+    // Search Nix's database, from its state at the job's start, for builds that the post-build-hook has missed.
     if let Some(start) = job.mark {
         let finder = MissedBuildFinder {
             run: run.clone(),
@@ -130,7 +133,7 @@ async fn push_remaining(ui: &Ui, job: &CiJob, limits: PushLimits) -> Result<u64>
     if job.has_node() {
         job.start_node(ui).await?;
     }
-    // An exchanged token lasts for an hour, so the old one may still be valid if the renewal fails.
+    // A token from the CI service's identity lasts an hour, so the old one may still work if the renewal fails.
     if let Err(error) = identity::renew_token(ui, job).await {
         ui.warn(error);
     }
@@ -152,17 +155,14 @@ async fn hand_over(ui: &Ui, job: &CiJob, deadline: Instant) -> Result<()> {
             DEPARTURE_WAIT_MAX
         };
         wait_for_member(ui, &client, deadline.min(Instant::now() + wait)).await?;
-        let limit = deadline
-            .saturating_duration_since(Instant::now())
-            .max(LEAVE_TIMEOUT_MIN);
-        match timeout(limit, leave_cluster(ui, &client)).await {
-            Ok(left) => left,
-            Err(_) => Err(CliError::Incomplete(
-                "the members have not taken all paths in time".to_owned(),
-            )),
-        }
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let limit = time_left.max(LEAVE_TIMEOUT_MIN);
+        let message = "the members have not taken all paths in time";
+        let left = timeout(limit, leave_cluster(ui, &client)).await;
+        left.map_err(|_| CliError::Incomplete(message.to_owned()))?
     });
     match left.await {
+        // A read-only job has nothing to lose. Any other keeps its builds in the queue, for the next job to push.
         Err(error) if job.is_read_only => ui.warn(chain(&error)),
         Err(error) => {
             queue_again(job, &LocalStore::system())?;
@@ -179,10 +179,8 @@ async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<
     let mut waiting = None;
     while Instant::now() < deadline {
         let peers = client.peers().await?;
-        if peers
-            .iter()
-            .any(|peer| peer.state == PeerState::Connected && !peer.temporary && !peer.is_self)
-        {
+        let mut permanent = peers.iter().filter(|peer| !peer.temporary && !peer.is_self);
+        if permanent.any(|peer| peer.state == PeerState::Connected) {
             break;
         }
         waiting.get_or_insert_with(|| ui.wait("Waiting for a member that takes the builds"));
@@ -191,6 +189,7 @@ async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<
     Ok(())
 }
 
+/// Leaves the cluster, and fails if paths or realisations (Nix's records of content-addressed builds) are left behind.
 async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
     let name = client.cluster().await?.name;
     let reply = client.leave(false).await?;
@@ -211,6 +210,7 @@ async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
     Ok(())
 }
 
+/// Queues the pushed paths again for the next job, except those that an `exec` has reserved for its own cache.
 fn queue_again(job: &CiJob, store: &LocalStore) -> Result<()> {
     let reservations = job.dir.reservations();
     job.run()

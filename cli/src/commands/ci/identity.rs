@@ -17,7 +17,7 @@ use crate::format::chain;
 use crate::ui::Ui;
 use crate::unattended::job::CiJob;
 
-/// Exchanges the job's identity for a token of the node, if the job has no other.
+/// Gets a new token of the node. Does nothing if the job uses a ticket or a given token, and so has no `audience`.
 pub(super) async fn renew_token(ui: &Ui, job: &CiJob) -> Result<()> {
     let Some(audience) = &job.audience else {
         return Ok(());
@@ -58,6 +58,7 @@ async fn identity_token(audience: &str) -> Result<String> {
             .timeout(TIMEOUT)
             .build()?;
         let response = client.get(url).bearer_auth(bearer).send().await?;
+        // The inner error is the address of a redirect to another origin, to which the bearer token is not sent.
         if let Some(target) = redirect::cross_origin_target(&response) {
             return Ok(Err(redirect::endpoint_of(&target, "")));
         }
@@ -71,9 +72,8 @@ async fn identity_token(audience: &str) -> Result<String> {
         ),
         Err(error) => chain(&error.without_url()),
     };
-    Err(CliError::Incomplete(format!(
-        "ask GitHub for the job's identity: {cause}"
-    )))
+    let message = format!("ask GitHub for the job's identity: {cause}");
+    Err(CliError::Incomplete(message))
 }
 
 #[derive(Deserialize)]

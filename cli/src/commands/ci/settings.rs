@@ -1,4 +1,7 @@
 //! Adds a CI job's substituters, token and post-build-hook to Nix's settings, and removes them afterwards.
+//!
+//! Both directions lock the machine, edit a copy of its setup (`desired`), and apply the difference. Applying fails
+//! with `LeftToOperator` if a person must do the rest, such as restarting a Nix daemon that was started by hand.
 
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs};
@@ -62,7 +65,8 @@ pub(super) struct JobCache {
     pub(super) is_private: bool,
 }
 
-/// Makes Nix use `caches` and queue its builds. Nix gets the token of `client` if a cache is private.
+/// Makes Nix use `caches` and queue its builds. Nix gets the token of `client` if a cache is private. If the machine
+/// also pushes all builds to another cache (`other_pusher`), an *exclusive* hook keeps private builds away from it.
 pub(super) fn add(
     ui: &Ui,
     job: &CiJob,
@@ -101,22 +105,18 @@ pub(super) fn add(
             reservations: Vec::new(),
             is_exclusive: other_pusher.is_some(),
         };
-        desired.job_hook = HookState::running(
-            hook.script(hook::configured(&settings).filter(|next| !hook::is_of_job(next))),
-        );
+        // Nix runs only one hook, so the job's script calls the one that was configured before.
+        let next = hook::configured(&settings).filter(|next| !hook::is_of_job(next));
+        desired.job_hook = HookState::running(hook.script(next));
     }
-    desired.job_caches = caches
-        .iter()
-        .map(|cache| cache.substituter.clone())
-        .collect();
+    let substituters = caches.iter().map(|cache| cache.substituter.clone());
+    desired.job_caches = substituters.collect();
     let applied = machine.apply(&desired, DaemonRestart::AfterBuilds);
     if let Some(other_pusher) = other_pusher
         && (!desired.job_hook.is_desired() || matches!(applied, Err(CliError::LeftToOperator(_))))
     {
-        other_pusher.warn(
-            ui,
-            "Nix does not run the job's hook, which would prevent that",
-        );
+        let reason = "Nix does not run the job's hook, which would prevent that";
+        other_pusher.warn(ui, reason);
     }
     match applied {
         Err(CliError::LeftToOperator(rest)) => {
@@ -137,13 +137,11 @@ pub(super) fn remove(ui: &Ui, job: &CiJob) -> Result<()> {
     let mut desired = machine.setup();
     desired.end_job();
     if job.mark.is_none() {
-        // Released versions stored a job's settings together with the machine's own.
+        // Only older versions wrote no `mark`. They stored a job's settings together with the machine's own.
         desired.unuse_cache(&job.cache, url);
         desired.push_hook = HookState::default();
-        let admin_token = job
-            .global_args()
-            .data_dir
-            .map(|dir| DataDir::new(dir).admin_token());
+        let data_dir = job.global_args().data_dir;
+        let admin_token = data_dir.map(|dir| DataDir::new(dir).admin_token());
         for file in admin_token.into_iter().chain([job.token_file()]) {
             desired.remove_token(fs::read_to_string(file).unwrap_or_default().trim());
         }

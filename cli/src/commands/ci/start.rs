@@ -1,4 +1,8 @@
 //! `ci start`: connects a CI job to a cluster or a node, points Nix at the cache, and starts the background pusher.
+//!
+//! With a *ticket* (a password for joining), the job starts a temporary node in the cluster. With an *endpoint*, it
+//! uses that remote node. Its *run* is the on-disk queue of its builds, and its *mark* is the state of Nix's database
+//! at its start, by which later builds are recognised. A machine has at most one job at a time.
 
 use std::iter::once;
 use std::{env, fs};
@@ -39,9 +43,7 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
     };
     let endpoint = match context.global_args().endpoint.as_deref() {
         None | Some("") => None,
-        Some(_) => context
-            .named_endpoint()?
-            .map(|endpoint| endpoint.to_string()),
+        Some(_) => context.named_endpoint()?.map(|url| url.to_string()),
     };
     let destination = match (&ticket, &endpoint) {
         (Some(ticket), None) => ticket_cluster(ticket)
@@ -58,12 +60,13 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
     dir.create()?;
     let user = sudo_user().unwrap_or_default();
     let (run, _lock) = PushRun::begin(&dir.runs(), &[&user, &destination, args.cache.as_str()])?;
+    let audience = endpoint
+        .clone()
+        .map(|url| args.audience.clone().unwrap_or(url));
     let mut job = CiJob {
         dir: dir.clone(),
         cache: args.cache.clone(),
-        audience: endpoint
-            .as_ref()
-            .map(|endpoint| args.audience.as_ref().unwrap_or(endpoint).clone()),
+        audience,
         endpoint,
         url: None,
         identity: JobIdentity::find(),
@@ -84,6 +87,7 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
     if let Err(error) = finish::undo_start(ui, &job).await {
         ui.fail(&error);
     }
+    // `url` is unset if the job has failed before it could read a cache.
     if args.allow_read_only && job.url.is_none() && !matches!(error, CliError::Interrupted) {
         ui.note(format_args!(
             "This job cannot reach \"{}\", so it runs without the cache: {}",
@@ -102,6 +106,7 @@ async fn register_job(ui: &Ui, store: &LocalStore, job: &mut CiJob) -> Result<()
         let Some(_lock) = earlier.run().try_lock() else {
             return Err(CliError::Incomplete(BUSY.to_owned()));
         };
+        // The same CI job may run `ci start` again for the same destination, and then replaces its earlier start.
         let is_repeated = !job.identity.job.is_empty()
             && earlier.identity == job.identity
             && earlier.run().has_destination_of(&job.run());
@@ -123,13 +128,13 @@ async fn register_job(ui: &Ui, store: &LocalStore, job: &mut CiJob) -> Result<()
 
 /// Whether the earlier job is over. Its processes may survive a kill, as they are outside the job's process group.
 fn has_ended(earlier: &CiJob, next: &JobIdentity) -> bool {
-    let is_old = earlier
-        .mark
-        .is_some_and(|mark| unix_now().saturating_sub(mark.time) > JOB_AGE_MAX);
+    let started = earlier.mark.map(|mark| mark.time);
+    let is_old = started.is_some_and(|time| unix_now().saturating_sub(time) > JOB_AGE_MAX);
     let has_process = earlier.pusher().is_running() || earlier.node().is_running();
     !has_process || next.is_successor_of(&earlier.identity) || is_old
 }
 
+/// Gets access, falls back to read-only use if allowed, configures Nix, and starts the pusher.
 async fn set_up(
     context: &Context,
     args: &CiStartArgs,
@@ -165,30 +170,25 @@ async fn set_up(
     job.url = caches.first().map(|cache| cache.substituter.url.clone());
     job.save()?;
     settings::add(ui, job, store, &client, &caches)?;
-    if caches
-        .iter()
-        .any(|cache| cache.is_private && cache.name == job.cache)
-    {
+    let mut private = caches.iter().filter(|cache| cache.is_private);
+    if private.any(|cache| cache.name == job.cache) {
         warn_of_shared_builds(context, &job.cache).await;
     }
     if !job.has_node() && context.global_args().ca_file.is_some() {
         ui.hint("Nix does not read --ca-file: it needs that certificate among the system's, or in its daemon's NIX_SSL_CERT_FILE");
     }
-    let names: Vec<_> = caches
-        .iter()
-        .map(|cache| format!("\"{}\"", cache.name))
-        .collect();
-    let used = names.join(", ");
+    let names = caches.iter().map(|cache| format!("\"{}\"", cache.name));
+    let used = names.collect::<Vec<_>>().join(", ");
     if let Some(read_only_reason) = read_only_reason {
         ui.note(format_args!(
             "Nix uses {used}, and this job pushes nothing: {read_only_reason}"
         ));
         return Ok(());
     }
+    // In this directory, an `exec` during the job marks its own builds, so that the job does not push them.
     let reservations = job.dir.reservations();
-    reservations
-        .create()
-        .map_err(CliError::file("create", &reservations.0))?;
+    let created = reservations.create();
+    created.map_err(CliError::file("create", &reservations.0))?;
     inherit_leftovers(ui, job).await?;
     job.pusher()
         .start(&job.global_args(), &["ci", "push"], &[])?;
@@ -229,10 +229,8 @@ async fn readable_caches(
         return Err(errors.remove(0).1);
     }
     for (name, error) in errors {
-        ui.note(format_args!(
-            "This job cannot read \"{name}\": {}",
-            chain(&error)
-        ));
+        let cause = chain(&error);
+        ui.note(format_args!("This job cannot read \"{name}\": {cause}"));
     }
     Ok((client, caches))
 }
@@ -245,9 +243,8 @@ async fn look_up_cache(client: &Client, job: &CiJob, name: &CacheName) -> Result
         )));
     }
     let Some(substituter) = substituter(client.endpoint(), &cache) else {
-        return Err(CliError::Usage(
-            "Nix needs an http or https endpoint".to_owned(),
-        ));
+        let message = "Nix needs an http or https endpoint";
+        return Err(CliError::Usage(message.to_owned()));
     };
     Ok(JobCache {
         name: name.clone(),
@@ -283,6 +280,7 @@ async fn join(ui: &Ui, job: &CiJob, ticket: String, args: &CiStartArgs) -> Resul
     Ok(may_push)
 }
 
+/// Saves the token that the user has given, or else exchanges the CI service's OpenID Connect identity for one.
 async fn log_in(context: &Context, job: &mut CiJob) -> Result<()> {
     if !context.has_named_token() {
         return identity::renew_token(&context.ui, job).await;
@@ -296,6 +294,7 @@ async fn check_push(ui: &Ui, job: &CiJob) -> Result<()> {
     checked.map_err(|error| error.for_push_to(&job.cache))
 }
 
+/// Takes over the builds that earlier jobs for the same destination could not push.
 async fn inherit_leftovers(ui: &Ui, job: &CiJob) -> Result<()> {
     let context = job.context(ui);
     let args = job.send_args();

@@ -1,4 +1,5 @@
 //! `cluster backup | restore | refound`: saves and restores the cluster key, or replaces it after a theft.
+//! That key makes a node an administrator. As the caches' keys may change, `refresh` then updates them in nix.conf.
 
 use std::path::Path;
 
@@ -13,6 +14,7 @@ use crate::files::{self, SecretReaders};
 use crate::format::count;
 use crate::machine::refresh;
 
+/// Writes the backup, and lets the node record that one exists. Overwrites only a backup of the same cluster key.
 pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
@@ -62,9 +64,8 @@ pub(super) async fn restore(context: &Context, backup: &BackupText, args: JsonAr
     let ui = &context.ui;
     let client = context.client()?;
     let waiting = ui.wait("Restoring");
-    let reply = waiting
-        .follow(client.restore(backup), || client.progress())
-        .await?;
+    let restoring = client.restore(backup);
+    let reply = waiting.follow(restoring, || client.progress()).await?;
     if args.json {
         ui.json(&reply)?;
     } else {
@@ -100,10 +101,8 @@ pub(super) async fn refound(
     );
     ui.confirm(confirm, question)?;
     let moving = client.refound(RefoundRequest { force });
-    let reply = ui
-        .wait("Fetching all paths")
-        .follow(moving, || client.progress())
-        .await?;
+    let waiting = ui.wait("Fetching all paths");
+    let reply = waiting.follow(moving, || client.progress()).await?;
     if args.json {
         ui.json(&reply)?;
     } else {
@@ -113,10 +112,8 @@ pub(super) async fn refound(
             "✅ Founded a new cluster with {caches} and {paths}"
         ));
         if reply.lost > 0 {
-            ui.warn(format_args!(
-                "{} could not be fetched",
-                count(reply.lost, "path")
-            ));
+            let lost = count(reply.lost, "path");
+            ui.warn(format_args!("{lost} could not be fetched"));
         }
         ui.note("Write a new backup, and print tickets. Until this is run on it, each other machine trusts the old keys:");
         ui.note("sudo attic-node uninstall --purge && sudo attic-node install TICKET");

@@ -20,7 +20,7 @@ use crate::format::chain;
 use crate::nix::Closure;
 use crate::nix::program::nix_command;
 
-/// Fetches through a member, and trusts only the key of its cache.
+/// Fetches a closure through one node of the demo cluster, and trusts only the public `key` of that node's cache.
 pub(super) struct ClosureFetcher<'a> {
     member: &'a DemoMember,
     closure: &'a Closure,
@@ -46,10 +46,8 @@ impl<'a> ClosureFetcher<'a> {
         member: &'a DemoMember,
         closure: &'a Closure,
     ) -> Result<ClosureFetcher<'a>> {
-        poll_until("news of the paths", async || {
-            member.has_sources_for(closure).await
-        })
-        .await?;
+        let has_sources = async || member.has_sources_for(closure).await;
+        poll_until("news of the paths", has_sources).await?;
         let key = member.client.cache(&member.cache).await?.public_key;
         Ok(ClosureFetcher {
             member,
@@ -78,9 +76,8 @@ impl<'a> ClosureFetcher<'a> {
         if !status.success() {
             let log = fs::read_to_string(log)?;
             let last_line = log.trim().lines().last().map(|line| line.trim().to_owned());
-            return Err(NixFetchError::Failed(
-                last_line.unwrap_or(status.to_string()),
-            ));
+            let reason = last_line.unwrap_or(status.to_string());
+            return Err(NixFetchError::Failed(reason));
         }
         for path in &self.closure.paths {
             let fetched = dir.join(format!("{NIX_ROOT}/nix/store/{}", path.info.path));
@@ -141,6 +138,6 @@ impl<'a> ClosureFetcher<'a> {
     }
 }
 
-/// Relative, since Nix would read some characters of the temporary folder's name as parts of a URL.
+/// The root of Nix's store. It is relative, since Nix may read characters in the temporary folder's name as URL syntax.
 const NIX_ROOT: &str = "./nix-root";
 const NIX_TIME_MAX: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! A running node of the demo, and the requests to it. All futures may be dropped.
+//! Starts one of the nodes of `attic-node demo` as a child process, and queries it. All futures may be dropped.
 
 use std::num::NonZeroUsize;
 use std::path::Path;
@@ -77,11 +77,10 @@ impl DemoMember {
         let sent = Arc::new(SentBytesCounter::default());
         let options = UploadOptions::new(NonZeroUsize::MIN);
         let failed = plan.push(&options, sent.clone()).await?;
-        fail_with(
-            failed
-                .iter()
-                .map(|(path, why)| format!("push {path}: {why}")),
-        )?;
+        let errors = failed
+            .iter()
+            .map(|(path, why)| format!("push {path}: {why}"));
+        fail_with(errors)?;
         Ok(PushSizes {
             nar_bytes,
             sent_bytes: sent.0.load(Ordering::Relaxed),
@@ -93,6 +92,7 @@ impl DemoMember {
         Ok(cluster.is_some_and(|cluster| cluster.connected == connected))
     }
 
+    /// Why pushed paths have not been copied to a second member, if anything prevents that.
     pub(super) async fn missing_copies_reason(&self) -> Result<Option<CopyShortageCause>> {
         let cluster = self.client.status().await?.cluster;
         Ok(cluster.and_then(|cluster| cluster.copies_lack_because))
@@ -102,7 +102,7 @@ impl DemoMember {
         Ok(self.client.paths(&self.cache, "").await?.paths.len() as u64)
     }
 
-    /// Counts the paths in the node's directory, including those on other members. The node queries no peer.
+    /// Counts the paths that the node knows of, including those that only other members store. It queries no peer.
     pub(super) async fn known_paths(&self) -> Result<u64> {
         let page = self.client.paths(&self.cache, "?elsewhere=list").await?;
         Ok(page.paths.len() as u64)
@@ -141,7 +141,7 @@ impl DemoMember {
         Ok(freed_bytes)
     }
 
-    /// Whether the node knows a source for each path. Downloads none.
+    /// Whether the node could serve each path, from its own disk or from a member. Downloads none.
     pub(super) async fn has_sources_for(&self, closure: &Closure) -> Result<bool> {
         for path in &closure.paths {
             let hash = path.info.path.hash();

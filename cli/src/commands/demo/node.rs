@@ -12,7 +12,7 @@ use crate::exit::{CliError, Result};
 /// Runs a node on the data directory `name` until standard input ends. The demo has the other end of that pipe, so the
 /// node does not outlive even a demo that was killed.
 ///
-/// Unlike `up`, it does not edit Nix's cache of narinfos when it stops.
+/// It does not clear Nix's cache of narinfos when it stops, as `attic-node up` does, so the machine stays as it is.
 pub(super) async fn serve(name: String) -> Result<()> {
     let settings = [
         ("data-dir", name.as_str()),
@@ -22,7 +22,7 @@ pub(super) async fn serve(name: String) -> Result<()> {
         ("mesh.name", &name),
         ("mesh.listen", "127.0.0.1:0"),
         ("mesh.mdns", "false"),
-        // ci stores only what it fetches, so all copies go to bob.
+        // The node named ci stores only what it fetches, so the automatic copies of pushed paths all go to bob.
         ("mesh.copies", if name == "ci" { "own" } else { "some" }),
         // This directory has no Nix store, so the machine's store is not used.
         ("nix-store.root", &name),

@@ -48,12 +48,12 @@ impl DemoPackages {
     /// The old version, and then the new one.
     pub(super) fn apps(&self) -> impl Iterator<Item = &StorePath> {
         let paths = self.old.paths.iter().chain(&self.new.paths);
-        paths
-            .map(|path| &path.info.path)
-            .filter(|path| **path != self.library)
+        let paths = paths.map(|path| &path.info.path);
+        paths.filter(|path| **path != self.library)
     }
 }
 
+/// Writes `contents` to a file, and describes it as a store path whose hash part is taken from the hash of its NAR.
 fn write_path(dir: &Path, name: &str, contents: &[u8]) -> io::Result<LocalPath> {
     let location = dir.join(name);
     fs::write(&location, contents)?;

@@ -1,6 +1,6 @@
-//! Runs the command of `exec`, and makes sure that each signal reaches it exactly once.
+//! Runs the command of `exec`, and makes sure that each signal reaches it exactly once. A signal to our process group
+//! reaches the command by itself, so only a signal to this process alone is forwarded.
 
-use std::future::pending;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -20,16 +20,11 @@ pub(super) async fn run(command: &mut Command) -> Result<ExitStatus> {
     let mut child = command.spawn().map_err(CliError::file("run", &program))?;
     let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     loop {
-        let hangup = async {
-            match &mut hangups {
-                Some(hangups) => hangups.recv().await,
-                None => pending().await,
-            }
-        };
+        let hangup = async { hangups.as_mut()?.recv().await };
         let kind = tokio::select! {
             status = child.wait() => return status.map_err(CliError::file("run", program)),
             kind = signals.next_kind() => kind,
-            _ = hangup => SignalKind::hangup(),
+            Some(()) = hangup => SignalKind::hangup(),
         };
         let mut has_reached_child = false;
         if let Some(current) = &mut probe
@@ -73,9 +68,9 @@ impl GroupSignalProbe {
         })
     }
 
+    /// Whether the signal has killed the probe too. Waits briefly, since the probe needs time to exit.
     async fn has_ended(&mut self) -> bool {
-        timeout(Duration::from_millis(300), self.process.wait())
-            .await
-            .is_ok()
+        let ended = timeout(Duration::from_millis(300), self.process.wait());
+        ended.await.is_ok()
     }
 }

@@ -1,4 +1,5 @@
-//! The private directory for the socket or hook script that `exec` names in its command's environment.
+//! The private directory for the proxy socket or post-build-hook script through which `exec` observes the builds of its
+//! command. The command's environment points Nix there.
 //!
 //! A process may outlive the command, and Nix must go on working for it. So the directory stays for as long as the
 //! environment of any process names it.
@@ -20,20 +21,20 @@ use crate::unattended::run::state_home;
 
 pub(super) struct ExecDir {
     pub(super) dir: PathBuf,
+    /// A lock on the directory, which keeps another `exec` from cleaning it up.
     lock: File,
 }
 
 impl ExecDir {
     pub(super) fn for_socket(store: &LocalStore) -> Result<Self> {
-        Self::create_in(&private_dir(store, |dir| {
-            dir.as_os_str().len() <= SOCKET_DIR_LEN_MAX
-        })?)
+        let is_short = |dir: &Path| dir.as_os_str().len() <= SOCKET_DIR_LEN_MAX;
+        Self::create_in(&private_dir(store, is_short)?)
     }
 
     pub(super) fn for_hook(store: &LocalStore) -> Result<Self> {
-        Self::create_in(&private_dir(store, |dir| {
-            dir.to_str().is_some_and(is_value) && may_execute_in(dir)
-        })?)
+        // The script's path must be a valid value in nix.conf syntax, and the script must be able to run.
+        let suits = |dir: &Path| dir.to_str().is_some_and(is_value) && may_execute_in(dir);
+        Self::create_in(&private_dir(store, suits)?)
     }
 
     fn create_in(private: &Path) -> Result<Self> {
@@ -54,16 +55,15 @@ impl ExecDir {
 
     /// Removes this directory and those of earlier runs, unless a process still needs them.
     pub(super) fn clean_up(self) {
+        // Release the lock, so that the loop below sees this directory as free.
         // Closing is not enough: a child that another thread is starting has a copy of the descriptor.
         let _ = self.lock.unlock();
         let all = self.dir.with_file_name("");
         for entry in fs::read_dir(all).into_iter().flatten().flatten() {
             let dir = entry.path();
             let modified = entry.metadata().and_then(|dir| dir.modified());
-            let age = modified
-                .ok()
-                .and_then(|time| time.elapsed().ok())
-                .unwrap_or_default();
+            let age = modified.ok().and_then(|time| time.elapsed().ok());
+            let age = age.unwrap_or_default();
             // Another run may have just created its directory, and not locked it yet.
             let is_free = (dir == self.dir || age > Duration::from_secs(1))
                 && File::open(&dir).is_ok_and(|lock| lock.try_lock().is_ok());
@@ -88,27 +88,23 @@ pub(super) fn private_dir(store: &LocalStore, suits: impl Fn(&Path) -> bool) -> 
     })
 }
 
+/// Creates `dir` with mode 0700, and returns whether it is this user's. Root avoids what another user controls.
 fn make_private(dir: &Path) -> bool {
     if is_foreign_to_root(dir) {
         return false;
     }
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .is_ok()
-        && dir
-            .symlink_metadata()
-            .is_ok_and(|found| found.is_dir() && found.uid() == geteuid().as_raw())
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    let is_own = |found: fs::Metadata| found.is_dir() && found.uid() == geteuid().as_raw();
+    created.is_ok()
+        && dir.symlink_metadata().is_ok_and(is_own)
         && fs::set_permissions(dir, Permissions::from_mode(0o700)).is_ok()
 }
 
 /// Whether programs in `dir` can run. On a `noexec` file system, no file counts as executable.
 fn may_execute_in(dir: &Path) -> bool {
     let mut builder = tempfile::Builder::new();
-    let file = builder
-        .permissions(Permissions::from_mode(0o700))
-        .tempfile_in(dir);
+    builder.permissions(Permissions::from_mode(0o700));
+    let file = builder.tempfile_in(dir);
     file.is_ok_and(|file| access(file.path(), Access::EXEC_OK).is_ok())
 }
 
@@ -118,9 +114,8 @@ fn is_named_by_a_process(dir: &Path) -> Option<bool> {
     let mut processes = fs::read_dir("/proc").ok()?.flatten();
     Some(processes.any(|process| {
         let environment = fs::read(process.path().join("environ")).unwrap_or_default();
-        environment
-            .windows(needle.len())
-            .any(|window| window == needle)
+        let mut windows = environment.windows(needle.len());
+        windows.any(|window| window == needle)
     }))
 }
 

@@ -1,7 +1,8 @@
-//! Keeps the builds of `exec` for a private cache away from this machine's service, which may push to a public one.
+//! `exec` runs a command and pushes its builds. If they are for a private cache, this module *reserves* them, so that
+//! the machine's service, which may push every build to a public cache, leaves them out.
 //!
-//! A reserved build is one that the service must not push. If Nix builds in the command's own process, the service's
-//! hook sees that from its environment. A daemon's hook cannot, so the node is told of each build as it begins.
+//! If Nix builds in the command's own process, the service's post-build-hook sees the reservation in its environment.
+//! Under a Nix daemon it cannot, so the service's node is told of each build as it begins.
 
 use std::mem;
 
@@ -56,6 +57,7 @@ impl BuildReserver {
     }
 }
 
+/// Sends new derivations as they come, renews the reservation in between, and finally tells the node that it is over.
 async fn send_all(
     context: Context,
     mut reservations: BuildReservations,
@@ -77,9 +79,8 @@ async fn send_all(
             () = sleep(pause) => {}
         }
         let parse = |path: &String| path.rsplit('/').next()?.parse::<StorePath>().ok();
-        reservations
-            .derivations
-            .extend(begun.iter().filter_map(parse));
+        let parsed = begun.iter().filter_map(parse);
+        reservations.derivations.extend(parsed);
         begun.clear();
         if let Err(cause) = send(&context, &mut reservations).await
             && reservations.is_over
@@ -94,7 +95,7 @@ async fn send_all(
 
 /// Sends the reservations to the node. Derivations that it has not accepted stay in `reservations`.
 async fn send(context: &Context, reservations: &mut BuildReservations) -> Result<(), String> {
-    // The node may have restarted with another address or token.
+    // The client is made anew each time, since the node may have restarted with another address or token.
     let node = context.own_node_client().map_err(|error| chain(&error))?;
     loop {
         let batch_len = reservations.derivations.len().min(RESERVATIONS_MAX);

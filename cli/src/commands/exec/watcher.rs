@@ -1,7 +1,8 @@
 //! Detects the builds of the command that `exec` runs, and no others, and queues them for pushing.
 //!
 //! If Nix builds in the command's own process, it gets a post-build-hook through the environment. Otherwise the command
-//! reaches the Nix daemon through a proxy socket, which observes the builds.
+//! reaches the Nix daemon through a proxy socket, which observes the builds. They go into the [`PushRun`], the on-disk
+//! queue of this `exec`. They are also *reserved* with any CI job on the machine, so that the job does not push them.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -38,11 +39,12 @@ pub(super) struct ExecBuildWatcher {
 
 enum WatchMethod {
     Hook {
-        /// The script for processes that outlive the command.
+        /// Replaces the hook's script at the end, for processes that outlive the command. It queues nothing.
         later_script: String,
     },
     Socket {
         daemon: PathBuf,
+        /// The number of builds that are in progress.
         running: watch::Receiver<usize>,
         stop: oneshot::Sender<()>,
         /// Returns whether no build was lost.
@@ -51,7 +53,8 @@ enum WatchMethod {
 }
 
 impl ExecBuildWatcher {
-    /// Sets up `command` for watching. With `begun`, the builds are also kept from the machine's service.
+    /// Sets up `command` for watching. `begun` is given for a private cache, and receives each derivation that starts
+    /// to build, so that the caller can keep the machine's service from pushing it.
     pub(super) fn start(
         ui: &Ui,
         command: &mut Command,
@@ -74,6 +77,7 @@ impl ExecBuildWatcher {
                 UnixListener::bind(&socket).map_err(CliError::file("create", &socket))?;
             command.env("NIX_DAEMON_SOCKET_PATH", &socket);
             if store_url.starts_with("unix://") {
+                // An explicit socket in `store` would bypass the proxy.
                 config += "\nstore = daemon";
             }
             let queuer = BuildQueuer {
@@ -90,22 +94,18 @@ impl ExecBuildWatcher {
                 program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
                 queue: run.queue.dir().to_owned(),
                 gcroots: store.gcroots(),
-                reservations: reservations
-                    .into_iter()
-                    .map(|reservations| reservations.0)
-                    .collect(),
+                reservations: reservations.into_iter().map(|dir| dir.0).collect(),
                 is_exclusive: begun.is_some(),
             };
+            // Nix runs only one hook, so the script also calls the one that was configured before.
             let next = hook::configured(&settings);
             let file = exec_dir.dir.join(HOOK);
             files::write(&file, hook.script(next).as_bytes(), 0o700)
                 .map_err(CliError::file("write", &file))?;
             config += &format!("\n{} = {}", hook::SETTING, file.display());
             let later_script = hook.pass_through_script(next);
-            Self {
-                exec_dir,
-                method: WatchMethod::Hook { later_script },
-            }
+            let method = WatchMethod::Hook { later_script };
+            Self { exec_dir, method }
         };
         command.env("NIX_CONFIG", config);
         Ok(watcher)
@@ -127,13 +127,12 @@ impl ExecBuildWatcher {
                 stop,
                 queueing,
             } => {
-                // The socket may be a link from an earlier `exec`, which is removed when no process names it.
+                // Replace the proxy socket by a link to the real one, resolving any such link of an earlier `exec`.
                 let daemon = daemon.canonicalize().unwrap_or(daemon);
                 let linked = files::link(&self.exec_dir.dir.join(SOCKET), &daemon);
-                // Our exit would end the builds of a process that the command has left behind.
-                is_complete = timeout(BUILDS_WAIT_MAX, running.wait_for(|count| *count == 0))
-                    .await
-                    .is_ok();
+                // Wait for builds that the command has left running, since our exit would cut their connections.
+                let idle = running.wait_for(|count| *count == 0);
+                is_complete = timeout(BUILDS_WAIT_MAX, idle).await.is_ok();
                 drop(stop);
                 is_complete &= queueing.await?;
                 linked
@@ -171,6 +170,7 @@ struct BuildQueuer {
 }
 
 impl BuildQueuer {
+    /// Starts the proxy on `listener`, and a task that queues the builds which it reports.
     fn serve(
         self,
         listener: UnixListener,
@@ -201,6 +201,7 @@ impl BuildQueuer {
         }
     }
 
+    /// Queues builds until stopped, including those that were already reported. Returns whether none was lost.
     async fn queue_all(
         self,
         mut ended: UnboundedReceiver<EndedBuild>,
@@ -231,7 +232,7 @@ impl BuildQueuer {
         }
     }
 
-    /// Queues the valid outputs. A build without them has failed or is not registered yet, and is reported again.
+    /// Queues the valid outputs. If some are missing, Nix may not have registered them yet, so the proxy reports again.
     fn queue(&self, builds: Vec<EndedBuild>) -> Result<()> {
         let outputs: Vec<Vec<StorePath>> = builds
             .iter()
@@ -264,9 +265,8 @@ fn outputs_of(store: &LocalStore, derivation: &str) -> Vec<StorePath> {
         return known;
     }
     // A content-addressed derivation may have built a path that was valid already.
-    store
-        .find(format!("{derivation}^*").as_ref())
-        .unwrap_or_default()
+    let all_outputs = format!("{derivation}^*");
+    store.find(all_outputs.as_ref()).unwrap_or_default()
 }
 
 const SOCKET: &str = "socket";

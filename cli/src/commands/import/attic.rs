@@ -1,4 +1,5 @@
-//! `import attic`: imports the caches of an attic server, with their keys, settings and paths.
+//! `import attic`: reads the database and storage of attic, another Nix cache server, and imports its caches with their
+//! keys, settings and paths. `prepare` creates the node's cache, or checks that an existing one is suitable.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,7 +53,7 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> 
     import.report.finish()
 }
 
-/// The keys that attic's upstream key names may refer to: those of cache.nixos.org and of attic's own caches.
+/// attic knows upstream keys only by name. Returns the keys that these may be: cache.nixos.org's and attic's own.
 fn known_keys(caches: &[AtticCache]) -> Vec<PublicKey> {
     let nixos = NIXOS_KEY.parse().ok();
     let own = caches.iter().map(|cache| cache.key.public());
@@ -92,10 +93,11 @@ impl ImportRun<'_> {
             let source = Arc::clone(attic);
             let attic_cache = Arc::clone(&cache);
             let group = group.to_vec();
-            let (found, nars) =
-                spawn_blocking(move || source.paths(&attic_cache, &group)).await??;
+            let read = move || source.paths(&attic_cache, &group);
+            let (found, nars) = spawn_blocking(read).await??;
             self.import_paths(&destination, found).await?;
             if !self.how.dry_run {
+                // attic's clients remember each NAR's URL and compression, so the node must go on serving that form.
                 self.client.record_attic_nars(&cache.name, &nars).await?;
             }
         }

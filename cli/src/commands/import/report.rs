@@ -1,4 +1,4 @@
-//! Counts and prints what an import has done.
+//! Counts and prints what `import` has done while it copies paths from another binary cache into the node's caches.
 
 use attic_store::{CacheName, PathInfo};
 use serde_json::json;
@@ -19,7 +19,7 @@ pub(super) struct ImportReport<'a> {
     source_paths: u64,
     /// Paths that were already cached.
     pub(super) cached: u64,
-    /// Paths that are skipped, because they were removed or quarantined here.
+    /// Paths that are skipped because somebody has removed them from the node's cache, with `rm` or `quarantine`.
     removed: u64,
     /// Name and reason of each failure.
     pub(super) failed: Vec<(String, String)>,
@@ -62,12 +62,12 @@ impl<'a> ImportReport<'a> {
         Ok(())
     }
 
-    /// The number of source paths that are not known to be cached or removed.
+    /// The total for the progress bar: the source paths that are not known to be cached or removed.
     pub(super) fn expected(&self) -> u64 {
         self.source_paths.saturating_sub(self.cached + self.removed)
     }
 
-    /// Reports a missing path in a dry run.
+    /// Reports, in a dry run, a path that the cache is missing. `failure` says why it could not be imported.
     pub(super) fn explain(&mut self, info: &PathInfo, failure: Option<String>) -> Result<()> {
         let status = if failure.is_some() { "fail" } else { "import" };
         print_dry_run_line(self.ui, self.how.json, info, status, failure.as_deref())?;

@@ -1,4 +1,5 @@
-//! Prepares the node's cache that an attic cache is imported into, without making any path readable to more people.
+//! Prepares the node's cache into which a cache of attic (another Nix cache server) is imported, without making any
+//! path readable to more people. The cache gets attic's signing key if possible, so that clients go on trusting it.
 
 use attic_node_core::api::{
     CacheCreateRequest, CachePatch, CacheView, ErrorKind, KeyImport, PeerState, RetentionPeriod,
@@ -32,7 +33,8 @@ impl TargetCache {
 }
 
 impl ImportRun<'_> {
-    /// Ensures that the cache exists, with attic's key and settings unless it is already in use.
+    /// Ensures that the cache exists, with attic's key and settings unless it is already in use. `known` are the public
+    /// keys to which attic's names of upstream keys may refer.
     ///
     /// **Errors**: [`CliError::Incomplete`] if the node's cache cannot take attic's paths.
     pub(super) async fn prepare(
@@ -72,7 +74,7 @@ impl ImportRun<'_> {
         Ok(target)
     }
 
-    /// Whether the cache has no paths. Fails if only other members could know, and the node has caught up with none.
+    /// Whether the cache has no paths on any member. Fails if the node is too far behind the members to know.
     async fn is_empty(&self, view: &CacheView) -> Result<bool> {
         let mut peers = Vec::new();
         if view.shared {
@@ -82,15 +84,17 @@ impl ImportRun<'_> {
         if !self.client.is_cache_empty(&view.name).await? {
             return Ok(false);
         }
-        let has_caught_up = peers
+        let mut connected = peers
             .iter()
-            .any(|peer| peer.state == PeerState::Connected && peer.behind == Some(0));
+            .filter(|peer| peer.state == PeerState::Connected);
+        let has_caught_up = connected.any(|peer| peer.behind == Some(0));
         if !peers.is_empty() && !has_caught_up {
             return Err(CliError::Incomplete(NOT_CAUGHT_UP.to_owned()));
         }
         Ok(true)
     }
 
+    /// Fails if a private cache of attic would end up in a public one. Only an empty, unshared cache is made private.
     fn check_visibility(
         &self,
         cache: &AtticCache,

@@ -1,4 +1,5 @@
-//! The questions of `install`. They come before the first change, so Ctrl-C leaves nothing behind.
+//! The questions of `install`: whether to share the Nix store with the cluster's members, and whether Nix should trust
+//! caches that are added later (`follows`). They come before the first change, so Ctrl-C leaves nothing behind.
 
 use attic_node_core::api::sharing::OwnStoreStatus;
 use attic_node_core::data_dir::DataDir;
@@ -34,7 +35,8 @@ pub(super) async fn ask(
     Ok(InstallAnswers { share, follows })
 }
 
-/// The offer that the node will report once it runs and has joined.
+/// Predicts the sharing status that the node will have once it runs and has joined, which decides what is asked. Local
+/// builds can be shared only if the node may write their cache and gets its signing key.
 async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<OwnStoreStatus> {
     let config = service.config()?.nix_store;
     let mut offer = if let Ok(client) = service.client()
@@ -45,12 +47,8 @@ async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<OwnSt
         saved_offer(&DataDir::new(data_dir()), &config)
     };
     let cache = &config.local_builds_cache;
-    offer.cannot_sign =
-        if may_write(service, ticket, cache).await && !is_keyless(service, ticket).await {
-            None
-        } else {
-            Some(format!("this node may not sign for {cache}"))
-        };
+    let can_sign = may_write(service, ticket, cache).await && !is_keyless(service, ticket).await;
+    offer.cannot_sign = (!can_sign).then(|| format!("this node may not sign for {cache}"));
     Ok(offer)
 }
 

@@ -1,4 +1,5 @@
-//! Predicts, before the node has started or joined, whether it may write the caches that `install` is to push to.
+//! Predicts, before the node has started or joined, whether it may write the caches that `install` is to push to. The
+//! rights come from the *ticket* (the password for joining a cluster), or from a node that is running already.
 
 use attic_node_core::api::cluster::{is_ticket_keyless, ticket_may_write, ticket_write_patterns};
 use attic_node_core::api::sharing::KEYLESS_BUILDS;
@@ -17,10 +18,10 @@ pub(super) async fn check(
     let mut written = Vec::new();
     written.extend(args.push.clone().map(|cache| ("--push", cache)));
     if args.share.share_builds == Some(true) {
+        // Shared builds are signed on this machine, with the key of `local_builds_cache`.
         if is_keyless(service, ticket).await {
-            return Err(CliError::Incomplete(format!(
-                "nothing was changed, since {KEYLESS_BUILDS}"
-            )));
+            let message = format!("nothing was changed, since {KEYLESS_BUILDS}");
+            return Err(CliError::Incomplete(message));
         }
         let cache = service.config()?.nix_store.local_builds_cache;
         written.push(("--share-builds", cache));
@@ -43,15 +44,16 @@ pub(super) async fn check(
     Ok(())
 }
 
+/// Whether the node will be able to write `cache`. Without a ticket it is assumed to, as a node owns its own caches.
 pub(super) async fn may_write(service: &Context, ticket: Option<&str>, cache: &CacheName) -> bool {
     if ticket.is_some_and(|ticket| ticket_may_write(ticket, cache)) {
         return true;
     }
-    right_to_write(service, cache)
-        .await
-        .unwrap_or(ticket.is_none())
+    let known = right_to_write(service, cache).await;
+    known.unwrap_or(ticket.is_none())
 }
 
+/// Whether the node gets no signing keys (`invite --no-key`), so that other members must sign its pushes.
 pub(super) async fn is_keyless(service: &Context, ticket: Option<&str>) -> bool {
     if ticket.is_some_and(is_ticket_keyless) {
         return true;
@@ -59,10 +61,8 @@ pub(super) async fn is_keyless(service: &Context, ticket: Option<&str>) -> bool 
     let Ok(client) = service.client() else {
         return false;
     };
-    client
-        .cluster()
-        .await
-        .is_ok_and(|cluster| cluster.caches.iter().any(|cache| cache.no_key))
+    let cluster = client.cluster().await;
+    cluster.is_ok_and(|cluster| cluster.caches.iter().any(|cache| cache.no_key))
 }
 
 /// Whether the running node may write the cache; `None` if that depends on a cluster yet to be joined.

@@ -12,6 +12,7 @@ use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::setup::MachineSetup;
 use crate::steps::pushing;
 
+/// Prints one line for each feature. `service` is the context of the installed node, and `setup` has Nix's settings.
 pub(super) async fn print(service: &Context, setup: &MachineSetup) -> Result<()> {
     let client = service.client()?;
     let config = service.config()?;
@@ -41,10 +42,9 @@ pub(super) async fn print(service: &Context, setup: &MachineSetup) -> Result<()>
         Some(cap) => format!("keeps {copies}, within {}", bytes(cap)),
         None => format!("keeps {copies}, with no size cap"),
     });
-    service.ui.notes(["", "This machine now"]);
-    service
-        .ui
-        .notes(lines.iter().map(|line| format!("  - {line}")));
+    let ui = &service.ui;
+    ui.notes(["", "This machine now"]);
+    ui.notes(lines.iter().map(|line| format!("  - {line}")));
     Ok(())
 }
 

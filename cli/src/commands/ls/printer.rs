@@ -1,4 +1,4 @@
-//! Prints the paths of a listing: as names, as JSON, or in columns.
+//! Prints the paths that `ls` lists: as names, as JSON, or in columns. *Holders* are the members that store a path.
 
 use attic_node_core::api::PathView;
 use attic_node_core::api::inspect::{LifetimeSummary, Lifetimes, PathExpiry};
@@ -14,7 +14,7 @@ use crate::ui::{Ui, unix_now};
 
 pub(super) struct ListingPrinter<'a> {
     pub(super) ui: &'a Ui,
-    /// Has no entry for paths that were added after it was fetched, and none at all if the node is too old.
+    /// The reference count, last use and expiry of each path. Newer paths have no entry, and an old node reports none.
     pub(super) lifetimes: Lifetimes,
     format: ListingFormat,
     lists_cluster: bool,
@@ -118,7 +118,7 @@ impl<'a> ListingPrinter<'a> {
         let nar_size = bytes(view.info.nar_size);
         let file_size = view.file_size.map_or_else(|| "damaged".to_owned(), bytes);
         let pushed_by = view.pushed_by.as_ref();
-        // `published_at` is when this node got its copy.
+        // Prefer the time of the original push, since `published_at` is only when this node got its copy.
         let pushed = date(pushed_by.map_or(view.published_at, |pusher| pusher.at));
         let holders = view.copies.clone().map(|mut copies| {
             for name in &mut copies.holders {
@@ -145,6 +145,7 @@ impl<'a> ListingPrinter<'a> {
 
 fn lifetime_cells(lifetime: &LifetimeSummary, now: u64) -> [String; 3] {
     let used = match lifetime.last_used_at {
+        // Members report a read as the end of its hour, which may be in the future.
         Some(at) if at > now => "this hour".to_owned(),
         Some(at) => format!("{} ago", elapsed(now - at)),
         None => UNKNOWN.to_owned(),
@@ -159,21 +160,11 @@ fn lifetime_cells(lifetime: &LifetimeSummary, now: u64) -> [String; 3] {
     [lifetime.reference_count.to_string(), used, expires]
 }
 
-/// The lines are printed as they come, so the widths are fixed.
-fn format_row(
-    [
-        nar_size,
-        file_size,
-        pushed,
-        pusher,
-        count,
-        used,
-        expires,
-        path,
-    ]: [&str; 8],
-) -> String {
+/// Formats one row of the table. Rows are printed as they come, so the widths are fixed.
+fn format_row(cells: [&str; 8]) -> String {
+    let [nar, file, pushed, pusher, count, used, expires, path] = cells;
     format!(
-        "{nar_size:>11} {file_size:>11}  {pushed:20}  {pusher:16}  {count:>4}  {used:15}  {expires:14}  {path}"
+        "{nar:>11} {file:>11}  {pushed:20}  {pusher:16}  {count:>4}  {used:15}  {expires:14}  {path}"
     )
 }
 

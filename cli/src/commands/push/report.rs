@@ -1,4 +1,5 @@
-//! Prints what a push is going to do, and what it has done.
+//! Prints what `push` is going to do, and what it has done. The node's plan gives each path a [`SendDecision`]. An
+//! *upstream* path is skipped because another cache, such as cache.nixos.org, has signed it.
 
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
@@ -16,6 +17,7 @@ use crate::sending::print_dry_run_line;
 use crate::ui::Ui;
 use crate::ui::screen::width;
 
+/// Warns if the paths or their build logs would stay on this node, and reach no other member of the cluster.
 pub(super) fn warn_if_not_shared(ui: &Ui, plan: &PlannedPush, args: &PushArgs) {
     if let Some(why) = plan.wait_reason()
         && plan.to_send().next().is_some()
@@ -82,9 +84,8 @@ pub(super) fn print_dry_run(
     let tally = DecisionCounts::from_plan(plan);
     let paths = count(tally.send, "path");
     let skipped = tally.cached + tally.upstream + excluded.len() as u64;
-    ui.note(format_args!(
-        "{paths} to push, {skipped} to skip; nothing was pushed"
-    ));
+    let summary = format!("{paths} to push, {skipped} to skip; nothing was pushed");
+    ui.note(summary);
     Ok(())
 }
 

@@ -27,7 +27,7 @@ pub(super) struct PathSelection {
 pub(super) struct UnusableArguments {
     /// Maps each argument to its error.
     pub(super) reasons: BTreeMap<String, String>,
-    /// Whether any argument is a well-formed but invalid store path.
+    /// Whether any argument is a well-formed store path that Nix does not have.
     pub(super) invalid: bool,
 }
 
@@ -41,6 +41,7 @@ struct SelectionOptions {
 }
 
 impl SelectionOptions {
+    /// Resolves one argument to store paths. A flake output is built first, unless a file of that name resolves.
     fn find_paths(self, store: &LocalStore, argument: &Path) -> Result<Vec<StorePath>, NixError> {
         let flake = match FlakeOutput::parse(argument) {
             Some(output) if store.resolve(argument).is_err() => Some(output),
@@ -85,9 +86,8 @@ pub(super) fn may_build(args: &PushArgs, arguments: &[PathBuf]) -> bool {
 }
 
 fn has_flake(arguments: &[PathBuf]) -> bool {
-    arguments
-        .iter()
-        .any(|argument| FlakeOutput::parse(argument).is_some())
+    let mut arguments = arguments.iter();
+    arguments.any(|argument| FlakeOutput::parse(argument).is_some())
 }
 
 pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<PathSelection> {
@@ -114,11 +114,11 @@ pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<P
 }
 
 impl PathSelection {
-    /// Selects from the machine's store, and tries the usual location first. Reading Nix's settings would start Nix
-    /// once more, which takes about as long as the query itself.
+    /// Selects from the machine's store. It first tries the `assumed` location, which the environment gives, since
+    /// `LocalStore::system` starts Nix to find the real one, and that takes about as long as the query itself.
     fn from_system_store(arguments: &[PathBuf], options: SelectionOptions) -> Result<Self> {
         if options.build_closure || has_flake(arguments) {
-            // A build that fails must not run twice.
+            // Nix may have to build here, and a build that fails must not run twice, so no guess is made.
             return Self::of(LocalStore::system(), arguments, options);
         }
         let assumed = LocalStore::assumed();

@@ -1,4 +1,5 @@
-//! The waits of `push`: before the upload for a member that can sign, and after it for copies or the bucket.
+//! The waits of `push`. Before the upload, a node without the cache's signing key waits for a *signer*, a member that
+//! has it. Afterwards, `--wait` waits until the paths are copied to other members, or are *durable*: in the S3 bucket.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use crate::sending::empty_plan;
 use crate::steps::copies;
 use crate::ui::Ui;
 
-/// Fails if the wait that `--wait` requests could never end.
+/// Fails if the wait that `--wait` requests could never end. For the bucket, waiting for no paths finds that out.
 pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
     match args.wait {
         Some(PushWaitCondition::Copied) => copies::check(client, &args.cache).await?,
@@ -132,7 +133,7 @@ async fn wait_until_durable(
     Ok(left.into_values().collect())
 }
 
-/// How long one request waits.
+/// How long the node may keep one request open while it waits for the bucket.
 const WAIT_SECONDS: u64 = 20;
 /// The wait for a signer without `--wait`. A node that has just started may still be connecting.
 const SIGNER_WAIT_MAX: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! `queue hook`: writes the script that Nix runs after each build to queue its outputs.
+//! `queue hook`: writes Nix's post-build-hook script, which queues each build's outputs for `queue run` to push.
 
 use std::env;
 use std::fs::DirBuilder;
@@ -61,11 +61,8 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
         file.display(),
         dir.display()
     ));
-    if NixSettings::of_user()
-        .unwrap_or_default()
-        .get(hook::SETTING)
-        != Some(hook_path)
-    {
+    let settings = NixSettings::of_user().unwrap_or_default();
+    if settings.get(hook::SETTING) != Some(hook_path) {
         let hint = match SystemConf::find() {
             SystemConf::Managed => {
                 format!(

@@ -43,13 +43,10 @@ impl StatusSummary<'_> {
         lines
     }
 
-    /// Gives each problem one line, and uses the remaining rows for the hints of the worst ones.
+    /// Fits the problems into `rows`, by cutting them to one line each, the least severe first, but never the worst.
     fn problems_within(&self, screen: TerminalSize, rows: usize) -> Vec<String> {
-        let mut blocks: Vec<_> = self
-            .problems
-            .iter()
-            .map(|problem| problem_lines(screen, problem, CLIPPED_ROWS))
-            .collect();
+        let lines = |problem: &Problem| problem_lines(screen, problem, CLIPPED_ROWS);
+        let mut blocks: Vec<_> = self.problems.iter().map(lines).collect();
         for at in (1..blocks.len()).rev() {
             if blocks.iter().map(Vec::len).sum::<usize>() + FIELD_ROWS > rows {
                 blocks[at] = screen.clip(blocks[at].clone(), 1);
@@ -72,7 +69,7 @@ impl StatusSummary<'_> {
     }
 }
 
-/// `rows_max` limits the title and the detail. The hint is never cut.
+/// Wraps a problem: its mark and finding, cut to `rows_max` rows, and below them the hint, which is never cut.
 fn problem_lines(screen: TerminalSize, problem: &Problem, rows_max: usize) -> Vec<String> {
     let [finding, hint] = describe(problem);
     let (mark, finding) = finding.split_once(' ').unwrap_or_default();

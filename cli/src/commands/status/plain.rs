@@ -1,4 +1,8 @@
 //! The output of `status` for a pipe: one line for each field. Scripts rely on these lines.
+//!
+//! `own_builds` would be lost with this machine, and `stayed_builds` were kept from pushes by `--packages-only`. A path
+//! is *durable* once a *keeper*, a member that may write the S3 bucket, has put it there. *Copies* are a path's
+//! replicas on members, and an *upstream* is an external cache that the node fetches from.
 
 use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::inspect::{Problem, Severity};
@@ -35,10 +39,8 @@ pub(super) fn print(ui: &Ui, snapshot: &StatusSnapshot) -> Result<()> {
 }
 
 pub(super) fn print_health(ui: &Ui, problems: &[Problem], in_cluster: Option<bool>) -> Result<()> {
-    if problems
-        .iter()
-        .all(|problem| problem.severity == Severity::Notice)
-    {
+    let is_notice = |problem: &Problem| problem.severity == Severity::Notice;
+    if problems.iter().all(is_notice) {
         ui.data(healthy_line(in_cluster))?;
     }
     ui.lines(problems.iter().flat_map(describe))
@@ -49,6 +51,7 @@ pub(super) fn healthy_line(in_cluster: Option<bool>) -> String {
     format!("✅ This node is healthy{alone}")
 }
 
+/// Says how many paths wait for the bucket, and when they will be there. Some are `uploaded` but not yet recorded.
 pub(super) fn backlog_line(bucket: &BucketView) -> String {
     let outlook = match bucket.written_per_hour {
         _ if !bucket.reachable || bucket.trouble.is_some() => {
@@ -169,16 +172,11 @@ pub(super) fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
     };
     let hits = upstream.narinfo_hits;
     let received = bytes(upstream.received_bytes);
-    let failing = upstream
-        .failing_since
-        .map(|since| {
-            let error = upstream.last_error.as_deref().unwrap_or("unknown");
-            format!(
-                "; failing for {}: {error}",
-                elapsed(now.saturating_sub(since))
-            )
-        })
-        .unwrap_or_default();
+    let failing = suffix(upstream.failing_since.map(|since| {
+        let error = upstream.last_error.as_deref().unwrap_or("unknown");
+        let time = elapsed(now.saturating_sub(since));
+        format!("; failing for {time}: {error}")
+    }));
     let unknown: String = upstream
         .unknown_caches
         .iter()

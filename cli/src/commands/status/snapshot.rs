@@ -1,4 +1,4 @@
-//! Fetches from the node all that `status` shows.
+//! Gathers all that `status` shows: the node's own report, local checks of Nix, and a preview of garbage collection.
 
 use std::time::{Duration, Instant};
 
@@ -20,33 +20,34 @@ pub(super) struct StatusSnapshot {
     pub(super) status: NodeStatus,
     /// A dry run of the next garbage collection; `None` if it took too long.
     next_collection: Option<GcReply>,
-    /// Whether the node refuses the dry run, as it does to a guest.
+    /// Whether the node refuses the dry run, as it does to a guest, a local user without a token.
     #[serde(skip)]
     is_guest: bool,
     #[serde(skip)]
     dry_run_at: Instant,
-    /// Whether this machine's Nix has the build hook, if the node is this machine's.
+    /// Whether Nix here has the hook that waits for members' builds. `None` if the node may be another machine's.
     #[serde(skip)]
     pub(super) builds_once: Option<bool>,
 }
 
 impl StatusSnapshot {
+    /// `before` is the previous snapshot of `--watch`, whose expensive parts are reused.
     pub(super) async fn fetch(context: &Context, before: Option<Self>) -> Result<Self> {
         let client = context.viewer()?;
         let mut status = match before {
             Some(_) => client.recent_status().await?,
             None => client.status().await?,
         };
-        status.problems.extend(status.now.and_then(doctor::clock));
-        status
-            .problems
-            .extend(doctor::check_trusted_keys(&context.client()?).await);
+        // Add the problems that the node cannot see: a clock that differs from ours, and faults in Nix's settings.
+        let problems = &mut status.problems;
+        problems.extend(status.now.and_then(doctor::clock));
+        problems.extend(doctor::check_trusted_keys(&context.client()?).await);
         if !context.has_named_endpoint() {
-            status.problems.extend(doctor::build_once::check_settings());
+            problems.extend(doctor::build_once::check_settings());
         }
         context.ui.shell().adapt_problems(&mut status.problems);
         status.problems.sort_by_key(|problem| problem.severity);
-        // A dry run reads the whole index, so it is not repeated each time.
+        // A dry run reads the node's whole index, so it is repeated only once a minute.
         if let Some(before) = before.filter(|before| {
             before.next_collection.is_some() && before.dry_run_at.elapsed() < 30 * WATCH_INTERVAL
         }) {
@@ -70,9 +71,8 @@ impl StatusSnapshot {
     }
 
     pub(super) fn has_paths_to_collect(&self) -> bool {
-        self.next_collection
-            .as_ref()
-            .is_some_and(|next| removed_paths(next) > 0)
+        let next = self.next_collection.as_ref();
+        next.is_some_and(|next| removed_paths(next) > 0)
     }
 
     /// When the next collection is due, and what it would do.

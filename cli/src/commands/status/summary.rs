@@ -1,4 +1,7 @@
-//! The output of `status` for a terminal: a headline, the problems, and only the most important fields.
+//! The output of `status` for a terminal: a headline, the problems, and the fields, with the most important first.
+//!
+//! `own_builds` would be lost with this machine, and `stayed_builds` were kept from pushes by `--packages-only`. A path
+//! is *durable* once it is in the cluster's S3 bucket.
 
 use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::sharing::ShareState;
@@ -51,10 +54,8 @@ pub(super) fn summarize_health(
     in_cluster: Option<bool>,
 ) -> StatusSummary<'_> {
     let number = |severity| {
-        problems
-            .iter()
-            .filter(|problem| problem.severity == severity)
-            .count() as u64
+        let severities = problems.iter().map(|problem| problem.severity);
+        severities.filter(|found| *found == severity).count() as u64
     };
     let headline = match (number(Severity::Error), number(Severity::Warning)) {
         (0, 0) => healthy_line(in_cluster),
@@ -77,6 +78,7 @@ fn cluster_fields(ui: &Ui, cluster: &ClusterStatus, now: u64) -> Vec<StatusField
     let name = &cluster.name;
     let expires = cluster.certificate_expires;
     let revoked = cluster.revoked.as_ref();
+    // If the membership has ended, show only why. A node has `forked` if its data was copied, and is then ignored.
     if cluster.forked || revoked.is_some() || (!cluster.lasting && expires < now) {
         let certificate = certificate_status((expires, cluster.lasting), revoked, cluster.forked);
         return vec![
@@ -124,11 +126,10 @@ fn source_fields(status: &NodeStatus, now: u64) -> Vec<StatusField> {
 }
 
 fn sharing_fields(ui: &Ui, snapshot: &StatusSnapshot) -> Vec<StatusField> {
-    let NodeStatus {
-        nix_store, builds, ..
-    } = &snapshot.status;
+    let (nix_store, builds) = (&snapshot.status.nix_store, &snapshot.status.builds);
     let mut fields = Vec::new();
     let offer = &nix_store.offer;
+    // A pause also limits the machine's other work for members, so it is shown even if the store is not shared.
     if offer.pause.is_some() || !matches!(offer.state, ShareState::Undecided | ShareState::Off) {
         fields.push(("Nix store", ui.advice(&sharing::state_text(nix_store))));
     }
