@@ -1,5 +1,5 @@
-//! Tracks how responsive one connected peer is: its progress, speed, open requests and late look-ups. Reads no clock:
-//! times are durations since any fixed moment.
+//! Tracks how responsive one connected peer is, so that requests need not wait for one that is asleep or always late. A
+//! *look-up* is a query for a path. The module reads no clock: times are durations since any fixed moment.
 
 use std::time::Duration;
 
@@ -8,12 +8,14 @@ use crate::progress::LinkProgress;
 
 #[derive(Debug, Default)]
 pub(crate) struct PeerState {
+    /// When data last arrived from the peer, which tells whether it is alive.
     pub(crate) progress: LinkProgress,
     pub(crate) speed: LinkSpeed,
     /// The number of open requests to which a responsive peer replies at once.
     open_requests: usize,
     /// Since when a reply is owed. Stays set when a request fails, so that a sleeping peer is waited for only once.
     awaiting_since: Option<Duration>,
+    /// When a request last ended without a reply.
     failed_at: Duration,
     /// The number of consecutive look-ups with a late reply or none, and the time of the last.
     late_lookups: Option<(u8, Duration)>,
@@ -43,7 +45,7 @@ impl PeerState {
         }
     }
 
-    /// Records that a client has waited for the peer in vain. All of the peer's current silence then counts.
+    /// Records that a Nix client has waited for the peer in vain. The peer then counts as owing a reply from time zero.
     pub(crate) fn record_client_failure(&mut self, now: Duration) {
         self.awaiting_since = Some(Duration::ZERO);
         self.failed_at = now;
@@ -68,13 +70,13 @@ impl PeerState {
         self.late_lookups = None;
     }
 
+    /// Whether the peer's last look-ups were all late, so that callers should no longer wait for its reply.
     pub(crate) fn is_always_late(&self) -> bool {
-        self.late_lookups
-            .is_some_and(|(count, _)| count >= LATE_IN_A_ROW)
+        matches!(self.late_lookups, Some((count, _)) if count >= LATE_IN_A_ROW)
     }
 }
 
-/// How long a failed request counts. This is longer than a connection to a sleeping peer lasts.
+/// How long the wait of a failed request is remembered. A connection to a sleeping peer times out sooner.
 const FAILURE_COUNTS_FOR: Duration = Duration::from_secs(60);
 const LATE_IN_A_ROW: u8 = 3;
 

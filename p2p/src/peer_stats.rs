@@ -1,7 +1,8 @@
 //! Per-peer statistics with which the download scheduler chooses sources, and the bans of peers that sent bad data.
 //!
 //! One table serves all downloads of a node. It outlives connections, so a ban does too. Whether a peer is alive comes
-//! from its [`PeerLink`](crate::link::PeerLink). Times are durations since any fixed moment.
+//! from its [`PeerLink`](crate::link::PeerLink), as a [`LinkProgress`]. Times are durations since any fixed moment. A
+//! *delta* is a chunk that is sent as its difference from an older NAR. A *strike* is a past ban.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +21,7 @@ const IN_FLIGHT_MAX: u64 = 32 << 20;
 /// A slow peer's limit is below [`IN_FLIGHT_MIN`]: what it sends in this time, but at least one chunk.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(8);
 const SLOW_IN_FLIGHT_MIN: u64 = 128 << 10;
-/// Links below this many bytes a second are taken to share one line.
+/// Peers below this many bytes a second are assumed to share one slow physical line, such as this machine's uplink.
 const SHARED_LINE_RATE: u64 = 4 << 20;
 /// How long a peer that made no progress is avoided.
 pub const DEMOTED_FOR: Duration = Duration::from_secs(30);
@@ -173,9 +174,8 @@ impl PeerTable {
     /// wait for other slow peers, since they may share a line.
     pub(crate) fn is_outranked(&self, urgency: DownloadUrgency, node: &NodeId) -> bool {
         let is_slow = |node| {
-            self.peers
-                .get(node)
-                .is_some_and(|peer| (1..SHARED_LINE_RATE).contains(&peer.goodput))
+            let peer = self.peers.get(node);
+            peer.is_some_and(|peer| (1..SHARED_LINE_RATE).contains(&peer.goodput))
         };
         let yields_line = urgency == DownloadUrgency::Copy && is_slow(node);
         self.waiting
@@ -207,9 +207,8 @@ impl PeerTable {
 
     /// The peer's unexpired strikes.
     pub fn strikes(&self, now: Duration, node: &NodeId) -> u32 {
-        self.peers
-            .get(node)
-            .map_or(0, |peer| peer.active_strikes(now))
+        let peer = self.peers.get(node);
+        peer.map_or(0, |peer| peer.active_strikes(now))
     }
 
     /// When the peer's ban ends, if it is banned.
@@ -270,7 +269,7 @@ impl PeerStats {
         self.strikes.saturating_sub(expired)
     }
 
-    /// Goodput divided by bytes in flight, scaled so that less than a block hardly matters.
+    /// Goodput divided by bytes in flight, scaled so that fewer than [`SCORE_SCALE`] bytes in flight hardly matter.
     fn score(&self) -> u64 {
         let goodput = match self.goodput {
             0 => RATE_UNKNOWN,

@@ -1,4 +1,4 @@
-//! Node selection by rendezvous hashing.
+//! Chooses the nodes that are responsible for a key, such as a store path or a NAR, by rendezvous hashing.
 //!
 //! Nodes with the same candidates make the same choice without coordination. Adding or removing a
 //! candidate moves only that candidate's keys.
@@ -7,10 +7,8 @@ use crate::ids::NodeId;
 
 /// All nodes ranked for `key`, best first. Duplicates count once, and their order does not matter.
 pub fn rank(key: &[u8], nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-    let mut weighed: Vec<_> = nodes
-        .into_iter()
-        .map(|node| (weight(key, &node), node))
-        .collect();
+    let with_weight = |node: NodeId| (weight(key, &node), node);
+    let mut weighed: Vec<_> = nodes.into_iter().map(with_weight).collect();
     weighed.sort_unstable_by(|one, other| other.cmp(one));
     weighed.dedup();
     weighed.into_iter().map(|(_, node)| node).collect()

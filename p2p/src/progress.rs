@@ -2,7 +2,9 @@
 //!
 //! A request has no deadline of its own, since it may wait behind this node's other requests. Its peer has failed if
 //! the link is *silent* for longer than the caller's timeout, or *trickles*: it delivers replies at less than
-//! [`RATE_MIN`]. A *line* is the physical connection, which several links may share.
+//! [`RATE_MIN`]. To detect that, each [`QUOTA_BYTES`] of replies *meet the quota*, which must happen every
+//! [`RATE_SPAN`]. A *line* is the physical connection, which several links may share. A link is *far* if its round trip
+//! is too long for a local network.
 
 use std::time::Duration;
 
@@ -42,8 +44,8 @@ impl LinkProgress {
         }
     }
 
-    /// Records bytes that are still encrypted. A slow line takes seconds for one Noise message, so packets that are too
-    /// long for a ping end a silence. They do not count towards the rate.
+    /// Records bytes that are still encrypted. On a slow line, one encrypted message takes seconds to complete, so any
+    /// packet that is too long to be a ping counts as progress. Such bytes do not count towards the quota.
     pub fn record_raw_bytes(&mut self, now: Duration, bytes: u64) {
         if bytes >= PACKET_LEN_MIN {
             self.last_progress_at = now;
@@ -65,9 +67,9 @@ impl LinkProgress {
         self.congested_at.is_some_and(|at| now < at + CONGESTED_FOR)
     }
 
+    /// Whether the link has met a quota a moment ago, so that its line cannot be slow.
     fn is_fast(&self, now: Duration) -> bool {
-        self.quota_met_at
-            .is_some_and(|at| now < at + 2 * SLOW_AFTER)
+        matches!(self.quota_met_at, Some(at) if now < at + 2 * SLOW_AFTER)
     }
 
     /// Records the round trip of a ping. A ping does not count as progress.
@@ -91,7 +93,7 @@ impl LinkProgress {
         self.round_trip >= FAR_ROUND_TRIP
     }
 
-    /// The silence that round trips, queues and lost packets explain.
+    /// How long a silence is excused, because round trips, full queues and lost packets explain it.
     pub fn delay(&self, now: Duration) -> Duration {
         let is_line_busy = self.line_busy_at.is_some_and(|at| now < at + DELAY_MAX);
         if self.is_congested(now) {
@@ -128,7 +130,9 @@ impl LinkProgress {
 pub const FAR_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// The round trips of silence to expect: those of a request, and TCP's timeout after a lost packet.
 const ROUND_TRIPS: u32 = 4;
+/// The longest excused silence, unless the line is congested. It applies in full while another link fills the line.
 const DELAY_MAX: Duration = Duration::from_secs(4);
+/// A transfer that waits this long marks its line as congested for `CONGESTED_FOR`, which excuses `CONGESTED_DELAY`.
 const SLOW_AFTER: Duration = Duration::from_millis(100);
 const CONGESTED_DELAY: Duration = Duration::from_secs(10);
 const CONGESTED_FOR: Duration = Duration::from_secs(20);

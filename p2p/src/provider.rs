@@ -1,17 +1,17 @@
 //! Serves NARs to other members: the responder's side of the bulk stream protocol. An *object* is a NAR with a
-//! particular chunking, and a *section* is a run of its chunks.
+//! particular chunking, its *manifest* lists its chunks, and a *section* is a run of chunks. A chunk is sent as its
+//! stored zstd frame, or as a *delta* against a region of an older NAR, the *base*. A *watch* subscribes a peer to the
+//! sections that this node has. An *intent* tells watchers which sections this node is about to get from far away.
 //!
-//! A [`ProviderScheduler`] does no I/O. It takes request frames, store results and stream progress, and returns
-//! lookups, reads and frames to send. It buffers only the manifests being sent.
+//! A [`ProviderScheduler`] does no I/O: it turns events into actions (`event`), and buffers only the manifests being
+//! sent. A request is admitted, looked up by the caller, queued for its peer (`requester`), and read chunk by chunk.
 //!
-//! - At most [`SLOTS_MAX`] peers are served at a time. Others get a retry delay instead of being
-//!   queued. A peer yields its slot after [`TURN_LEN`] or [`TURN_TIME`] if others are waiting.
-//! - Peers are served round-robin, with similar byte counts. Client fetches take priority over
-//!   replication.
-//! - A peer that queries an object is fetching it, and receives the list of other fetchers so that
-//!   they can exchange chunks. The list goes only to authorised peers that query that object.
-//! - Data read but not yet sent to a peer is bounded by [`UNSENT_MAX`], and by a second allowance for
-//!   reads from a bucket. Unconsumed data is bounded by the peer's credit.
+//! - At most [`SLOTS_MAX`] peers are served at a time. Others get a retry delay instead of being queued. A peer yields
+//!   its slot after [`TURN_LEN`] or [`TURN_TIME`] if others are waiting.
+//! - Peers are served round-robin, with similar byte counts. Client fetches take priority over replication.
+//! - An authorised peer that watches an object gets the list of its other watchers, so that they can exchange chunks.
+//! - Data read but not yet sent to a peer is bounded by [`UNSENT_MAX`], and by a second allowance for *remote* reads,
+//!   from a bucket. Data in transit is bounded by the peer's *credit*: the bytes that it has agreed to receive.
 //!
 //! Times are durations since any fixed moment.
 
@@ -42,10 +42,9 @@ pub use requester::UNSENT_MAX;
 
 /// The most peers served at a time.
 ///
-/// Close to the number of sources per download ([`crate::fetch::ACTIVE_SOURCES_MAX`]), so that
-/// demand matches supply and a refused peer finds an idle source. More slots concentrate load on
-/// the first holders: in a simulated flash crowd of 32, the median is 1.6 times the ideal with 16
-/// slots, 1.3 with 8 and 1.2 with 6.
+/// It is close to the sources per download ([`crate::fetch::ACTIVE_SOURCES_MAX`]), so that a refused peer finds an idle
+/// source. More slots concentrate load on the first holders: when 32 simulated nodes fetch one NAR at once, the median
+/// time is 1.6 times the ideal with 16 slots, 1.3 with 8 and 1.2 with 6.
 pub const SLOTS_MAX: usize = 6;
 /// Slots available for replication. The rest are reserved for clients.
 pub const BACKGROUND_SLOTS_MAX: usize = 3;
@@ -102,6 +101,7 @@ impl PendingLookup {
 
 #[derive(Debug)]
 enum ServeTarget {
+    /// The sections that this node has, for a watch.
     Have,
     Manifest,
     CompleteNar,
@@ -171,10 +171,8 @@ impl ProviderScheduler {
 
     /// Whether a request for the object is queued. The caller must be able to read it until then.
     pub fn is_sending(&self, object: &NarObject) -> bool {
-        let mut responses = self
-            .requesters
-            .values()
-            .flat_map(|requester| &requester.responses);
+        let peers = self.requesters.values();
+        let mut responses = peers.flat_map(|requester| &requester.responses);
         responses.any(|response| response.object == *object)
     }
 
@@ -223,29 +221,24 @@ impl ProviderScheduler {
         self.actions.push(ProviderAction::Send { peer, frame });
     }
 
-    /// Sends the response that absent and forbidden objects have in common.
+    /// Absent and forbidden objects get this same response, so that a peer cannot probe for private NARs.
     fn send_not_found(&mut self, peer: NodeId, req: RequestNumber) {
         self.send(peer, Frame::NotFound { req, chunk: None });
     }
 
     /// The number of peers with open requests.
     fn used_slots(&self) -> usize {
-        let requesters = self.requesters.values();
-        requesters
-            .filter(|requester| requester.requests() > 0)
-            .count()
+        let peers = self.requesters.values();
+        peers.filter(|peer| peer.requests() > 0).count()
     }
 
     /// Starts the lookup for a request, or refuses it as busy.
     fn admit(&mut self, now: Duration, lookup: PendingLookup) {
         let PendingLookup { peer, req, .. } = lookup;
-        let background = matches!(
-            lookup.content,
-            ServeTarget::Chunks {
-                priority: RequestPriority::Background,
-                ..
-            }
-        );
+        let background = match &lookup.content {
+            ServeTarget::Chunks { priority, .. } => *priority == RequestPriority::Background,
+            _ => false,
+        };
         if !self.try_take_slot(now, peer, background) {
             self.stats.refused += 1;
             return self.send(peer, Frame::Busy { req, retry: RETRY });
@@ -254,7 +247,7 @@ impl ProviderScheduler {
         self.look_up(lookup);
     }
 
-    /// Whether to accept one more request from a peer. An idle peer begins a new turn.
+    /// Whether to accept one more request from a peer. A peer with open requests has a slot; an idle one begins a turn.
     fn try_take_slot(&mut self, now: Duration, peer: NodeId, background: bool) -> bool {
         let slots = self.used_slots();
         let contested = self.refused_at.is_some_and(|at| now < at + CONTESTED_FOR);
@@ -389,6 +382,7 @@ impl ProviderScheduler {
                 response.expires_at = expires_at;
                 response.base = base.map(|base| (base.name, base.regions.into()));
             }
+            // The NAR is too large to be sent in one go, or a range lies beyond its end.
             ServeTarget::CompleteNar | ServeTarget::Chunks { .. } => {
                 let code = RequestErrorCode::Malformed;
                 return self.send(peer, Frame::Error { req, code });
@@ -400,13 +394,12 @@ impl ProviderScheduler {
         }
     }
 
+    /// Sends a chunk that has been read, and settles its flow control. If its request has ended, it is only refunded.
     fn on_read(&mut self, id: ProviderTaskId, outcome: ReadResult) {
         let Some(read) = self.reads.remove(&id) else {
             return;
         };
-        let peer = read.peer;
-        let req = read.req;
-        let chunk = read.chunk;
+        let (peer, req, chunk) = (read.peer, read.req, read.chunk);
         let requester = self.requester(peer);
         if read.is_remote {
             requester.on_remote_read_done(read.len);
@@ -436,7 +429,7 @@ impl ProviderScheduler {
                 chunk: Some(chunk),
             },
         };
-        // The chunk was counted by its frame's length, and the peer returns credit for what arrives.
+        // Credit was taken for the chunk's full frame. The peer returns it only for what arrives; the rest is refunded.
         requester.refund(read.len.saturating_sub(len));
         requester.unsent += len.saturating_sub(read.len);
         requester.sent_in_turn += len;
@@ -447,11 +440,8 @@ impl ProviderScheduler {
     fn expire(&mut self, now: Duration) {
         self.intents.retain(|_, (_, lapses_at)| now < *lapses_at);
         for (peer, requester) in &mut self.requesters {
-            for response in requester
-                .responses
-                .iter()
-                .filter(|open| open.expires_at <= now)
-            {
+            let is_expired = |open: &&PendingResponse| open.expires_at <= now;
+            for response in requester.responses.iter().filter(is_expired) {
                 let req = response.req;
                 let code = RequestErrorCode::Expired;
                 let frame = Frame::Error { req, code };
@@ -525,5 +515,5 @@ impl ProviderScheduler {
 
 /// Bytes for one peer before the next is served.
 const QUANTUM: u64 = 128 << 10;
-/// How long after a refusal slots count as contested.
+/// For this long after a refusal, other peers count as waiting for a slot.
 const CONTESTED_FOR: Duration = Duration::from_secs(1);

@@ -1,15 +1,16 @@
 //! The messages with which two nodes find and fetch each other's missing log segments.
 //!
-//! State is a union of gap-free logs, so the logs' *tips* (last segments) describe it fully. A sync has three steps,
-//! each one request and one response of bounded length:
+//! Each node appends numbered *segments* (signed batches of records) to its own log, and copies all other logs. Logs
+//! have no gaps, so their *tips* (last segments) describe all that a node has. A sync has three steps, each one request
+//! and one response of bounded length:
 //!
 //! 1. [`SyncRequest::Hello`] sends a hash of all tips. If the peer's hash is equal, the sync is done. Otherwise the
 //!    reply has one hash for each of 64 groups of nodes.
 //! 2. [`SyncRequest::Tips`] requests the tips in the groups that differ.
 //! 3. [`SyncRequest::Pull`] requests the missing segments, as often as needed.
 //!
-//! Nodes with equal tips have equal logs and should have derived equal states. They occasionally verify this with
-//! [`SyncRequest::Shards`]. The replica handles any mismatch.
+//! Nodes with equal tips have equal logs, and should have derived (*folded*) equal states from them. They occasionally
+//! verify this with [`SyncRequest::Shards`].
 //!
 //! Data flows only to the requester, so a node that receives a differing hello starts its own sync. Tips include the
 //! hash of the last segment, which detects forks of equal length.
@@ -60,7 +61,7 @@ pub enum SyncRequest {
     Shards {
         /// The hash of all log tips. States are comparable only if it matches.
         summary: u64,
-        /// Must also match, see [`FOLD_VERSION`](crate::directory::FOLD_VERSION).
+        /// The [version of the rules](crate::directory::FOLD_VERSION) that derive the state. It must match too.
         fold_version: u64,
         /// The first shard, a multiple of [`SHARDS_PER_REQUEST`].
         first: u8,
@@ -75,7 +76,7 @@ pub const SHARDS_PER_REQUEST: u8 = 8;
 pub struct SegmentRange {
     /// The log's author.
     pub node: NodeId,
-    /// The first segment requested. If the log's live part starts later, the response starts there.
+    /// The first segment requested. If the responder has compacted it away, the response starts at the next it has.
     pub from: u64,
     /// The last segment requested.
     pub to: u64,
@@ -96,7 +97,7 @@ impl SegmentRange {
 pub enum SyncResponse {
     /// To [`SyncRequest::Hello`].
     Hello {
-        /// The number of the last segment the responder has of the requester's own log.
+        /// The last segment that the responder has of the requester's own log, which may have lost some.
         yours: u64,
         /// A hash of each group; `None` if the summaries match.
         groups: Option<Vec<u64>>,
@@ -225,14 +226,12 @@ impl SyncRequest {
             Self::Shards { first, .. } if first % SHARDS_PER_REQUEST != 0 => {
                 Err(SyncMessageError::Malformed)
             }
-            Self::Pull { .. } | Self::Hello { .. } | Self::Tips { .. } | Self::Shards { .. } => {
-                Ok(request)
-            }
+            _ => Ok(request),
         }
     }
 }
 
-/// [`SyncResponse`] with the lengths of the segments, which follow it.
+/// The part of a [`SyncResponse`] that postcard encodes. It has only the lengths of the segments, which follow it.
 #[derive(Serialize, Deserialize)]
 enum ResponseHead {
     Hello(u64, Option<Vec<u64>>),

@@ -1,10 +1,10 @@
-//! The records that nodes publish in their logs.
+//! The records that nodes publish in their logs. Each node signs its own log in numbered batches (*segments*), and
+//! every member copies all logs. A record alone proves nothing: the [`Directory`], the state that is derived from all
+//! logs, decides whether it counts. A *dot* is a [`RecordId`]: a record's author, segment and index. A path's *version*
+//! is the path with one particular NAR. The submodules define the larger record bodies, and how cache settings `merge`.
 //!
-//! **Shape**: `kind (1 byte) ‖ length (varint) ‖ body`. The body is postcard, with trailing bytes
-//! allowed for fields of newer versions. Records are stored and forwarded byte for byte. Unknown or
-//! unreadable records are kept but ignored.
-//!
-//! A record alone proves nothing. The [`Directory`] decides whether it counts.
+//! **Shape**: `kind (1 byte) ‖ length (varint) ‖ body`. The body is postcard, with trailing bytes allowed for fields of
+//! newer versions. Records are stored and forwarded byte for byte. Unknown or unreadable records are kept but ignored.
 //!
 //! [`Directory`]: crate::directory::Directory
 
@@ -51,7 +51,7 @@ pub enum Record {
     Revoke(Signed<Revocation>),
     /// A cache's configuration.
     Cache(Signed<CacheConfig>),
-    /// A node may read, or sign for, a cache.
+    /// Gives a node the key with which it reads, or signs for, a cache.
     Grant(Signed<KeyGrant>),
     /// Publishes a path in a cache, replacing the author's earlier record for that path.
     Path(PathRecord),
@@ -59,7 +59,7 @@ pub enum Record {
     Have(Vec<NarTag>),
     /// The author no longer stores these NARs.
     Release(Vec<NarTag>),
-    /// Paths that were read.
+    /// Paths that clients have read, which postpones their expiry.
     Touch(PathReads),
     /// Pins a path.
     Pin(Pin),
@@ -69,18 +69,18 @@ pub enum Record {
     Remove(RemovalRecord),
     /// An encrypted record of a private cache.
     Sealed(SealedRecord),
-    /// Proof that a node forked its log.
+    /// Proof that a node signed two conflicting versions of its log, which excludes it from the cluster.
     Fork(ForkProof),
     /// In a checkpoint (a compacted log): the positions up to which its author had applied other logs.
     DependsOn(Vec<LogFrontier>),
     /// The author left the cluster and is not a member until it publishes a certificate again.
     Left(DepartureRecord),
-    /// A keeper (a member that writes the bucket) verified that the data of these path or escrow records is in the
-    /// bucket, and so survives the loss of all nodes.
+    /// A keeper (a member that writes the S3 bucket) verified that the bucket has the data of these records, which are
+    /// paths or backups of cache keys. They thus survive the loss of all nodes.
     Durable(Vec<RecordId>),
     /// Revoked client tokens.
     RevokedTokens(Vec<RevokedToken>),
-    /// A part of the path that follows, see [`PathRecord::into_records`].
+    /// A part of a path record that is too long for one record, see [`PathRecord::into_records`].
     PathPart(PathPart),
     /// The rights of a member.
     Rights(Signed<MemberRights>),
@@ -88,17 +88,17 @@ pub enum Record {
     Tombstones(TombstoneRecord),
     /// New signatures for paths that are published already.
     Notes(SignatureNotes),
-    /// The author keeps these paths until it withdraws the promise.
+    /// The author *promises* to keep its copy of these paths until it withdraws. Only promised copies count.
     Promise(PromiseRecord),
     /// The author no longer promises to keep these paths.
     Withdraw(PromiseRecord),
     /// Where the author can be dialed.
     Contact(MemberContact),
-    /// The author's daily heartbeat. Versions without promises write none.
+    /// The author's daily heartbeat. Versions of the program that predate promises write none.
     Presence(MemberPresence),
     /// A build log or a realisation that goes with a path.
     Attachment(Attachment),
-    /// Drops the logs of CI jobs. The author's log has repeated their live records.
+    /// Drops the logs of ended CI jobs, which were members briefly. The author's log has repeated their live records.
     Forget(Signed<EndedJobs>),
     /// A record of a newer version, kept as it is.
     Unknown {
@@ -182,7 +182,7 @@ impl Attachment {
     }
 }
 
-/// Paths of a cache that were removed on request. No push up to `at` may be announced again.
+/// Paths of a cache that were removed on request. They stay removed: no push from up to `at` may be published again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TombstoneRecord {
     /// The cache.
@@ -193,8 +193,8 @@ pub struct TombstoneRecord {
     pub at: UnixTime,
     /// The paths.
     pub paths: Vec<StorePathHash>,
-    /// The path versions that a quarantine covers, as far as its author knew them. On the wire they follow the other
-    /// fields, so older programs ignore them.
+    /// The path versions that a quarantine (a removal of faulty paths) covers, as far as its author knew them. On the
+    /// wire they follow the other fields, so older programs ignore them.
     #[serde(skip)]
     pub versions: Vec<(StorePathHash, NarTag)>,
 }
@@ -375,10 +375,10 @@ impl Record {
             Self::Touch(touch) => (kind::TOUCH, to_postcard(touch)),
             Self::Pin(pin) => (kind::PIN, to_postcard(pin)),
             Self::Unpin(dots) => (kind::UNPIN, to_postcard(&group_by_node(dots))),
-            Self::Remove(del) => (
-                kind::REMOVE,
-                to_postcard(&(group_by_node(&del.dots), del.reason)),
-            ),
+            Self::Remove(removal) => {
+                let body = (group_by_node(&removal.dots), removal.reason);
+                (kind::REMOVE, to_postcard(&body))
+            }
             Self::Sealed(sealed) => (kind::SEALED, to_postcard(sealed)),
             Self::Fork(proof) => (kind::FORK, to_postcard(proof)),
             Self::DependsOn(frontiers) => (kind::DEPENDS_ON, to_postcard(frontiers)),

@@ -1,7 +1,8 @@
 //! Searches for a libp2p relay that can open a circuit to a node that cannot be dialed. Uses no clock or sockets.
 //!
-//! A node has a relay reservation with all its peers, so any common peer will do, and the others refuse at once. A
-//! search tries each relay once and does not repeat by itself, so an offline node costs nothing.
+//! A *circuit* is a connection through a relay. Each node can be reached through all its peers, so any common peer will
+//! do, and the others refuse at once. A search tries each relay once and does not repeat, so that offline nodes cause
+//! no further traffic. A search that has no relay left to try is *idle*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -35,12 +36,10 @@ impl RelaySearches {
         }
     }
 
-    /// Continues with the other relays after a circuit has closed immediately.
+    /// Continues with the other relays after a circuit through `route.relay` has closed right after it opened.
     pub(crate) fn skip_relay(&mut self, now: Instant, route: RelayRoute) {
-        let search = self
-            .0
-            .entry(route.node)
-            .or_insert_with(|| RelaySearch::new(now));
+        let entry = self.0.entry(route.node);
+        let search = entry.or_insert_with(|| RelaySearch::new(now));
         search.begins_at = now;
         search.tried.insert(route.relay);
     }
@@ -73,11 +72,8 @@ impl RelaySearches {
         capacity: usize,
         relays_to: impl Fn(&NodeId) -> Option<&'a [NodeId]>,
     ) -> Vec<RelayRoute> {
-        let mut pending: Vec<NodeId> = self
-            .0
-            .values()
-            .filter_map(|search| search.pending_relay)
-            .collect();
+        let searches = self.0.values();
+        let mut pending: Vec<NodeId> = searches.filter_map(|search| search.pending_relay).collect();
         let mut routes = Vec::new();
         for (&node, search) in &mut self.0 {
             let relays = relays_to(&node);
@@ -85,10 +81,8 @@ impl RelaySearches {
             if search.pending_relay.is_some() || now < search.begins_at {
                 continue;
             }
-            let next = relays
-                .into_iter()
-                .flatten()
-                .find(|relay| !search.tried.contains(relay));
+            let mut candidates = relays.into_iter().flatten();
+            let next = candidates.find(|relay| !search.tried.contains(relay));
             search.is_idle = next.is_none() || routes.len() >= capacity;
             if let Some(&relay) = next
                 && !search.is_idle
@@ -107,11 +101,8 @@ impl RelaySearches {
 
     /// When the next search begins.
     pub(crate) fn next_wake(&self, now: Instant) -> Option<Instant> {
-        self.0
-            .values()
-            .map(|search| search.begins_at)
-            .filter(|at| *at > now)
-            .min()
+        let starts = self.0.values().map(|search| search.begins_at);
+        starts.filter(|at| *at > now).min()
     }
 
     pub(crate) fn is_seeking(&self, node: &NodeId) -> bool {
@@ -143,7 +134,7 @@ impl RelaySearch {
     }
 }
 
-/// libp2p drops requests beyond ten on one connection.
+/// The most unanswered requests at one relay. libp2p drops those beyond ten on one connection.
 const PENDING_PER_RELAY_MAX: usize = 6;
 /// How long an idle search stays open. After a network change, a node loses its peers before it has a relay again.
 const OPEN_FOR: Duration = Duration::from_secs(30);

@@ -1,20 +1,24 @@
 //! A node's copy of all logs. Writes and publishes its own log and fetches missing segments.
 //!
-//! Uses no clock, randomness or network: [`Replica::handle`] takes a [`ReplicaEvent`] and returns [`ReplicaAction`]s.
-//! It writes to its [`LogStore`] directly, because every folded segment must be stored. To *fold* a segment is to
-//! apply its records to the directory. A *refold* rebuilds the directory from all logs.
+//! Each member writes its changes as *records* into its own log, in signed and numbered batches called *segments*. The
+//! *directory* is the cluster's state. To *fold* a segment is to apply its records to it, and a *refold* rebuilds it
+//! from all logs. A *checkpoint* restates a log's live records, which a *scan* finds, and replaces its earlier
+//! segments. The log of an ended CI job is *forgotten*: all members drop it. The *bucket* is S3 storage that has a copy
+//! of the logs, so that they survive the loss of all nodes.
+//!
+//! The replica uses no clock, randomness or network: [`Replica::handle`] takes an event and returns actions. It writes
+//! to its [`LogStore`] directly, because every folded segment must be stored.
 //!
 //! Gossip only speeds things up. The replica compares log *tips* (last segments) with a peer and fetches the difference
 //! ([`crate::reconcile`]) on connect, three times a minute with a random peer, when a segment arrives before its
-//! predecessors, and when gossip to a peer was dropped.
+//! predecessors, and when gossip to a peer was dropped. One such sync is a *session*.
 //!
 //! **Own log.** Writing two segments with one number is a fork and gets the node excluded forever. A node whose disk
 //! was rolled back would do this unknowingly, so it first queries a peer for the tip of its own log and fetches any
 //! lost segments; see [`Replica::is_starting`].
 //!
-//! **Size limit.** Every node stores every log, so one member could fill all disks. Once a log exceeds
-//! [`ReplicaSetup::log_len_max`], further segments are refused until its author compacts it with a *checkpoint*.
-//! Earlier segments still count. This node keeps its own log below the limit.
+//! **Size limit.** Every node stores every log, so one member could fill all disks. Segments beyond
+//! [`ReplicaSetup::log_len_max`] are refused until a checkpoint shortens the log. Earlier segments still count.
 //!
 //! **Corruption.** The log is verified periodically, and the folded state is compared with peers. Both are repaired
 //! from signed segments only, see [`Replica::repair_stats`].
@@ -66,8 +70,8 @@ mod write;
 /// | file | changes |
 /// |---|---|
 /// | this one | `phase`; fills `queue`; puts segments into `log` and `directory`, or into `waiting` |
-/// | `write.rs`, `checkpoint.rs` | empty `queue` and `checkpoint` into `staged`; plan the scans |
-/// | `sync.rs`, `pull.rs`, `lag.rs` | `sync` (the sessions with peers) and `lags` |
+/// | `write.rs`, `checkpoint.rs` | sign records from `queue` or `checkpoint` into `staged`, which waits for the disk |
+/// | `sync.rs`, `pull.rs`, `lag.rs` | `sync` (the sessions with peers) and `lags` (how far each peer is ahead) |
 /// | `repair.rs`, `repair/compare.rs` | `repair`; replace a damaged segment, or the whole `directory` |
 pub struct Replica<L> {
     me: NodeId,
@@ -109,7 +113,7 @@ pub struct ReplicaSetup<L> {
     pub genesis: ClusterGenesis,
     /// This node's certificate, the first record of its log.
     pub certificate: Signed<Certificate>,
-    /// Opens records of private caches.
+    /// Decrypts the records of private caches.
     pub unseal: Arc<dyn RecordUnsealer>,
     /// The stored segments.
     pub log: L,
@@ -164,8 +168,7 @@ pub enum ReplicaEvent {
     PeerDown(NodeId),
     /// Gossip to this peer was dropped.
     GossipDropped(NodeId),
-    /// The time of the last [`ReplicaAction::Wake`] has come, or a pending [`LogStore::stage`] is over. Any
-    /// other time does no harm.
+    /// The time of the last [`ReplicaAction::Wake`] has come, or a disk write has ended. Extra ticks do no harm.
     Tick,
 }
 
@@ -309,8 +312,9 @@ impl<L: LogStore> Replica<L> {
         self.phase = WritePhase::Running;
     }
 
-    /// Declares that this node has never caught up with its cluster. Only comparisons with peers that have caught up
-    /// then count. The node does not write before such a peer has replied, since it may have been a member before.
+    /// Declares that this node is *joining*: it has never caught up with its cluster. Only syncs with peers that have
+    /// caught up then count. The node writes nothing until such a peer has replied, because it may have been a member
+    /// before, with a log that it has lost.
     pub fn start_as_newcomer(&mut self) {
         self.is_newcomer = true;
     }
@@ -420,6 +424,7 @@ impl<L: LogStore> Replica<L> {
         self.directory.set_unsealer(unseal, &mut self.log)
     }
 
+    /// Does the writing, repairs and syncs that are due, and sets the timer to the earliest of their next deadlines.
     fn run_due_work(&mut self, now: UnixMillis) {
         self.update_phase(now);
         if self.phase == WritePhase::Running {
@@ -449,6 +454,7 @@ impl<L: LogStore> Replica<L> {
 
     /// Enables writing once the tip of this node's log is known.
     fn update_phase(&mut self, now: UnixMillis) {
+        // A node whose log is forked or dropped is no member any more.
         if self.directory.has_forked(self.me) || self.directory.is_forgotten(self.me) {
             self.phase = WritePhase::Retired;
         }
@@ -471,6 +477,7 @@ impl<L: LogStore> Replica<L> {
             let complete = self.directory.seq(self.me) >= *known_end;
             let since = *since.get_or_insert(now);
             let waited = timeout.is_some_and(|timeout| now >= since.plus(timeout));
+            // Writing is safe once this node has all of its log that a peer knows. The timeout keeps a lone node going.
             if (complete && self.sync.knows_own_tip) || (waited && !*damaged) {
                 self.phase = WritePhase::Running;
             }
@@ -497,9 +504,7 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Records a peer's tip for this node's log.
-    ///
-    /// Lost segments can still be fetched as long as this instance has not written.
+    /// Records a peer's tip for this node's log. If that is ahead, writing is put off, unless it has already begun.
     fn record_own_tip(&mut self, now: UnixMillis, seq: u64) {
         let is_ahead = seq > self.directory.seq(self.me);
         match &mut self.phase {
@@ -515,7 +520,7 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Queues records. Returns whether all were accepted.
+    /// Queues records, and returns whether all were accepted. A record may name only records that are folded here.
     fn publish(&mut self, now: UnixMillis, records: Vec<Record>) -> bool {
         let mut rejected = Vec::new();
         for record in records {
@@ -545,6 +550,7 @@ impl<L: LogStore> Replica<L> {
     /// might be accepted.
     fn has_capacity_for(&self, record: &Record) -> bool {
         match record {
+            // The encrypted records of private caches may be removals too.
             Record::Sealed(sealed) if self.is_nearly_full() => {
                 let inside = self.directory.unseal_record(self.me, sealed);
                 matches!(inside, Some(Record::Tombstones(_) | Record::Withdraw(_)))
@@ -572,7 +578,7 @@ impl<L: LogStore> Replica<L> {
         !self.queue.has_capacity() || len + queued_bytes >= self.log_len_max / 8 * 7
     }
 
-    /// Writes the fork proofs, revocations and lists of ended jobs that this node knows but no log has (*uncarried*).
+    /// Writes the fork proofs and revocations that this node knows but no log has, so that other members learn them.
     fn publish_uncarried(&mut self, now: UnixMillis) {
         if self.queue.bytes == 0 {
             for record in self.directory.uncarried_records() {
@@ -603,6 +609,7 @@ impl<L: LogStore> Replica<L> {
         let mut has_new_segments = false;
         for bytes in segments {
             self.preview_forgets(bytes.clone());
+            // The bucket is no peer, so this node stands in as the sender.
             if self.receive_one(now, self.me, bytes).is_ok() {
                 has_new_segments = true;
                 self.retry_waiting();
@@ -610,7 +617,7 @@ impl<L: LogStore> Replica<L> {
         }
         if has_new_segments {
             self.sync.has_new_from_bucket = true;
-            // They are not gossiped, and a peer may have no bucket.
+            // Segments from the bucket are not gossiped, and a peer may have no bucket to read them from.
             self.sync.sync_with_all(now);
         }
     }
@@ -631,6 +638,7 @@ impl<L: LogStore> Replica<L> {
         outcome
     }
 
+    /// Verifies a segment and folds it. One that came too early is buffered, and one that proves a fork is acted on.
     fn receive_one(
         &mut self,
         now: UnixMillis,
@@ -656,6 +664,7 @@ impl<L: LogStore> Replica<L> {
         }
         let outcome = checked.and_then(|()| self.add_checked_segment(&segment));
         match &outcome {
+            // Without the log's first segment, its author is not known to be a member, so nothing is buffered.
             Err(SegmentRejection::Gap { next: 1 }) => {}
             Err(SegmentRejection::Gap { .. } | SegmentRejection::Waiting(_)) => {
                 self.record_peer_tip(from, author, segment.head().seq);
@@ -704,10 +713,11 @@ impl<L: LogStore> Replica<L> {
         if !folded.changes.is_empty() {
             self.actions.push(ReplicaAction::Changed(folded.changes));
         }
+        // A completed checkpoint makes the segments before it obsolete.
         for (node, seq) in folded.obsolete_before {
-            let outcome = self.log.forget_before(node, seq);
-            self.actions
-                .extend(outcome.err().map(ReplicaAction::LogFailed));
+            if let Err(error) = self.log.forget_before(node, seq) {
+                self.actions.push(ReplicaAction::LogFailed(error));
+            }
         }
     }
 
@@ -750,10 +760,9 @@ impl<L: LogStore> Replica<L> {
 /// Delay before an oversized log is fetched again.
 const TOO_LONG_PAUSE: Duration = Duration::from_secs(5 * 60);
 
-/// How long to wait for a first peer.
+/// How long a starting node waits for a first peer before it writes.
 const START_TIMEOUT_ALONE: Duration = Duration::from_secs(3);
-
-/// How long to wait for a first reply, or for more of this node's log, when there are peers.
+/// How long it waits for a first reply, or for more of its own log, when there are peers.
 const START_TIMEOUT_WITH_PEERS: Duration = Duration::from_secs(30);
 
 /// The least growth of this node's log, in bytes, between two scans for obsolete records.

@@ -1,4 +1,5 @@
 //! Limits the concurrency and rate of this node's requests to one peer, which would drop any excess.
+//! A request first acquires a *share* of the limit for its kind, then a *turn*: one of the peer's slots, at the pace.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 /// Requests in flight to one peer. Further ones wait for their turn.
 pub const REQUESTS_PER_PEER_MAX: usize = 16;
 
-/// The slots that transfers may take together. The other slots are reserved for look-ups and log syncs.
+/// The slots that transfers of data may take together. The others are reserved for path look-ups and metadata syncs.
 pub const TRANSFERS_PER_PEER_MAX: usize = 12;
 
 /// How a request gets one of the peer's slots.
@@ -97,6 +98,7 @@ impl RequestQueue {
 const POLLS_PER_PEER_MAX: usize = 8;
 /// The pace of requests. A peer accepts 1,024 requests a second, after a burst of 2,048.
 const INTERVAL: Duration = Duration::from_millis(1);
+/// How far requests may run ahead of the pace, which is just below the peer's burst limit.
 const BURST: Duration = INTERVAL.saturating_mul(2_000);
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! *Segments*: the signed, hash-chained batches of records that make up a node's log. A *checkpoint* is a run of
-//! segments that copies the log's live records, and replaces all earlier segments.
+//! *Segments*: the signed, hash-chained batches of records that make up a node's log, which all members copy. A
+//! *checkpoint* is a run of segments that restates the log's live records, and replaces all earlier segments.
 //!
 //! A segment is a short signed head and a body of records that the head names by hash. The signature thereby covers
 //! everything, while two heads alone, a few hundred bytes, prove that a node wrote two different logs ([`ForkProof`]).
@@ -106,7 +106,7 @@ pub struct Segment {
 /// A record and its original position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentEntry<'a> {
-    /// Number of the segment. 0 for a checkpoint's own records.
+    /// The number of the segment that first had the record. It is 0 for records that a checkpoint adds itself.
     pub seq: u64,
     /// Position in the segment.
     pub index: u16,
@@ -186,9 +186,8 @@ impl Segment {
         }
         let (head_len, rest) = bytes.split_first_chunk().ok_or(SegmentError::Length)?;
         let head_len = usize::from(u16::from_be_bytes(*head_len));
-        let (head, body) = rest
-            .split_at_checked(head_len)
-            .ok_or(SegmentError::Length)?;
+        let split = rest.split_at_checked(head_len);
+        let (head, body) = split.ok_or(SegmentError::Length)?;
         let head = Signed::<SegmentHead>::decode(head).map_err(SegmentError::Head)?;
         check_head(head.value())?;
         if head.value().body != *blake3::hash(body).as_bytes() {
@@ -270,10 +269,11 @@ fn check_head(head: &SegmentHead) -> Result<(), SegmentError> {
     if head.version != VERSION {
         return Err(SegmentError::Version(head.version));
     }
-    // Indexes store `seq` in 32 bits.
+    // The in-memory indexes of the logs store `seq` in 32 bits.
     if head.seq == 0 || head.seq > u64::from(u32::MAX) {
         return Err(SegmentError::Seq(head.seq));
     }
+    // A checkpoint's first part has number `seq - part`, which must be at least 1.
     if let SegmentKind::Checkpoint { part, parts } = head.kind
         && (part >= parts || parts > PARTS_MAX || u64::from(part) >= head.seq)
     {
@@ -282,9 +282,8 @@ fn check_head(head: &SegmentHead) -> Result<(), SegmentError> {
     Ok(())
 }
 
-/// Two signed heads that no honest log can both have.
-///
-/// Either two different segments of one number, or a segment and another that names a different one as its predecessor.
+/// Two signed heads that no honest log can both have: either two different segments of one number, or a segment and
+/// another that names a different one as its predecessor. Their author is excluded from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkProof {
     first: Signed<SegmentHead>,

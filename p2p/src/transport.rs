@@ -1,12 +1,12 @@
 //! The layers of one connection, below the [`network`](crate::network).
 //!
-//! | module | |
+//! | module | role |
 //! |---|---|
-//! | [`upgrade`] | stacks the layers: TCP or a circuit, noise, the gate, yamux |
+//! | [`upgrade`] | stacks the layers: TCP or a relay, noise (encryption), the gate, yamux (streams) |
 //! | `tcp`, `circuits` | carry the bytes, directly or through a relay |
 //! | [`gate`] | admits or refuses the peer |
 //! | `muxer` | divides a connection into streams |
-//! | `meter`, `send_queue` | measure the bytes and limit their queues, each through a `tap` |
+//! | `meter`, `send_queue` | measure the bytes and limit their queues, through the stream hooks that `tap` defines |
 //! | `probe`, `relay_server` | find out whether this node can be reached, and relay for those that cannot |
 
 pub(crate) mod circuits;

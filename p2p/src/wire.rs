@@ -1,4 +1,6 @@
-//! The wire format of bulk streams, over which nodes request chunks from one another.
+//! The wire format of *bulk streams*, over which nodes request the chunks of NARs from one another. A *manifest* lists
+//! a NAR's chunks, and a *section* is a run of them. A *delta* encodes a chunk against a region of an older NAR, the
+//! *base*. `frame` defines the messages, `encode`, `decoder` and `payload` their bytes, and `credit` the flow control.
 //!
 //! Two nodes share one long-lived stream. Either may send requests. A requester numbers its own requests and every
 //! reply repeats the number, so many requests are in flight at once and their replies mix freely. The frame's type
@@ -17,7 +19,7 @@
 //! | 4 | [`Frame::HaveDelta`] | responder | sections, `u32` each |
 //! | 5 | [`Frame::Get`] | requester | object, priority `u8`, deadline `u32` ms, ranges (`u32`, `u32`) |
 //! | 6 | [`Frame::GetMany`] | requester | objects |
-//! | 7 | [`Frame::Data`] | responder | chunk `u32`, the chunk's frame; flag 1: last of the request |
+//! | 7 | [`Frame::Data`] | responder | chunk `u32`, the compressed chunk; flag 1: last of the request |
 //! | 8 | [`Frame::Busy`] | responder | retry `u32` ms |
 //! | 9 | [`Frame::NotFound`] | responder | chunk `u32`, or nothing: the whole object |
 //! | 10 | [`Frame::Cancel`] | requester | – |
@@ -31,8 +33,7 @@
 //! | 18 | [`Frame::Delta`] | responder | chunk `u32`, the delta; flag 1: last of the request |
 //! | 19 | [`Frame::Intent`] | responder | sections, `u32` each |
 //!
-//! An object is a NarHash and a manifest id, 64 bytes. A request's base and its cache are sent in
-//! separate frames before it, which older versions skip.
+//! An object is a NarHash and a manifest id, 64 bytes. Older versions skip frames 16 and 17, which precede a request.
 
 mod credit;
 mod decoder;

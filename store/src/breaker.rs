@@ -1,4 +1,4 @@
-//! A circuit breaker. Pure: time is an argument.
+//! A circuit breaker, which keeps requests away from a failing server. It reads no clock: time is an argument.
 //!
 //! Consecutive failures open the breaker for a pause, which doubles with each further failure.
 //! After the pause one probe is admitted. The caller decides which outcomes close it again.

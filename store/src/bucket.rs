@@ -1,9 +1,9 @@
 //! The object store interface and its two implementations.
 //!
-//! [`Bucket`] is the subset of S3 that durable storage needs: write-once objects, range reads,
-//! listing and deletion. It uses no conditional writes, multipart uploads or versions. [`s3`] talks
-//! to a real server; `memory` is a test double with fault injection. Both must pass
-//! `conformance`. [`check`] tests a server before its bucket is garbage-collected.
+//! [`Bucket`] is the subset of S3 that durable storage needs: write-once objects, range reads, listing and deletion. It
+//! uses no conditional writes, multipart uploads or versions. [`s3`] talks to a real server, and `memory` is a test
+//! double with fault injection. Both must pass `conformance`. [`check`] tests a server before its bucket is
+//! garbage-collected. [`pack`] bundles the chunks of NARs into objects, and [`BucketIndex`] finds them there.
 //!
 //! Objects are *written once*: keys are never reused, so an upload whose response was lost is not
 //! retried, and a delayed upload overwrites nothing.
@@ -78,8 +78,8 @@ pub trait Bucket: Send + Sync {
     /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been deleted, or may still be.
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()>;
 
-    /// A client with the same access key, connections of its own, and pages of `page_len` objects.
-    /// `None` if the bucket has no connections.
+    /// A second client, for a [`check`] from several connections. It has the same access key, connections of its own,
+    /// and listing pages of `page_len` objects. `None` if the bucket has no connections.
     fn new_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
         None
     }

@@ -8,8 +8,8 @@ use crate::membership::sealing::ScopeKey;
 
 /// The key of one epoch. It yields all earlier keys and no later key.
 ///
-/// The last key is derived from the owner's seed, and each earlier key from its successor by a
-/// one-way function. `Debug` shows only the epoch. Wiped on drop.
+/// The last key is derived from the seed of the cache owner's key, and each earlier key from its successor by a one-way
+/// function. So a removed reader cannot compute new keys. `Debug` shows only the epoch. The key is wiped on drop.
 #[derive(Clone)]
 pub struct EpochKey {
     epoch: u32,
@@ -41,7 +41,7 @@ impl EpochKey {
         self.epoch
     }
 
-    /// Its key.
+    /// The symmetric key that encrypts the records of this epoch.
     pub fn key(&self) -> &ScopeKey {
         &self.key
     }

@@ -1,4 +1,6 @@
-//! Escrow of cache owner keys with the cluster key, so that caches survive the loss of all nodes.
+//! *Escrow*: the key that owns a cache is *sealed* (encrypted) to the cluster key, which administrators have, and
+//! stored in the cluster's logs as a [`KeyGrant`]. The cluster key can thus recover every cache after the loss of all
+//! nodes. A *genesis* is the record that founds a cache or a cluster. An *epoch* numbers the keys of a private cache.
 
 use zeroize::Zeroizing;
 
@@ -28,8 +30,8 @@ impl EscrowedKey {
     }
 }
 
-/// Seals a cache's owner key to the cluster key. `epoch` is the newest epoch, or 0 for a public
-/// cache. `random` must be fresh for every call.
+/// Seals a cache's owner key to the cluster key, in a grant that the owner key signs. `epoch` is the newest epoch, or 0
+/// for a public cache. `random` must be fresh for every call.
 ///
 /// **Errors**: [`SealError::Key`] if the cluster's public key is invalid.
 pub fn put_into_escrow(
@@ -65,12 +67,8 @@ pub fn open_escrow(
     key: &ClusterKey,
     cluster: ClusterId,
 ) -> Option<EscrowedKey> {
-    let secret = GrantSecret::open(
-        grant,
-        CacheRight::Own,
-        &OpeningKey::of_cluster(key),
-        cluster,
-    )?;
+    let opening_key = OpeningKey::of_cluster(key);
+    let secret = GrantSecret::open(grant, CacheRight::Own, &opening_key, cluster)?;
     let owner_seed = Zeroizing::new(secret.key);
     let owner = Identity::from_seed(*owner_seed).node_id();
     (owner == secret.genesis.owner).then(|| EscrowedKey {

@@ -1,4 +1,5 @@
-//! A node's keys to private caches, with which it *seals* (encrypts) and decrypts their log records.
+//! A node's keys to private caches, with which it *seals* (encrypts) and decrypts their records in the replicated logs.
+//! Each rotation of a cache's key starts a new *epoch*. The key of an epoch yields the keys of all earlier ones.
 
 use std::collections::BTreeMap;
 
@@ -46,9 +47,7 @@ impl Keyring {
         self.keys.get(&cache)
     }
 
-    /// Seals a record of `author` for the readers of `cache`, with the newest key.
-    ///
-    /// `nonce` must be random, and fresh for every call.
+    /// Seals a record of `author` for the readers of `cache`, with the newest key. `nonce` must be random and unique.
     pub fn seal(
         &self,
         author: NodeId,
@@ -69,6 +68,7 @@ impl Keyring {
         }))
     }
 
+    /// The data that is authenticated with a record, so that it cannot be replayed by another author or elsewhere.
     fn context(&self, author: NodeId, cache: CacheId, epoch: u32) -> RecordContext {
         RecordContext {
             cluster: self.cluster,

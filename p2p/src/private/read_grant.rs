@@ -11,9 +11,8 @@ use crate::private::EpochKey;
 use crate::record::{CacheGenesis, CacheRight, KeyGrant};
 use crate::signed::Signed;
 
-/// The plaintext of a grant.
-///
-/// The genesis record proves the cache's owner to a node that does not know the cache yet.
+/// The plaintext of a grant: the key, and the *genesis* record that founded the cache. The cache's id is the hash of
+/// that record, which names the owner. So even a node that does not know the cache yet can check the grant's signature.
 #[derive(Serialize, Deserialize)]
 pub(super) struct GrantSecret {
     pub(super) genesis: CacheGenesis,

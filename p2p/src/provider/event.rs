@@ -1,5 +1,6 @@
-//! The inputs (events) and outputs (actions) of the state machine that serves NARs to other members. An *object* is a
-//! NAR with a particular chunking, and a *section* is a run of its chunks.
+//! The inputs (events) and outputs (actions) of the *provider*, the state machine that serves NARs to other members. An
+//! *object* is a NAR with a particular chunking, its *manifest* lists its chunks, and a *section* is a run of chunks. A
+//! chunk is sent as its stored zstd *frame*, or as a *delta* against an older NAR that the peer has, the *base*.
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ pub struct DeltaOffer {
 /// An input to a provider.
 #[derive(Clone, Debug)]
 pub enum ProviderEvent {
-    /// A peer sent a frame. Response frames are ignored.
+    /// A peer sent a message of the wire protocol. Responses are ignored, since they belong to this node's downloads.
     Frame {
         /// The sender.
         peer: NodeId,
@@ -69,7 +70,7 @@ pub enum ProviderEvent {
         /// The lookup.
         task: ProviderTaskId,
     },
-    /// This node started fetching an object and has its layout.
+    /// This node started fetching an object and has its layout, so peers that watch it get a fresh reply.
     FetchStarted {
         /// The object.
         object: NarObject,
@@ -102,7 +103,7 @@ pub enum ProviderEvent {
         /// Its new sections.
         sections: Vec<u32>,
     },
-    /// This node is fetching sections from a far source.
+    /// This node is fetching sections from a far source. Nearby peers are told, so that they need not do the same.
     Intent {
         /// The object.
         object: NarObject,

@@ -1,4 +1,6 @@
 //! The provider's state for one peer that fetches NARs from this node: its queued requests and its flow control.
+//! An *object* is a NAR with a particular chunking, and its *manifest* lists its chunks. Chunks use up the *credit*
+//! that the peer grants. A *remote* object is read from the S3 bucket. A *turn* is the time for which a peer is served.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,7 +14,6 @@ use crate::wire::{
     RequestNumber, RequestPriority,
 };
 
-/// A peer's requests and flow control state.
 #[derive(Debug)]
 pub(super) struct ServedPeer {
     /// The replies that are being sent, in order.
@@ -49,7 +50,6 @@ pub(super) struct PendingResponse {
     pub(super) req: RequestNumber,
     pub(super) object: NarObject,
     pub(super) layout: Arc<NarLayout>,
-    /// See [`LocalCopy::is_remote`](super::LocalCopy::is_remote).
     pub(super) is_remote: bool,
     pub(super) priority: RequestPriority,
     pub(super) expires_at: Duration,
@@ -101,14 +101,13 @@ impl ServedPeer {
 
     /// Queues a reply. A manifest goes before chunks, as the peer cannot plan its download without it.
     pub(super) fn enqueue(&mut self, response: PendingResponse) {
-        let ahead = self
-            .responses
-            .iter()
-            .take_while(|other| other.ranges.is_empty() || !response.ranges.is_empty());
+        let has_chunks = !response.ranges.is_empty();
+        let queued = self.responses.iter();
+        let ahead = queued.take_while(|other| has_chunks || other.ranges.is_empty());
         self.responses.insert(ahead.count(), response);
     }
 
-    /// Adds credit, up to two windows: no honest peer gives more.
+    /// Adds credit, up to twice the initial amount: no honest peer gives more.
     pub(super) fn add_credit(&mut self, bytes: u32) {
         let credit_max = 2 * u64::from(CREDIT_WINDOW);
         self.credit = (self.credit + u64::from(bytes)).min(credit_max);
@@ -132,15 +131,13 @@ impl ServedPeer {
         let at = self.responses.iter().position(ready)?;
         let response = &mut self.responses[at];
         let (response_part, len) = response.next_part(self.credit)?;
-        if let ResponsePart::Chunk {
-            is_remote: true, ..
-        } = response_part
-        {
+        let is_chunk = matches!(response_part, ResponsePart::Chunk { .. });
+        if is_chunk && response.is_remote {
             self.reading_remote += len;
         } else {
             self.unsent += len;
         }
-        if let ResponsePart::Chunk { .. } = response_part {
+        if is_chunk {
             self.credit -= len;
         }
         if response.is_finished() {

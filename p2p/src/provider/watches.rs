@@ -1,4 +1,7 @@
 //! *Watches*: subscriptions by which fetching peers learn which sections (runs of chunks) of a NAR this node has.
+//! A watch begins with an asynchronous *lookup*, which checks the peer's right to read and finds the stored sections.
+//! Sections gained meanwhile wait in `queued_sections`, which is `Some` exactly while a lookup runs. The reply is a
+//! `Have` frame, and each later gain a `HaveDelta`. A watch that `has_replied` is thus known to be authorised.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
@@ -51,12 +54,13 @@ impl ProviderScheduler {
             return;
         };
         let object = watch.object;
+        // This node began to fetch the NAR during the lookup, so the result is out of date.
         if std::mem::take(&mut watch.is_stale) {
             return self.look_up(PendingLookup::new(peer, req, object, ServeTarget::Have));
         }
         watch.has_replied = true;
         let queued_sections = watch.queued_sections.take().unwrap_or_default();
-        // The intent goes first, because the peer turns to a far source as soon as it has the `Have` frame.
+        // An *intent* lists what this node is fetching from afar. It precedes `Have`, on which the peer picks sources.
         if let Some((sections, _)) = self.intents.get(&object).cloned() {
             self.send(peer, Frame::Intent { req, sections });
         }
@@ -81,8 +85,8 @@ impl ProviderScheduler {
         }
     }
 
-    /// The other authorised watchers of an object. The list starts after `peer` on the id ring,
-    /// which spreads the load in a large crowd.
+    /// The other authorised watchers of an object, with which `peer` can exchange chunks. The list starts after `peer`
+    /// in the order of ids and wraps around, so that many peers do not all turn to the same few.
     fn other_watchers(&self, peer: NodeId, object: &NarObject) -> Vec<NodeId> {
         let Some(watchers) = self.watchers.get(object) else {
             return Vec::new();
@@ -93,6 +97,7 @@ impl ProviderScheduler {
             let watch = self.requesters.get(node)?.watches.get(req)?;
             watch.has_replied.then_some(*node)
         });
+        // A peer with several watches appears once for each, in a row.
         let mut last = None;
         let distinct = authorised.filter(|node| last.replace(*node) != Some(*node));
         distinct.take(OTHERS_MAX).collect()

@@ -1,4 +1,5 @@
 //! The log records that a cache's owner signs: the cache's configuration, and grants of its keys to members.
+//! Postcard encodes fields by position, so new fields go last, where older versions of the program ignore them.
 
 use attic_store::{CacheName, PublicKey, StoreDir, TrustedKeys};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -53,19 +54,15 @@ pub struct CacheConfig {
     /// Whether reading a path also retains its closure. Older versions ignore the field and always retain the closure.
     #[serde(deserialize_with = "true_if_absent")]
     pub keep_references: bool,
-    /// The periods of present and earlier keys, oldest first. Older versions write none.
+    /// When each present or earlier signing key began and ends, oldest first. Older versions write none.
     #[serde(deserialize_with = "default_if_absent")]
     pub history: Vec<KeyPeriod>,
-    /// `None` if nobody has set it for the cluster, or an older version wrote this configuration.
-    /// [`Directory::required_keys`] has the value in force.
-    ///
-    /// [`Directory::required_keys`]: crate::directory::Directory::required_keys
+    /// `None` if nobody has set it, or an older version wrote this configuration and so dropped it. The value in force
+    /// is [`Directory::required_keys`](crate::directory::Directory::required_keys).
     #[serde(deserialize_with = "default_if_absent")]
     pub required: Option<RequiredKeys>,
-    /// `None` if the cache was never marked, or an older version wrote this configuration.
-    /// [`Directory::tenant_mark`] has the value in force.
-    ///
-    /// [`Directory::tenant_mark`]: crate::directory::Directory::tenant_mark
+    /// `None` if the cache was never marked, or an older version wrote this configuration and so dropped the mark. The
+    /// value in force is [`Directory::tenant_mark`](crate::directory::Directory::tenant_mark).
     #[serde(deserialize_with = "default_if_absent")]
     pub tenant: Option<TenantMark>,
 }
@@ -97,7 +94,7 @@ impl RequiredKeys {
     }
 }
 
-/// Leaves out the trailing fields that have their default.
+/// Leaves out the trailing fields that have their default. Postcard encodes the nested tuples as one flat sequence.
 impl Serialize for CacheConfig {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let identity = (&self.genesis, self.version, &self.public_keys);
@@ -194,9 +191,9 @@ pub struct KeyGrant {
     pub node: NodeId,
     /// The granted right.
     pub right: CacheRight,
-    /// Grows when the key changes.
+    /// The number of the key. It grows each time that the key is rotated.
     pub epoch: u32,
-    /// The key that the right needs, sealed to the node.
+    /// The key that the right needs, encrypted for the recipient.
     pub sealed: Vec<u8>,
 }
 
@@ -207,9 +204,7 @@ pub enum CacheRight {
     Read,
     /// To sign for a cache.
     Sign,
-    /// To own a cache, and to read it if it is private: see [`put_into_escrow`].
-    ///
-    /// [`put_into_escrow`]: crate::private::put_into_escrow
+    /// To own a cache, and to read it if it is private. It [backs up](crate::private::put_into_escrow) the owner key.
     Own,
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::multiaddr::{is_circuit, is_dialable};
 
-/// A member's name and addresses. Only members of large clusters write one.
+/// A member's name and addresses. Only members of clusters that are too large for a full mesh write one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberContact {
     /// The member's program and name, as it reports them to its peers.
@@ -32,13 +32,12 @@ impl MemberContact {
         addresses: impl IntoIterator<Item = Multiaddr>,
         hub: Option<HubKind>,
     ) -> Self {
+        let agent = agent.chars().take(AGENT_LEN_MAX).collect();
+        let is_usable = |address: &Multiaddr| is_dialable(address) && !is_circuit(address);
+        let usable = addresses.into_iter().filter(is_usable);
         Self {
-            agent: agent.chars().take(AGENT_LEN_MAX).collect(),
-            addresses: addresses
-                .into_iter()
-                .filter(|address| is_dialable(address) && !is_circuit(address))
-                .take(ADDRESSES_MAX)
-                .collect(),
+            agent,
+            addresses: usable.take(ADDRESSES_MAX).collect(),
             hub,
         }
     }
@@ -54,6 +53,7 @@ impl MemberContact {
         let addresses = addresses
             .into_iter()
             .filter_map(|bytes| Multiaddr::try_from(bytes).ok());
+        // A missing or unknown kind of hub counts as none, so that other versions can still dial the member.
         let hub = postcard::from_bytes(rest).unwrap_or_default();
         Some(Self::new(agent, addresses, hub))
     }

@@ -1,4 +1,7 @@
 //! Changes the keys of a cache, and merges configurations that administrators wrote concurrently.
+//! `public_keys` has the current signing key first, then the old ones, oldest first. `history` has a *period* for each
+//! key: a short hash of it (`tag`), the configuration version from which it signed (`since`), and its expiry (`until`).
+//! A *dropped* key keeps its period, so that a merge with an older configuration does not bring the key back.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +17,7 @@ impl CacheConfig {
         !self.history.is_empty()
     }
 
-    /// Creates a validity period for each key, unless the history exists already.
+    /// Creates a period for each key, unless the history exists already. The keys count as one version apart.
     pub fn begin_history(&mut self) {
         if let Some((current, old)) = self.public_keys.split_first()
             && !self.has_history()
@@ -25,10 +28,8 @@ impl CacheConfig {
                 since,
                 until: None,
             };
-            self.history = (first..)
-                .zip(old.iter().chain([current]))
-                .map(period)
-                .collect();
+            let oldest_first = old.iter().chain([current]);
+            self.history = (first..).zip(oldest_first).map(period).collect();
             self.version = self.version.max(self.public_keys.len() as u64);
         }
     }
@@ -108,19 +109,17 @@ impl CacheConfig {
         let required = self.required.iter().chain(&other.required).cloned();
         self.required = required.max_by_key(RequiredKeys::rank);
         self.tenant = self.tenant.max(other.tenant);
+        // A configuration from an older program has no history, so its keys cannot be merged.
         if !self.has_history() || !other.has_history() {
             return;
         }
         self.destroyed |= other.destroyed;
         let mut keys = self.keys_with_periods();
-        // A full history has forgotten the oldest of its dropped keys.
+        // A full history has forgotten the oldest of its dropped keys, so an unknown key from before then is not added.
         let dropped = keys.values().filter(|(_, key)| key.is_none());
         let oldest = dropped.map(|(period, _)| period.since).min();
-        let remembered_from = if self.history.len() >= HISTORY_MAX {
-            oldest
-        } else {
-            None
-        };
+        let remembered_from = oldest.filter(|_| self.history.len() >= HISTORY_MAX);
+        // Of two periods of one key, the later wins. If they began together, the earlier end and a drop win.
         for (tag, theirs) in other.keys_with_periods() {
             match keys.get_mut(&tag) {
                 None if Some(theirs.0.since) < remembered_from => {}
@@ -141,16 +140,14 @@ impl CacheConfig {
     }
 
     fn keys_with_periods(&self) -> KeyPeriodMap {
-        let mut listed: BTreeMap<_, _> = self
-            .public_keys
-            .iter()
-            .map(|key| (key_tag(key), key))
-            .collect();
+        let keys = self.public_keys.iter();
+        let mut listed: BTreeMap<_, _> = keys.map(|key| (key_tag(key), key)).collect();
         let entry =
             |period: &KeyPeriod| (period.tag, (*period, listed.remove(&period.tag).cloned()));
         self.history.iter().map(entry).collect()
     }
 
+    /// Rebuilds `history`, forgetting the oldest dropped keys if it is full, and `public_keys` with the newest first.
     fn set_keys(&mut self, keys: KeyPeriodMap) {
         let mut keys: Vec<_> = keys.into_values().collect();
         keys.sort_by_key(|(period, _)| (period.since, period.tag));

@@ -18,8 +18,8 @@ impl PathRecord {
     /// Longest encoded path, in bytes. The encoding is more compact than a narinfo, so any narinfo fits.
     pub const LEN_MAX: usize = NarInfo::LEN_MAX;
 
-    /// The records that publish this path: one, or its parts and its head. They must be written in
-    /// this order, with no other path in between. Each still fits when sealed.
+    /// The records that publish this path: one, or its parts and its head. They must be written in this order, with no
+    /// other path in between. Each still fits into a record when it is *sealed*: encrypted for a private cache.
     ///
     /// **Errors**: [`RecordError::Length`] above [`PathRecord::LEN_MAX`].
     pub fn into_records(self) -> Result<Vec<Record>, RecordError> {
@@ -57,11 +57,8 @@ impl PathRecord {
     }
 
     fn head(&self) -> Self {
-        let info = PathInfo::new(
-            self.info.path.clone(),
-            self.info.nar_hash,
-            self.info.nar_size,
-        );
+        let full = &self.info;
+        let info = PathInfo::new(full.path.clone(), full.nar_hash, full.nar_size);
         Self {
             info,
             renews: self.renews.clone(),

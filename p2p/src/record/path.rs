@@ -1,4 +1,6 @@
-//! The log record that publishes a store path in a cache, and its compact binary encoding.
+//! The record with which a node (its *author*) publishes a store path in its replicated log, and its binary encoding.
+//! A record *ends* when it no longer publishes its path. A *quarantine* removes a faulty path, and also ends the
+//! records whose authors had not seen it yet. A path's *version* is the path with one particular NAR.
 
 use attic_store::narinfo::ContentAddress;
 use attic_store::pusher::{FirstPushers, PathPusher};
@@ -25,14 +27,14 @@ pub struct PathRecord {
     pub file_hash: FileHash,
     /// Size of the NAR as transferred, in bytes.
     pub file_size: u64,
-    /// The chunks of the NAR.
+    /// The hash of the list of the NAR's chunks.
     pub manifest: ManifestId,
-    /// The last push or read known to the author; 0 if not recorded.
+    /// The time of the last push or read known to the author, from which the path expires; 0 if not recorded.
     pub used_at: UnixTime,
     /// The records that this record re-signs without a new push. It must be removed once all of
     /// them are removed. At most [`RENEWS_MAX`](Self::RENEWS_MAX); empty for a push.
     pub renews: Vec<RecordId>,
-    /// The push that the record goes back to.
+    /// The push that the record stems from, which decides the removals that end it.
     pub origin: PathOrigin,
     /// The time of the path's latest quarantine that the author knew of, or 0. `None` if it does
     /// not say, as before version 0.3.0.
@@ -50,10 +52,9 @@ pub enum PathOrigin {
     /// Older versions do not say.
     #[default]
     Unstated,
-    /// The record announces this push. It ends with a removal that names the record, or with a
-    /// quarantine that its author had not seen.
+    /// The record announces this push. It ends with a removal that names it, or a quarantine unseen by its author.
     Push(UnixTime),
-    /// The record repeats this push. Any removal since then ends it.
+    /// The record publishes the path again without a new push. Any removal after the time of that push ends it.
     Repeat(UnixTime),
 }
 
@@ -69,8 +70,8 @@ impl PathRecord {
         }
     }
 
-    /// The pushers that the record names, given its author. An older version names none, but tells
-    /// whether the record is its own push.
+    /// The pushers that the record names, with `author` as their witness. An older program names none, but if the
+    /// record announces a push, then its author is the pusher.
     pub fn pushers_stated_by(&self, author: NodeId) -> FirstPushers {
         match self.origin {
             PathOrigin::Push(at) if self.pushers.is_empty() => {
@@ -110,6 +111,7 @@ impl PathRecord {
         };
         let mut encoded = postcard::to_stdvec(&wire).expect("plain data");
         let has_capacity = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
+        // The trailing fields are optional but have no tags, so each one is written if it or any later one is needed.
         let has_origin = self.origin != PathOrigin::Unstated || self.seen_quarantine.is_some();
         let has_lines = has_origin || (has_capacity && !info.other_lines.is_empty());
         let has_renews = has_lines || !self.renews.is_empty();
@@ -140,7 +142,7 @@ impl PathRecord {
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (wire, rest) = postcard::take_from_bytes::<WirePathRecord<'_>>(bytes).ok()?;
-        // Version 1 ended here, version 2 after `used_at`, version 3 after `renews`.
+        // Older programs wrote fewer of the trailing fields, so the input may end before each of them.
         let (used_at, rest) = read_or(UnixTime(0), rest)?;
         let (renews, rest) = read_or(Vec::<RecordId>::new(), rest)?;
         let (other_lines, rest) = read_or(Vec::<&str>::new(), rest)?;
@@ -179,7 +181,7 @@ impl PathRecord {
     }
 }
 
-/// Longest record that includes the other narinfo lines. It must still fit when sealed.
+/// Longest record that includes the narinfo lines without a field of their own. It must still fit when encrypted.
 const LEN_WITH_OTHER_LINES_MAX: usize = RECORD_LEN_MAX / 2;
 
 /// Reads the next field, and returns it with the remaining bytes. Uses `default` if the input ends here.

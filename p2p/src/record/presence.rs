@@ -1,4 +1,5 @@
-//! A member's heartbeat record, which also tells the other members what it can and will do for them.
+//! A member's heartbeat record in its replicated log, which also tells the others what it can and will do for them.
+//! To *promise* a path is to commit to keeping a copy of it.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +16,9 @@ pub struct MemberPresence {
     pub abilities: MemberAbilities,
     /// Which copies it takes.
     pub policy: CopyPolicy,
-    /// Whether it works for others only if no other member can.
+    /// Whether its operator has paused it. It then works for others only if no other member can.
     pub is_paused: bool,
-    /// Whether it relays only if no other member can.
+    /// Whether it relays connections only if no other member can, because it is paused or limits its uploads.
     pub is_spared_as_relay: bool,
     /// Whether it reaches its local network by Wi-Fi.
     pub is_wireless: bool,
@@ -30,15 +31,12 @@ impl MemberPresence {
         *other == Self { at, ..*self }
     }
 
+    /// Fields are encoded by position. Trailing ones that have their default are left out, as older versions did.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let encoded = postcard::to_stdvec(&(self.at, self.is_temporary)).expect("plain data");
+        let offer = (self.abilities, self.policy);
         if self.is_paused || self.is_spared_as_relay || self.is_wireless {
-            let rest = (
-                self.abilities,
-                self.policy,
-                self.is_paused,
-                self.is_spared_as_relay,
-            );
+            let rest = (offer, self.is_paused, self.is_spared_as_relay);
             let mut encoded = postcard::to_extend(&rest, encoded).expect("plain data");
             if self.is_wireless {
                 encoded.push(true.into());
@@ -48,7 +46,7 @@ impl MemberPresence {
         if self.abilities == MemberAbilities::default() && self.policy == CopyPolicy::default() {
             return encoded;
         }
-        postcard::to_extend(&(self.abilities, self.policy), encoded).expect("plain data")
+        postcard::to_extend(&offer, encoded).expect("plain data")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
@@ -82,22 +80,22 @@ impl MemberAbilities {
     /// It keeps the build logs and realisations of the paths that it promises.
     pub const ATTACHMENTS: MemberAbilities = MemberAbilities(1);
 
-    /// Its shared Nix store replies to queries for many paths at once, and sends a piece however long that takes.
+    /// When it shares its Nix store, it takes queries for many paths at once, and cuts off no slow part of a NAR.
     pub const STORE_PATHS: MemberAbilities = MemberAbilities(1 << 1);
 
     /// It drops the logs of ended CI jobs, and does not wait for those that others have dropped.
     pub const FORGETS_JOBS: MemberAbilities = MemberAbilities(1 << 4);
 
-    /// It signs no push without a signature that the cache's configuration requires.
+    /// It signs a pushed path only if that has a signature by a key that the cache's configuration requires.
     pub const REQUIRED_KEYS: MemberAbilities = MemberAbilities(1 << 5);
 
-    /// It tells members which of their paths are private.
+    /// It replies to members that query which of their store paths belong to private caches.
     pub const TELLS_PRIVATE: MemberAbilities = MemberAbilities(1 << 6);
 
-    /// It has no bucket, whatever its role. This bit follows its configuration.
+    /// It has no S3 bucket, whatever its role. This bit depends on its configuration, not on its program.
     pub const NO_BUCKET: MemberAbilities = MemberAbilities(1 << 7);
 
-    /// It grants no signing key to a member that is to have none.
+    /// It gives a cache's signing key to no member that was invited as keyless.
     pub const WITHHOLDS_KEYS: MemberAbilities = MemberAbilities(1 << 8);
 
     /// It reads its bucket for other members. This bit follows its configuration too.
@@ -124,7 +122,7 @@ impl MemberAbilities {
     }
 }
 
-/// Which copies a member takes for others.
+/// Which paths a member stores copies of, on behalf of others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyPolicy {
     /// The copies that other members request of it.

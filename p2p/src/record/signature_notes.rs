@@ -11,7 +11,7 @@ use crate::record::path::WireSignature;
 pub struct SignatureNotes {
     /// The cache.
     pub cache: CacheId,
-    /// The names of keys that have ended. No path of the cache is served with their signatures.
+    /// The names of keys that have expired. No path of the cache is served with their signatures.
     pub ended_keys: Vec<String>,
     /// The paths.
     pub paths: Vec<SignatureNote>,
@@ -48,10 +48,8 @@ impl SignatureNotes {
             postcard::take_from_bytes::<WireSignatureNotes<'_>>(bytes).ok()?;
         let mut paths = Vec::new();
         for (hash, signatures) in wire {
-            let signatures = signatures
-                .iter()
-                .map(WireSignature::parse)
-                .collect::<Option<_>>()?;
+            let parsed = signatures.iter().map(WireSignature::parse);
+            let signatures = parsed.collect::<Option<_>>()?;
             paths.push(SignatureNote { hash, signatures });
         }
         Some(Self {

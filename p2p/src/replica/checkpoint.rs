@@ -1,5 +1,6 @@
-//! Compacts this node's log when most of it is obsolete: a *checkpoint* restates the live records.
-//! A *scan* reads the whole log to find them.
+//! Compacts this node's log when most of its records are obsolete. A *checkpoint* restates the live records in new
+//! segments (signed batches), its *parts*, and replaces the earlier ones. A *scan* reads the whole log to find them.
+//! Peers refuse a log that is longer than `log_len_max`.
 
 use std::ops::Range;
 
@@ -33,10 +34,8 @@ impl<L: LogStore> Replica<L> {
         Some(segment.expect("the body is of records and fits"))
     }
 
-    /// Begins a checkpoint if that halves the log or, near the size limit, saves an eighth.
-    ///
-    /// The next scan happens after the log grows by half or nears the limit, and from there after
-    /// each eighth. This keeps scanning within a few times the cost of writing.
+    /// Begins a checkpoint if that halves the log or, near the size limit, saves an eighth. The next scan comes after
+    /// the log grows by half or nears the limit, then after each eighth. So scans cost only a few times the writes.
     fn compact(&mut self) {
         let is_due_for_ci_jobs = self.is_due_for_ci_jobs();
         if self.bytes_since_scan < self.scan_after && !is_due_for_ci_jobs {
@@ -54,10 +53,7 @@ impl<L: LogStore> Replica<L> {
         }
         let live = match self.directory.live_records(self.me, &self.log) {
             Ok(live) => live,
-            Err(error) => {
-                self.give_up_checkpoint(error);
-                return;
-            }
+            Err(error) => return self.give_up_checkpoint(error),
         };
         let kept: usize = live.lens().sum();
         let all = live.log_bytes;
@@ -75,8 +71,8 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Every CI job downloads all logs. So in a cluster that has dropped the log of a job, this log is scanned whenever
-    /// it has grown by an eighth, and shortened if that saves a quarter.
+    /// Each CI job joins as a new member and downloads all logs, so short logs pay off. Once any job has ended (its log
+    /// is *forgotten*), this log is scanned whenever it has grown by an eighth, and shortened if that saves a quarter.
     fn is_due_for_ci_jobs(&self) -> bool {
         if self.bytes_since_scan == 0 || self.directory.forgotten_jobs().next().is_none() {
             return false;
@@ -112,4 +108,5 @@ impl<L: LogStore> Replica<L> {
 
 /// The log lengths that are compacted for CI jobs. A shorter log is cheap, and scanning a longer one blocks too long.
 const CI_COMPACTION_LENS: Range<u64> = (32 << 10)..(32 << 20);
+/// From this length in bytes on, a log is scanned only if an estimate says that a checkpoint is worth it.
 const ESTIMATE_LEN_MIN: u64 = 8 << 20;

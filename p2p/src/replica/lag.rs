@@ -1,5 +1,7 @@
-//! Estimates how many log segments this node is behind each peer, and each peer behind this node. A *session* is one
-//! comparison of logs with a peer, and a log's *tip* is its last segment.
+//! Estimates how many log segments this node is behind each peer, and each peer behind this node. Every member copies
+//! every member's log of numbered segments. A *session* is one comparison of logs with a peer, and a log's *tip* is its
+//! last segment. `directory.seq` is the last applied segment of a log. The log of an ended CI job is *forgotten*: all
+//! members drop it, so it never counts as missing.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +15,13 @@ impl<L: LogStore> Replica<L> {
     /// How far apart this node and a connected peer are; `None` as long as they have not compared.
     pub fn lag(&self, peer: NodeId) -> Option<PeerLag> {
         let known = self.lags.get(&peer)?;
-        // The parts of a checkpoint count as they arrive, though they are folded only with the last.
-        let behind = known
-            .tips
-            .iter()
-            .filter(|(author, seq)| {
-                **seq > self.directory.seq(**author) && !self.directory.is_forgotten(**author)
-            })
-            .map(|(author, seq)| seq.saturating_sub(self.directory.next_missing_seq(*author)) + 1);
+        let directory = &self.directory;
+        let is_ahead = |author, seq| seq > directory.seq(author) && !directory.is_forgotten(author);
+        let tips = known.tips.iter();
+        // The segments of a compacted log count as they arrive, though they are applied only with the last.
+        let behind = tips
+            .filter(|(author, seq)| is_ahead(**author, **seq))
+            .map(|(author, seq)| seq.saturating_sub(directory.next_missing_seq(*author)) + 1);
         Some(PeerLag {
             behind: behind.fold(0, u64::saturating_add),
             peer_missing: known.peer_missing,
@@ -42,7 +43,7 @@ impl<L: LogStore> Replica<L> {
         self.sync.is_reading_bucket || (is_behind && !self.is_in_sync_with_any())
     }
 
-    /// Records whether older segments are being read from the bucket, with later ones to come.
+    /// Records whether the copy of the logs in the S3 bucket is being read, so that more segments are to come.
     pub fn set_reading_bucket(&mut self, is_reading: bool) {
         self.sync.is_reading_bucket = is_reading;
     }
@@ -53,7 +54,7 @@ impl<L: LogStore> Replica<L> {
         self.sync.has_new_from_bucket
     }
 
-    /// Compares the logs with a peer, starting at the next event.
+    /// Compares the logs with a peer, starting at the next event. A session that is already running does not count.
     pub fn request_comparison(&mut self, peer: NodeId) {
         self.sync.requested.insert(peer, self.sync.next_id);
         self.sync.sync_soon(peer);
@@ -67,14 +68,10 @@ impl<L: LogStore> Replica<L> {
     /// How far the fetching of logs has come.
     pub fn sync_progress(&self) -> SyncProgress {
         let sessions = self.sync.sessions.values();
-        let is_fetching = sessions.clone().any(|session| {
-            matches!(
-                session.step,
-                SyncStep::Tips { .. }
-                    | SyncStep::Pull { .. }
-                    | SyncStep::Probe { .. }
-                    | SyncStep::Awaited
-            )
+        let is_fetching = sessions.clone().any(|session| match session.step {
+            SyncStep::Tips { .. } | SyncStep::Pull { .. } => true,
+            SyncStep::Probe { .. } | SyncStep::Awaited => true,
+            SyncStep::Hello | SyncStep::Shards { .. } | SyncStep::Repair => false,
         });
         let left = sessions
             .flat_map(|session| &session.targets)

@@ -1,4 +1,4 @@
-//! Chooses how many log segments to request from a peer at once: the *window*.
+//! Chooses how many segments (batches of records in the replicated logs) to request from a peer at once: the *window*.
 //!
 //! A response is usable only when it is complete, and other replies wait behind it. So each should take about two
 //! seconds. A request can limit only the number of segments, not their bytes.
@@ -45,6 +45,7 @@ impl PeerSpeed {
         } else {
             RANGES_MAX as u64
         };
+        // The window becomes the segments that would arrive in the target time, but at most doubles.
         let fitting = segments * TARGET_TIME.as_millis() as u64 / millis;
         // The window covers at least `SIGNIFICANT_LEN`: a shorter response is late only because the peer is busy.
         let short = segments * SIGNIFICANT_LEN as u64 / len as u64;
@@ -57,8 +58,8 @@ impl PeerSpeed {
         self.window = (self.window / 2).clamp(WINDOW_FIRST / 2, WINDOW_FIRST);
     }
 
-    /// Selects the `groups` of logs whose tips (last segments) to request at once: all, unless the window is below its
-    /// initial size. Both sets have a bit for each group.
+    /// The logs are divided into 64 groups, and a `u64` is a set of them. Selects those of `groups` whose last segments
+    /// to query at once: all, unless the window is below its initial size, which indicates a slow link.
     pub(super) fn limit_groups(&self, groups: u64) -> u64 {
         (0..GROUPS)
             .map(|number| groups & 1 << number)
@@ -75,10 +76,12 @@ impl PeerSpeed {
 
 /// How long a response should take, beyond the round trip.
 pub(super) const TARGET_TIME: Duration = Duration::from_secs(2);
+/// The initial window, in segments.
 const WINDOW_FIRST: u64 = 8;
+/// A response of this many bytes is long enough to measure the rate.
 const SIGNIFICANT_LEN: usize = 32 << 10;
 
-/// An older member cuts off a response that it has not written within 5 s. At this rate even the longest is in time.
+/// In bytes a second. An older member cuts off a response after 5 s, and at this rate even the longest is in time.
 const FAST_RATE: u64 = 100 << 10;
 /// The window limit for slow peers, since long segments may follow short ones. This many fit into a stream's initial
 /// flow-control window of 256 KiB, which a member fills without waiting.

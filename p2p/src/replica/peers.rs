@@ -1,5 +1,8 @@
-//! Schedules *syncs* with connected peers, in which the replica compares logs and fetches missing segments. A log's
-//! *tip* is its last segment. A *round* is the periodic sync with a random peer.
+//! Schedules *syncs* with connected peers. Every member copies every member's log, which consists of numbered segments.
+//! In a sync, or *session*, this node compares the logs' *tips* (last segments) with a peer and fetches what is
+//! missing. Data flows only to the requester, so a peer may sync *back*. A *round* is the periodic sync with a random
+//! peer. A *checkpoint* is a run of segments that replaces all earlier ones of its log. The *bucket* is S3 storage,
+//! from which copies of the logs can be read too.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +15,10 @@ use crate::reconcile::SegmentRange;
 use crate::replica::pace::PeerSpeed;
 use crate::time::UnixMillis;
 
-/// Connected peers and their sync sessions.
 #[derive(Debug, Default)]
 pub(super) struct SyncScheduler {
     pub(super) peers: BTreeMap<NodeId, PeerSpeed>,
-    /// Peers with logs that another session is fetching. They are synced when that session ends.
+    /// Peers with logs that another session is fetching. They are synced when that session ends or proves slow.
     pub(super) standby: BTreeSet<NodeId>,
     /// Peers to sync with soon, and whether each may start a sync in return.
     due: BTreeMap<NodeId, bool>,
@@ -37,7 +39,7 @@ pub(super) struct SyncScheduler {
     pub(super) has_new_from_bucket: bool,
     /// Whether more segments are still being read from the bucket.
     pub(super) is_reading_bucket: bool,
-    /// The unfinished comparisons that callers requested, each with the last request id before it.
+    /// The syncs that callers wait for, each with the last request id at that time. Only a later session counts.
     pub(super) requested: BTreeMap<NodeId, u64>,
     /// Segments taken from responses so far.
     pub(super) fetched: u64,
@@ -55,7 +57,7 @@ pub(super) struct SyncSession {
     pub(super) step: SyncStep,
     /// The logs to fetch, each with the peer's last segment.
     pub(super) targets: Vec<FetchTarget>,
-    /// The logs for which [`SyncStep::Awaited`] was tried.
+    /// The logs for which [`SyncStep::Awaited`] was tried, so that each is tried only once.
     pub(super) awaited: BTreeSet<NodeId>,
     pub(super) has_received: bool,
     /// Whether segments may still be missing when the session has ended.
@@ -80,6 +82,7 @@ impl SyncSession {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SyncStep {
+    /// Compares one hash of all tips.
     Hello,
     Tips {
         /// The groups of logs whose tips were requested, one bit for each of 64.
@@ -92,16 +95,11 @@ pub(super) enum SyncStep {
         first: SegmentRange,
     },
     /// Requests one segment of the first target, to narrow its [`LogStartBounds`].
-    Probe {
-        seq: u64,
-    },
-    /// Requests a log that others wait for, and that the peer did not offer, perhaps because it has dropped it.
+    Probe { seq: u64 },
+    /// Requests a log that segments of other logs depend on, and that the peer did not offer, as it may be dropped.
     Awaited,
-    /// Hashes of the directory's parts (shards) from `first` on. They count only while all tips hash to `summary`.
-    Shards {
-        summary: u64,
-        first: u8,
-    },
+    /// Compares hashes of the state derived from the logs, from part `first` on, as long as the tips hash to `summary`.
+    Shards { summary: u64, first: u8 },
     /// Requests segments that are damaged on this node.
     Repair,
 }
@@ -122,7 +120,7 @@ pub(super) enum FetchKind {
     Next,
     /// The peer no longer has the next segment, since a checkpoint has replaced the start of the log.
     Compacted(LogStartBounds),
-    /// The peer's last one, which differs from this node's of the same number.
+    /// The peer's last one, which differs from this node's of the same number and so proves that its author forked.
     ForkProof,
 }
 
@@ -132,6 +130,7 @@ pub(super) enum FetchKind {
 /// found by bisection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogStartBounds {
+    /// The first segment is later than `after`, and no later than `until`.
     pub(super) after: u64,
     pub(super) until: u64,
 }
@@ -231,7 +230,7 @@ impl SyncScheduler {
         }
     }
 
-    /// Schedules a sync that the peer will not reciprocate.
+    /// Schedules a sync that does not invite the peer to sync in return, so that two nodes do not alternate for ever.
     pub(super) fn sync_back(&mut self, node: NodeId) {
         if self.peers.contains_key(&node) && !self.sessions.contains_key(&node) {
             self.due.entry(node).or_insert(false);
@@ -242,14 +241,9 @@ impl SyncScheduler {
         !self.peers.is_empty()
     }
 
-    /// A random peer that has no session.
     pub(super) fn random_free_peer(&mut self) -> Option<NodeId> {
-        let free: Vec<NodeId> = self
-            .peers
-            .keys()
-            .filter(|peer| !self.sessions.contains_key(peer))
-            .copied()
-            .collect();
+        let is_free = |peer: &NodeId| !self.sessions.contains_key(peer);
+        let free: Vec<NodeId> = self.peers.keys().copied().filter(is_free).collect();
         let number = self.random().checked_rem(free.len() as u64)?;
         free.get(number as usize).copied()
     }
@@ -283,13 +277,11 @@ impl SyncScheduler {
     }
 
     fn fastest_on_standby(&self) -> Option<NodeId> {
-        self.standby
-            .iter()
-            .copied()
-            .max_by_key(|peer| self.speed(*peer).optimistic_rate())
+        let standby = self.standby.iter().copied();
+        standby.max_by_key(|peer| self.speed(*peer).optimistic_rate())
     }
 
-    /// Chooses the peers whose turn has come.
+    /// Marks peers as due: one on standby if nothing else runs, those whose retry has come, and one for the round.
     pub(super) fn tick(&mut self, now: UnixMillis) {
         if self.sessions.is_empty()
             && self.due.is_empty()
@@ -325,7 +317,7 @@ impl SyncScheduler {
 
 /// The lag between this node and a peer, in segments over all logs.
 ///
-/// Segments dropped by compaction still count, so the numbers do not indicate bytes.
+/// Segments that a checkpoint has replaced still count, so the numbers do not indicate bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerLag {
     /// Segments that this node is missing, according to the peer's last report.

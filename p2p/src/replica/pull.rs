@@ -1,4 +1,4 @@
-//! Fetches the log segments that a peer has and this node is missing.
+//! Fetches the segments (numbered batches of records) of the members' logs that a peer has and this node is missing.
 //!
 //! A comparison with the peer has given the session its *targets*: one for each log to fetch. [`Replica::pull`] sends
 //! one request, and the handler of the response calls it again. A session that sends no further request has ended. Each
@@ -11,7 +11,8 @@
 //! | `Pull` | any target is left | the next segments of the first targets |
 //!
 //! A segment may name records of another log. Until that has arrived, the segment waits, and its own log is *blocked*.
-//! The *window* is the most segments in one request. A *checkpoint* is a compacted log.
+//! The *window* is the most segments in one request. A *checkpoint* is a run of segments that replaces all earlier ones
+//! of a log. A log is *forked* if its author signed two segments of one number, and *forgotten* if all have dropped it.
 
 use std::collections::BTreeSet;
 
@@ -87,6 +88,7 @@ impl<L: LogStore> Replica<L> {
     }
 
     fn is_still_needed(&self, now: UnixMillis, target: &FetchTarget) -> bool {
+        // A log that has exceeded the size limit is left alone for a while.
         let refused_until = self.too_long.get(&target.node);
         refused_until.is_none_or(|until| now >= *until)
             && !self.directory.has_forked(target.node)
@@ -94,8 +96,8 @@ impl<L: LogStore> Replica<L> {
             && (target.kind == FetchKind::ForkProof || self.missing(target) > 0)
     }
 
-    /// A log that blocked logs wait for, and that nobody is fetching. It may be the dropped log of a CI job, for which
-    /// the peer sends the records that drop it. `None` while any target is not blocked.
+    /// A log that blocked logs wait for, and that no session is fetching. It may be the forgotten log of a CI job; the
+    /// peer then sends the records that say so, which unblocks the others. `None` while any target is not blocked.
     fn next_awaited(
         &self,
         session: &SyncSession,
@@ -106,15 +108,13 @@ impl<L: LogStore> Replica<L> {
             let next = self.directory.next_missing_seq(target.node);
             waiting.push(self.waiting.get(target.node, next)?);
         }
-        self.directory
-            .awaited(waiting.into_iter())
-            .into_iter()
-            .find(|node| {
-                !session.awaited.contains(node)
-                    && !being_pulled.contains(node)
-                    && !self.too_long.contains_key(node)
-                    && session.targets.iter().all(|target| target.node != *node)
-            })
+        let awaited = self.directory.awaited(waiting.into_iter());
+        awaited.into_iter().find(|node| {
+            !session.awaited.contains(node)
+                && !being_pulled.contains(node)
+                && !self.too_long.contains_key(node)
+                && session.targets.iter().all(|target| target.node != *node)
+        })
     }
 
     fn end_session(&mut self, session: &SyncSession) {
@@ -136,7 +136,7 @@ impl<L: LogStore> Replica<L> {
                 let range = SegmentRange::single(node, seq);
                 return (SyncStep::Probe { seq }, vec![range]);
             }
-            // The peer skips the segments that it has dropped, so at most a window comes.
+            // The log starts soon after `after`, and the peer skips what it has dropped, so at most a window comes.
             FetchKind::Compacted(LogStartBounds { after, .. }) => vec![SegmentRange {
                 node,
                 from: self.directory.next_missing_seq(node),
@@ -158,10 +158,8 @@ impl<L: LogStore> Replica<L> {
             }
             let from = self.directory.next_missing_seq(node);
             // Gossip may have brought later segments, which need not come again.
-            let end_of_gap = self
-                .waiting
-                .first_seq_from(node, from + 1)
-                .map_or(u64::MAX, |seq| seq - 1);
+            let buffered = self.waiting.first_seq_from(node, from + 1);
+            let end_of_gap = buffered.map_or(u64::MAX, |seq| seq - 1);
             let end_of_window = from.saturating_add(capacity - 1);
             let to = target.to.min(end_of_gap).min(end_of_window);
             capacity -= to - from + 1;
@@ -194,6 +192,7 @@ impl<L: LogStore> Replica<L> {
                 Err(_) => {}
             }
         }
+        // The request has helped if segments were applied, or if the next one has arrived and waits for another log.
         let has_advanced = self.directory.next_missing_seq(requested.node) > requested.from
             || (!was_blocked && self.is_blocked(requested.node));
         let target = &mut session.targets[0];
@@ -213,11 +212,10 @@ impl<L: LogStore> Replica<L> {
                 session.targets.remove(0);
             }
         }
+        // A slow session ends here if another peer that has the same logs may be faster.
         let is_slow = now.since(session.sent_at) >= TARGET_TIME / 2;
-        let has_more = session
-            .targets
-            .iter()
-            .any(|target| self.missing(target) > 0);
+        let mut targets = session.targets.iter();
+        let has_more = targets.any(|target| self.missing(target) > 0);
         if is_slow && has_more && self.sync.yield_to_faster(session.peer) {
             return;
         }

@@ -1,4 +1,5 @@
-//! Encoded records that wait to be written to this node's log together, as one segment.
+//! Encoded records that wait to be written to this node's replicated log together, as one signed *segment*.
+//! A *commit* is a batch of records whose caller waits for a *receipt*, which says that they are on disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -71,7 +72,7 @@ impl RecordQueue {
         self.receipts.drain(..).map(|(id, _)| id)
     }
 
-    /// Whether any record would fit.
+    /// Whether even the longest possible record would fit.
     pub(super) fn has_capacity(&self) -> bool {
         self.bytes + BODY_LEN_MAX <= WAITING_BYTES_MAX
     }
@@ -110,11 +111,12 @@ impl RecordQueue {
     }
 }
 
-/// This node's next segment. Until it is on disk, neither the directory nor a peer sees it.
+/// This node's next segment. Until it is on disk, it is neither applied to the cluster's state nor sent to a peer.
 ///
 /// There is one at a time: a crash must not leave a later segment without an earlier one.
 pub(super) struct StagedSegment {
     pub(super) segment: Segment,
+    /// Whether it depends on other members' logs, which must then reach the disk first.
     pub(super) relies_on_others: bool,
     pub(super) content: StagedContent,
 }
@@ -122,17 +124,15 @@ pub(super) struct StagedSegment {
 pub(super) enum StagedContent {
     /// This many records from the front of the queue.
     Records(usize),
+    /// A part of a rewrite that compacts the log. It takes nothing from the queue.
     CheckpointPart,
 }
 
-/// Flush after this long without a new record.
+/// The queue is written after this long without a new record.
 const IDLE_DELAY: Duration = Duration::from_millis(50);
-
-/// No record waits longer.
+/// No record waits longer than this.
 const DELAY_MAX: Duration = Duration::from_millis(250);
-
-/// Flush immediately at this size.
+/// The queue is written at once when it has this many bytes.
 const FLUSH_BYTES: usize = 12 * 1024;
-
 /// Maximum queued bytes, for example during startup: 20,000 paths.
 pub(super) const WAITING_BYTES_MAX: usize = 8 << 20;

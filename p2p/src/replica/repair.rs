@@ -1,7 +1,6 @@
-//! Detects and repairs corruption of the stored logs, and of the directory that is *folded* (derived) from them.
-//!
-//! The directory is a pure function of signed logs, and a log's *tip* (last segment) identifies the entire log through
-//! the hash chain. Repair therefore needs no trust in peers:
+//! Detects and repairs corruption of the members' stored logs, and of the *directory*: the cluster's state, which is
+//! *folded* (derived) from them alone. A log is a hash chain of signed *segments*, so its *tip* (last segment)
+//! identifies all of it. Repair therefore needs no trust in peers:
 //!
 //! - **The log** is verified daily and on suspicion: signatures, and the chain up to the folded tip. A bad segment is
 //!   fetched from any peer and must match the id that its successor names.
@@ -48,6 +47,7 @@ impl<L: LogStore> Replica<L> {
         repair.compare_at.get_or_insert(now.plus(COMPARE_FIRST));
         let verify_at = *repair.verify_at.get_or_insert(now.plus(VERIFY_EVERY));
         let is_idle = repair.verification.is_none() && repair.damaged.is_empty();
+        // Only so many damaged segments are tracked. Once those are repaired, another verification finds the rest.
         let more = is_idle && repair.more_damaged;
         if verify_at <= now || more {
             repair.more_damaged &= !more;
@@ -90,10 +90,11 @@ impl<L: LogStore> Replica<L> {
         self.repair.verification = Some(walk);
     }
 
+    /// Checks the cursor's segment against its predecessor, and the last one against the tip. Then advances the cursor.
     fn verify_one(&mut self, cursor: &mut VerificationCursor) {
         let first = self.directory.first_needed_seq(cursor.node);
         if cursor.seq < first {
-            // Segments before a checkpoint are obsolete.
+            // The log was compacted, and the segments before `first` are obsolete.
             (cursor.seq, cursor.prev) = (first, None);
         }
         let tip = self.directory.tip(cursor.node);
@@ -140,14 +141,11 @@ impl<L: LogStore> Replica<L> {
     }
 
     /// Up to `count` damaged segments, last first, since each one's id comes from its successor. They begin with a
-    /// random run, so that a run which no peer has does not block the others.
+    /// random run of adjacent segments, so that a run which no peer has does not block the others.
     fn damaged_ranges(&mut self, count: usize) -> Vec<SegmentRange> {
         let damaged = &self.repair.damaged;
-        let mut ranges: Vec<_> = damaged
-            .iter()
-            .rev()
-            .map(|(node, seq)| SegmentRange::single(*node, *seq))
-            .collect();
+        let to_range = |(node, seq): &(NodeId, u64)| SegmentRange::single(*node, *seq);
+        let mut ranges: Vec<_> = damaged.iter().rev().map(to_range).collect();
         let runs: Vec<_> = (0..ranges.len())
             .filter(|at| !damaged.contains(&(ranges[*at].node, ranges[*at].to + 1)))
             .collect();

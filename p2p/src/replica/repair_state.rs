@@ -1,6 +1,6 @@
-//! The state of a replica's self-repair: which log segments it has found damaged, and when it checks again.
-//! Peers compare their directories by a digest of each *shard* (a 256th). After a mismatch, a node *refolds*: it
-//! rebuilds its directory from the logs. If that does not change the digest, the peer is wrong.
+//! The state of a node's self-repair: which segments of the members' logs it has found damaged, and when it checks. The
+//! *directory* is the cluster's state, derived from those logs. Peers compare theirs by a digest of each *shard* (a
+//! 256th). After a mismatch, a node *refolds*: it derives its directory again. If the digest stays, the peer is wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +26,6 @@ pub struct RepairStats {
     pub contradicted: u64,
 }
 
-/// Repair progress and findings.
 #[derive(Debug, Default)]
 pub(super) struct RepairState {
     /// When shards are compared next; `None` before the first event.
@@ -36,7 +35,7 @@ pub(super) struct RepairState {
     /// When the log is verified next.
     pub(super) verify_at: Option<UnixMillis>,
     pub(super) verification: Option<LogVerification>,
-    /// Damaged segments in the folded part of a log.
+    /// The damaged segments that were already applied to the directory, by author and number.
     pub(super) damaged: BTreeSet<(NodeId, u64)>,
     /// Whether `damaged` overflowed.
     pub(super) more_damaged: bool,

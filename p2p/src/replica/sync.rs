@@ -1,4 +1,5 @@
 //! Anti-entropy: finds the log segments that a peer has and this node is missing, and serves such requests of peers.
+//! Every member copies every member's log, and applies its numbered segments to the `directory`, the cluster's state.
 //!
 //! A *session* with a peer has one request in flight, which its [`SyncStep`] names:
 //!
@@ -93,7 +94,8 @@ impl<L: LogStore> Replica<L> {
         self.actions.push(ReplicaAction::Respond { id, bytes });
     }
 
-    /// A node is *joining* until it has caught up with its cluster for the first time.
+    /// A *joining* node has never caught up with its cluster. It syncs back even if the logs are equal, since only a
+    /// reply tells whether the peer has caught up.
     fn respond_to_hello(&mut self, from: NodeId, summary: u64, sync_back: bool) -> SyncResponse {
         let mine = self.summary();
         let differs = mine.all != summary;
@@ -102,7 +104,6 @@ impl<L: LogStore> Replica<L> {
         }
         if !differs {
             self.lags.insert(from, PeerTips::default());
-            // The request does not say whether the peer has caught up.
             self.sync.has_caught_up |= !self.is_joining();
         }
         SyncResponse::Hello {
@@ -112,15 +113,15 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// A request for the dropped log of a CI job gets the segments whose records drop that log and those of later jobs.
+    /// The log of an ended CI job is dropped (*forgotten*). A request for it gets up to `to` segments of other logs
+    /// instead, whose records say so. They tell the requester to stop waiting for that log and those of later jobs.
     fn redirect_dropped_log(&self, ranges: Vec<SegmentRange>) -> Vec<SegmentRange> {
         match ranges[..] {
-            [SegmentRange { node, to, .. }] if self.directory.is_forgotten(node) => self
-                .directory
-                .segments_that_forget(node)
-                .take(to as usize)
-                .map(|segment| SegmentRange::single(segment.node, segment.seq))
-                .collect(),
+            [SegmentRange { node, to, .. }] if self.directory.is_forgotten(node) => {
+                let segments = self.directory.segments_that_forget(node).take(to as usize);
+                let ranges = segments.map(|at| SegmentRange::single(at.node, at.seq));
+                ranges.collect()
+            }
             _ => ranges,
         }
     }
@@ -136,6 +137,7 @@ impl<L: LogStore> Replica<L> {
                 let bytes = match self.log.read(range.node, seq) {
                     Ok(Some(bytes)) => bytes,
                     failed => {
+                        // This segment was applied earlier, so the stored log is damaged if it cannot be read.
                         self.repair.mark_damaged(range.node, seq);
                         self.actions
                             .extend(failed.err().map(ReplicaAction::LogFailed));
@@ -196,8 +198,9 @@ impl<L: LogStore> Replica<L> {
                     is_joining,
                 },
             ) => {
+                // `yours` is the peer's tip of this node's own log. A node that has lost segments must not write yet.
                 self.record_own_tip(now, yours);
-                // Nodes that join together agree with each other long before they know the cluster.
+                // Nodes that join together agree with each other long before they know the cluster: it proves nothing.
                 session.is_partial = is_joining && self.is_joining();
                 self.sync.knows_own_tip |= !session.is_partial;
                 self.lags.insert(from, PeerTips::default());
@@ -207,6 +210,7 @@ impl<L: LogStore> Replica<L> {
                         self.sync.on_session_complete(&session);
                         self.compare_digests(now, session);
                     }
+                    // This node has received the missing segments since it sent its hello.
                     Some(NO_GROUPS) => {}
                     Some(groups) => self.request_tips(now, session, groups),
                 }

@@ -1,5 +1,5 @@
-//! Buffers log segments that arrived too early: before their predecessors, or before a part of another log that they
-//! depend on.
+//! Buffers segments of the members' logs that arrived too early: before their predecessors, or before a part of another
+//! log that they depend on. The *directory* is the state to which each log's segments are applied in order.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,7 @@ use crate::directory::Directory;
 use crate::ids::NodeId;
 use crate::segment::Segment;
 
-/// Verified segments that cannot be applied to the directory yet.
-///
-/// At the byte limit, all segments are dropped and fetched again later.
+/// Verified segments that cannot be applied yet. At the byte limit, all are dropped and fetched again later.
 #[derive(Debug, Default)]
 pub(super) struct WaitingSegments {
     segments: BTreeMap<(NodeId, u64), Segment>,
@@ -41,7 +39,8 @@ impl WaitingSegments {
         Some(*first)
     }
 
-    /// Takes each log's next segment, if it is waiting here. Drops obsolete segments.
+    /// Takes each log's next segment, if it is here. Drops the older ones, and all segments of a *forgotten* log: that
+    /// of a CI job that has ended, which no member keeps.
     pub(super) fn take_next_segments(&mut self, directory: &Directory) -> Vec<Segment> {
         let mut next_segments = Vec::new();
         self.segments.retain(|&(node, seq), segment| {

@@ -1,9 +1,9 @@
 //! Appends to this node's own log, one signed *segment* (batch of records) at a time.
 //!
-//! A segment has new records from the *queue*, or a part of a *checkpoint*, which restates the live
-//! records so that older segments can go. It is signed, *staged* until the disk has it, and only then
-//! applied to the directory and gossiped. Otherwise a crash could make this node sign its number
-//! twice. Records leave the queue last, so a failed write loses none.
+//! A segment has new records from the *queue*, or a part of a *checkpoint*, which restates the live records so that
+//! older segments can go. It is signed, *staged* until the disk has it, and only then applied to the *directory* (the
+//! cluster's state) and gossiped. Otherwise a crash could make this node sign one number twice: a *fork*, which
+//! excludes it for good and *retires* its log. Records leave the queue last, so a failed write loses none.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl<L: LogStore> Replica<L> {
             return Ok(None);
         };
         self.directory.check(&segment, &self.log)?;
-        // The other logs then go to disk first. After a power loss, this log must not wait for segments that are lost.
+        // If it depends on other logs, those go to disk first. After a power loss, it must not wait for lost segments.
         let relies_on_others =
             segment.head().kind.begins_checkpoint() || !log_dependencies(&segment).is_empty();
         Ok(Some(StagedSegment {
@@ -109,7 +109,7 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// The position of this node's next segment. Its hybrid logical clock never goes back.
+    /// The position of this node's next segment. Its timestamp `hlc` (hybrid logical clock) never goes back.
     pub(super) fn next_position(&self, now: UnixMillis) -> SegmentPosition {
         let tip = self.directory.tip(self.me);
         SegmentPosition {
@@ -127,7 +127,7 @@ impl<L: LogStore> Replica<L> {
     ) -> Result<(), SegmentRejection> {
         self.add_segment(&staged.segment)?;
         if !std::mem::replace(&mut self.has_written, true) {
-            // Gossip may not reach the peers yet.
+            // This is the first write since the start, and gossip may not reach the peers yet.
             self.sync.sync_with_all(now);
         }
         let bytes = staged.segment.bytes();

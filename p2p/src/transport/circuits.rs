@@ -1,6 +1,7 @@
 //! Wraps libp2p's transport for *circuits* (connections through relays), and hides its listen addresses.
 //!
-//! A node has a reservation with all its peers. If each were a listen address, identify would send each to every peer.
+//! A node has a *reservation* with each of its peers, which lets others reach it through that peer. libp2p makes each
+//! one a listen address, and its identify protocol would send all of them to every peer.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -62,7 +63,7 @@ impl Transport for RelayTransport {
                 TransportEvent::NewAddress { .. } | TransportEvent::AddressExpired { .. } => {
                     continue;
                 }
-                // libp2p's address names the relay only if this node has dialed it by its id.
+                // The caller must know the relay, but libp2p names it only if this node has dialed it by its id.
                 TransportEvent::Incoming {
                     listener_id,
                     local_addr,

@@ -33,8 +33,8 @@ pub trait AdmissionGate: Send + Sync + 'static {
     /// **Errors**: the reason for refusal. The connection is closed.
     fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), RefusalReason>;
 
-    /// Whether this node has yet to be admitted itself. After it has admitted a dialer, the two swap
-    /// roles and exchange the messages again.
+    /// Whether this node has yet to be admitted to the cluster itself. When such a listener has admitted a dialer, the
+    /// two swap roles and exchange the messages again, so that the dialer can admit it in turn.
     fn is_newcomer(&self) -> bool {
         false
     }

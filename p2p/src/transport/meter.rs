@@ -1,5 +1,5 @@
-//! Reports a connection's traffic to the peer's [`PeerLink`], which tracks whether the peer is alive. The traffic is
-//! the bytes received, and blocked writes that have resumed.
+//! Reports a connection's traffic to the peer's [`PeerLink`], which tracks whether the peer is alive. It reports the
+//! bytes received, and each blocked write that resumes, whose wait shows that this node's uploads fill a slow line.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

@@ -27,8 +27,8 @@ pub(crate) struct YamuxUpgrade {
 }
 
 impl YamuxUpgrade {
-    /// The most unread bytes of a connection: the initial window of each stream, and the growth that
-    /// lets a download use all its credit.
+    /// The most unread bytes of a connection: the initial window of each stream, plus the [`CREDIT_WINDOW`] bytes that
+    /// NAR downloads may have in flight from one peer.
     fn buffered_max(self) -> usize {
         self.streams_max * DEFAULT_CREDIT as usize + CREDIT_WINDOW as usize
     }
@@ -38,6 +38,7 @@ impl YamuxUpgrade {
         config.set_max_num_streams(self.streams_max);
         config.set_split_send_size(SEND_LEN_MAX);
         config.set_max_connection_receive_window(Some(self.buffered_max()));
+        // These hooks shorten writes on a slow line, so that a small reply does not wait behind a large one.
         let limit = NoiseBufferLimit::default();
         YamuxMuxer {
             frames: limit.frames.clone(),
@@ -92,7 +93,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> YamuxMuxer<C> {
     fn drive(&mut self, cx: &mut Context<'_>) -> Result<(), ConnectionError> {
         while let Poll::Ready(next) = self.connection.poll_next_inbound(cx) {
             let stream = next.ok_or(ConnectionError::Closed)??;
-            // A stream that the peer has reset no longer counts against `streams_max`.
+            // A stream that the peer has reset no longer counts against `streams_max`, so this queue needs a bound.
             if self.inbound.len() < INBOUND_MAX {
                 self.inbound.push_back(stream);
             }
@@ -125,8 +126,8 @@ impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for YamuxMuxer<C> {
             .map_ok(|stream| self.frames.clone().wrap(stream))
     }
 
-    /// Does nothing, so the connection closes when it is dropped. A circuit whose other end has stopped reading would
-    /// never be flushed, and libp2p would go on sending requests to it.
+    /// Does nothing, so the connection closes when it is dropped. A graceful close flushes first, which never ends on a
+    /// relayed connection whose other end has stopped reading, and libp2p would go on sending requests to it.
     fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> MuxerPoll<()> {
         Poll::Ready(Ok(()))
     }
@@ -141,7 +142,7 @@ type MuxerPoll<T> = Poll<Result<T, ConnectionError>>;
 
 /// The most streams that wait to be accepted; further ones are reset. Yamux opens no more without an acknowledgement.
 const INBOUND_MAX: usize = 256;
-/// The longest yamux frame. It nearly fills a noise message, as each frame costs a task switch and a system call.
+/// The longest yamux frame. Each costs a task switch and a system call, so it nearly fills a 64 KiB encrypted message.
 const SEND_LEN_MAX: usize = 60 << 10;
 
 #[cfg(test)]

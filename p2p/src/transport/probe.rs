@@ -1,7 +1,7 @@
-//! Wraps the autonat client to bound its candidates and delay its probes.
+//! Wraps libp2p's autonat client, which has peers dial this node back (a *probe*) to learn whether it can be reached.
 //!
-//! Every peer reports the address at which it sees us. libp2p's client tries each address once and
-//! stores it forever, so a member that keeps reporting new addresses could exhaust memory.
+//! Every peer reports the address at which it sees us, a *candidate*. The client tries each once and stores it forever,
+//! so this wrapper bounds them: a member that keeps reporting new addresses could exhaust memory.
 //!
 //! If a connection closes during a probe, the address is never retried. The peer replies over a second connection, and
 //! one of two young connections is closed ([`YOUNG_CONNECTION_AGE`]), so probes must avoid young connections.
@@ -24,14 +24,13 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::multiaddr::{is_circuit, is_dialable};
 
-/// Has peers test which of this node's addresses they can reach.
 #[derive(Default)]
 pub(crate) struct AutonatClient {
     client: client::Behaviour,
     /// The addresses passed to the client.
     candidates: BTreeSet<Multiaddr>,
-    /// Outbound connections without a handler event yet, and when they stop being young. The first
-    /// event signals that the peer supports probes.
+    /// Outbound connections without a handler event yet, and when they stop being young. The first event tells the
+    /// client that the peer supports probes, so delaying it delays the probe.
     young: BTreeMap<ConnectionId, Instant>,
     /// First events, which are delayed while their connection is young.
     delayed_events:
@@ -137,8 +136,8 @@ const SLACK: Duration = Duration::from_secs(1);
 
 /// Maximum addresses probed per network start. A node normally gains a few each time it moves.
 const CANDIDATES_MAX: usize = 256;
-/// A connection counts as young for this long. Of two young connections to a peer, one is closed.
-/// Later, whichever side notices a duplicate closes it.
+/// A connection counts as young for this long. Two young connections to a peer are taken for dials that crossed, and
+/// the node with the lower id closes one. Later, whichever side notices a duplicate closes it.
 pub(crate) const YOUNG_CONNECTION_AGE: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

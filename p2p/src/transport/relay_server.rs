@@ -24,7 +24,7 @@ use libp2p::{Multiaddr, PeerId, relay};
 
 /// Circuits on one connection.
 pub(crate) const CIRCUITS_PER_PEER_MAX: usize = 128;
-/// Circuits on a connection to version 0.2.0, which accepts 64 streams for all protocols together.
+/// The limit for a peer of version 0.2.0, which accepts only 64 streams for all protocols together.
 pub(crate) const CIRCUITS_PER_OLDER_PEER_MAX: usize = 12;
 /// The most nodes that can be reached through one relay. Each keeps a connection to it.
 pub(crate) const RESERVATIONS_MAX: u32 = 1024;
@@ -92,6 +92,7 @@ impl RelayServer {
         self.circuits.iter().any(|ends| ends.contains(peer))
     }
 
+    /// Counts a request even if it is denied, because the denial's event removes it like any circuit that ends.
     fn receive(&mut self, request: CircuitRequest) {
         let has_capacity = request.ends.iter().all(|end| self.has_capacity_at(end));
         self.circuits.push(request.ends);
@@ -180,6 +181,7 @@ impl NetworkBehaviour for RelayServer {
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
         match event {
+            // Reservations name only the placeholder address from `new`, so real ones are not passed on.
             FromSwarm::ExternalAddrConfirmed(_) | FromSwarm::ExternalAddrExpired(_) => return,
             FromSwarm::ConnectionClosed(closed) => self.on_closed(&closed),
             _ => {}
@@ -272,10 +274,10 @@ impl<L, R> EitherLeftType for Either<L, R> {
     type Left = L;
 }
 
-/// Two below libp2p's limit, which also counts the attempts of callers that have gone.
+/// The most circuits being opened to one callee. libp2p's limit of ten also counts attempts of callers that have gone.
 const OPENING_MAX: usize = 8;
 const CIRCUITS_MAX: usize = 4096;
-/// Reservations and circuits end with their connections.
+/// This stands for no time limit: reservations and circuits end with their connections.
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Burst size and refill interval for one node's requests, which include those for offline members.
 const REQUEST_BURST: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");

@@ -1,8 +1,8 @@
 //! Keeps the send queues of a connection short, so that a small reply does not wait behind a NAR.
 //!
 //! Yamux takes one frame from each stream in turn. In the layers below it nothing can overtake, and noise (the
-//! encryption) and the kernel would buffer many seconds of data on a slow line. So each layer may buffer only a
-//! fraction of what the connection has sent recently. A fast connection still gets large writes.
+//! encryption) and the kernel would buffer many seconds of data on a slow line. So a frame may have only an eighth, and
+//! the kernel a quarter, of what was sent within [`DECAY_TIME`]. A fast connection still gets large writes.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -63,9 +63,9 @@ impl<T: AsyncWrite + Unpin> StreamHook<T> for NoiseBufferLimit {
 impl StreamHook<TcpStream> for SocketBufferLimit {
     fn poll_write(&mut self, io: &mut TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> WritePoll {
         let len = ready!(Pin::new(&mut *io).poll_write(cx, bytes))?;
-        let unsent_max = (self.sent.add(len) / 4)
-            .clamp(UNSENT_MIN, UNSENT_MAX)
-            .next_power_of_two();
+        // Rounding keeps the value stable, so that the socket option is rarely set.
+        let unsent_max = (self.sent.add(len) / 4).clamp(UNSENT_MIN, UNSENT_MAX);
+        let unsent_max = unsent_max.next_power_of_two();
         if unsent_max != self.unsent_max {
             self.unsent_max = unsent_max;
             #[cfg(target_os = "linux")]

@@ -1,7 +1,8 @@
 //! A TCP transport for machines that change networks and sit behind NAT routers.
 //!
-//! libp2p's transport listens. Dials are made here, since libp2p would punch holes from the listen
-//! port, which all machines behind a router have in common and only one of them can keep.
+//! libp2p's transport listens. Dials are made here, since libp2p would punch holes from the listen port, which all
+//! machines behind a router have in common and only one of them can keep. A connection also fails as soon as this
+//! machine loses its local address ([`AddressLossFuture`]), instead of waiting for a timeout.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -38,7 +39,7 @@ pub(crate) struct TcpTransport {
 type TcpConnection =
     HookedStream<HookedStream<tcp::tokio::TcpStream, SocketBufferLimit>, AddressLossFuture>;
 
-/// A random port that the system keeps for this node. Nothing listens on it.
+/// A random port from which hole punching dials. A bound socket keeps it for this node, and nothing listens on it.
 pub(crate) struct HolePunchPort {
     pub(crate) number: u16,
     _socket: Socket,
@@ -50,12 +51,9 @@ impl HolePunchPort {
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
         // Reuse is enabled after binding, or the system could choose a port that another program shares.
         socket.set_reuse_port(true)?;
-        let address = socket
-            .local_addr()?
-            .as_socket()
-            .ok_or(io::ErrorKind::Unsupported)?;
+        let address = socket.local_addr()?.as_socket();
         Ok(Self {
-            number: address.port(),
+            number: address.ok_or(io::ErrorKind::Unsupported)?.port(),
             _socket: socket,
         })
     }
@@ -152,7 +150,7 @@ async fn connect(
     congestion_control: Option<Arc<str>>,
 ) -> io::Result<TcpConnection> {
     let stream = match start_connecting(remote, port) {
-        // An earlier connection still has this pair of ports.
+        // An earlier connection may still have this pair of ports, so the dial falls back to any local port.
         Err(_) if port.is_some() => start_connecting(remote, None)?,
         started => started?,
     };
@@ -215,11 +213,8 @@ fn prepare(
 fn set_keepalive(socket: &Socket) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
-    socket.set_tcp_keepalive(
-        &TcpKeepalive::new()
-            .with_time(PROBE_AFTER)
-            .with_interval(PROBE_EVERY),
-    )
+    let keepalive = TcpKeepalive::new().with_time(PROBE_AFTER);
+    socket.set_tcp_keepalive(&keepalive.with_interval(PROBE_EVERY))
 }
 
 #[cfg(target_os = "linux")]

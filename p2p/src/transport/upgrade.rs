@@ -1,5 +1,5 @@
-//! Stacks the layers of a connection: TCP or a circuit through a relay, noise (encryption), the admission gate, and
-//! yamux (streams).
+//! Stacks the layers of a connection: TCP or a *circuit* through a relay, noise (encryption), the admission *gate*,
+//! which checks that the remote belongs to the cluster, and yamux (streams).
 //!
 //! A relay cannot read the bytes it carries. Relayed and hole-punched connections pass the same gate.
 //!
@@ -14,7 +14,8 @@
 //!   1       (one byte: accepted) →
 //! ```
 //!
-//! If the listener is a newcomer, the last byte is left out, and all three messages follow in the other direction.
+//! If the listener is a *newcomer*, which has yet to be admitted to the cluster itself, the last byte is left out, and
+//! all three messages follow in the other direction.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -54,8 +55,8 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Concurrent streams per connection, from both sides. Exceeding this closes the connection.
 ///
-/// Peers that keep to the limits of the protocols above use at most 52 and their circuits: 32 control requests, 12
-/// bulk streams, and 8 of gossip, ping and identify.
+/// A peer that keeps to the protocols' limits uses at most 52 streams (32 for requests, 12 for NAR transfers, and 8 for
+/// gossip, ping and identify), and one for each circuit.
 pub(crate) const STREAMS_MAX: usize = 64 + CIRCUITS_PER_PEER_MAX;
 
 /// The dialer's acceptance byte.
@@ -68,18 +69,13 @@ pub fn test_transport(
     gate: Arc<dyn AdmissionGate>,
     streams_max: usize,
 ) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
-    build_transport(
-        identity,
-        gate,
-        LinkTable::default(),
-        TcpTransport::default(),
-        None,
-        streams_max,
-    )
+    let links = LinkTable::default();
+    let tcp = TcpTransport::default();
+    build_transport(identity, gate, links, tcp, None, streams_max)
 }
 
-/// Builds a node's transport, with `streams_max` streams per connection. Every connection passes
-/// `gate`. Fails if the identity cannot sign.
+/// Builds a node's transport, with `streams_max` streams per connection. Every connection passes `gate`, and then
+/// reports its traffic to `links`, which track whether peers are alive. Fails if the identity cannot sign.
 pub(crate) fn build_transport(
     identity: &Identity,
     gate: Arc<dyn AdmissionGate>,
@@ -129,6 +125,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
 
     fn upgrade_inbound(self, socket: T, info: Self::Info) -> Self::Future {
         with_deadline(async move {
+            // The meter sits below the encryption, so that it sees the bytes of a message before that is complete.
             let meter = TrafficMeter::default();
             let socket = meter.clone().wrap(socket);
             let (peer, mut channel) = self.noise.upgrade_inbound(socket, info).await?;

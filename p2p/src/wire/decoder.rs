@@ -1,4 +1,4 @@
-//! Decodes the bytes of a bulk stream into frames, incrementally.
+//! Decodes the bytes of a bulk stream, over which peers exchange the chunks of NARs, into frames, incrementally.
 
 use bytes::{Buf, BytesMut};
 
@@ -15,6 +15,8 @@ pub struct WireDecoder {
     buffer: BytesMut,
     /// Bytes still to come of a frame of an unknown type.
     skip: usize,
+    /// The next request's cache, and the older NAR (*base*) against which its chunks may be sent as differences. They
+    /// arrive in frames of their own before the request, so that older versions skip them.
     prefixes: RequestPrefixes,
     failure: Option<FrameDecodeError>,
 }
@@ -35,9 +37,7 @@ impl WireDecoder {
         self.buffer.extend_from_slice(&bytes[skipped..]);
     }
 
-    /// The next complete frame; `None` until more bytes are fed.
-    ///
-    /// Payloads share the read buffer and are not copied.
+    /// The next complete frame; `None` until more bytes are fed. Payloads share the read buffer and are not copied.
     // Not an iterator: `None` means "not yet".
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<Frame>, FrameDecodeError> {
@@ -66,6 +66,7 @@ impl WireDecoder {
             }
             let len = HEADER_LEN + payload_len as usize;
             let missing = len.saturating_sub(self.buffer.len());
+            // A frame of an unknown type comes from a newer version. It is skipped without being buffered.
             if known_len_max.is_none() {
                 self.buffer.advance(len - missing);
                 self.skip = missing;

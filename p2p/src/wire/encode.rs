@@ -1,4 +1,6 @@
-//! Encodes the frames of a bulk stream into bytes. [`crate::wire`] describes the format.
+//! Encodes the frames of a bulk stream, over which peers exchange the chunks of NARs. [`crate::wire`] has the format.
+//! A header is (type, flags, request number). A request's cache and its *base*, the older NAR against which chunks may
+//! be sent as deltas, go into frames of their own before it, which older versions skip.
 
 use std::time::Duration;
 
@@ -51,6 +53,7 @@ impl Frame {
             out.put_slice(cache.as_bytes());
         }
         let start = out.len();
+        // The header is filled in last, when the payload's length is known.
         out.put_bytes(0, HEADER_LEN);
         let mut body = Bytes::new();
         let header = self.put_payload(&mut out, &mut body);
@@ -213,6 +216,7 @@ fn put_object(out: &mut BytesMut, object: &NarObject) {
     out.put_slice(object.manifest.as_bytes());
 }
 
+/// Writes a state byte and a `u32`. Only a partial NAR has a number of sections (runs of chunks) and a bitmap there.
 fn put_have(out: &mut BytesMut, have: &SectionAvailability) {
     match have {
         SectionAvailability::Nothing => out.put_slice(&[0, 0, 0, 0, 0]),

@@ -1,4 +1,5 @@
-//! The frames of the bulk stream protocol, with their fields and limits. A *section* is a run of a NAR's chunks.
+//! The frames of the bulk stream protocol, with which peers exchange the chunks of NARs, and their limits. A *manifest*
+//! lists a NAR's chunks, and a *section* is a run of them. *Credit* is the bytes that a requester allows to be sent.
 
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ pub struct NarObject {
     pub cache: Option<CacheId>,
 }
 
-/// Identifies the *base* of a delta: an older NAR in the request's cache that both sides may have.
+/// Identifies a *base*: an older NAR of the request's cache, against which a chunk is sent as a difference (*delta*).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeltaBaseId {
     /// Its store path.
@@ -327,5 +328,5 @@ pub(super) const NODE_LEN: usize = 32;
 pub(super) const HELLO_LEN: usize = 2 + 4 + 4 + 16;
 pub(super) const RANGE_LEN: usize = 8;
 pub(super) const GET_HEAD_LEN: usize = OBJECT_LEN + 1 + 4;
-/// The length of a [`Have`] before its bitmap: a state byte and the number of sections.
+/// The length of a [`Frame::Have`] before its bitmap: a state byte and the number of sections.
 pub(super) const HAVE_HEAD_LEN: usize = 5;

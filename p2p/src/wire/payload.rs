@@ -1,4 +1,5 @@
-//! Decodes the payload of each frame type of the bulk stream protocol, and states its size limit.
+//! Decodes the payload of each frame type of the bulk stream protocol, with which peers exchange the chunks of NARs,
+//! and states its size limit. [`crate::wire`] has the table of fields. An *object* is a NAR with a particular chunking.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::wire::frame::{
 };
 use crate::wire::sections::bitmap_len;
 
-/// The cache and the delta base of a request, which arrive in separate frames before it.
+/// A request's cache and its *base* (an older NAR to make deltas against), which arrive in separate frames before it.
 #[derive(Debug, Default)]
 pub(super) struct RequestPrefixes {
     pub(super) cache: Option<CacheId>,
@@ -91,7 +92,7 @@ pub(super) fn read_frame(
             base: prefixes.base.map(Box::new),
         },
         kind::GET_MANY => Frame::GetMany {
-            // Every object has a number of its own.
+            // Object `i` gets the request number `req + i`, which must not overflow.
             req: req.checked_add(OBJECTS_MAX as u32).map(|_| req)?,
             objects: read_list(payload, object)?,
         },
@@ -167,6 +168,7 @@ fn read_manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {
     })
 }
 
+/// Reads which sections (runs of chunks) a peer has: a state byte, their total number, and a bitmap if only some.
 fn read_have(payload: &mut Bytes) -> Option<SectionAvailability> {
     let state = payload.try_get_u8().ok()?;
     let len = payload.try_get_u32().ok()?;

@@ -1,6 +1,5 @@
-//! Groups a NAR's chunks into *sections*: the runs of chunks that downloads schedule and that nodes announce.
-//!
-//! Sections are not verified as such; each chunk is.
+//! Groups a NAR's chunks into *sections*: the runs of chunks that downloads schedule and that nodes announce. Only
+//! chunks are verified, not sections. A *frame* is a compressed chunk, and a *manifest* lists the chunks of a NAR.
 
 use std::ops::Range;
 
@@ -223,6 +222,7 @@ impl SectionSet {
             u64::from_le_bytes(word)
         };
         let words: Vec<u64> = bytes.chunks(8).map(word).collect();
+        // The unused high bits of the last word must be zero.
         let beyond = match len % WORD {
             0 => 0,
             used => words.last()? >> used,

@@ -120,9 +120,8 @@ impl fmt::Display for CheckStatus {
 impl ConsistencyReport {
     /// Whether every guarantee always held.
     pub fn is_consistent(&self) -> bool {
-        self.steps
-            .iter()
-            .all(|step| step.status == CheckStatus::Holds)
+        let mut steps = self.steps.iter();
+        steps.all(|step| step.status == CheckStatus::Holds)
     }
 }
 
@@ -135,12 +134,12 @@ impl ConsistencyReport {
 pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> ConsistencyReport {
     let name = getrandom::u64().expect("the system's random source works");
     let folder = format!("check/{name:016x}");
-    let mut findings =
-        ResultCollector(ConsistencyGuarantee::ALL.map(|guarantee| GuaranteeResult {
-            guarantee,
-            tries: 0,
-            status: unknown("it could not be tried"),
-        }));
+    let untried = ConsistencyGuarantee::ALL.map(|guarantee| GuaranteeResult {
+        guarantee,
+        tries: 0,
+        status: unknown("it could not be tried"),
+    });
+    let mut findings = ResultCollector(untried);
     let mut write_error = None;
     let mut cleanup_error = None;
     if let Some(first) = clients.first() {
@@ -200,10 +199,8 @@ impl From<BucketError> for CheckStatus {
 }
 
 fn check_clock(client: &dyn Bucket) -> Result<(), CheckStatus> {
-    let ahead = client
-        .health()
-        .clock_ahead_seconds
-        .ok_or_else(|| unknown("no answer had a date"))?;
+    let ahead = client.health().clock_ahead_seconds;
+    let ahead = ahead.ok_or_else(|| unknown("no answer had a date"))?;
     if ahead.unsigned_abs() > CLOCK_SECONDS_MAX {
         let reason = format!(
             "the server's clock is {} this machine's",
@@ -228,7 +225,7 @@ async fn try_round(
         let key = format!("{folder}/{name}");
         if let Err(error) = client(round).put(&key, body_of(&key)).await {
             findings.add(ConsistencyGuarantee::PutThenGet, Err(error.clone().into()));
-            // Otherwise each object would wait on a server that is down or refusing.
+            // The check ends here, or each further object would wait for a server that is down or refusing.
             return Err(error);
         }
         present.insert(key.clone());
@@ -343,6 +340,7 @@ async fn check_paging(
     });
     for listing in run_concurrently(listings).await {
         let finding = match listing {
+            // A single page says nothing about paging.
             Ok((_, pages)) if pages < 2 => continue,
             Ok((keys, _)) if keys.iter().eq(present) => Ok(()),
             Ok((keys, _)) => {
@@ -407,8 +405,8 @@ fn unknown(reason: &str) -> CheckStatus {
 
 /// The names of the test objects: unsorted, with characters that sort before, between and after the slash and digits.
 ///
-/// As with packs and journals, no name begins with that of a folder beside it. SeaweedFS lists folder
-/// by folder, and would put `a/b` before `a-b`.
+/// Like the real keys in a bucket, no name begins with that of a folder beside it. The S3 server SeaweedFS lists folder
+/// by folder, so it would put `a/b` before `a-b` and fail the check needlessly.
 const NAMES: [&str; 7] = ["m", "a-b", "d/b", "z_", "a.b", "B0", "a0"];
 /// The largest tolerated clock offset. Retention uses the server's timestamps and is unsafe with a larger one.
 const CLOCK_SECONDS_MAX: u64 = 3600;

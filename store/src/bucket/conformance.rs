@@ -127,10 +127,8 @@ async fn check_order(bucket: &dyn Bucket, folder: &str) -> CheckResult {
         put(bucket, &format!("{folder}/{name}"), bytes(name.len())).await?;
     }
     let expected = names.map(|name| (format!("{folder}/{name}"), name.len() as u64));
-    let listed = list(bucket, &format!("{folder}/"), None)
-        .await?
-        .into_iter()
-        .map(|object| (object.key, object.len));
+    let listed = list(bucket, &format!("{folder}/"), None).await?;
+    let listed = listed.into_iter().map(|object| (object.key, object.len));
     expect_equal("keys and lengths", listed.collect(), expected.to_vec())
 }
 
@@ -139,10 +137,8 @@ async fn check_pages(bucket: &dyn Bucket, folder: &str) -> CheckResult {
     for number in [3, 9, 1, 5, 7] {
         put(bucket, &format!("{folder}/{number}"), bytes(1)).await?;
     }
-    let first = bucket
-        .list(&prefix, None)
-        .await
-        .map_err(|error| error.to_string())?;
+    let first = bucket.list(&prefix, None).await;
+    let first = first.map_err(|error| error.to_string())?;
     if first.is_last || first.objects.is_empty() {
         return Err(format!("the first page of five objects is {first:?}"));
     }
@@ -208,7 +204,7 @@ async fn check_counters(bucket: &dyn Bucket, folder: &str) -> CheckResult {
         after.head.requests - before.head.requests,
         after.get.failures - before.get.failures,
     ];
-    // Reads may have been retried.
+    // Reads may have been retried, so their requests are not compared exactly. 13 is the 10 and the 3 bytes read.
     match counted {
         [1, 10, 13, heads, 0] if heads > 0 => Ok(()),
         _ => Err(format!("counted {counted:?}")),
@@ -251,7 +247,7 @@ fn shown(value: &impl std::fmt::Debug) -> String {
     text.chars().take(200).collect()
 }
 
-/// A byte pattern with period 251.
+/// A byte pattern whose period is prime, so that a read at an offset that is wrong by a power of two shows.
 fn bytes(len: usize) -> Bytes {
     (0..len).map(|n| (n % 251) as u8).collect()
 }

@@ -1,4 +1,5 @@
-//! A local on-disk index of a bucket's contents, rebuilt from the bucket if lost.
+//! A local on-disk index of an S3 bucket's contents, rebuilt from the bucket if lost. The bucket's objects are *packs*
+//! of NAR chunks and *manifests* (lists of chunks), each keyed by its hash. A key may have *copies* in several packs.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -79,7 +80,7 @@ impl BucketIndex {
         self.len() == 0
     }
 
-    /// Runs one maintenance step. Returns `true` if more work is ready.
+    /// Runs one step of writing or merging the index's files. Returns `true` if more work is ready.
     pub fn maintain(&self) -> Result<bool, LocatorError> {
         self.locator.maintain()
     }
@@ -90,6 +91,7 @@ impl BucketIndex {
     }
 }
 
+/// The locator points at a record's header, and a [`BucketLocation`] at the body after it, which is all that is read.
 fn to_locator_location(location: &BucketLocation) -> ChunkLocation {
     ChunkLocation {
         pack: location.pack,

@@ -96,6 +96,7 @@ enum ObjectMutation {
 
 #[derive(Debug, Default)]
 struct MemoryClientState {
+    /// The faults for the next requests, each with the only operation that it applies to, if any.
     script: VecDeque<(Option<BucketOp>, Option<InjectedFault>)>,
     random: SplitMix64,
     chances: FaultProbabilities,
@@ -195,10 +196,8 @@ impl MemoryBucket {
     /// Keys and bodies of all objects, bypassing faults.
     pub fn objects(&self) -> BTreeMap<String, Bytes> {
         let server = self.server.lock();
-        let objects = server.objects.iter();
-        objects
-            .map(|(key, stored)| (key.clone(), stored.body.clone()))
-            .collect()
+        let to_pair = |(key, stored): (&String, &StoredObject)| (key.clone(), stored.body.clone());
+        server.objects.iter().map(to_pair).collect()
     }
 
     /// Writes an object, bypassing faults, to simulate another writer or corruption.
@@ -237,6 +236,7 @@ impl MemoryBucket {
         };
         let outcome = received.and_then(|()| read(&server));
         let error = outcome.as_ref().err();
+        // A real client learns the server's clock from any response.
         if !error.is_some_and(BucketError::is_transient) {
             client.health.clock_ahead_seconds = Some(0);
         }
@@ -395,6 +395,7 @@ impl MemoryServerState {
 
     fn page(&self, prefix: &str, after: Option<&str>) -> ListPage {
         let mut seen: BTreeMap<&String, &StoredObject> = self.objects.iter().collect();
+        // A lagging listing is simulated by undoing the latest changes.
         for (key, before) in self.history.iter().rev().take(self.list_lag) {
             match before {
                 Some(stored) => seen.insert(key, stored),

@@ -1,8 +1,8 @@
-//! Packs in a bucket: built in memory, indexed by their footer and read in ranges.
+//! *Packs* in an S3 bucket: objects that bundle many NAR chunks and *manifests* (the lists of a NAR's chunks). A pack
+//! is built in memory, written once, indexed by its footer and read in ranges. A *frame* is a chunk compressed by zstd.
 //!
-//! **Shape**: as [on disk](crate::record), but with only chunks and manifests. A manifest record
-//! holds just the encoding, keyed by its BLAKE3. Each pack is one write-once object
-//! ([`PackId::object_key`]).
+//! **Shape**: as [on disk](crate::record): a head, records that each have a header and a body, a footer that lists
+//! them, and a fixed tail that locates the footer. A manifest's body is just its encoding, and its key is its BLAKE3.
 
 use std::ops::Range;
 
@@ -92,7 +92,7 @@ impl PackContents {
 }
 
 impl PackBuilder {
-    /// An empty pack. `random` supplies the id and salt and must never be reused.
+    /// An empty pack. `random` must be fresh: it supplies the id, and the salt that makes record headers unforgeable.
     pub fn new(random: [u8; 24]) -> Self {
         let (id, salt) = random.split_first_chunk().expect("16 of 24 bytes");
         let salt = salt.first_chunk().expect("the other 8");
@@ -138,8 +138,8 @@ impl PackBuilder {
     fn add(&mut self, kind: RecordKind, key: [u8; 32], raw_len: u32, body: &[u8]) {
         let header = RecordHeader::new(kind, key, raw_len, body);
         // The offset fits a `u32`: a pack is full at 16 MiB, and the longest record has 128 MiB.
-        self.entries
-            .push(FooterEntry::new(&header, self.bytes.len() as u32));
+        let offset = self.bytes.len() as u32;
+        self.entries.push(FooterEntry::new(&header, offset));
         self.bytes.extend_from_slice(&header.encode(&self.salt));
         self.bytes.extend_from_slice(body);
     }

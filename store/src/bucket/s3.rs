@@ -1,17 +1,17 @@
 //! A bucket on a real server, accessed through the S3 SDK.
 //!
-//! The SDK's retries, its timeouts (except for connecting) and the checksums that non-AWS servers
-//! may not support are disabled. Instead:
+//! The SDK's retries, its timeouts (except for connecting) and the checksums that non-AWS servers may not support are
+//! disabled (`options`). Instead:
 //!
 //! - an [`S3RetryPolicy`] retries with full-jitter backoff, for a bounded time; a write only if it was throttled, or
 //!   refused with an access key that has been renewed since;
-//! - a limiter allows 4 to 64 requests in flight, growing on success and halving when the server is
-//!   busy;
-//! - a circuit breaker opens after five consecutive failures and admits one probe every 5 s; other
-//!   requests fail immediately with [`BucketError::Unreachable`].
+//! - a `limiter` allows 4 to 64 requests in flight, growing on success and halving when the server is busy;
+//! - a circuit breaker opens after five consecutive failures and admits one probe every 5 s; other requests fail
+//!   immediately with [`BucketError::Unreachable`].
 //!
-//! Lengths, ranges and listing order are validated in each response. No more of a body is buffered
-//! than was requested.
+//! `response` validates lengths, ranges and listing order, and buffers no more than was requested. `failure` classifies
+//! errors. `credentials` and `aws_settings` find the access key, `connector` carries the SDK's HTTP requests, and
+//! `signer` signs requests that bypass the SDK. `clock` measures the server's clock offset, `uplink` the upload speed.
 
 mod aws_settings;
 mod clock;
@@ -136,8 +136,8 @@ impl S3Bucket {
         failure::classify_sdk_error(target, ahead, &self.options.credentials, error)
     }
 
-    /// Sends a request, retrying as the policy allows. A put is repeated only after it was
-    /// throttled or refused, since any other attempt may have used its key.
+    /// Sends a request, retrying as the policy allows. `bytes` is the length of its body, which extends the timeouts. A
+    /// put is repeated only after it was throttled or refused, since any other attempt may have written its key.
     async fn with_retries<T, F>(
         &self,
         target: S3Request<'_>,
@@ -155,10 +155,8 @@ impl S3Bucket {
             let outcome = self.attempt(target.operation, bytes, deadline, request());
             let failure = match outcome.await {
                 Ok(value) => {
-                    self.state
-                        .lock()
-                        .health
-                        .record(target.operation, None, SystemTime::now());
+                    let health = &mut self.state.lock().health;
+                    health.record(target.operation, None, SystemTime::now());
                     return Ok(value);
                 }
                 Err(failure) => failure,
@@ -194,9 +192,10 @@ impl S3Bucket {
         deadline: Instant,
         request: impl Future<Output = Result<T, AttemptFailure>>,
     ) -> Result<T, AttemptFailure> {
+        // An open breaker fails the request before it waits for a permit. `begin_attempt` checks again afterwards.
         self.refuse_while_open()?;
         let Ok(permit) = timeout_at(deadline.into(), self.limiter.acquire()).await else {
-            // Slow requests hold all permits.
+            // Slow requests hold all permits. Nothing was sent, so it is certain that the attempt had no effect.
             let pause = None;
             let is_certain = true;
             return Err(AttemptFailure::Busy { pause, is_certain });
@@ -247,7 +246,7 @@ impl S3Bucket {
         let mut state = self.state.lock();
         if let Some(reason) = failure.and_then(AttemptFailure::outage_reason) {
             let now = Instant::now();
-            // Every timeout counts; other concurrent failures count as one.
+            // Every timeout counts. Other failures of concurrent requests count as one, since one outage causes all.
             match failure {
                 Some(AttemptFailure::Timeout(_)) => state.breaker.record_failure(now),
                 _ => state.breaker.record_concurrent_failure(now, began),
@@ -298,12 +297,8 @@ impl S3Bucket {
         len_max: u64,
     ) -> Result<Bytes, AttemptFailure> {
         let header = range.map(|range| format!("bytes={}-{}", range.start, range.end - 1));
-        let get = self
-            .client
-            .get_object()
-            .bucket(&self.options.bucket)
-            .key(self.full_key(target.key))
-            .set_range(header);
+        let get = self.client.get_object().bucket(&self.options.bucket);
+        let get = get.key(self.full_key(target.key)).set_range(header);
         // The headers must arrive within the timeout of a bodyless request.
         let time = self.options.policy.attempt_time_max;
         let output = timeout(time, get.send())
@@ -393,7 +388,7 @@ impl S3Bucket {
         let sent = delete.key(self.full_key(target.key)).send().await;
         match sent.map_err(|error| self.classify_error(target, error)) {
             Ok(output) => {
-                // With versioning suspended, the delete marker replaces the deleted object.
+                // A delete marker shows that versions are kept, unless its id is "null": versioning is then suspended.
                 let is_marked = output.delete_marker() == Some(true);
                 self.state.lock().health.keeps_versions =
                     is_marked && output.version_id() != Some("null");
@@ -504,11 +499,10 @@ impl Bucket for S3Bucket {
 
 impl fmt::Debug for S3Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut shown = f.debug_struct("S3Bucket");
-        shown
+        f.debug_struct("S3Bucket")
             .field("name", &self.name)
-            .field("prefix", &self.options.prefix);
-        shown.finish_non_exhaustive()
+            .field("prefix", &self.options.prefix)
+            .finish_non_exhaustive()
     }
 }
 

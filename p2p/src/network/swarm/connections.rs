@@ -1,6 +1,8 @@
 //! Handles the life cycle of a peer connection: it opens, identifies its peer, replaces other connections, and closes.
 //! A *circuit* is a connection through a relay. When one closes, its peer is *rerouted*: it counts as connected, and
-//! its requests wait, while another route is sought.
+//! its requests wait, while `searches` tries the other relays. The `dialer` knows addresses and schedules direct dials.
+//! `to_node` is the event queue to the rest of the program: if it is full, `offer` drops an event and `send` keeps it.
+//! Handlers return `Option<()>` only to exit early with `?`, if the peer or the connection is gone.
 
 use std::time::{Duration, Instant};
 
@@ -25,12 +27,9 @@ impl SwarmTask<'_> {
         peer_id: PeerId,
         mut connection: PeerConnection,
     ) {
-        let PeerConnection {
-            id,
-            direction,
-            relay,
-            ..
-        } = connection;
+        let id = connection.id;
+        let direction = connection.direction;
+        let relay = connection.relay;
         let address = connection.address.clone();
         tracing::debug!(%node, %address, ?direction, "connected");
         let now = Instant::now();
@@ -41,13 +40,13 @@ impl SwarmTask<'_> {
         if direction == ConnectionDirection::Inbound {
             self.state.rate_limit(node, PeerActivity::Connection);
         }
+        // An address at which this node's own direct dial has succeeded is worth remembering.
         let is_dialable = attempt.is_some() && relay.is_none();
         connection.is_dialable = is_dialable;
         self.add_connection(node, peer_id, connection);
         if is_dialable {
-            self.state
-                .dialer
-                .add(now, &join(Some(node), &address), AddressSource::Remembered);
+            let dialer = &mut self.state.dialer;
+            dialer.add(now, &join(Some(node), &address), AddressSource::Remembered);
             let learned = NetworkEvent::AddressLearned { node, address };
             self.state.to_node.offer(learned);
         }
@@ -56,7 +55,7 @@ impl SwarmTask<'_> {
                 let target = attempt.as_ref().and_then(|attempt| attempt.target.as_ref());
                 self.state.dialer.on_connected(now, node, target);
             }
-            // An older relay does not count the circuits that end here.
+            // The relay is gone or over its limit. A relay of an older version does not enforce that limit itself.
             Some(relay) if self.circuits_left_at(relay).is_none() => {
                 self.swarm.close_connection(id);
             }
@@ -87,6 +86,7 @@ impl SwarmTask<'_> {
         let Some(rerouting) = peer.rerouting.take() else {
             return peer.connections.push(connection);
         };
+        // The rerouting has succeeded. Gossip was lost meanwhile, so the node is told to catch the peer up.
         peer.connections = vec![connection];
         let unsent = NetworkEvent::GossipUnsent { node };
         self.state.to_node.offer(unsent);
@@ -104,7 +104,7 @@ impl SwarmTask<'_> {
         let peer = self.peers.get_mut(&node)?;
         if peer.record_start_id(&info.protocol_version) {
             tracing::debug!(%node, "peer restarted, reconnecting");
-            // Both sides dial again.
+            // The new process has missed what is sent on first connect. After the disconnect, both sides dial again.
             return self.swarm.disconnect_peer_id(peer.id).ok();
         }
         if let Some(server) = self.swarm.behaviour_mut().relay.as_mut() {
@@ -113,9 +113,11 @@ impl SwarmTask<'_> {
         let connection = peer.connection(id)?;
         connection.is_identified = true;
         if connection.relay.is_none() {
+            // Dials to public addresses leave from the port for hole punching, so the peer saw the router's mapping.
             let left_from_punch_port = connection.is_dialable && is_public(&connection.address);
             self.on_observed_address(&info.observed_addr, left_from_punch_port);
         }
+        // The peer offers to relay, so `reserve_due` will request a reservation that lets others reach this node there.
         if self.state.options.uses_relays() && info.protocols.contains(&relay::HOP_PROTOCOL_NAME) {
             self.reservations.entry(node).or_default();
         }
@@ -127,6 +129,7 @@ impl SwarmTask<'_> {
         Some(())
     }
 
+    /// Gives the peer's listen addresses to the dialer, and reports those that are worth saving for the next start.
     fn record_addresses(&mut self, node: NodeId, info: &identify::Info) -> Option<()> {
         let now = Instant::now();
         let peer = self.peers.get_mut(&node)?;
@@ -146,18 +149,15 @@ impl SwarmTask<'_> {
             .collect();
         let dialer = &mut self.state.dialer;
         let direct = peer.direct();
-        // A machine with many bridges lists more addresses than are kept, so the one in use comes last.
+        // The dialer evicts the oldest of too many addresses, so those on the host in use are added again, last.
         let in_use = direct.map(|connection| &connection.address);
         let is_dialed = direct.is_some_and(|connection| connection.is_dialable);
         let host = in_use.and_then(|address| address.iter().next());
         let working = listening
             .iter()
             .filter(|address| address.iter().next() == host);
-        for address in listening
-            .iter()
-            .chain(working)
-            .chain(in_use.filter(|_| is_dialed))
-        {
+        let preferred = working.chain(in_use.filter(|_| is_dialed));
+        for address in listening.iter().chain(preferred) {
             dialer.add(now, &join(Some(node), address), AddressSource::Remembered);
         }
         dialer.set_relayed(node, peer.relay().is_some());
@@ -178,7 +178,7 @@ impl SwarmTask<'_> {
         Some(())
     }
 
-    /// Closes all but the best connection. Waits for identify, as a dialer that expected another node hangs up first.
+    /// Closes all but the best connection, once that is identified: a dialer that expected another node hangs up first.
     fn close_replaced(&mut self, node: NodeId) {
         let peer = &self.peers[&node];
         if !peer.best().is_identified {
@@ -189,7 +189,7 @@ impl SwarmTask<'_> {
                 // The two nodes may see the connections in different orders, so only the lower id chooses.
                 self.state.me < node
             } else {
-                // The new connection may be an autonat probe, whose result needs the old one.
+                // The new connection may be a reachability probe (autonat), whose result comes over the old one.
                 !self.state.options.autonat
             };
             if may_close {
@@ -213,6 +213,7 @@ impl SwarmTask<'_> {
         Some(())
     }
 
+    /// Falls back to the peer's other connection, or reroutes a peer that is still needed, or else removes the peer.
     pub(super) fn on_closed(
         &mut self,
         node: NodeId,
@@ -226,6 +227,7 @@ impl SwarmTask<'_> {
             if peer.direct().is_none() {
                 self.state.dialer.on_disconnected(now, node);
             }
+            // Gossip on the closed connection may be lost, and the peer may have forgotten this node's subscriptions.
             self.swarm
                 .behaviour_mut()
                 .resubscribe(peer.id, id, endpoint);
@@ -240,6 +242,7 @@ impl SwarmTask<'_> {
                 until: now + REROUTING_MAX,
                 waiting: Vec::new(),
             });
+            // A circuit that closed before the peer identified itself never worked, so its relay is not tried again.
             if peer.best().is_identified {
                 self.searches.start(node, now);
             } else {
@@ -247,6 +250,7 @@ impl SwarmTask<'_> {
             }
         } else {
             self.remove_peer(node);
+            // A member may only have changed networks, so it is dialed again at once, and then sought through relays.
             if !self.state.dialer.members().is_stranger(&node) {
                 self.seek(node);
             }
@@ -258,7 +262,7 @@ impl SwarmTask<'_> {
     pub(super) fn end_failed_reroutings(&mut self, now: Instant) {
         let mut failed = Vec::new();
         for (node, peer) in &self.peers {
-            // A relay may only be restarting.
+            // A relay that was lost may only be restarting, so the peer is waited for even if no search runs.
             let may_recover = self.searches.is_seeking(node) || peer.best().has_lost_relay;
             if let Some(rerouting) = &peer.rerouting
                 && (rerouting.until <= now || !may_recover)

@@ -1,4 +1,6 @@
 //! Makes outbound connection attempts: resolves names, dials, tries fallback addresses, and classifies failures.
+//! The `dialer` decides which *targets* (nodes or bare addresses) are due. `searches` look for a relay that can open a
+//! *circuit* (a relayed connection) to a node. `Failure` is libp2p's dial error, and `DialError` is this crate's.
 
 use std::error::Error;
 use std::io;
@@ -26,6 +28,7 @@ impl SwarmTask<'_> {
         let now = Instant::now();
         let capacity = self.dial_capacity();
         for mut dial in self.state.dialer.take_due_dials(now, capacity) {
+            // A hosting provider may take dials to private addresses for a scan, so only the user can request those.
             if !dial.is_requested {
                 dial.addresses
                     .retain(|address| !would_leak_to_provider(address));
@@ -52,6 +55,7 @@ impl SwarmTask<'_> {
         self.wake_at = wakes.into_iter().flatten().min();
     }
 
+    /// How many more dials may begin: the dialer's limit on connections, less the attempts that are under way.
     pub(super) fn dial_capacity(&self) -> usize {
         let pending = self.attempts.len() + self.lookups.len() + self.opening_circuits.len();
         let outbound = self.peers.values().filter(|peer| peer.is_dialed()).count();
@@ -59,10 +63,8 @@ impl SwarmTask<'_> {
     }
 
     pub(super) fn is_direct(&self, node: NodeId) -> bool {
-        self.peers
-            .get(&node)
-            .and_then(PeerConnections::direct)
-            .is_some()
+        let peer = self.peers.get(&node);
+        peer.and_then(PeerConnections::direct).is_some()
     }
 
     /// Dials an address for a caller of the network handle, who gets the result through `reply`.
@@ -98,6 +100,7 @@ impl SwarmTask<'_> {
 
     pub(super) fn dial(&mut self, mut attempt: DialAttempt, mut addresses: Vec<Multiaddr>) {
         let peer = attempt.node.and_then(|node| node.peer_id());
+        // A directly connected node is dialed only to move to a nearer address. Finding none is then no failure.
         if attempt.replaces_connection {
             if addresses.is_empty() {
                 return;
@@ -139,9 +142,7 @@ impl SwarmTask<'_> {
         };
         let id = opts.connection_id();
         match self.swarm.dial(opts) {
-            Ok(()) => {
-                self.attempts.insert(id, attempt);
-            }
+            Ok(()) => _ = self.attempts.insert(id, attempt),
             Err(error) => self.on_dial_failed(attempt, &error),
         }
     }
@@ -165,6 +166,7 @@ impl SwarmTask<'_> {
             (Some(target), false) => self.state.dialer.on_dial_refused(now, target),
             (None, _) => {}
         }
+        // The node has connected meanwhile, so the dialer must not retry it.
         if let Some(DialTarget::Node(node)) = attempt.target
             && self.is_direct(node)
         {
@@ -174,6 +176,7 @@ impl SwarmTask<'_> {
         if let Some(reply) = attempt.reply {
             let _ = reply.send(Err(error));
         }
+        // The status tells callers when every target has had its first attempt.
         if !self.state.tried_all && self.state.dialer.has_tried_all(now) {
             self.publish_status();
         }
@@ -237,15 +240,14 @@ fn to_dial_error(failure: &Failure, expected: Option<NodeId>) -> DialError {
     }
 }
 
+/// Whether the handshake timed out or the remote hung up during it, so the address is reachable but admitted no one.
 fn is_turned_away(cause: &(dyn Error + 'static)) -> bool {
+    use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     match cause.downcast_ref() {
         Some(UpgradeError::Deadline) => true,
-        Some(UpgradeError::Io(error) | UpgradeError::Noise(noise::Error::Io(error))) => matches!(
-            error.kind(),
-            io::ErrorKind::ConnectionReset
-                | io::ErrorKind::BrokenPipe
-                | io::ErrorKind::UnexpectedEof
-        ),
+        Some(UpgradeError::Io(error) | UpgradeError::Noise(noise::Error::Io(error))) => {
+            matches!(error.kind(), ConnectionReset | BrokenPipe | UnexpectedEof)
+        }
         _ => false,
     }
 }

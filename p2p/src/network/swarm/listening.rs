@@ -13,15 +13,14 @@ use crate::network::swarm::SwarmTask;
 use crate::network::swarm::state::NetworkState;
 
 impl SwarmTask<'_> {
+    /// Runs every second. A failure that lasts is logged only once.
     pub(super) fn listen_on_new_addresses(&mut self) {
         let outcome = listen(&mut self.swarm, self.state);
         if let Err(error) = &outcome
             && !self.has_listen_error
         {
-            tracing::warn!(
-                error = error as &dyn std::error::Error,
-                "members cannot connect yet"
-            );
+            let error = error as &dyn std::error::Error;
+            tracing::warn!(error, "members cannot connect yet");
         }
         self.has_listen_error = outcome.is_err();
     }

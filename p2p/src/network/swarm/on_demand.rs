@@ -1,5 +1,5 @@
 //! Opens and closes on-demand connections. A cluster that is too large for a full mesh connects to most members only
-//! while it needs them.
+//! while it needs them. The `dialer` chooses whom to dial and to drop. A *circuit* is a connection through a relay.
 
 use std::time::Instant;
 
@@ -13,17 +13,18 @@ impl SwarmTask<'_> {
     pub(super) fn request_connection(&mut self, nodes: &[NodeId]) -> bool {
         let now = Instant::now();
         let due = self.state.dialer.request_connection(now, nodes);
+        // If a direct dial has not succeeded by the caller's next request, a search for a relay begins too.
         for node in due.iter().filter(|node| nodes.contains(node)) {
             self.searches.start(*node, now + ON_DEMAND_INTERVAL);
         }
         if !due.is_empty() {
             self.dial_due();
         }
-        nodes
-            .iter()
-            .any(|node| self.state.dialer.is_awaited(now, node))
+        let dialer = &self.state.dialer;
+        nodes.iter().any(|node| dialer.is_awaited(now, node))
     }
 
+    /// Disconnects surplus peers, idle ones first. Only the side that dialed does so, and never under a circuit.
     pub(super) fn close_unneeded(&mut self, now: Instant) {
         if !self.state.dialer.members().is_large() {
             return;
@@ -36,20 +37,19 @@ impl SwarmTask<'_> {
             .collect();
         let is_busy = |node: &NodeId| {
             let peer = &self.peers[node];
+            let mut requests = self.requests.values();
             now < peer.last_message_at + REQUEST_DEADLINE
                 || self.swarm.behaviour().bulk.has_streams(peer.best().id)
-                || self
-                    .requests
-                    .values()
-                    .any(|(request, _)| request.node == *node)
+                || requests.any(|(request, _)| request.node == *node)
         };
         for node in self.state.dialer.surplus_peers(now, dialed, is_busy) {
             tracing::debug!(%node, "peer no longer needed");
-            // Fails if it has just gone.
+            // This fails only if the peer has just disconnected.
             let _ = self.swarm.disconnect_peer_id(self.peers[&node].id);
         }
     }
 
+    /// Whether this node relays for the peer, or reaches another node through it.
     fn carries_circuits(&self, node: NodeId) -> bool {
         let server = self.swarm.behaviour().relay.as_ref();
         server.is_some_and(|server| server.is_relaying_for(&self.peers[&node].id))

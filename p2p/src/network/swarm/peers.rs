@@ -1,5 +1,6 @@
-//! The swarm task's record of each connected peer and its connections, and the choice of the best connection. A
-//! *circuit* is a connection through a relay.
+//! The record of each connected peer and its connections, and the choice of the best connection. A *circuit* is a
+//! connection through a relay. A connection is *young* for its first few seconds. If both nodes dial each other at
+//! once, they get two young connections, and must agree on which one to keep.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ use crate::transport::relay_server::{CIRCUITS_PER_OLDER_PEER_MAX, CIRCUITS_PER_P
 /// Pings in a row that must fail for a connection to count as dead.
 const PINGS_MISSED_MAX: u32 = 2;
 
-/// Characters of an agent's name that are kept.
+/// The most characters that are kept of a peer's *agent*: the name and version that it reports.
 const AGENT_LEN_MAX: usize = 128;
 
 /// Characters that are kept of a peer's *start id*: its protocol version, with a number that changes at each restart.
@@ -33,7 +34,7 @@ pub(super) struct PeerConnection {
     pub(super) direction: ConnectionDirection,
     pub(super) address: Multiaddr,
     pub(super) relay: Option<NodeId>,
-    /// See [`PeerInfo::is_dialable`].
+    /// Whether this node has dialed `address` itself, without a relay or hole punching.
     pub(super) is_dialable: bool,
     pub(super) is_identified: bool,
     pub(super) has_lost_relay: bool,
@@ -92,7 +93,7 @@ impl PeerConnection {
         now.duration_since(self.since) <= YOUNG_CONNECTION_AGE
     }
 
-    /// The peer's distance. One that mDNS has found is near even if it is so busy that it replies late.
+    /// The peer's distance, from `Lan` over `Site` to `Wan`. A *neighbour*, found by mDNS, is near even if it is slow.
     fn tier(&self, is_neighbour: bool) -> SourceTier {
         if self.relay.is_some() {
             SourceTier::Wan
@@ -111,6 +112,7 @@ pub(super) struct PeerConnections {
     pub(super) connections: Vec<PeerConnection>,
     /// Set while its only connection is a circuit that has closed.
     pub(super) rerouting: Option<PendingReroute>,
+    /// Whether it runs version 0.2.0 or earlier, which accepts few streams, and no NAR transfers (`bulk`) on a circuit.
     pub(super) is_older_version: bool,
     pub(super) has_restarted: bool,
     /// When a request or a response last came from it.
@@ -125,7 +127,7 @@ pub(super) struct PeerConnections {
 /// The state of a peer whose circuit has closed. It still counts as connected while another route is sought.
 pub(super) struct PendingReroute {
     pub(super) until: Instant,
-    /// Commands for the peer. They are bounded by its request slots, and by the callers that open streams.
+    /// Commands to run once the search has ended. The limit on requests per peer and the callers bound their number.
     pub(super) waiting: Vec<NetworkCommand>,
 }
 
@@ -146,12 +148,10 @@ impl PeerConnections {
     }
 
     pub(super) fn connection(&mut self, id: ConnectionId) -> Option<&mut PeerConnection> {
-        self.connections
-            .iter_mut()
-            .find(|connection| connection.id == id)
+        self.connections.iter_mut().find(|other| other.id == id)
     }
 
-    /// Records the peer's generation and start id. Returns whether they changed.
+    /// Records the peer's protocol version and start id. Returns whether they changed, which means a restart.
     ///
     /// This happens when a machine loses power and returns before its old connection times out. The
     /// new process has then missed the state sent on first connect, like our topic subscriptions.
@@ -169,7 +169,7 @@ impl PeerConnections {
         self.listening = listening;
     }
 
-    /// The peer's listen address on the remote host of a direct connection that this node's dialer did not make.
+    /// For a peer that dialed in: its listen address on the IP address that it came from, where a dial should reach it.
     pub(super) fn listen_address_on_remote_host(&self) -> Option<Multiaddr> {
         let direct = self.direct().filter(|connection| !connection.is_dialable)?;
         let is_there = |address: &&Multiaddr| address.iter().next() == direct.address.iter().next();
@@ -227,9 +227,8 @@ impl PeerConnections {
     }
 
     pub(super) fn all_but_best(&self) -> impl Iterator<Item = &PeerConnection> {
-        self.connections
-            .iter()
-            .filter(|other| other.id != self.best().id)
+        let all = self.connections.iter();
+        all.filter(|other| other.id != self.best().id)
     }
 
     /// Whether a connection was made at about the same time as the best.

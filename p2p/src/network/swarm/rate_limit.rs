@@ -1,8 +1,8 @@
 //! Per-peer rate limits and flood detection.
 //!
-//! Each unsolicited action is charged to two token buckets. When the small bucket is empty, the
-//! action is dropped. When the large bucket is empty too, the peer is reported as misbehaving.
-//! Accounts outlive connections, so reconnecting does not reset them.
+//! Each unsolicited action is charged to two token buckets. When the small `drop_limit` is empty, the action is
+//! dropped. When the large `report_limit` is empty too, the peer is reported as misbehaving. Accounts outlive
+//! connections, so reconnecting does not reset them.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use crate::network::event::PeerMisbehaviour;
 pub(crate) enum PeerActivity {
     Gossip,
     Request,
-    /// The peer opens a bulk stream beyond its limit.
+    /// The peer opens more streams for NAR transfers than it may.
     SurplusStream,
     Connection,
 }
@@ -88,15 +88,15 @@ struct RateLimitAccount {
 }
 
 impl RateLimitAccount {
-    /// Limits are (burst, per second): acts beyond `drop_limit` are dropped, beyond `report_limit`
-    /// reported. An honest peer forwards only the gossip it accepts from its eight neighbours,
-    /// requests no more than a fast client does, and reconnects at most once a second.
+    /// Creates an account with full buckets. The pairs are (burst, per second). An honest peer stays below them: it
+    /// forwards only the gossip that it accepts from its eight neighbours, requests no more than a fast client does,
+    /// and reconnects at most once a second.
     fn full(activity: PeerActivity, updated_at: Instant) -> RateLimitAccount {
         use PeerMisbehaviour::{ConnectionFlood, GossipFlood, RequestFlood, StreamFlood};
         let (drop_limit, report_limit, offence) = match activity {
             PeerActivity::Gossip => ((1024.0, 256.0), (8192.0, 2048.0), GossipFlood),
             PeerActivity::Request => ((2048.0, 1024.0), (65_536.0, 4096.0), RequestFlood),
-            // The caller has already reset the stream.
+            // The caller has already reset a surplus stream, and drops no connection. These two only detect floods.
             PeerActivity::SurplusStream => ((0.0, 0.0), (256.0, 8.0), StreamFlood),
             PeerActivity::Connection => ((f64::MAX, 0.0), (120.0, 1.0), ConnectionFlood),
         };
@@ -139,7 +139,7 @@ impl TokenBucket {
     }
 }
 
-/// Four for each connection there can be, and as many for peers that have gone.
+/// This allows one account per activity for each possible connection, and as many again for peers that have gone.
 const ACCOUNTS_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Opens *circuits*, or connections through a relay, to nodes that no direct connection reaches, and supplies hole
-//! punching with addresses.
+//! punching with addresses. A *search* for a node tries, one after another, the peers that granted this node a relay
+//! reservation. *Last-resort* relays are members that are paused or limit their uploads, and should be spared.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,15 +19,13 @@ use crate::relay_search::RelayRoute;
 impl SwarmTask<'_> {
     /// Dials a node that is believed to be online, and tries the relays if that takes long.
     pub(super) fn seek(&mut self, node: NodeId) {
+        let dialer = &mut self.state.dialer;
         if node != self.state.me
             && !self.peers.contains_key(&node)
             && !self.searches.is_seeking(&node)
-            && self
-                .state
-                .dialer
-                .should_relay_to(&node, self.searches.active_count())
+            && dialer.should_relay_to(&node, self.searches.active_count())
         {
-            let dialed_at = self.state.dialer.dial_soon(Instant::now(), node);
+            let dialed_at = dialer.dial_soon(Instant::now(), node);
             self.searches.start(node, dialed_at + DIRECT_HEAD_START);
         }
     }
@@ -49,6 +48,7 @@ impl SwarmTask<'_> {
         let relays = self.ranked_relays();
         let last_resort = &self.state.last_resort_relays;
         let preferred = &relays[..relays.partition_point(|relay| !last_resort.contains(relay))];
+        // A connected peer needs a circuit only to leave a last-resort relay. Others may use any, unless banned.
         let relays_to = |node: &NodeId| match self.peers.get(node) {
             Some(peer) if peer.rerouting.is_none() => {
                 last_resort.contains(&peer.relay()?).then_some(preferred)
@@ -82,11 +82,12 @@ impl SwarmTask<'_> {
             let peer = &self.peers[relay];
             let is_last_resort = self.state.last_resort_relays.contains(relay);
             let is_configured = self.state.configured_circuit(*relay).is_some();
+            // Lower keys sort first, so `false` is better.
             (
                 is_last_resort,
                 peer.is_older_version,
                 !is_configured,
-                // In a large cluster, a peer that is no hub is unlikely to be connected to the target.
+                // In a large cluster, only a *hub* (a member that all sites reach) is likely connected to the target.
                 list.is_large() && !list.is_hub(relay),
                 peer.best().min_rtt,
             )
@@ -120,8 +121,9 @@ impl SwarmTask<'_> {
         Some(id)
     }
 
-    /// Gives hole punching the addresses at which peers may find this node. Most routers keep the punch port's number.
-    /// For the others, the port that the peer has observed is added if `left_from_punch_port` is set.
+    /// Gives hole punching the addresses at which peers may find this node: the `observed` IP address with the port
+    /// that punches leave from, whose number most routers keep. For other routers, `observed` itself is added if the
+    /// connection left from that port.
     pub(super) fn on_observed_address(
         &mut self,
         observed: &Multiaddr,
@@ -153,4 +155,5 @@ impl SwarmTask<'_> {
     }
 }
 
+/// How long a direct dial may take before the relays are tried too.
 const DIRECT_HEAD_START: Duration = Duration::from_secs(1);

@@ -1,4 +1,5 @@
-//! Sends control requests to peers, passes their requests to the node, and opens bulk streams.
+//! Sends *control requests* (small messages with one reply) to peers, passes theirs to the rest of this node, and opens
+//! *bulk streams*, which carry NARs. A peer's *link* records its traffic, from which callers tell that it is alive.
 
 use std::time::Instant;
 
@@ -51,6 +52,7 @@ impl SwarmTask<'_> {
     pub(super) fn on_control(&mut self, event: control::ControlEvent) -> Option<()> {
         if let control::ControlEvent::Message { peer, .. } = &event
             && let Some(peer) = self.peers.get_mut(&NodeId::from_peer_id(peer)?)
+        // A peer that has sent messages recently counts as busy when surplus connections are closed.
         {
             peer.last_message_at = Instant::now();
         }
@@ -81,7 +83,7 @@ impl SwarmTask<'_> {
                 self.on_request_failed(request, &error);
             }
             control::ControlEvent::InboundFailure { peer, error, .. } => match error {
-                // The node chose not to reply.
+                // The node chose not to reply, which is no error.
                 InboundFailure::ResponseOmission => {}
                 error => tracing::debug!(%peer, %error, "request of a peer"),
             },
@@ -91,6 +93,7 @@ impl SwarmTask<'_> {
     }
 
     fn on_request_failed(&mut self, request: OutboundControlRequest, failure: &OutboundFailure) {
+        // If only one connection has closed, the request is sent again over the peer's other or next connection.
         let may_repeat = self.peers.contains_key(&request.node) && !request.reply.is_closed();
         let error = match failure {
             OutboundFailure::ConnectionClosed if may_repeat => {
@@ -105,6 +108,7 @@ impl SwarmTask<'_> {
         let _ = request.reply.send(Err(error));
     }
 
+    /// Passes a peer's request to the node. If the peer is over its rate limit or the queue is full, it gets no reply.
     fn on_request(&mut self, from: NodeId, bytes: Bytes, channel: ResponseChannel<Bytes>) {
         let (reply, response) = oneshot::channel();
         let event = NetworkEvent::Request { from, bytes, reply };

@@ -1,4 +1,5 @@
 //! Keeps a reservation with every directly connected peer that relays, so that others can reach this node through it.
+//! libp2p requests one by listening on the relay's *circuit* address, so a reservation ends when its listener closes.
 
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use crate::network::swarm::SwarmTask;
 use crate::network::swarm::peers::PeerConnections;
 
 impl SwarmTask<'_> {
-    /// Requests the due reservations. libp2p uses a peer's oldest connection, so this waits until only one is left.
+    /// Requests the due reservations. libp2p would use a peer's oldest connection, so this waits until it has only one.
     pub(super) fn reserve_due(&mut self) {
         let now = Instant::now();
         for (relay, reservation) in &mut self.reservations {
@@ -36,11 +37,12 @@ impl SwarmTask<'_> {
         {
             self.announce_circuit(address);
         }
+        // The new relay may replace one that should be spared, such as a paused member.
         self.leave_last_resort_relays();
         Some(())
     }
 
-    /// Announces this node's address at a configured relay, which tickets and older members need.
+    /// Announces this node's address at a relay from the configuration. Invitation tickets and older members need it.
     fn announce_circuit(&mut self, address: Multiaddr) {
         tracing::info!(%address, "reachable through a relay");
         self.swarm.add_external_address(address.clone());
@@ -52,15 +54,14 @@ impl SwarmTask<'_> {
 
     /// Handles a reservation that was refused or has ended. A later tick requests another.
     pub(super) fn on_reservation_ended(&mut self, listener: ListenerId) -> Option<()> {
-        let (&relay, reservation) = self
-            .reservations
-            .iter_mut()
-            .find(|(_, other)| other.listener == Some(listener))?;
+        let mut all = self.reservations.iter_mut();
+        let (&relay, reservation) = all.find(|(_, other)| other.listener == Some(listener))?;
         reservation.back_off(Instant::now());
         self.on_relay_lost(relay);
         Some(())
     }
 
+    /// Stops using a relay. Connections through it are marked, so that their peers are waited for in case it restarts.
     pub(super) fn on_relay_lost(&mut self, relay: NodeId) {
         self.searches.on_relay_lost(relay);
         for peer in self.peers.values_mut() {

@@ -1,8 +1,8 @@
 //! Moves the connection to a peer onto a local network that both have joined since they connected, as when a laptop is
 //! docked while its VPN stays up.
 //!
-//! The newest connection replaces the others, so an address is dialed only after a plain TCP
-//! handshake has shown that it is nearer.
+//! The newest connection replaces the others, so an address is dialed only after a plain TCP handshake has shown that
+//! it is nearer. A round trip of at least [`FAR_ROUND_TRIP`] means that the peer is not in the same building.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -29,10 +29,8 @@ impl SwarmTask<'_> {
             let Some(connection) = peer.only_direct() else {
                 continue;
             };
-            let Some(limit) = connection
-                .min_rtt
-                .and_then(|rtt| networks.round_trip_to_beat(&connection.address, rtt))
-            else {
+            let to_beat = |rtt| networks.round_trip_to_beat(&connection.address, rtt);
+            let Some(limit) = connection.min_rtt.and_then(to_beat) else {
                 continue;
             };
             let mut candidates = peer.listening.clone();
@@ -48,10 +46,9 @@ impl SwarmTask<'_> {
                 reply: None,
                 replaces_connection: true,
             };
+            // The event loop dials the addresses that this future returns.
             self.lookups.push(Box::pin(async move {
-                let probes = candidates
-                    .into_iter()
-                    .map(|address| connects_within(address, limit));
+                let probes = candidates.into_iter().map(|at| connects_within(at, limit));
                 let nearer = join_all(probes).await.into_iter().flatten();
                 (attempt, nearer.collect())
             }));
@@ -83,6 +80,7 @@ impl LocalNetworks {
     fn round_trip_to_beat(&self, current: &Multiaddr, round_trip: Duration) -> Option<Duration> {
         let ip = socket_address(current)?.ip();
         if round_trip >= FAR_ROUND_TRIP {
+            // Only a clear gain is worth replacing a connection that works.
             Some(round_trip / 2)
         } else if ip.is_loopback() || self.contains(ip) {
             None
@@ -95,7 +93,7 @@ impl LocalNetworks {
     fn may_be_nearer(&self, address: &Multiaddr, current: &Multiaddr) -> bool {
         let ip_of = |address| socket_address(address).map(|socket| socket.ip());
         ip_of(address).is_some_and(|ip| {
-            // The bridges of containers have the same address on every machine.
+            // Container bridges have the same address on every machine, so dialing one would reach this machine.
             let is_own = self.0.iter().any(|own| own.ip() == ip);
             self.contains(ip) && !is_own && Some(ip) != ip_of(current)
         })

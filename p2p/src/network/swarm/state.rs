@@ -1,4 +1,5 @@
 //! The network's state that survives a restart of the libp2p swarm: addresses, bans, counters and the event queue.
+//! "The node" is the rest of the program, which sends commands to the network and receives its events.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -24,7 +25,6 @@ use crate::network::swarm::rate_limit::{PeerActivity, RateLimitDecision, RateLim
 /// Maximum bans. On overflow, the ban that ends first is lifted.
 const BANS_MAX: usize = 1024;
 
-/// State of the network that does not belong to a swarm.
 pub(crate) struct NetworkState {
     /// The options, with each port 0 replaced by the system's choice, so that a new swarm listens where the old did.
     pub(crate) options: NetworkOptions,
@@ -32,18 +32,22 @@ pub(crate) struct NetworkState {
     pub(crate) listeners: HashMap<ListenerId, usize>,
     pub(crate) me: NodeId,
     pub(crate) dialer: Dialer,
+    /// For each peer, the record of its traffic, which tells whether it is alive.
     pub(crate) links: LinkTable,
     pub(crate) local_addresses: LocalAddressMonitor,
+    /// The local port from which hole punching dials.
     pub(crate) punch_port: Option<u16>,
+    /// The members that are used as relays only if no other can relay.
     pub(crate) last_resort_relays: BTreeSet<NodeId>,
     pub(crate) bans: BTreeMap<NodeId, PeerBan>,
     pub(crate) counters: NetworkCounters,
     rate_limiter: RateLimiter,
     pub(crate) to_node: EventSender,
+    /// Passes the streams that peers open for NAR transfers to the node.
     pub(crate) streams: mpsc::Sender<BulkStream>,
-    /// See [`NetworkStatus::tried_all`].
+    /// Whether every known peer has had a first dial attempt.
     pub(crate) tried_all: bool,
-    /// See [`NetworkStatus::is_seeking`].
+    /// Whether a relay to some node was being searched for when the status was last published.
     pub(crate) is_seeking: bool,
     status: watch::Sender<Arc<NetworkStatus>>,
 }
@@ -97,8 +101,8 @@ impl NetworkState {
         self.counters.restarts += 1;
         let gone = Arc::clone(&self.status.borrow());
         for peer in &gone.peers {
-            self.to_node
-                .send(NetworkEvent::PeerDown { node: peer.node });
+            let node = peer.node;
+            self.to_node.send(NetworkEvent::PeerDown { node });
         }
         // Reset the dialer's connection state but keep its addresses.
         let now = Instant::now();
@@ -111,14 +115,10 @@ impl NetworkState {
         self.publish_status(Vec::new(), Vec::new());
     }
 
-    /// This node's address at a relay that the options name.
+    /// This node's address through `relay`, if the options name that relay.
     pub(crate) fn configured_circuit(&self, relay: NodeId) -> Option<Multiaddr> {
-        let (_, address) = self
-            .options
-            .relays
-            .iter()
-            .filter_map(split)
-            .find(|(node, _)| *node == Some(relay))?;
+        let mut relays = self.options.relays.iter().filter_map(split);
+        let (_, address) = relays.find(|(node, _)| *node == Some(relay))?;
         Some(through(relay, &address))
     }
 
@@ -128,9 +128,7 @@ impl NetworkState {
             NetworkCommand::SuggestAddresses(addresses) => self.suggest_addresses(&addresses),
             NetworkCommand::SetMembers(list) => self.dialer.set_members(list),
             NetworkCommand::SpareRelays(nodes) => self.last_resort_relays = nodes,
-            NetworkCommand::Ban(node, time, why) => {
-                self.ban(node, time, why);
-            }
+            NetworkCommand::Ban(node, time, why) => _ = self.ban(node, time, why),
             // The other commands are dropped with their reply channels, which refuses them.
             _ => {}
         }
@@ -163,12 +161,8 @@ impl NetworkState {
 
     pub(crate) fn take_expired_bans(&mut self) -> Vec<NodeId> {
         let now = Instant::now();
-        let ended: Vec<_> = self
-            .bans
-            .iter()
-            .filter(|(_, ban)| ban.until <= now)
-            .map(|(node, _)| *node)
-            .collect();
+        let expired = self.bans.iter().filter(|(_, ban)| ban.until <= now);
+        let ended: Vec<_> = expired.map(|(node, _)| *node).collect();
         self.bans.retain(|_, ban| ban.until > now);
         ended
     }
@@ -219,8 +213,8 @@ impl NetworkState {
 /// The sending end of the node's event queue.
 pub(crate) struct EventSender {
     events: mpsc::Sender<NetworkEvent>,
-    /// Undroppable events that did not fit the queue: at most one up and one down per node, and one
-    /// event per listen address.
+    /// Events that did not fit the queue but must not be dropped. `send` bounds them to one `PeerUp` and one `PeerDown`
+    /// per node and one event per listen address: it skips duplicates, and a `PeerDown` cancels a waiting `PeerUp`.
     backlog: VecDeque<NetworkEvent>,
 }
 

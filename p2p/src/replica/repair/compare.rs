@@ -1,4 +1,6 @@
-//! Compares the directory with a peer's, by the digest of each shard (256th), and finds who is wrong.
+//! Compares the *directory* (the cluster's state, derived from the members' signed logs) with a peer's, by the digest
+//! of each *shard* (256th). Nodes with the same logs (an equal `summary`) and rules (`FOLD_VERSION`) must agree. If
+//! not, this node verifies its logs and *refolds*: it derives the directory again, which shows who is wrong.
 
 use crate::directory::{FOLD_VERSION, ViewChange};
 use crate::ids::NodeId;
@@ -58,6 +60,7 @@ impl<L: LogStore> Replica<L> {
         let mine = self.digests_from(first);
         let pairs = || (first..=u8::MAX).zip(mine.iter().zip(&theirs));
         let agrees = |shard: u8| pairs().any(|(of, (mine, theirs))| of == shard && mine == theirs);
+        // A peer that was found wrong (*divergent*) is cleared once that shard agrees.
         let divergent = self.repair.divergent.get(&from);
         if divergent.is_some_and(|divergent| agrees(divergent.shard)) {
             self.repair.divergent.remove(&from);
@@ -69,12 +72,14 @@ impl<L: LogStore> Replica<L> {
         // Advance after a mismatch too, so that it is investigated only once.
         self.repair.shard = first.wrapping_add(SHARDS_PER_REQUEST);
         match self.repair.shard {
+            // The shard number has wrapped around, so all shards are compared.
             0 => self.repair.compare_at = Some(now.plus(COMPARE_EVERY)),
             _ if differing.is_none() => self.compare_digests(now, session),
             _ => {}
         }
     }
 
+    /// Reports a peer that has stayed wrong for too long. Otherwise starts an investigation, at most once an hour.
     fn handle_mismatch(&mut self, now: UnixMillis, peer: NodeId, shard: u8) {
         if let Some(divergent) = self.repair.divergent.get(&peer) {
             if now >= divergent.since.plus(REPAIR_GRACE) {
@@ -112,8 +117,8 @@ impl<L: LogStore> Replica<L> {
             self.repair.blame_peer(now, DigestMismatch { peer, shard });
         } else {
             self.repair.stats.corrected += 1;
-            self.actions
-                .push(ReplicaAction::Changed(vec![ViewChange::Everything]));
+            let changes = vec![ViewChange::Everything];
+            self.actions.push(ReplicaAction::Changed(changes));
         }
     }
 }

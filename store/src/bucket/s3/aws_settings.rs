@@ -1,7 +1,7 @@
 //! Finds an S3 access key where AWS's tools look for one: in the environment, a profile, or the machine's role.
 //!
-//! The SDK's default chain does the same, but reads the variables and files itself, and only as
-//! plain UTF-8.
+//! The SDK's default chain does the same, but reads the variables and files itself, and only as plain UTF-8. Here the
+//! caller reads them, and passes their contents as [`AwsSettings`].
 
 // The SDK has moved the types of the profile's files to a crate that is meant for its own use.
 #![expect(deprecated)]

@@ -12,7 +12,7 @@ use rustls::ClientConfig;
 
 use crate::http_client::{HttpClient, HttpClientOptions, HttpError};
 
-/// A client that reuses its connections.
+/// A client that reuses its connections. It watches this machine's addresses, to drop those whose address is gone.
 pub(super) fn pooled_client(tls: ClientConfig, connect_timeout: Duration) -> SharedHttpClient {
     let options = HttpClientOptions {
         connect_timeout: Some(connect_timeout),

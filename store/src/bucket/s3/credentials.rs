@@ -130,6 +130,7 @@ impl S3Credentials {
         Ok(key)
     }
 
+    /// The cached key. It is refreshed shortly before it expires, and only a missing or expired key can cause an error.
     pub(super) async fn key(&self) -> Result<Key, SdkError> {
         let mut slot = self.current.lock().await;
         if let Some(current) = &mut *slot
@@ -209,9 +210,8 @@ impl fmt::Debug for S3Credentials {
 
 impl CachedAccessKey {
     fn expires_within(&self, time: Duration) -> bool {
-        self.key
-            .expiry()
-            .is_some_and(|end| end <= SystemTime::now() + time)
+        let expiry = self.key.expiry();
+        expiry.is_some_and(|end| end <= SystemTime::now() + time)
     }
 }
 
@@ -219,12 +219,14 @@ fn new_access_key(key_id: &str, secret: &str) -> Key {
     Key::new(key_id.trim(), secret.trim(), None, None, "attic-node")
 }
 
+/// How many recent keys are remembered for redaction.
 const USED_MAX: usize = 4;
 /// Shorter fragments are not redacted, because they occur in ordinary words.
 const REDACTED_LEN_MIN: usize = 5;
 const RENEW_BEFORE: Duration = Duration::from_secs(60);
 const SOURCE_TIME_MAX: Duration = Duration::from_secs(10);
-/// The minimum time between two queries for a new key. Some servers deny every request for a missing object.
+/// The minimum time between two queries for a new key. Some servers deny every request for a missing object, which
+/// looks like a refused key and would otherwise cause a query each time.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The same for a key that expires, whose source is a server or a program.
 const TEMPORARY_REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(20);
