@@ -2,7 +2,7 @@
 //!
 //! A [`FetchScheduler`] plans the download of one NAR from any number of sources. It does no I/O: it takes events and
 //! the time, returns actions, and draws its randomness from a seed. The caller moves the bytes and verifies every chunk
-//! before it reports it. A *section* is a run of chunks.
+//! before it reports it. A *source* is a peer or the bucket, and a *section* is a run of chunks.
 //!
 //! - A client reads in order, so the [`WINDOW_SECTIONS`] sections at its position are fetched first, in order. The
 //!   others, up to the caller's read-ahead limit, are fetched rarest first, and the seed breaks ties. Nodes that fetch
@@ -11,28 +11,28 @@
 //!   [`ACTIVE_SOURCES_MAX`] the number of peers. The better of two random sources gets the request, so that nodes with
 //!   the same information do not all choose the same peer.
 //! - Downloads share a peer by [`DownloadUrgency`]. A request that is queued behind others does not count as late: a
-//!   source is rated by the [`LinkProgress`](crate::progress::LinkProgress) of its link.
+//!   source counts as working while bytes arrive on its link, for whichever request.
 //! - A late request that the reader needs is *hedged*, or repeated at a second source, within [`HEDGE_PERCENT`] of the
 //!   NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of wrong bytes is banned.
-//! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks one node to fetch
-//!   each scarce section. The others wait, and take over if it makes no progress.
+//! - In a flash crowd (at least as many peers fetching the NAR as having all of it), rendezvous hashing picks one node
+//!   to fetch each *scarce* section, which none of them has yet. The others take over if it makes no progress.
 //! - Near sources come before far ones, by their [`SourceTier`]. A node announces an *intent* for the sections that it
 //!   requests from a far source. Its neighbours wait for those, so that each crosses their shared line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be in flight.
 
-mod chunks;
-mod event;
-mod flash_crowd;
-mod intents;
-mod nearest;
-mod rendezvous;
-mod requests;
-mod schedule;
-mod sources;
-mod stalls;
-mod starvation;
+mod chunks; // Tracks which chunks are stored or requested.
+mod event; // Defines the inputs and outputs.
+mod flash_crowd; // Divides the sections among the nodes that fetch at once.
+mod intents; // Tracks which sections this node and its neighbours are fetching from afar.
+mod nearest; // Prefers near sources, and announces intents.
+mod rendezvous; // Stores this node's rank in the crowd.
+mod requests; // Tracks the requests in flight.
+mod schedule; // Chooses the next section and its source.
+mod sources; // Tracks which source has which sections.
+mod stalls; // Cancels stalled requests, and hedges late ones.
+mod starvation; // Searches for more sources, or gives up.
 
 #[cfg(test)]
 mod tests;
@@ -82,8 +82,8 @@ pub struct FetchOptions {
     pub nar: NarHash,
     /// How the NAR is divided into chunks and sections.
     pub layout: Arc<NarLayout>,
-    /// Bytes of frames that may be fetched beyond the reader's chunk; `u64::MAX` when every chunk
-    /// goes to disk. The reader's own section is always fetched.
+    /// Compressed bytes that may be fetched beyond the chunk that the client reads; `u64::MAX` when every chunk goes to
+    /// disk. The section that the client is reading is always fetched.
     pub read_ahead: u64,
     /// Breaks ties. It must differ between nodes, or they all fetch in the same order.
     pub seed: u64,
@@ -106,6 +106,7 @@ pub struct FetchScheduler {
     /// The bytes that may still be *hedged*: requested from a second source.
     hedge_budget: u64,
     stats: FetchStats,
+    /// When stalls were last checked for, and when a chunk was last stored.
     checked_at: Option<Duration>,
     progressed_at: Duration,
     urgency: DownloadUrgency,
@@ -114,6 +115,7 @@ pub struct FetchScheduler {
     /// When the download last had a reason to wait: a source was busy or reserved for more urgent downloads, or a
     /// neighbour had an intent.
     deferred_at: Duration,
+    /// Since when no request has been in flight, and since when no source has had a needed section.
     starved_since: Option<Duration>,
     sourceless_since: Option<Duration>,
     searched_at: Option<Duration>,
@@ -245,6 +247,7 @@ impl FetchScheduler {
             FetchEvent::SourceAnnounced { node, tier, have } => match self.announced_sections(have)
             {
                 Some(have) => {
+                    // A wired neighbour has turned out to be slow, and a nearer source has everything.
                     if self.is_overtaken(&node, tier) {
                         self.cancel_requests_to(node, peers);
                     }
@@ -262,6 +265,7 @@ impl FetchScheduler {
             FetchEvent::SectionsGained { node, sections } => self.on_gain(now, node, &sections),
             FetchEvent::Intent { node, sections } => self.on_intent(now, node, sections),
             FetchEvent::SourceGone { node } => self.remove_source(node, peers),
+            // A source is about to come back, so the wait for one starts anew.
             FetchEvent::Resuming => self.sourceless_since = None,
             FetchEvent::ChunkArrived {
                 node,
@@ -297,8 +301,8 @@ impl FetchScheduler {
                 chunk,
             } => match chunk.filter(|chunk| *chunk < self.layout.chunk_count()) {
                 Some(chunk) => {
-                    self.sources
-                        .remove_section(node, self.layout.section_of(chunk));
+                    let section = self.layout.section_of(chunk);
+                    self.sources.remove_section(node, section);
                     if self.requests.settle(request, node, chunk).is_some() {
                         self.release_chunks(node, &[chunk], peers);
                     }
@@ -314,6 +318,7 @@ impl FetchScheduler {
                 self.reader_chunk = chunk.min(self.layout.chunk_count())
             }
             FetchEvent::Urgency(urgency) => {
+                // A lower value is more urgent. The time spent yielding to others must not count towards a timeout.
                 if urgency < self.urgency {
                     self.progressed_at = now;
                 }
@@ -335,6 +340,7 @@ impl FetchScheduler {
         }
     }
 
+    /// Records new sections of a peer. One that was scarce shows that the crowd advances, which delays a takeover.
     fn on_gain(&mut self, now: Duration, node: NodeId, sections: &[u32]) {
         for &section in sections {
             let was_scarce = self.sources.is_scarce(section);
@@ -345,7 +351,7 @@ impl FetchScheduler {
         }
     }
 
-    /// Records a chunk from a source. Returns whether another request may be possible.
+    /// Records a chunk, which may have come as a smaller *delta* to a local one. Returns whether a request may follow.
     fn on_chunk_arrived(
         &mut self,
         now: Duration,
@@ -457,7 +463,7 @@ impl FetchScheduler {
         }
     }
 
-    /// Ends the download if it is complete or has starved.
+    /// Ends the download if it is complete, or if no chunk can be expected any more.
     fn finish_if_ended(&mut self, now: Duration, peers: &mut PeerTable) {
         if self.stored().is_full() {
             self.is_finished = true;
@@ -474,7 +480,7 @@ impl FetchScheduler {
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// Replaces [`CHECK_EVERY`] while no request is in flight, or none could move to another source.
 const IDLE_CHECK_EVERY: Duration = Duration::from_millis(100);
-/// The minimum hedging budget, so that a small NAR can still get a second request.
+/// The minimum hedging budget in bytes, so that a small NAR can still get a second request.
 const HEDGE_BUDGET_MIN: u64 = 512 << 10;
 /// Bounds of the retry delay of a busy peer.
 const RETRY_MIN: Duration = Duration::from_millis(10);

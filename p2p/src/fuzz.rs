@@ -13,13 +13,10 @@ pub fn mdns(bytes: &[u8]) {
             continue;
         };
         for sighting in sightings {
-            let again = encode(
-                sighting.node,
-                slice::from_ref(&sighting.address),
-                sighting.ttl,
-            )
-            .and_then(|bytes| MdnsPacket::decode(&bytes, source));
-            // A packet that may come from a reflector yields its source as well.
+            let addresses = slice::from_ref(&sighting.address);
+            let encoded = encode(sighting.node, addresses, sighting.ttl);
+            let again = encoded.and_then(|bytes| MdnsPacket::decode(&bytes, source));
+            // Decoding may add the packet's source as a further address, so the result need only contain the original.
             let has_survived =
                 matches!(&again, Some(MdnsPacket::Response(all)) if all.contains(&sighting));
             assert!(has_survived, "{sighting:?} became {again:?}");

@@ -1,7 +1,7 @@
 //! The state machine by which one node hands the duty to keep a path over to another.
 //!
-//! A node that pushed or promised a path must keep it until it is in the bucket or another node *promises*
-//! to keep it. These rules ensure that some node always has that duty:
+//! A node that pushed or promised a path must keep it until it is in the cluster's S3 bucket or another node *promises*
+//! to keep it, and so becomes its *successor*. These rules ensure that some node always has that duty:
 //!
 //! - a node marks a path as leaving, *and then* requests another node's promise;
 //! - it releases the path after the promise arrives, if the mark is still set;
@@ -12,7 +12,7 @@
 
 use crate::ids::NodeId;
 
-/// A node's promise and handover state for one path. The node's `Promises` and the simulator drive it.
+/// A node's promise and handover state for one path. It does no I/O, so the simulator runs the same code.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PathHandover {
     is_promised: bool,
@@ -55,7 +55,7 @@ impl PathHandover {
     }
 
     /// Returns whether this node must keep the path. `is_own` is whether it pushed the path. `is_promise_counted`
-    /// checks that another node's promise still counts.
+    /// checks that the successor can still be relied on, and has not been revoked, for example.
     pub fn must_keep(&self, is_own: bool, is_promise_counted: impl FnOnce(NodeId) -> bool) -> bool {
         (is_own || self.is_promised) && !self.successor().is_some_and(is_promise_counted)
     }

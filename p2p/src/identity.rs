@@ -43,9 +43,7 @@ impl Identity {
         Self(Keypair::generate_ed25519())
     }
 
-    /// Durably replaces the identity in `file` with this identity.
-    ///
-    /// **Errors**: [`IdentityError::Io`]. The file is unchanged, unless only the directory sync failed.
+    /// Durably replaces the identity in `file`. An error leaves it unchanged, unless only the directory sync failed.
     pub fn replace(&self, file: &Path) -> Result<(), IdentityError> {
         let replaced = stage(file, &self.0).and_then(AtomicFile::commit).map(drop);
         replaced.map_err(|source| IdentityError::Io("replace", file.into(), source))
@@ -135,6 +133,7 @@ fn read_private(file: &Path) -> Result<String, IdentityError> {
     let mut text = String::new();
     match opened.take(FILE_LEN_MAX).read_to_string(&mut text) {
         Ok(_) => Ok(text),
+        // Bytes that are not UTF-8 become empty text, which the caller reports as an unusable key.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(String::new()),
         Err(error) => Err(io(error)),
     }

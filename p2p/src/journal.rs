@@ -1,5 +1,5 @@
-//! The objects that *keepers* (members that may write the S3 bucket) store next to the packs: *journals*, which record
-//! what the bucket contains, and *condemnations*, which list the packs that are about to be deleted.
+//! The objects that *keepers* (members that may write the S3 bucket) store next to the *packs* (files of NAR chunks):
+//! *journals*, which record what the bucket contains, and *condemnations*, which list the packs about to be deleted.
 //!
 //! Every key is written only once, and journals and condemnations are below a prefix of their writer:
 //!
@@ -14,7 +14,8 @@
 //! A path is durable ([`Record::Durable`]) only after the entry was written, the condemnations were
 //! read, and then every pack was seen to exist. Until then a reference may name a deleted pack.
 //!
-//! Journals also contain the logs, so the cluster's directory can be rebuilt from the bucket alone ([`LogRestorer`]).
+//! Journals also contain the members' *logs*, the signed records of all changes, in numbered batches (*segments*). So
+//! the cluster can be rebuilt from the bucket alone ([`LogRestorer`]). A *checkpoint* replaces earlier segments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +53,7 @@ pub struct JournalEntry {
 /// The packs that a path record needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PackReference {
-    /// The record.
+    /// The id of the record that publishes the path.
     pub dot: RecordId,
     /// The packs, with the bytes of each that it needs.
     pub packs: Vec<(PackId, u32)>,
@@ -71,7 +72,7 @@ pub const ENTRY_LEN_MAX: usize = 16 << 20;
 pub struct Condemnations {
     /// Packs to delete unless a reference is found.
     pub condemned: BTreeSet<PackId>,
-    /// Packs to delete, which can no longer be saved.
+    /// Packs for which no reference was found. Their deletion is irrevocable, even if one appears now.
     pub doomed: BTreeSet<PackId>,
 }
 
@@ -227,10 +228,8 @@ impl LogRestorer {
 
     /// Verifies and adds a segment. Of two conflicting segments, the first is kept.
     pub fn add(&mut self, bytes: Bytes) {
-        let segment = Segment::decode_verified(bytes)
-            .ok()
-            .filter(|segment| segment.head().cluster == self.cluster);
-        let Some(segment) = segment else {
+        let decoded = Segment::decode_verified(bytes).ok();
+        let Some(segment) = decoded.filter(|segment| segment.head().cluster == self.cluster) else {
             self.refused += 1;
             return;
         };
@@ -240,7 +239,7 @@ impl LogRestorer {
         self.refused += usize::from(*kept.bytes() != bytes);
     }
 
-    /// Decrypts the latest owner key of each cache with the cluster key. Includes destroyed caches.
+    /// Recovers each cache's latest owner key from its *escrow*, a copy encrypted for `key`. Includes destroyed caches.
     pub fn escrowed_keys(&self, key: &ClusterKey) -> Vec<EscrowedKey> {
         let mut newest: BTreeMap<CacheId, EscrowedKey> = BTreeMap::new();
         let segments = self.logs.values().flat_map(BTreeMap::values);
@@ -256,10 +255,8 @@ impl LogRestorer {
         newest.into_values().collect()
     }
 
-    /// Writes the segments to `log`, which must have no segments of these nodes. Segments after a
-    /// gap are kept if they start with a checkpoint.
-    ///
-    /// **Errors**: from the log, which is then partly written.
+    /// Writes the segments to `log`, which must have no segments of these nodes. Segments after a gap are kept if they
+    /// start with a checkpoint. After an error, the log is partly written.
     pub fn write<L: LogStore>(self, log: &mut L) -> Result<RestoreStats, LogError> {
         let mut restored = RestoreStats {
             refused: self.refused,

@@ -6,13 +6,13 @@
 //! Words to know:
 //!
 //! - a node's **identity** is its ed25519 key ([`identity`]); its public half names it everywhere;
-//! - a **certificate** makes it a member of a cluster, with scopes ([`membership`]); without one it
+//! - a **certificate** makes it a member of a cluster, with rights to certain caches ([`membership`]); without one it
 //!   does not get past the handshake ([`transport::gate`]);
-//! - every node writes a signed **log** ([`segment`], [`record`]); the [`directory`] is derived
-//!   from all logs, and a [`replica`] syncs them by gossip and reconciliation ([`reconcile`]);
+//! - every node writes a signed **log** of changes ([`record`]), in batches ([`segment`]); the [`directory`] of caches
+//!   and paths is derived from all logs, and a [`replica`] syncs them by gossip and reconciliation ([`reconcile`]);
 //! - a log's **tip** is its last segment, and to **fold** a segment is to apply it to the directory;
 //! - a **keeper** is a member that may write the S3 bucket. It writes a [`journal`] there, and its [`collector`]
-//!   deletes unreferenced packs;
+//!   deletes the unreferenced packs, which are files of NAR chunks;
 //! - the records of a **private** cache are encrypted for its readers ([`private`]);
 //! - a **fetch** ([`mod@fetch`]) gets one NAR from several peers at once, a [`provider`] serves its
 //!   requests, in the frames of [`wire`];
@@ -33,42 +33,42 @@
 //! # }
 //! ```
 
-pub mod buffered_log;
+pub mod buffered_log; // Keeps log segments in memory while the disk is full.
 pub mod builds;
-pub mod bulk;
+pub mod bulk; // Carries long-lived streams of frames, for chunks.
 pub mod collector;
-pub mod control;
+pub mod control; // Carries small requests and their replies.
 pub mod copies;
-pub mod dialer;
+pub mod dialer; // Decides which peers to dial, and when.
 pub mod directory;
 pub mod fetch;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
-pub mod handover;
+pub mod handover; // Passes the duty to keep a path to another member.
 pub mod identity;
 pub mod ids;
 pub mod journal;
-pub mod link;
-pub mod link_speed;
-pub mod log;
-pub mod member_list;
+pub mod link; // Tracks whether a peer is responsive.
+pub mod link_speed; // Estimates how fast a peer is.
+pub mod log; // Defines the storage interface for the logs.
+pub mod member_list; // Describes the members to the dialer.
 pub mod membership;
-mod multiaddr;
+mod multiaddr; // Inspects libp2p addresses.
 pub mod network;
-mod peer_state;
-pub mod peer_stats;
-pub mod placement;
+mod peer_state; // Counts a peer's open and late requests.
+pub mod peer_stats; // Rates and bans the sources of downloads.
+pub mod placement; // Selects nodes by rendezvous hashing.
 pub mod private;
-pub mod progress;
+pub mod progress; // Decides when a link has stalled.
 pub mod provider;
-mod raw_record;
+mod raw_record; // Frames the records of a log.
 pub mod reconcile;
 pub mod record;
-mod relay_search;
+mod relay_search; // Finds a relay to a node that cannot be dialed.
 pub mod replica;
-pub mod request_queue;
+pub mod request_queue; // Limits the requests to one peer.
 pub mod segment;
-pub mod signed;
+pub mod signed; // Signs and verifies statements.
 pub mod time;
 pub mod transport;
 pub mod wire;

@@ -1,12 +1,12 @@
 //! Tracks whether each peer is responsive, and how fast it is. All connections and requests to a peer share one link.
 //!
-//! Get a [`PeerLink`] from the network, and wait for a reply with [`PeerLink::wait`]. Check [`PeerLink::is_silent`]
-//! before making a client wait, and [`PeerLink::speed`] for the rate. Report what only the caller can observe with
-//! [`PeerLink::expect_reply`], [`PeerLink::measure`] and the `record_…` methods.
+//! A request has no deadline of its own, since it may be queued behind others. It fails when the link *stalls*: it is
+//! silent for too long, or delivers less than 2,000 bytes a second over 30 s. Get a [`PeerLink`] from the network, and
+//! wait for a reply with [`PeerLink::wait`]. Check [`PeerLink::is_silent`] before making a client wait. Report what
+//! only the caller can observe with [`PeerLink::expect_reply`], [`PeerLink::measure`] and the `record_…` methods.
 //!
-//! Two properties of a peer outlive its connections, and are stored elsewhere: its abilities are in its signed log
-//! ([`Directory::has_ability`](crate::directory::Directory::has_ability)), and its strikes for misbehaviour are in the
-//! [`PeerTable`](crate::peer_stats::PeerTable).
+//! What outlives a peer's connections is stored elsewhere: the abilities of its program are in its signed log, and its
+//! strikes for misbehaviour are in the [`PeerTable`](crate::peer_stats::PeerTable).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -68,15 +68,13 @@ impl LinkTable {
     /// The link to a node. It is silent while the node is not connected.
     pub fn link_to(&self, node: NodeId) -> PeerLink {
         let mut by_node = self.by_node.lock();
-        let state = by_node
-            .get(&node)
-            .and_then(Weak::upgrade)
-            .unwrap_or_else(|| {
-                let state = Arc::default();
-                by_node.retain(|_, state| state.strong_count() > 0);
-                by_node.insert(node, Arc::downgrade(&state));
-                state
-            });
+        let known = by_node.get(&node).and_then(Weak::upgrade);
+        let state = known.unwrap_or_else(|| {
+            let state = Arc::default();
+            by_node.retain(|_, state| state.strong_count() > 0);
+            by_node.insert(node, Arc::downgrade(&state));
+            state
+        });
         PeerLink {
             links: self.clone(),
             state,
@@ -88,7 +86,7 @@ impl LinkTable {
         self.epoch.elapsed()
     }
 
-    /// Whether any link [is congested](LinkProgress::is_congested).
+    /// Whether this node's own traffic fills a slow line on any link, so that TCP may deliver nothing for seconds.
     pub fn is_congested(&self) -> bool {
         self.by_node
             .lock()
@@ -131,7 +129,7 @@ impl PeerLink {
         }
     }
 
-    /// Records that a client has waited for the peer in vain.
+    /// Records that a client has waited for the peer in vain, so that the next client need not wait again.
     pub fn record_client_failure(&self) {
         self.peer().record_client_failure(self.links.now());
     }
@@ -147,7 +145,7 @@ impl PeerLink {
         self.is_silent(REQUEST_DEADLINE)
     }
 
-    /// Records that a look-up had no reply after `late_after`.
+    /// Records that a look-up (a query for a path) had no reply after `late_after`.
     pub fn record_late_lookup(&self, late_after: Duration) {
         self.peer().record_late_lookup(self.links.now(), late_after);
     }
@@ -162,7 +160,7 @@ impl PeerLink {
         self.peer().is_always_late()
     }
 
-    /// Measures the rate by a chunk or a piece that has just arrived.
+    /// Measures the rate by a part of a NAR that has just arrived.
     pub fn measure(&self, sample: TransferSample) {
         self.peer().speed.record(sample, std::time::Instant::now());
     }
@@ -180,11 +178,10 @@ impl PeerLink {
         self.stalls_at(since, timeout) <= Instant::now()
     }
 
-    /// Whether the link has met its [quota](crate::progress::QUOTA_BYTES) after `since`. Short replies alone do not.
+    /// Whether the link has delivered 30 s worth of the lowest rate after `since`. Short replies alone do not suffice.
     pub fn has_delivered_since(&self, since: Instant) -> bool {
-        self.peer()
-            .progress
-            .has_delivered_since(since - self.links.epoch)
+        let progress = self.peer().progress;
+        progress.has_delivered_since(since - self.links.epoch)
     }
 
     /// The time since the last progress, minus the link's expected delay.
@@ -192,7 +189,7 @@ impl PeerLink {
         self.progress().silence(self.links.now(), Duration::ZERO)
     }
 
-    /// A snapshot of the link's progress. For a distant peer, it takes the node's other links into account.
+    /// A snapshot of the link's progress. Distant peers may share this node's uplink, so other links count too.
     pub fn progress(&self) -> LinkProgress {
         let progress = self.peer().progress;
         if progress.is_far() {
@@ -216,22 +213,23 @@ impl PeerLink {
             .record_reply_bytes(self.links.now(), bytes as u64);
     }
 
+    /// Records bytes that are still encrypted. They end a silence, but do not count towards the rate.
     pub(crate) fn record_raw_bytes(&self, bytes: usize) {
-        self.peer()
-            .progress
-            .record_raw_bytes(self.links.now(), bytes as u64);
+        let progress = &mut self.peer().progress;
+        progress.record_raw_bytes(self.links.now(), bytes as u64);
     }
 
+    /// Records that a transfer has advanced after it waited for the line from `since` on.
     pub(crate) fn record_transfer(&self, since: Instant) {
-        self.peer()
-            .progress
-            .record_transfer(self.links.now(), since.elapsed());
+        let progress = &mut self.peer().progress;
+        progress.record_transfer(self.links.now(), since.elapsed());
     }
 
     pub(crate) fn record_ping(&self, round_trip: Duration) {
         self.peer().progress.record_ping(round_trip);
     }
 
+    /// The queue that limits how many requests this node sends to the peer at once.
     pub(crate) fn requests(&self) -> &RequestQueue {
         &self.state.requests
     }

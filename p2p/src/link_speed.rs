@@ -1,8 +1,8 @@
 //! Estimates the speed of the link to a peer. Reads no clock: time is an argument.
 //!
-//! A link is *slow* if sending deltas instead of plain compressed frames saves time on it, and *outrun* if another
-//! source is four times as fast. The chunk scheduler has its own [goodput](crate::peer_stats) estimate for sizing
-//! requests, which includes round trips, rises faster than it falls, and exists for the bucket too.
+//! A chunk of a NAR travels as a *plain* compressed frame, or as a smaller *delta* to data that the receiver has, which
+//! costs CPU time. A link is *slow* if deltas save time on it, and *outrun* if another source is four times as fast.
+//! The download scheduler sizes its requests by a separate estimate, [goodput](crate::peer_stats).
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,10 @@ use crate::progress::FAR_ROUND_TRIP;
 
 /// The rate that is assumed until one is measured, in bytes a second: 50 Mbit/s.
 pub(crate) const RATE_UNKNOWN: u64 = 6_250_000;
-/// The rates of sources that share one line differ by less than this factor.
+/// The rates of sources behind one bottleneck, such as this node's uplink, differ by less than this factor.
 pub const OUTRUN_FACTOR: u32 = 4;
 
-/// The size and timing of a chunk or a piece that a peer has sent.
+/// The size and timing of a part of a NAR that a peer has sent.
 #[derive(Clone, Copy, Debug)]
 pub struct TransferSample {
     /// The bytes that were transferred.
@@ -37,7 +37,7 @@ pub struct LinkSpeed {
 
 impl LinkSpeed {
     pub(crate) fn record(&mut self, sample: TransferSample, now: Instant) {
-        // The round trip is all the time of a short reply, and says nothing about the rate.
+        // Count only the time after the round trip and after the previous reply. The rest says nothing about the rate.
         let due_at = sample.requested_at + self.round_trip.max(FAR_ROUND_TRIP);
         let previous = self.last_reply_at.replace(now).unwrap_or(due_at);
         let waited = now.saturating_duration_since(previous.max(due_at));
@@ -72,8 +72,8 @@ impl LinkSpeed {
 
     /// Whether the rate is below 120 Mbit/s. Until it is measured, a far or wireless link is slow.
     ///
-    /// A busy machine makes a link look slow, and deltas would never correct that. So a low rate
-    /// counts only for a while, after which a near link gets plain frames again.
+    /// A busy machine can make a link look slow, and deltas are not measured, so they would never correct that. A low
+    /// rate thus counts only for a while, after which a near link gets plain frames again.
     pub fn is_slow(&self, is_wireless: impl FnOnce() -> bool, now: Instant) -> bool {
         let is_current = self.has_replied_within(SLOW_FOR, now)
             && self.delta_time < DELTA_TIME_FACTOR * self.time_for(WINDOW_LEN);
@@ -84,17 +84,17 @@ impl LinkSpeed {
         }
     }
 
-    /// Whether the peer would keep downloads waiting even without its other `recipients`, and one of the `rivals` is
-    /// four times as fast, or none was tried. If this node's own line is the slow part, the rivals turn out slow too.
+    /// Whether to prefer one of the `rivals`: the peer would be too slow even if it did not divide its rate among
+    /// several `recipients`, and a rival is four times as fast, or none was tried. If this node's own line is the slow
+    /// part, the rivals turn out slow too, and the peer is kept.
     pub fn is_outrun(
         &self,
         recipients: u32,
         rivals: impl FnOnce() -> Vec<Self>,
         now: Instant,
     ) -> bool {
-        let undivided = self
-            .rate()
-            .map(|rate| rate.saturating_mul(recipients.into()));
+        let recipients = u64::from(recipients);
+        let undivided = self.rate().map(|rate| rate.saturating_mul(recipients));
         let Some(rate @ ..AMPLE_RATE) = undivided else {
             return false;
         };
@@ -138,8 +138,9 @@ impl Throughput {
     }
 }
 
-/// 120 Mbit/s, so that a link of 100 is clearly slow.
+/// 120 Mbit/s in bytes a second, so that a link of 100 Mbit/s is clearly slow.
 const FAST_RATE: u64 = 15_000_000;
+/// How long after the last reply a measured rate still counts.
 const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
 /// The link is measured again once deltas have taken this many times as long as a measurement would.
 const DELTA_TIME_FACTOR: u32 = 30;

@@ -1,9 +1,8 @@
-//! The storage interface for the signed logs of all nodes. A log is a sequence of numbered segments of records.
+//! The storage interface for the signed logs in which all nodes publish their changes. A log is a hash chain of
+//! numbered *segments* (batches of records). A *checkpoint* is a run of segments that replaces all earlier ones.
 //!
-//! The log is the source of truth, from which a [`Directory`] is rebuilt on every start. The
-//! directory also reads record bodies from it instead of keeping them in memory.
-//!
-//! [`Directory`]: crate::directory::Directory
+//! The logs are the source of truth. The [`Directory`](crate::directory::Directory), the cluster's state, is rebuilt
+//! from them on every start, and reads record bodies from them instead of keeping those in memory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,14 +19,12 @@ use crate::segment::Segment;
 /// **Order**: segments of one node are appended in rising order of their number. There may be one
 /// gap, in front of a checkpoint whose earlier segments were never there.
 ///
-/// **Atomicity**: after a crash, a segment is either complete or absent, and is present only if all
-/// earlier appends *for the same node* are. A segment that was [staged](LogStore::stage) must be durable
-/// when `append` returns, or this node could reuse a number and fork its log. All other changes may
-/// be lost until [`LogStore::sync`], and lost segments are fetched again.
+/// **Atomicity**: after a crash, a segment is either complete or absent, and is present only if all earlier appends
+/// *for the same node* are. A segment that was [staged](LogStore::stage) must be durable when `append` returns, or this
+/// node could sign a second segment with that number, and be excluded for it. All other changes may be lost until
+/// [`LogStore::sync`], and lost segments are fetched again.
 pub trait LogStore {
-    /// Appends segment `seq` of `node`. `seq` must exceed all stored numbers of that node.
-    ///
-    /// **Errors**: nothing was stored.
+    /// Appends segment `seq` of `node`, which must exceed all its stored numbers. After an error, nothing was stored.
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
 
     /// Like `append`, but may use the disk space that is reserved for this node's own log.
@@ -40,8 +37,8 @@ pub trait LogStore {
         self.append(node, seq, bytes)
     }
 
-    /// Prepares the `append` of a segment that this node has just signed. If it `relies_on_others`,
-    /// all logs become durable first.
+    /// Prepares the `append` of a segment that this node has just signed. If it `relies_on_others`, that is, on records
+    /// of other logs, all logs become durable first.
     ///
     /// Storage that must not block writes the segment in the background, hidden from all other
     /// methods. It returns `Pending` until the segment is durable, and the caller polls again.
@@ -58,9 +55,7 @@ pub trait LogStore {
         Ok(())
     }
 
-    /// The `seq`-th segment of `node`, if it is kept.
-    ///
-    /// **Errors**: the segment may exist but cannot be read.
+    /// The `seq`-th segment of `node`, if it is kept. An error means that it may exist but cannot be read.
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError>;
 
     /// Replaces the missing or unreadable segment `seq` of `node`, below other stored segments.
@@ -76,9 +71,7 @@ pub trait LogStore {
     /// **Errors**: some may be left.
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError>;
 
-    /// Forgets segments of `node` above `seq`, before it returns.
-    ///
-    /// **Errors**: some may be left.
+    /// Forgets segments of `node` above `seq`, before it returns. After an error, some may be left.
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError>;
 
     /// Forgets the entire log of `node`, which never gets another segment. As with [`Self::forget_before`],

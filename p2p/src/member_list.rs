@@ -13,7 +13,7 @@ use crate::record::HubKind;
 pub struct MemberList {
     /// By node.
     pub members: BTreeMap<NodeId, ListedMember>,
-    /// Whether this node has caught up with a peer. Until then, any other node may be a member too.
+    /// Whether this node has synced the cluster's logs with a peer. Until then, any other node may be a member too.
     pub is_complete: bool,
     /// How many of them this node connects to.
     pub limits: PeerLimits,
@@ -24,15 +24,15 @@ pub struct MemberList {
 pub struct ListedMember {
     /// Whether it is about to vanish, like a CI job's node.
     pub is_temporary: bool,
-    /// The addresses in its [`MemberContact`](crate::record::MemberContact).
+    /// The addresses that the member has published.
     pub addresses: Vec<Multiaddr>,
-    /// Whether it relays between sites.
+    /// Set if it is a *hub*, which relays connections between networks, with the reason why it counts as one.
     pub hub: Option<HubKind>,
-    /// Whether it may write the bucket. Every administrator may.
+    /// Whether it is a *keeper*, which may write the cluster's S3 bucket. Every administrator may.
     pub is_keeper: bool,
     /// Whether it takes a copy of every path.
     pub keeps_all: bool,
-    /// Whether it takes copies and has all rights of this node, and so can take over any of its paths.
+    /// Whether it accepts copies of paths and has all rights of this node, and so can keep any of them in its stead.
     pub may_take_over: bool,
 }
 
@@ -72,15 +72,13 @@ impl MemberList {
     }
 
     pub(crate) fn is_hub(&self, node: &NodeId) -> bool {
-        self.members
-            .get(node)
-            .is_some_and(|member| member.hub.is_some())
+        let member = self.members.get(node);
+        member.is_some_and(|member| member.hub.is_some())
     }
 
     pub(crate) fn addresses(&self, node: &NodeId) -> &[Multiaddr] {
-        self.members
-            .get(node)
-            .map_or(&[], |member| &member.addresses)
+        let member = self.members.get(node);
+        member.map_or(&[], |member| &member.addresses)
     }
 
     /// Whether `node` is known to be no member.
@@ -89,8 +87,7 @@ impl MemberList {
     }
 
     pub(crate) fn is_temporary(&self, node: &NodeId) -> bool {
-        self.members
-            .get(node)
-            .is_some_and(|member| member.is_temporary)
+        let member = self.members.get(node);
+        member.is_some_and(|member| member.is_temporary)
     }
 }

@@ -13,11 +13,12 @@
 //!
 //! Words to know:
 //!
-//! - a [`certificate`] names a node, its role and [`scopes`], for 30 days; a **delegation** lets
-//!   another key make certificates, never with more rights or a longer life than its own;
-//! - a [`ticket`] is the text given to a new member; an [`invite`] is the issuer's record of it;
+//! - a [`certificate`] names a node, its role and [`scopes`] (the caches that it may read and write), for 30 days; a
+//!   **delegation** lets another key make certificates, never with more rights or a longer life than its own;
+//! - a [`ticket`] is the text given to a new member. A **counted** one is redeemed at its issuer, which tracks its uses
+//!   in an [`invite`]. With an **open** one, the new member issues its own certificate;
 //! - a [`revocation`] is permanent: a revoked node can only rejoin with a new key;
-//! - [`rights`] change what a member may do, and make it an administrator; a [`backup`] does too;
+//! - [`rights`] change what a member may do, and can make it an administrator; so can a [`backup`] of the cluster key;
 //! - the [`gate`] admits connections, using the messages of [`hello`];
 //! - [`sealing`] hides a cache's secrets from everybody but the nodes they are for.
 //!
@@ -32,21 +33,21 @@
 
 use serde::{Deserialize, Serialize};
 
-pub mod address;
+pub mod address; // Validates the addresses in tickets.
 pub mod backup;
-mod bounded;
+mod bounded; // Limits the length of untrusted lists.
 pub mod certificate;
-pub mod clone_detection;
-pub mod ended_jobs;
+pub mod clone_detection; // Notices two machines with one key.
+pub mod ended_jobs; // Lists the CI jobs whose logs may be dropped.
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod gate;
 pub mod genesis;
 pub mod hello;
 pub mod invite;
-pub mod legacy_nodes;
-pub mod newcomer;
-pub(crate) mod refusal;
+pub mod legacy_nodes; // Decides whether older programs are still admitted.
+pub mod newcomer; // Is the gate of a node that is still joining.
+pub(crate) mod refusal; // Lists the reasons for refusing a node.
 pub mod revocation;
 pub mod rights;
 pub mod scopes;
@@ -60,8 +61,8 @@ pub const VERSION: u8 = 1;
 /// A node's role in its cluster. Each role includes the rights of the roles before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// Reads and writes within its scopes. Trusted only for its own records.
+    /// Reads and writes within its scopes. Trusted only for the records of its own log.
     Member,
-    /// Also writes the bucket and collects its garbage. Trusted, but may crash or be partitioned.
+    /// Also writes the cluster's S3 bucket and collects its garbage. Trusted, but may crash or be partitioned.
     Keeper,
 }

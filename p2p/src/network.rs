@@ -4,7 +4,8 @@
 //! dropped as documented on [`NetworkEvent`], except connects and disconnects. The task restarts
 //! after a panic, and requests fail in the meantime.
 //!
-//! The handle is cheap to clone. Any call may be cancelled, in which case it may or may not take effect.
+//! The handle is cheap to clone. Any call may be cancelled, in which case it may or may not take effect. Nodes talk by
+//! *gossip* (broadcasts), *control requests* (one small message and its reply) and *bulk streams* (for NAR chunks).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,15 +34,15 @@ pub use crate::network::event::{ConnectionDirection, GossipToken, NetworkEvent, 
 pub use crate::network::options::{GOSSIP_LEN_MAX, GossipTopic, NetworkOptions, TOPICS_MAX};
 pub use crate::network::status::{NetworkCounters, NetworkStatus, PeerBan, PeerInfo};
 pub use crate::replica::GossipDecision;
-mod behaviour;
-pub(crate) mod command;
+mod behaviour; // Configures the libp2p protocols.
+pub(crate) mod command; // Defines the messages from a handle to the task.
 pub(crate) mod error;
 pub(crate) mod event;
-pub(crate) mod mdns;
+pub(crate) mod mdns; // Finds nodes on the local network.
 pub(crate) mod options;
 pub(crate) mod status;
-mod supervisor;
-mod swarm;
+mod supervisor; // Builds the task, and restarts it after a panic.
+mod swarm; // Is the task's event loop.
 
 pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_circuit, is_named, is_node_address, is_public};
 
@@ -73,7 +74,7 @@ pub struct NetworkInbox {
 }
 
 impl NetworkHandle {
-    /// Starts the network, in the tokio runtime this is called in.
+    /// Starts the network in the current tokio runtime. `gate` decides in each handshake whether to admit the peer.
     pub fn start(
         options: NetworkOptions,
         gate: Arc<dyn AdmissionGate>,
@@ -116,7 +117,7 @@ impl NetworkHandle {
             .unwrap_or(Err(GossipPublishError::Unavailable))
     }
 
-    /// Reports whether a gossip message is accepted. Has no effect after about ten seconds or after a restart.
+    /// Reports whether a received gossip message may be forwarded. Has no effect after about ten seconds or a restart.
     pub async fn report_validation(&self, token: GossipToken, decision: GossipDecision) {
         let command = NetworkCommand::ReportValidation(token, decision);
         let _ = self.commands.send(command).await;
@@ -136,13 +137,11 @@ impl NetworkHandle {
             return Err(RequestError::Length(bytes.len()));
         }
         let link = self.link(node);
+        // A share limits how many of the peer's slots this kind of request may take. A turn is one such slot.
         let _share = link.requests().acquire_share(slot).await;
         let response = async {
-            let turn = link
-                .requests()
-                .acquire_turn(slot)
-                .await
-                .ok_or(RequestError::TooMany)?;
+            let turn = link.requests().acquire_turn(slot).await;
+            let turn = turn.ok_or(RequestError::TooMany)?;
             let response = self.call(|reply| {
                 NetworkCommand::Request(OutboundControlRequest {
                     node,
@@ -186,8 +185,8 @@ impl NetworkHandle {
         dialed.await.unwrap_or(Err(DialError::Unavailable))
     }
 
-    /// Dials addresses reported by a peer, ignoring any without `/p2p/…`. They never evict other
-    /// addresses and are evicted first.
+    /// Dials addresses that a peer has reported, ignoring any without `/p2p/…`. When the table of addresses is full,
+    /// they displace no others, and are the first to go.
     pub async fn suggest_addresses(&self, addresses: Vec<Multiaddr>) {
         let command = NetworkCommand::SuggestAddresses(addresses);
         let _ = self.commands.send(command).await;
@@ -247,11 +246,8 @@ impl NetworkHandle {
     /// Closes all connections to `node` and refuses new ones for `time`, unless a longer ban exists. At most 1,024 bans
     /// are kept; beyond that, the one that ends first is lifted.
     pub async fn ban(&self, node: NodeId, time: Duration, why: impl Into<String> + Send) {
-        let why = why.into();
-        let _ = self
-            .commands
-            .send(NetworkCommand::Ban(node, time, why))
-            .await;
+        let command = NetworkCommand::Ban(node, time, why.into());
+        let _ = self.commands.send(command).await;
     }
 
     /// The network's status, at most a second old.

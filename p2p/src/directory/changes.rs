@@ -1,4 +1,5 @@
-//! Notifications of what may have changed in the directory after it has folded (applied) new log segments.
+//! Notifications of what may have changed in the *directory*, the cluster state that each node derives from the
+//! members' logs. They arise when it *folds* (applies) a *segment*, which is a signed batch of one log's records.
 
 use attic_store::StorePathHash;
 
@@ -45,7 +46,7 @@ pub enum ViewChange {
 pub struct FoldResult {
     /// Possible changes, in no particular order.
     pub changes: Vec<ViewChange>,
-    /// For each node whose checkpoint took effect, the first segment that is still needed.
+    /// For each node whose checkpoint (compacted log) took effect, the number of the first segment to keep.
     pub obsolete_before: Vec<(NodeId, u64)>,
 }
 
@@ -54,7 +55,7 @@ pub struct FoldResult {
 pub(super) struct ChangeList {
     pub(super) list: Vec<ViewChange>,
     pub(super) is_everything: bool,
-    /// Listed even after a collapse, because a caller's scan of its own paths would miss them.
+    /// Survives a collapse. After `Everything`, a caller rechecks only the paths that it stores, and would miss these.
     pub(super) always_listed: Vec<ViewChange>,
 }
 
@@ -88,6 +89,6 @@ impl ChangeList {
     }
 }
 
-/// Most changes that are listed one by one.
+/// The most changes that `list` and `always_listed` take. The limits bound memory when a long log is folded.
 const CHANGES_MAX: usize = 4096;
 const ALWAYS_MAX: usize = 1 << 16;

@@ -1,4 +1,7 @@
-//! Checks that a log segment follows its predecessor and may be folded (applied to the directory).
+//! Checks that a *segment*, a numbered batch of one member's log records, may be *folded* (applied to the directory).
+//!
+//! A *checkpoint* is a run of segments that replaces all earlier ones, so a log may *jump* over a gap to it. A *fork*
+//! is two conflicting segments by one author. A *cut* is the last segment that a revocation lets count.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +41,7 @@ impl Directory {
         self.check_dependencies(segment)
     }
 
-    /// Whether `node` may write `record` now: all its dependencies are folded.
+    /// Whether `node` may write `record` now. Each record of another log that it names, by id (*dot*), must be folded.
     pub(crate) fn may_publish(&self, node: NodeId, record: &Record) -> bool {
         let is_known = |other, seq| other == node || self.has_folded(other, seq);
         match record {
@@ -50,6 +53,7 @@ impl Directory {
         }
     }
 
+    /// Checks that `segment` has the next number and names its predecessor's hash, or belongs to a jump.
     fn check_position(
         &self,
         segment: &Segment,
@@ -67,9 +71,8 @@ impl Directory {
             return Err(SegmentRejection::Gap { next });
         }
         if head.seq == next && head.prev != received.id {
-            return Err(
-                detect_fork(segment, received.seq, log)?.unwrap_or(SegmentRejection::Misplaced)
-            );
+            let fork = detect_fork(segment, received.seq, log)?;
+            return Err(fork.unwrap_or(SegmentRejection::Misplaced));
         }
         // The parts of a checkpoint without predecessors must be consecutive and all valid.
         if (head.seq > next || author.is_jumping()) && !author.may_jump(segment) {
@@ -107,26 +110,24 @@ impl Directory {
         self.seq(node) >= seq || self.will_be_void(node, seq)
     }
 
+    /// Also covers a CI job whose log is about to be dropped, since nothing must wait for that log.
     fn will_be_void(&self, node: NodeId, seq: u64) -> bool {
         self.is_void(node, seq) || self.forgotten.announced.contains(&node)
     }
 
-    /// For each of `segments` and each waiting checkpoint, the first log that it depends on and that is incomplete.
+    /// The logs to fetch next: for each of `segments` and each waiting checkpoint, the first one that it still needs.
     pub(crate) fn awaited<'a>(&self, segments: impl Iterator<Item = &'a Segment>) -> Vec<NodeId> {
-        let first = |needs: &BTreeMap<NodeId, LogDependency>| {
+        let first_missing = |needs: &BTreeMap<NodeId, LogDependency>| {
             let missing = needs.iter().find(|(node, dependency)| {
                 !self.has_received(**node, dependency.received.max(dependency.folded))
             });
             missing.map(|(node, _)| *node)
         };
-        let checkpoints = self
-            .pending_checkpoints
-            .iter()
-            .filter_map(|number| first(&self.authors.get(number)?.pending_checkpoint()?.needs));
-        segments
-            .filter_map(|segment| first(&log_dependencies(segment)))
-            .chain(checkpoints)
-            .collect()
+        let checkpoints = self.pending_checkpoints.iter().filter_map(|number| {
+            first_missing(&self.authors.get(number)?.pending_checkpoint()?.needs)
+        });
+        let logs = segments.filter_map(|segment| first_missing(&log_dependencies(segment)));
+        logs.chain(checkpoints).collect()
     }
 
     /// Whether the segment is void: its author has forked, was revoked before it, or is a CI job with a dropped log.

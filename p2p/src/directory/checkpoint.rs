@@ -1,4 +1,5 @@
-//! The contents of a node's next checkpoint, which replaces its log with the records that still count.
+//! The contents of a node's next *checkpoint*. Each node writes a log of records, in numbered batches (*segments*).
+//! A checkpoint compacts that log: it copies the *live* records, which still have an effect, and replaces all segments.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -31,7 +32,8 @@ pub struct LiveRecords {
     shortened: BTreeMap<RecordLocation, Vec<u8>>,
     /// Bytes of the whole log, including obsolete records.
     pub(crate) log_bytes: usize,
-    /// How far other logs must be applied first. Their checkpoints dropped the records whose removals are omitted here.
+    /// How far other logs must be applied first. This checkpoint omits the removal of a record that its author has
+    /// compacted away, so the record would come back on a node that had not applied that author's checkpoint.
     pub(super) dependencies: BTreeMap<NodeId, u64>,
     /// The author's certificates, which authorise the records, the newest first.
     pub(super) certificates: Vec<Signed<Certificate>>,
@@ -91,9 +93,7 @@ impl LiveRecords {
         self.records.iter().map(|record| usize::from(record.len))
     }
 
-    /// Reads a range of the live records, as they were when the log was scanned.
-    ///
-    /// **Errors**: a segment cannot be read any more.
+    /// Reads a range of the live records, as they were when the log was scanned. Fails if a segment is unreadable.
     pub fn read(
         &self,
         log: &impl LogStore,
@@ -125,8 +125,8 @@ impl LiveRecords {
         *required = seq.max(*required);
     }
 
-    /// The records with which the checkpoint begins: the `current` certificate, earlier ones that
-    /// allowed more, and the dependencies on other logs.
+    /// The records with which the checkpoint begins: the `current` certificate, earlier ones that allowed more (records
+    /// written under them would otherwise stop counting), and the dependencies on other logs.
     pub fn preamble(&self, current: &Signed<Certificate>) -> Vec<Record> {
         let mut needed = vec![current];
         for earlier in &self.certificates {
@@ -136,14 +136,10 @@ impl LiveRecords {
             }
         }
         let certificates = needed.into_iter().cloned().map(Record::Member);
-        let logs: Vec<LogFrontier> = self
-            .dependencies
-            .iter()
-            .map(|(&node, &seq)| LogFrontier { node, seq })
-            .collect();
-        let dependencies = logs
-            .chunks(LOGS_PER_RECORD)
-            .map(|chunk| Record::DependsOn(chunk.to_vec()));
+        let frontier = |(&node, &seq): (&NodeId, &u64)| LogFrontier { node, seq };
+        let logs: Vec<LogFrontier> = self.dependencies.iter().map(frontier).collect();
+        let batches = logs.chunks(LOGS_PER_RECORD);
+        let dependencies = batches.map(|batch| Record::DependsOn(batch.to_vec()));
         certificates.chain(dependencies).collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Hashes the directory, entirely or by *shard* (a 256th of its paths), so that two nodes can compare theirs.
+//! Hashes the *directory*, the cluster state that each node derives from the members' logs, so that two nodes can
+//! compare theirs. A *shard* is a 256th of its paths, a *row* is an index entry, and a *dot* is the id of a log record.
 //!
 //! Node and cache numbers, and thus row order, differ between nodes. Each row is therefore hashed with its full ids,
 //! and the hashes are summed. This detects corruption and bugs, but not crafted rows.
@@ -11,7 +12,7 @@ use crate::directory::{Directory, PathRow};
 use crate::ids::CacheId;
 
 impl Directory {
-    /// A digest that is equal on nodes that have applied the same logs. Scans all rows.
+    /// A digest that is equal on nodes that have applied each log up to the same *tip* (last segment). Scans all rows.
     pub fn digest(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new();
         for tip in self.tips() {
@@ -26,8 +27,8 @@ impl Directory {
         *hasher.finalize().as_bytes()
     }
 
-    /// The digest of the paths and holders whose hash part (in row byte order) or NAR tag starts
-    /// with `shard`. Scans only these rows.
+    /// The digest of the rows whose key starts with the byte `shard`: paths, members' promises to keep a path, and
+    /// holders (members that store a NAR). Scans only these rows.
     pub fn shard_digest(&self, shard: u8) -> u128 {
         let mut sum = 0u128;
         for (cache, name) in (0..=u16::MAX).zip(&self.cache_numbers.names) {
@@ -64,6 +65,7 @@ impl Directory {
         author.is_some_and(|author| author.derived.sealed_caches.contains(cache))
     }
 
+    /// Sums the hashes of all rows that belong to no shard. Each loop covers one index of the directory.
     fn unsharded_sum(&self) -> u128 {
         let name = |number: &u32| self.nodes.name(*number);
         let mut sum = 0u128;

@@ -1,4 +1,5 @@
-//! Decides when the log of a CI job may be dropped. A *dot* is a record's id, and a *keeper* writes the bucket.
+//! Decides when the log of a CI job may be dropped. Each job joins as a short-lived member with a log of its own, which
+//! every node would otherwise keep for ever. A *dot* is a record's id, and a *keeper* writes the bucket.
 //!
 //! An administrator, the *heir*, repeats the job's live records in its own log. The job's log is dropped only when the
 //! directory shows all of them there. A live record that cannot be repeated with the same effect keeps the log.
@@ -28,7 +29,8 @@ impl Directory {
     ///
     /// **Errors**: returns a member whose older program would wait for ever for a dropped log.
     pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
-        // The last segments of a killed job may have reached only a member that is offline.
+        // The last segments of a killed job may have reached only a member that is offline. So its log is complete only
+        // if the job has announced leaving, or all members have sent a heartbeat since its certificate expired.
         let oldest_heartbeat = self
             .members_at(now)
             .filter_map(|member| self.presence(member.node))
@@ -65,6 +67,7 @@ impl Directory {
             let may_return = if self.is_temporary(member.node) {
                 now <= member.not_after
             } else {
+                // A certificate from the cluster key admits its node for good; another, while it can be renewed.
                 self.is_current(member.node)
                     && (member.issuer == CertIssuer::Cluster
                         || now <= member.not_after.plus(RENEWAL_GRACE))
@@ -89,7 +92,7 @@ impl Directory {
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }
-        // The job has a checkpoint. Others may depend on it for good, and older programs would wait for it.
+        // A compacted log stays: others may depend on its checkpoint for good, and older programs would wait for it.
         if self.first_needed_seq(job) > 1 {
             return Ok(false);
         }
@@ -105,13 +108,13 @@ impl Directory {
         };
         let mut has_all = true;
         for seq in 1..=self.seq(job) {
-            let segment = log
-                .segment(job, seq)?
-                .ok_or_else(|| LogError::damaged(job, seq))?;
+            let damaged = || LogError::damaged(job, seq);
+            let segment = log.segment(job, seq)?.ok_or_else(damaged)?;
             for entry in segment.entries() {
                 let opened = self.decode_record(number, &entry.record);
                 has_all &= match (opened.record, RecordPosition::of(&entry.dot(job))) {
                     (Some(record), Some(position)) => review.may_drop(position, record)?,
+                    // An unreadable record may go only if it is sealed (encrypted) for a cache that has been ended.
                     _ => opened.seal.is_some_and(|cache| self.is_ended(cache)),
                 };
             }
@@ -119,10 +122,9 @@ impl Directory {
         Ok(has_all)
     }
 
-    /// Builds one record that can replace all live records of a path, with their latest times.
-    ///
-    /// `None` if they differ, since a new author could change which one wins. `None` too if a push has
-    /// outlived a concurrent removal, which would end the repeat.
+    /// Builds one record that can replace all live records of a path, with their latest times. `None` if they differ,
+    /// since a new author could change which one is served. `None` too if a push has survived a concurrent removal:
+    /// that removal's tombstone would end the repeated record.
     pub fn merged_path_record<L: LogStore>(
         &self,
         log: &L,
@@ -160,7 +162,7 @@ impl Directory {
 }
 
 /// Reviews the log of one CI job. Each method that takes a record, or its contents, returns whether the record may be
-/// dropped. If not, it adds the record to `repeats`, provided that it can be repeated.
+/// dropped. If not, it adds the record to `repeats`, provided that it can be repeated. The `u32`s are node numbers.
 struct JobLogReview<'a, L> {
     directory: &'a Directory,
     log: &'a L,
@@ -194,7 +196,8 @@ impl<L: LogStore> JobLogReview<'_, L> {
             Record::Notes(mut notes) => {
                 !directory.retain_live_notes(self.job, position, &mut notes)
             }
-            // These records become irrelevant together with their author or their path.
+            // These describe the job itself (its membership, and the NARs that it stores or promises to keep), or go
+            // with a path's record. They become irrelevant together with their author or their path.
             Record::Member(_)
             | Record::Presence(_)
             | Record::Contact(_)
@@ -207,6 +210,7 @@ impl<L: LogStore> JobLogReview<'_, L> {
             | Record::PathPart(_) => true,
             // Members publish these again if no other log has them.
             Record::Revoke(_) | Record::Fork(_) | Record::Forget(_) => true,
+            // The heir does not repeat these, so they keep the log.
             Record::Cache(_)
             | Record::Grant(_)
             | Record::Rights(_)
@@ -226,6 +230,7 @@ impl<L: LogStore> JobLogReview<'_, L> {
         Some(directory.live_cache(cache).is_some() && directory.records_count(job, name))
     }
 
+    /// A path record may go if it is superseded or removed, or if the heir has one that says at least as much.
     fn path(&mut self, position: RecordPosition, path: &PathRecord) -> Result<bool, LogError> {
         let directory = self.directory;
         let hash = *path.info.path.hash();
@@ -233,10 +238,8 @@ impl<L: LogStore> JobLogReview<'_, L> {
             return Ok(true);
         };
         let row_of = |author| {
-            directory
-                .path_rows(cache, hash)
-                .find(|row| row.author == author)
-                .copied()
+            let mut rows = directory.path_rows(cache, hash);
+            rows.find(|row| row.author == author).copied()
         };
         let Some(row) = row_of(self.job).filter(|row| row.position == position) else {
             return Ok(true);
@@ -245,10 +248,9 @@ impl<L: LogStore> JobLogReview<'_, L> {
         if !directory.is_published(&row, name) {
             return Ok(true);
         }
-        if directory
-            .path_rows(cache, hash)
-            .any(|other| other.tag != row.tag && directory.is_published(other, name))
-        {
+        // The path has a second NAR, and a repeat could change which one is served.
+        let mut rows = directory.path_rows(cache, hash);
+        if rows.any(|other| other.tag != row.tag && directory.is_published(other, name)) {
             return Ok(false);
         }
         let job = *directory.nodes.name(self.job).as_bytes();
@@ -268,7 +270,7 @@ impl<L: LogStore> JobLogReview<'_, L> {
             self.repeats.paths.insert((path.cache, hash));
             return Ok(false);
         };
-        // The bucket keeps packs for records, not paths. So a durable record stays until its repeat is durable.
+        // The bucket keeps data per record, so a *durable* record (its data is there) stays until its repeat is too.
         Ok(directory.is_durable(own) || !directory.is_durable(directory.dot(self.job, position)))
     }
 
@@ -281,27 +283,27 @@ impl<L: LogStore> JobLogReview<'_, L> {
         if !directory.is_live_attachment(self.job, position, &attachment) {
             return Ok(true);
         }
-        // An author has one attachment for each key.
+        // An author has one attachment (build log or realisation) for each key, so a different one cannot be repeated.
         if let Some(own) = directory.attachment_by(self.heir, &attachment) {
             return Ok(directory.record(self.log, own)? == Some(Record::Attachment(attachment)));
         }
-        self.repeats
-            .cache_records
-            .push((attachment.cache, Record::Attachment(attachment)));
+        let repeat = (attachment.cache, Record::Attachment(attachment));
+        self.repeats.cache_records.push(repeat);
         Ok(false)
     }
 
+    /// A *touch* reports reads, which delay the expiry of paths. Only the latest read of each path is repeated.
     fn may_drop_touch(&mut self, mut touch: PathReads) -> bool {
         self.directory.retain_last_touches(self.heir, &mut touch);
         if touch.paths.is_empty() {
             return true;
         }
-        self.repeats
-            .cache_records
-            .push((touch.cache, Record::Touch(touch)));
+        let repeat = (touch.cache, Record::Touch(touch));
+        self.repeats.cache_records.push(repeat);
         false
     }
 
+    /// A *tombstone* records when a path was removed. It is repeated unless the heir has one that is as recent.
     fn may_drop_tombstones(&mut self, mut tombstones: TombstoneRecord) -> bool {
         let TombstoneRecord {
             cache, reason, at, ..
@@ -314,12 +316,12 @@ impl<L: LogStore> JobLogReview<'_, L> {
         if tombstones.paths.is_empty() {
             return true;
         }
-        self.repeats
-            .cache_records
-            .push((cache, Record::Tombstones(tombstones)));
+        let repeat = (cache, Record::Tombstones(tombstones));
+        self.repeats.cache_records.push(repeat);
         false
     }
 
+    /// A removal of another log's records must be repeated, or they would come back when the job's log is dropped.
     fn removals(&mut self, dots: Vec<RecordId>, reason: RemovalReason) -> Result<bool, LogError> {
         let directory = self.directory;
         let mut missing = Vec::new();
@@ -334,12 +336,11 @@ impl<L: LogStore> JobLogReview<'_, L> {
                 continue;
             }
             let counts = match directory.open_dot(&dot, self.log)? {
-                Some(opened) => opened
-                    .record
-                    .as_ref()
-                    .and_then(written_cache)
-                    .and_then(|cache| self.counts_in(cache)),
-                // A member that is behind still has the record.
+                Some(opened) => {
+                    let cache = opened.record.as_ref().and_then(written_cache);
+                    cache.and_then(|cache| self.counts_in(cache))
+                }
+                // Its author has compacted the record away, but a member that is behind still has it.
                 None if directory.liveness(self.log, dot)?.is_dead() => Some(true),
                 None => None,
             };

@@ -1,8 +1,12 @@
-//! Folding: applies the records of log segments to the directory. A *cut* is where a revocation ends
-//! a log, a *seal* encrypts a record of a private cache, and a *carrier* is a log that has a statement.
+//! *Folding* applies the members' logs to the directory, the in-memory indexes of the cluster's state. A log is a chain
+//! of numbered *segments* (batches of records), and a *checkpoint* is a run of segments that replaces all earlier ones.
 //!
 //! Each log's contribution depends only on that log, and the directory only on the contributions. A log can thus be
 //! removed and refolded at any time, which is how checkpoints, forks and revocation work.
+//!
+//! A *fork* (two conflicting segments) makes a whole log *void*, and a revocation does so past its *cut*. A *seal*
+//! encrypts a record of a private cache. A *carrier* is a log that contains a signed statement, and a *dot* is a
+//! record's id. Each `u32` named `author`, `by` or `number` is a node's short number in `self.nodes`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,8 +28,8 @@ use crate::record::{KeyGrant, NarTag, PathRecord, RawRecord, Record, RemovalReas
 use crate::segment::{ForkProof, Segment};
 use crate::signed::Signed;
 
-mod forget;
-mod pending;
+mod forget; // Drops the logs of ended CI jobs, which are then *forgotten*.
+mod pending; // Applies checkpoints that have waited for other logs, and ends each change with `finish_fold`.
 
 impl Directory {
     /// Stores `segment`, whose signature was verified, in `log` and folds it.
@@ -47,11 +51,9 @@ impl Directory {
         log: &mut L,
     ) -> Result<FoldResult, SegmentRejection> {
         self.put(segment, log)?;
-        let node = segment.head().node;
-        let number = self
-            .nodes
-            .intern(node)
-            .ok_or(SegmentRejection::TooManyAuthors)?;
+        let Some(number) = self.nodes.intern(segment.head().node) else {
+            return Err(SegmentRejection::TooManyAuthors);
+        };
         self.advance(number, segment, log)?;
         Ok(self.finish_fold(log)?)
     }
@@ -72,14 +74,11 @@ impl Directory {
         let forks = self.forks.uncarried().cloned().map(Record::Fork);
         let revocations = self.revocations.uncarried().cloned().map(Record::Revoke);
         let jobs = self.forgotten.uncarried().cloned().map(Record::Forget);
-        forks
-            .chain(revocations)
-            .chain(jobs)
-            .take(UNCARRIED_MAX)
-            .collect()
+        let uncarried = forks.chain(revocations).chain(jobs);
+        uncarried.take(UNCARRIED_MAX).collect()
     }
 
-    /// Copies the uncarried proofs and revocations from `old`.
+    /// Copies from `old`, which this directory replaces, the uncarried statements. No log could restore them.
     pub(super) fn inherit(&mut self, old: &Self, log: &mut dyn LogStore) -> Result<(), LogError> {
         for proof in old.forks.uncarried() {
             self.fold_fork(proof.clone(), None);
@@ -93,9 +92,7 @@ impl Directory {
         self.finish_fold(log).map(drop)
     }
 
-    /// Switches to new keys and decrypts the records that were unreadable before.
-    ///
-    /// Only logs with undecrypted records are refolded.
+    /// Switches to new keys, and refolds the logs with records that could not be decrypted before.
     ///
     /// **Errors**: the log cannot be read; the directory must not be used then.
     pub fn set_unsealer<L: LogStore>(
@@ -117,12 +114,13 @@ impl Directory {
     /// Folds all of `log` into an empty directory.
     pub(super) fn reload(&mut self, log: &mut dyn LogStore) -> Result<(), LogError> {
         let mut waiting = self.replay_all(log)?;
+        // A stored segment may say that a log is dropped. Those that waited for that log can then be folded.
         if self.preview_stored_forgets(log)? {
             waiting = self.replay_all(log)?;
         }
         waiting.retain(|node| !self.is_forgotten(*node));
         for node in waiting {
-            // These segments will never count.
+            // The segments left over will never count if the log has forked or is cut. Others are retried later.
             if self.forks.contains(&node)
                 || (self.cut(node).is_some() && !self.has_pending_checkpoint(node))
             {
@@ -204,7 +202,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Appends `segment` to its log, or repairs the gap where it belongs.
+    /// Appends `segment` to its log. If a later one is stored but unfolded, this one may replace a damaged copy.
     fn put(&self, segment: &Segment, log: &mut dyn LogStore) -> Result<(), LogError> {
         let node = segment.head().node;
         let seq = segment.head().seq;
@@ -216,7 +214,7 @@ impl Directory {
                 Some(_) | None => log.repair(node, seq, segment.bytes().clone()),
             };
         }
-        // Remove the parts of a checkpoint that is overtaken by `segment`, or was void.
+        // Drop stored segments past the folded ones, unless `segment` continues them: they are an abandoned checkpoint.
         let is_ahead = self.next_missing_seq(node) > head + 1;
         if last > head && (segment.head().kind.begins_checkpoint() || last >= seq || !is_ahead) {
             log.forget_after(node, head)?;
@@ -224,16 +222,15 @@ impl Directory {
         log.append(node, seq, segment.bytes().clone())
     }
 
+    /// Moves the log of the author `number` on by one checked segment, and folds whatever then takes effect.
     fn advance(
         &mut self,
         number: u32,
         segment: &Segment,
         log: &dyn LogStore,
     ) -> Result<(), LogError> {
-        let author = self
-            .authors
-            .entry(number)
-            .or_insert_with(|| AuthorLog::new(segment.head().node, &self.cluster));
+        let new_log = || AuthorLog::new(segment.head().node, &self.cluster);
+        let author = self.authors.entry(number).or_insert_with(new_log);
         match author.advance(segment) {
             FoldStep::Append => self.fold_segment(number, segment, log),
             FoldStep::CheckpointComplete if self.may_apply_checkpoint(number, &[]) => {
@@ -246,6 +243,7 @@ impl Directory {
         Ok(())
     }
 
+    /// Folds each record of a segment by the author `by`. Those that cannot be folded are only counted.
     fn fold_segment(&mut self, by: u32, segment: &Segment, log: &dyn LogStore) {
         for entry in segment.entries() {
             let Some(position) = RecordPosition::of(&entry.dot(segment.head().node)) else {
@@ -319,6 +317,7 @@ impl Directory {
             Record::PathPart(part) => self.derived(author)?.parts.add(position, &part)?,
             Record::Have(tags) => self.fold_holders(author, seal, tags, true),
             Record::Release(tags) => self.fold_holders(author, seal, tags, false),
+            // A member promises to keep a copy of these paths, until it withdraws the promise.
             Record::Promise(promises) => self.fold_promises(author, &promises, true)?,
             Record::Withdraw(promises) => self.fold_promises(author, &promises, false)?,
             Record::Contact(contact) => {
@@ -381,6 +380,7 @@ impl Directory {
         Some(())
     }
 
+    /// Indexes a *grant*: a cache's key, encrypted for one member. The highest `epoch` (key generation) ranks first.
     fn fold_grant(
         &mut self,
         author: u32,
@@ -399,6 +399,7 @@ impl Directory {
         Some(())
     }
 
+    /// Indexes a path record, in place of its author's earlier record for that path.
     fn fold_path(
         &mut self,
         author: u32,
@@ -428,6 +429,7 @@ impl Directory {
         }
         self.by_nar.insert(row.nar_row());
         self.paths.insert(row);
+        // A record that only re-signs removed pushes must be removed too, so the node has to hear of it in any case.
         let is_removed = |dot: &RecordId| {
             let location = self.locate(dot);
             location.is_some_and(|location| self.all_removals(location).next().is_some())
@@ -457,7 +459,7 @@ impl Directory {
         }
     }
 
-    /// The paths that match a NAR row.
+    /// The path rows that an entry of `by_nar`, the index from NARs to paths, stands for.
     pub(super) fn rows_linked_by(&self, link: super::NarRow) -> impl Iterator<Item = &PathRow> {
         let prefix = |row: &PathRow| (row.cache, row.nar_row().hash_prefix);
         self.paths
@@ -465,6 +467,7 @@ impl Directory {
             .filter(move |row| row.tag == link.tag)
     }
 
+    /// Notes that `author` now stores these NARs, or no longer does. Those of private caches are indexed separately.
     fn fold_holders(&mut self, author: u32, seal: CacheSeal, tags: Vec<NarTag>, is_stored: bool) {
         let holders = match seal {
             None => &mut self.holders,
@@ -477,6 +480,7 @@ impl Directory {
         }
     }
 
+    /// Marks the records `dots` as removed by `by`, and reads each from its log to report which path or pin changed.
     fn fold_removals(
         &mut self,
         by: u32,
@@ -520,7 +524,7 @@ impl Directory {
         }
     }
 
-    /// Authority is checked at query time. Records about a log that does not count are kept but have no effect.
+    /// Notes that `by` declared the data of `dots` to be in the bucket. Queries check that `by` may declare this.
     fn fold_durable(&mut self, by: u32, dots: &[RecordId]) {
         for dot in dots {
             if self.is_forgotten(dot.node) {
@@ -540,6 +544,7 @@ impl Directory {
         self.changes.add(ViewChange::Durable(self.nodes.name(by)));
     }
 
+    /// Indexes the author's own certificate, the newest first. Publishing one also undoes an earlier `Left` record.
     fn fold_member(&mut self, author: u32, signed: Signed<Certificate>) -> Option<()> {
         let node = self.nodes.name(author);
         if !self.is_certificate(node, &signed) {
@@ -565,6 +570,7 @@ impl Directory {
         Some(())
     }
 
+    /// Adds a verified revocation. `has_new_cut` makes `finish_fold` truncate the revoked log afterwards.
     fn add_revocation(&mut self, signed: Signed<Revocation>, carrier: Option<u32>) {
         let subject = signed.value().subject;
         let key = (subject, hash(&signed.encode()));
@@ -596,6 +602,7 @@ impl Directory {
         self.derived(author)?.statements.take(seal, STATEMENTS_MAX)
     }
 
+    /// The number of `cache`, or `None` if `author` has named too many caches. The limit keeps numbers free for others.
     pub(super) fn intern_cache(&mut self, author: u32, cache: CacheId) -> Option<u16> {
         let author = &mut self.authors.get_mut(&author)?.derived;
         // Sealed caches were counted separately, since not every node can read their records.
@@ -655,7 +662,7 @@ impl Directory {
         let before = self.removals.len();
         self.removals.retain(|row| stays(row.by));
         if self.removals.len() < before {
-            // The affected paths are not in memory.
+            // Paths may have come back, but a removal's row does not say which path it names.
             self.changes.mark_everything();
         }
         let rights = self.rights.remove_carriers(authors);
@@ -719,6 +726,7 @@ impl Directory {
         })
     }
 
+    /// Drops the removals of records that are void anyway, as a node that had known of the cut would never have them.
     fn drop_void_removals(&mut self) {
         let authors: BTreeSet<u32> = self.removals.iter().map(|removal| removal.author).collect();
         for author in authors {
@@ -771,8 +779,7 @@ fn hash(bytes: &[u8]) -> [u8; 32] {
     *blake3::hash(bytes).as_bytes()
 }
 
-/// Maximum in-memory records per author: certificates, configurations, pins and proofs.
-/// Every node ignores the same excess records.
+/// The most certificates, configurations, pins and proofs per author. All nodes ignore the same excess records.
 const STATEMENTS_MAX: u32 = 4096;
 /// Maximum key grants per author. Every CI job gets one or two for each cache.
 const GRANTS_MAX: u32 = 1 << 20;

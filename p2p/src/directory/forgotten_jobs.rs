@@ -1,5 +1,5 @@
-//! Remembers the ended CI jobs whose logs were dropped, and the signed lists that name them. A *carrier* is a log that
-//! contains such a list.
+//! Remembers the ended CI jobs whose logs were dropped, so that they are never accepted again. An administrator signs
+//! lists of such jobs and publishes them in its own log. A *carrier* is a log with a list, by author number.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub(super) struct CiJobList {
 }
 
 impl ForgottenJobs {
-    /// Adds a verified list.
+    /// Adds a verified list. `carrier` is `None` for a list that is kept from an earlier directory, and is in no log.
     pub(super) fn insert(
         &mut self,
         signed: Signed<EndedJobs>,

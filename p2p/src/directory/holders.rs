@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::directory::sorted_set::SortedSet;
 use crate::record::NarTag;
 
-/// Maps each NAR to the numbers of the nodes that store it.
+/// Maps each NAR, by a short prefix of its hash (its *tag*), to the numbers of the nodes that store it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HolderIndex {
     rows: SortedSet<HolderRow>,

@@ -1,4 +1,5 @@
-//! Last-use times of paths, for garbage collection. A *touch* records the paths read in one hour.
+//! Tells when each path was last used, so that unused ones can expire. A *touch* is a log record with the paths that
+//! its author read in one hour. A *dot* is a record's id, and `u32` authors and `u16` caches are short local numbers.
 //!
 //! The latest touch by any author counts. Touches are not verified, so a member can keep any path
 //! that it may read from expiring, but cannot make a path expire early.
@@ -30,9 +31,7 @@ impl Directory {
         each.collect()
     }
 
-    /// The usage of one path, as in [`Directory::path_usages`]. `None` if it has no live record.
-    ///
-    /// **Errors**: the log cannot be read, or an indexed record is missing.
+    /// Like [`Directory::path_usages`], with the same errors, for one path. `None` if it has no live record.
     pub fn path_usage<L: LogStore>(
         &self,
         log: &L,
@@ -70,7 +69,7 @@ impl Directory {
         UnixTime(last.map_or(0, |hour| (u64::from(hour) + 1) * HOUR))
     }
 
-    /// Whether a pin of this name and path was set once, and was withdrawn.
+    /// Whether a pin of this name and path was set and then withdrawn, so that a local copy must not announce it again.
     pub fn was_unpinned(&self, cache: CacheId, name: &str, path: &StorePathHash) -> bool {
         let Some(config) = self.cache(cache) else {
             return false;
@@ -81,6 +80,7 @@ impl Directory {
         })
     }
 
+    /// Indexes a touch, keeping the latest hour per path and author. `seal` is set if the record was encrypted.
     pub(super) fn fold_touch(
         &mut self,
         author: u32,
@@ -111,7 +111,7 @@ impl Directory {
         Some(())
     }
 
-    /// Whether a touch is too old, by its author's clock, to retain any path.
+    /// Whether a touch is too old to retain any path. "Now" is the author's log clock (`hlc`), in milliseconds.
     fn is_too_old(&self, author: u32, touch: &PathReads) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
@@ -123,7 +123,7 @@ impl Directory {
         read_at.saturating_add(counts) < now
     }
 
-    /// The paths for which the record is its author's latest touch, unless it is too old.
+    /// The paths of `touch` that a compaction of its author's log must keep: those for which it is the latest touch.
     pub(super) fn live_touches(&self, author: u32, touch: &PathReads) -> Vec<PathTag> {
         let Some(cache) = self.cache_numbers.number(&touch.cache) else {
             return Vec::new();
@@ -144,9 +144,8 @@ impl Directory {
             return;
         };
         touch.paths.retain(|tag| {
-            !self
-                .touch_rows(cache, *tag)
-                .any(|row| row.hour > touch.hour || (row.hour == touch.hour && row.author == heir))
+            let mut rows = self.touch_rows(cache, *tag);
+            !rows.any(|row| row.hour > touch.hour || (row.hour == touch.hour && row.author == heir))
         });
     }
 
@@ -186,5 +185,5 @@ impl Directory {
 /// Maximum touched paths per author. Every node ignores the same excess.
 const TOUCHED_MAX: u32 = 1 << 20;
 const HOUR: u64 = 60 * 60;
-/// A checkpoint keeps touches for twice the retention period plus this margin for clock skew and propagation delay.
+/// Compaction keeps touches for twice the retention period plus these seconds, for clock skew and slow propagation.
 const TOUCH_MARGIN: u64 = 7 * 24 * HOUR;

@@ -1,5 +1,9 @@
-//! Finds the records of a node's own log that still have an effect. A checkpoint keeps only these.
-//! To *restate* a record is to copy it into the checkpoint. A *sealed* record is encrypted, for a private cache.
+//! Finds the *live* records of a node's own log: those that still have an effect. A *checkpoint* compacts the log by
+//! *restating* (copying) only these. A record that is a list is shortened to its live items, unless it is *sealed*
+//! (encrypted for a private cache). A *dot* is a record's id, and a *tag* is a short hash of a NAR.
+//!
+//! `Have` and `Release` add to and remove from the NARs that the node stores. `Promise` and `Withdraw` do the same for
+//! the paths that it promises to keep. `Touch` reports reads, `Notes` add signatures, and `Durable` names bucket data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +16,7 @@ use crate::log::{LogError, LogStore};
 use crate::raw_record::RawRecord;
 use crate::record::{NarTag, PromiseRecord, Record, RemovalRecord};
 
+/// One pass over the log of the node with the number `author`, which collects its result in `live`.
 struct LiveRecordScan<'a> {
     directory: &'a Directory,
     log: &'a dyn LogStore,
@@ -19,6 +24,7 @@ struct LiveRecordScan<'a> {
     live: LiveRecords,
     /// The NARs that the author publicly announced as stored, and that are not restated yet.
     stored: BTreeSet<NarTag>,
+    /// The NARs that it announced as stored to the readers of each private cache.
     sealed: BTreeMap<CacheId, LiveTagSet>,
     promised: BTreeMap<CacheId, LiveTagSet>,
 }
@@ -63,19 +69,15 @@ impl LiveTagSet {
         }
         if is_needed {
             // A tag that was added again needs its later record restated.
-            self.missing.extend(
-                tags.into_iter()
-                    .filter(|tag| self.all.binary_search(tag).is_ok()),
-            );
+            let is_present = |tag: &NarTag| self.all.binary_search(tag).is_ok();
+            self.missing.extend(tags.into_iter().filter(is_present));
         }
         is_needed
     }
 }
 
 impl Directory {
-    /// The live records of `node`, which should be this node. Omits its certificate, with which a checkpoint begins.
-    ///
-    /// Reads the whole log, a segment at a time.
+    /// Reads the whole log of `node`, which should be this node, and returns its live records other than certificates.
     ///
     /// **Errors**: the log cannot be read or a segment is damaged. A checkpoint without that
     /// segment's records would retract them.
@@ -98,17 +100,16 @@ impl Directory {
         };
         scan.live.certificates = self.certificates(node).cloned().collect();
         for cache in self.sealed_holders.keys() {
-            scan.sealed
-                .insert(*cache, LiveTagSet::new(self.stored_under(*cache, node)));
+            let stored = self.stored_under(*cache, node);
+            scan.sealed.insert(*cache, LiveTagSet::new(stored));
         }
         for (cache, promises) in &self.promises {
-            scan.promised
-                .insert(*cache, LiveTagSet::new(promises.stored_by(number)));
+            let promised = promises.stored_by(number);
+            scan.promised.insert(*cache, LiveTagSet::new(promised));
         }
         for seq in self.first_needed_seq(node)..=self.seq(node) {
-            let segment = log
-                .segment(node, seq)?
-                .ok_or_else(|| LogError::damaged(node, seq))?;
+            let damaged = || LogError::damaged(node, seq);
+            let segment = log.segment(node, seq)?.ok_or_else(damaged)?;
             scan.live.log_bytes += segment.bytes().len();
             for (number, entry) in (0..=u16::MAX).zip(segment.entries()) {
                 // Ignore parts of an unfinished checkpoint.
@@ -148,7 +149,7 @@ impl Directory {
             Record::Rights(signed) => self.rights(signed.value().node) == Some(signed),
             Record::Grant(signed) if self.is_forgotten(signed.value().node) => false,
             Record::Grant(signed) => {
-                // Any node can publish a grant, and grants can only be verified for known caches.
+                // Keep only the newest grant (encrypted key). One for an unknown cache cannot be verified, and stays.
                 let grant = signed.value();
                 let verified = self.grants(grant.cache, grant.node, grant.right);
                 verified.first().is_none_or(|newest| *newest == signed)
@@ -201,10 +202,9 @@ impl LiveRecordScan<'_> {
             }
             Record::Promise(promises) => {
                 let set = self.promised.entry(promises.cache).or_default();
-                promises
-                    .versions
-                    .retain(|version| set.missing.remove(&version.0));
-                promises.versions.len()
+                let versions = &mut promises.versions;
+                versions.retain(|version| set.missing.remove(&version.0));
+                versions.len()
             }
             Record::Tombstones(tombstones) => {
                 usize::from(directory.retain_live_tombstones(self.author, tombstones))
@@ -236,6 +236,7 @@ impl LiveRecordScan<'_> {
 
     /// Whether the content of a record sealed for `cache` is live.
     fn is_live(&mut self, cache: CacheId, position: RecordPosition, inside: Record) -> bool {
+        let directory = self.directory;
         let stored_tags = self.sealed.entry(cache).or_default();
         let promised = self.promised.entry(cache).or_default();
         let tags =
@@ -245,14 +246,13 @@ impl LiveRecordScan<'_> {
             Record::Release(tags) => stored_tags.remove(tags),
             Record::Promise(promises) => promised.add(tags(promises)),
             Record::Withdraw(promises) => promised.remove(tags(promises)),
-            Record::Tombstones(mut tombstones) => self
-                .directory
-                .retain_live_tombstones(self.author, &mut tombstones),
-            Record::Notes(mut notes) => {
-                self.directory
-                    .retain_live_notes(self.author, position, &mut notes)
+            Record::Tombstones(mut tombstones) => {
+                directory.retain_live_tombstones(self.author, &mut tombstones)
             }
-            other => self.directory.is_live_record(self.author, position, &other),
+            Record::Notes(mut notes) => {
+                directory.retain_live_notes(self.author, position, &mut notes)
+            }
+            other => directory.is_live_record(self.author, position, &other),
         }
     }
 
@@ -261,8 +261,8 @@ impl LiveRecordScan<'_> {
         Ok(self.directory.open_dot(dot, self.log)?.is_some())
     }
 
-    /// The removed records that are still in their authors' logs. The rest were dropped by checkpoints, which become
-    /// dependencies instead of the removal.
+    /// The `dots` whose removal must be restated, because their records are still in their authors' logs, or not here
+    /// yet. For a record that a checkpoint has dropped, this checkpoint depends on that one instead.
     fn needed_removals(&mut self, dots: &[RecordId]) -> Result<Vec<RecordId>, LogError> {
         let directory = self.directory;
         let mut needed = Vec::new();

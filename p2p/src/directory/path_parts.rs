@@ -1,5 +1,5 @@
-//! Indexes the parts of a path record that is too long for one log record. The *parts* come first in the log. The
-//! *head*, a path record without signatures, follows them.
+//! Indexes the parts of a store path's description that is too long for one record of a member's log. The *parts* come
+//! first in the log. The *head*, a path record without signatures and references, follows them and identifies the path.
 
 use std::collections::BTreeMap;
 
@@ -44,13 +44,13 @@ impl PathPartIndex {
         }
     }
 
-    /// The heads of a cache's long paths. Their references are missing from the index of referrers.
+    /// The heads of a cache's long paths. A head has no references, so a search for referrers must read these in full.
     pub(super) fn heads(&self, cache: CacheId) -> impl Iterator<Item = RecordPosition> {
         let of_cache = self.by_head.iter().filter(move |(_, (of, _))| *of == cache);
         of_cache.map(|(head, _)| *head)
     }
 
-    /// Whether a checkpoint (log compaction) must keep a part. A checkpoint may come between a part and its head.
+    /// Whether log compaction must keep a part: its head is still to be written, or is neither superseded nor removed.
     pub(super) fn is_live(
         &self,
         part: RecordPosition,

@@ -1,4 +1,4 @@
-//! The position of a record in its author's log: a segment number, and an index within that segment.
+//! The position of a record in its author's log: the number of its *segment* (batch of records), and its index there.
 
 use crate::ids::RecordId;
 
@@ -6,7 +6,7 @@ use crate::ids::RecordId;
 // Padding would add four bytes to the row of every path.
 #[repr(C, packed(2))]
 pub(crate) struct RecordPosition {
-    /// The number of its segment. 0 for a record that a checkpoint adds, such as the certificate at its start.
+    /// The number of its segment. 0 for a record that log compaction adds, such as the certificate at the start.
     pub(crate) seq: u32,
     pub(crate) index: u16,
 }

@@ -1,5 +1,7 @@
-//! Directory queries about private caches: their paths, and which members have their keys.
-//! A *grant* gives one member a key, an *epoch* numbers a cache's keys, and *scopes* are a member's rights by name.
+//! Queries about private caches in the *directory*, the cluster state that is derived from the members' logs.
+//!
+//! The records of a private cache are *sealed* (encrypted), so a node without the key knows only the cache's id. A
+//! *grant* gives one member a key, an *epoch* numbers a cache's keys, and *scopes* are a member's rights by cache name.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +32,7 @@ impl Directory {
             .collect()
     }
 
-    /// Whether the logs still show that a writer has pushed the path to the cache, or removed it.
+    /// Whether the logs still show that a writer has pushed the path to the cache, or removed it (left a tombstone).
     pub fn has_ever_had(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let Some(number) = self.cache_numbers.number(&cache) else {
             return false;
@@ -57,6 +59,7 @@ impl Directory {
         pushed.chain(removed).collect()
     }
 
+    /// Whether the node with the number `author` has ever had the right to write `cache`.
     fn is_by_writer(&self, cache: CacheId, author: u32) -> bool {
         self.cache(cache)
             .is_some_and(|config| self.records_count(self.nodes.name(author), &config.genesis.name))
@@ -83,11 +86,8 @@ impl Directory {
             .is_some_and(|certificate| certificate.issuer == CertIssuer::Cluster);
         is_certified
             || self.caches.subjects().any(|cache| {
-                self.epoch_from_admin(*cache, node, CacheRight::Sign)
-                    .is_some()
-                    || self
-                        .epoch_from_admin(*cache, node, CacheRight::Read)
-                        .is_some()
+                let is_granted = |right| self.epoch_from_admin(*cache, node, right).is_some();
+                is_granted(CacheRight::Sign) || is_granted(CacheRight::Read)
             })
     }
 
@@ -103,6 +103,7 @@ impl Directory {
             let name = &config.genesis.name;
             theirs.may_decrypt(name) || !scopes.may_decrypt(name)
         });
+        // The name of an undecrypted cache is unknown here, so only a grant of its newest key shows the right to read.
         let has_newest_key = |cache: CacheId| {
             let granted = self.epoch_from_admin(cache, other, CacheRight::Read);
             let newest = self.grantees(cache, CacheRight::Read).first().copied();
@@ -122,7 +123,7 @@ impl Directory {
         Some(grant.value().epoch)
     }
 
-    /// A founder that runs an older version does not announce that it is an administrator.
+    /// An older founder does not announce that it is an administrator. So while no rights are known, anyone may be.
     fn may_be_admin(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().admin,

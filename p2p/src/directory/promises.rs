@@ -1,5 +1,8 @@
-//! Directory queries about *promises* (a member's commitment to keep a copy of a path) and heartbeats.
-//! A path *version* is a store path with one particular NAR. A *dot* is the id of a log record.
+//! Queries about *promises* and heartbeats in the *directory*, the cluster state that is derived from members' logs.
+//!
+//! A promise binds a member to keep a copy of a path until it has *handed it over* to a successor. A path *version* is
+//! a store path with one particular NAR. A record is *published* if a writer of the cache wrote it and none has removed
+//! it. A *dot* is a record's id, a *frontier* is a position in a log, and to *fold* a record is to apply it.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +23,8 @@ impl Directory {
 
     /// The nodes that promise to keep a path version, whether or not their promise still counts.
     pub fn promisers(&self, cache: CacheId, version: VersionTag) -> impl Iterator<Item = NodeId> {
-        let of_cache = self.promises.get(&cache);
-        let numbers = of_cache
-            .into_iter()
-            .flat_map(move |promises| promises.get(version.0));
+        let of_cache = self.promises.get(&cache).into_iter();
+        let numbers = of_cache.flat_map(move |promises| promises.get(version.0));
         numbers.map(|number| self.nodes.name(number))
     }
 
@@ -33,11 +34,8 @@ impl Directory {
         else {
             return Vec::new();
         };
-        promises
-            .stored_by(number)
-            .into_iter()
-            .map(VersionTag)
-            .collect()
+        let tags = promises.stored_by(number);
+        tags.into_iter().map(VersionTag).collect()
     }
 
     /// The latest heartbeat of a member. `None` if it runs an older program without promises.
@@ -94,7 +92,8 @@ impl Directory {
             let end = ends.entry(dot.node).or_insert(0);
             *end = dot.seq.max(*end);
         }
-        // A successor that has not seen a quarantine would replace its version with the quarantined one.
+        // A *tombstone* (the trace of a removal) may quarantine a faulty version. A successor that has not seen it
+        // would replace its own version with the quarantined one.
         let tombstones = |hash: &StorePathHash| self.valid_tombstones(cache, *hash);
         for tombstone in hashes.iter().flat_map(tombstones) {
             let node = self.nodes.name(tombstone.by);
@@ -180,6 +179,7 @@ impl Directory {
 
     pub(super) fn fold_presence(&mut self, author: u32, presence: MemberPresence) -> Option<()> {
         let last = self.derived(author)?.presence.replace(presence);
+        // A heartbeat that only advances the time is not reported as a change.
         if !last.is_some_and(|last| last.matches_except_time(&presence)) {
             self.changes
                 .add(ViewChange::Member(self.nodes.name(author)));

@@ -1,4 +1,4 @@
-//! Tells from the live records of a path which members have pushed it.
+//! Tells from the log records of a path which members have pushed it, to find the paths that rest on trust in one.
 //!
 //! A record names the pushers that its author knew, so this information outlasts the pushers' own logs. Only the
 //! author's signature is checked, so its claims about other pushers are unverified, with the author as a *witness*.
@@ -29,8 +29,8 @@ impl Directory {
         Ok(pushers)
     }
 
-    /// How far `member` is responsible for a path, and the latest time at which it may have pushed it. If the path has
-    /// several versions, the greatest involvement counts.
+    /// How far `member` is responsible for a path, and the latest time (Unix seconds) at which it may have pushed it.
+    /// If the path has several versions, the greatest involvement counts.
     pub fn involvement<L: LogStore>(
         &self,
         log: &L,
@@ -57,12 +57,14 @@ impl Directory {
     ) -> Result<(), LogError> {
         let hash = *record.info.path.hash();
         record.pushers = self.pushers(log, (record.cache, hash), &record.info.nar_hash)?;
+        // The pushers follow `seen_quarantine` in the encoding, so they would be lost without that field.
         if !record.pushers.is_empty() && record.seen_quarantine.is_none() {
             record.seen_quarantine = Some(self.seen_quarantine(record.cache, hash));
         }
         Ok(())
     }
 
+    /// The path's records, with their authors, that are by a writer of the cache and that no removal has ended.
     fn authored_records<L: LogStore>(
         &self,
         log: &L,
@@ -92,7 +94,7 @@ fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushInvolv
     let mut latest = 0;
     for (author, record) in records {
         let pushers = record.pushers_stated_by(*author);
-        // A record has the time of the latest push, and a pusher that of its first.
+        // A pusher's own time is only that of its first push. So use the record's, unless the member had no part in it.
         if *author == member || pushers.is_empty() || !pushers.iter().all(is_independent_of(id)) {
             latest = latest.max(record.pushed_at().0);
         }
@@ -110,6 +112,7 @@ fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushInvolv
     (involvement, latest)
 }
 
+/// Tests that a pusher is not `member`, and that the claim has not passed through `member` either.
 fn is_independent_of(member: &[u8; 32]) -> impl Fn(&PathPusher) -> bool {
     move |pusher| pusher.node != *member && !pusher.witnesses.contains(member)
 }

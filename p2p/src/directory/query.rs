@@ -1,5 +1,8 @@
-//! Looks up caches, paths, holders, pins and grants (keys that are encrypted for one member).
-//! A *dot* is a record's id, a *row* its entry in an index, and a *keeper* a member that writes the bucket.
+//! Looks up caches, paths, holders, pins and grants in the *directory*, the indexes over the members' signed logs.
+//!
+//! A *dot* is a record's id, and a *row* is its index entry, in which nodes (`u32`) and caches (`u16`) are numbered. A
+//! *holder* stores a NAR, and a *grant* is a cache's key, encrypted for one member. A *keeper* is a member that writes
+//! the bucket, and a record is *durable* once its data is there. A *sealed* record is encrypted, for a private cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +28,7 @@ impl Directory {
     /// All live caches, sorted by name: those neither destroyed by their owner nor ended by the cluster key.
     pub fn caches(&self) -> Vec<CacheView<'_>> {
         let mut views = BTreeMap::new();
-        // Ids ascend, so the lowest id gets the name.
+        // Caches may have been founded with one name. Ids ascend, so the lowest gets it and the others get a suffix.
         for &id in self.caches.subjects() {
             let Some((_, config)) = self.live_cache(id) else {
                 continue;
@@ -44,8 +47,8 @@ impl Directory {
         self.caches().into_iter().find(|view| view.name == *name)
     }
 
-    /// Looks up a path by hash part. Its record must be published by a writer of the cache, signed
-    /// with a key of the cache, in itself or in a note, and not removed. The lowest dot wins, so all nodes agree.
+    /// Looks up a path by hash part. Its record must be by a writer of the cache, not removed, and signed with a key of
+    /// the cache, either in itself or in a later *note* record. The lowest dot wins, so all nodes agree.
     pub fn path<L: LogStore>(
         &self,
         log: &L,
@@ -123,12 +126,11 @@ impl Directory {
         cache: CacheId,
         after: Option<StorePathHash>,
     ) -> impl Iterator<Item = &PathRow> {
-        self.live_cache(cache)
-            .into_iter()
-            .flat_map(move |(number, config)| {
-                let rows = self.rows_after(number, after);
-                rows.filter(|row| self.is_published(row, &config.genesis.name))
-            })
+        let live = self.live_cache(cache).into_iter();
+        live.flat_map(move |(number, config)| {
+            let rows = self.rows_after(number, after);
+            rows.filter(|row| self.is_published(row, &config.genesis.name))
+        })
     }
 
     /// Rows of a cache in order, from the path after `after`.
@@ -137,6 +139,7 @@ impl Directory {
         cache: u16,
         after: Option<StorePathHash>,
     ) -> impl Iterator<Item = &PathRow> {
+        // Rows store the hash with its bytes reversed, so that they sort like the hashes themselves.
         let start = after.map_or([0; 20], |hash| super::reversed(hash.as_bytes()));
         let from = self.paths.range_from(&PathRow::lower_bound(cache, start));
         let of_cache = from.take_while(move |row| row.cache == cache);
@@ -159,12 +162,9 @@ impl Directory {
 
     /// The NARs that `node` announced to the readers of a private cache, ascending. Scans all the cache's NARs.
     pub fn stored_under(&self, cache: CacheId, node: NodeId) -> Vec<NarTag> {
-        if let Some(holders) = self.sealed_holders.get(&cache)
-            && let Some(number) = self.nodes.number(&node)
-        {
-            holders.stored_by(number)
-        } else {
-            Vec::new()
+        match (self.sealed_holders.get(&cache), self.nodes.number(&node)) {
+            (Some(holders), Some(number)) => holders.stored_by(number),
+            _ => Vec::new(),
         }
     }
 
@@ -285,13 +285,12 @@ impl Directory {
         found.map(|(grant, _)| grant).collect()
     }
 
-    /// The *escrows* of a cache: its owner's grants to the cluster key. Each comes with the last epoch (generation of
-    /// the read key) that it makes readable, highest first.
+    /// The *escrows* of a cache: grants of its owner key to the cluster key, so that administrators can recover it.
+    /// Each comes with the last *epoch* (generation of the read key) that it makes readable, highest first.
     pub fn escrows(&self, cache: CacheId) -> Vec<(RecordId, u32)> {
         let found = self.signed_grants((cache, self.genesis.cluster_key, CacheRight::Own));
-        found
-            .map(|(grant, dot)| (*dot, grant.value().epoch))
-            .collect()
+        let escrows = found.map(|(grant, dot)| (*dot, grant.value().epoch));
+        escrows.collect()
     }
 
     /// Grants that the cache's owner signed, highest epoch first.
@@ -333,7 +332,7 @@ impl Directory {
         of_node.flat_map(|subject| self.grants.of(subject).map(|carried| &carried.value.0))
     }
 
-    /// The liveness of a path record.
+    /// Whether a path record still needs its data. A dead record's data may be deleted, so any doubt gives `Unknown`.
     pub fn liveness<L: LogStore>(
         &self,
         log: &L,
@@ -358,7 +357,7 @@ impl Directory {
             return Ok(RecordLiveness::Unknown);
         };
         let Some(raw) = segment.record(&dot) else {
-            // A checkpoint replaced the segment and dropped the record.
+            // A checkpoint (log compaction) replaced the segment and dropped the record.
             return Ok(RecordLiveness::Dead);
         };
         // An unreadable record may still be live.
@@ -396,8 +395,8 @@ impl Directory {
         }
     }
 
-    /// The record at `dot`, removed or not, if it is still in its author's log. A long path is
-    /// complete unless its author has superseded it.
+    /// The record at `dot`, removed or not, if it is still in its author's log. A path that is split over several
+    /// records is reassembled, unless its author has superseded it.
     pub fn record<L: LogStore>(&self, log: &L, dot: RecordId) -> Result<Option<Record>, LogError> {
         match self.open_dot(&dot, log)?.and_then(|opened| opened.record) {
             Some(Record::Path(path)) => Ok(self.with_parts(log, dot, path)?.map(Record::Path)),
@@ -413,6 +412,7 @@ impl Directory {
         (!config.destroyed && !self.is_ended(cache)).then_some((number, config))
     }
 
+    /// Among `rows`, the record with the lowest dot that passes `accepts` and the checks of [`Directory::path`].
     pub(super) fn first_trusted_record<L: LogStore>(
         &self,
         log: &L,

@@ -1,16 +1,17 @@
-//! Decides whether a path is still in its cache. Only a push creates a path, and a removal must not be undone by a
-//! member that missed it. A *dot* is a record's id, and a path *version* is a path with one particular NAR.
+//! Decides from the members' logs whether a path is still in its cache. Only a push creates a path, and a removal must
+//! not be undone by a member that missed it. A *dot* is a record's id, a *row* is its index entry, and a path *version*
+//! is a path with one particular NAR. A record is *live*, or *published*, until a removal names it.
 //!
 //! A removal on request is two records. The [`RemovalRecord`](crate::record::RemovalRecord) names the path's records,
-//! so a concurrent push survives it, and a checkpoint (log compaction) drops it with them. The tombstone names the path
-//! and a time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
+//! so a concurrent push survives it, and a checkpoint (log compaction) drops it with them. The *tombstone* names the
+//! path and a time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
 //!
 //! Every stored path and every record has the time of its push. [`Directory::removed_since`] compares that time with
-//! the tombstone for all but a new push: a *renewal* (a record that is written again), a stored path of a member that
-//! comes back, and a peer's reply. Records of older programs have the origin `Unstated`.
+//! the tombstone for all but a new push: a *renewal* (a record that is written again, and `renews` earlier ones), a
+//! stored path of a member that comes back, and a peer's reply. Records of older programs have the origin `Unstated`.
 //!
-//! A quarantine also ends the pushes that it does not name. Only a record whose author had seen the quarantine brings
-//! the path back.
+//! A *quarantine* is the removal of a faulty path. It also ends the pushes that it does not name. Only a record whose
+//! author had seen the quarantine *lifts* it. Reasons rise in severity: `Expired`, `Removed`, `Quarantine`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +32,7 @@ impl Directory {
     /// How long a tombstone outlasts checkpoints: 400 days.
     pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(400 * 24 * 60 * 60);
 
-    /// Why a path was removed, if that was no earlier than this push.
+    /// Why a path was removed, if its latest tombstone is from `pushed_at` or later.
     pub fn removed_since(
         &self,
         cache: CacheId,
@@ -58,7 +59,7 @@ impl Directory {
             .max()
     }
 
-    /// The paths of a cache that a record has quarantined, each with the time. Includes lifted and void quarantines.
+    /// The paths of a cache that a record has quarantined, with the time. Includes lifted and unauthorised quarantines.
     pub fn quarantines(&self, cache: CacheId) -> impl Iterator<Item = (StorePathHash, UnixTime)> {
         let number = self.cache_numbers.number(&cache);
         number
@@ -141,8 +142,9 @@ impl Directory {
         let last_push = pushed_at.max(self.last_push(log, cache, hash)?);
         let is_removed = self.removed_since(cache, hash, last_push).is_some();
         if let Some((dot, record)) = winner {
-            // If nobody promises to keep the winning version, its holders may have dropped it for this one, which must
-            // then stay.
+            // The cache serves another version, the `winner`. The stored one counts as removed only if a removal came
+            // after its push, and it is not needed as a fallback. It is needed while no member promises to keep the
+            // winner, whose holders may have dropped it in favour of this version.
             let rival = VersionTag::new(&hash, NarTag::of(&record.info.nar_hash));
             let is_needless = is_removed || self.promisers(cache, rival).next().is_some();
             if is_needless
@@ -160,9 +162,10 @@ impl Directory {
         if is_removed {
             return Ok(PathStatus::Removed);
         }
+        // No record is live, and no tombstone ends this push. Only removals that left no usable time may still apply.
         Ok(match self.record_removal_reason(cache, hash) {
             Some(RemovalReason::Expired) => PathStatus::Expired,
-            // Without a tombstone, there is no time by which this push could be the later one.
+            // Without a tombstone the removal has no time, so this push cannot be shown to be later.
             Some(_) if self.tombstone(cache, hash).is_none() => PathStatus::Removed,
             _ if self.quarantined_at(cache, hash).is_some() => PathStatus::Removed,
             Some(_) | None => PathStatus::Unrecorded,
@@ -208,7 +211,7 @@ impl Directory {
         if self.removal_reason(record.cache, hash) <= Some(RemovalReason::Expired) {
             return true;
         }
-        // Without both times, gossip has to show that the path was pushed again.
+        // Unless both the push and the removal have a time, only the logs can show that the path was pushed again.
         record.origin != PathOrigin::Unstated
             && self.tombstone(record.cache, hash).is_some()
             && self
@@ -218,10 +221,9 @@ impl Directory {
 
     /// Whether tombstones may have expired since `me` last received a segment from another member.
     pub fn may_have_missed_removals(&self, me: NodeId, now: UnixTime) -> bool {
-        let others = self
-            .members_at(now)
-            .map(|member| member.node)
-            .filter(|node| *node != me);
+        let members = self.members_at(now).map(|member| member.node);
+        let others = members.filter(|node| *node != me);
+        // `hlc` is the latest time in a member's log, in milliseconds.
         let last_contact = others.map(|node| UnixTime(self.hlc(node) / 1000)).max();
         last_contact.is_some_and(|at| Self::is_past_tombstone_lifetime(at, now))
     }
@@ -262,8 +264,8 @@ impl Directory {
         Ok(pushes.into_iter().collect())
     }
 
-    /// Builds a record that republishes a live path with the signatures of its notes, for members that cannot read
-    /// notes. `None` if the path is not live.
+    /// Builds a record that republishes a live path with the signatures that *note* records have added, for members
+    /// that cannot read notes. `None` if the path is not live.
     pub fn renewal_record<L: LogStore>(
         &self,
         log: &L,
@@ -311,7 +313,7 @@ impl Directory {
         Ok((dots, now.max(self.last_push(log, cache, hash)?)))
     }
 
-    /// The tombstone for a path that an older version has removed without leaving one.
+    /// The tombstone to write for a path that an older program has removed without leaving one.
     pub fn missing_tombstone<L: LogStore>(
         &self,
         log: &L,
@@ -332,7 +334,7 @@ impl Directory {
         for row in self.path_rows(number, hash) {
             for removal in self.removals_of(row.author, row.position, &config.genesis.name) {
                 let remover = self.nodes.name(removal.by);
-                // A member without a presence record runs an older version.
+                // A member without a heartbeat (`presence`) runs an older program.
                 if self.presence(remover).is_none() || self.tombstone(cache, hash).is_none() {
                     at = at.max(Some(UnixTime(self.hlc(remover) / 1000)));
                 }
@@ -377,8 +379,8 @@ impl Directory {
         paths
     }
 
-    /// A path's live records that only repeat a removed push, or are under quarantine. They are not
-    /// served, and should be removed for the sake of older versions.
+    /// A path's live records that only repeat a removed push, or are under quarantine. They are not served here, but
+    /// should be removed explicitly, because older programs would serve them.
     pub fn stale_renewals<L: LogStore>(
         &self,
         log: &L,
@@ -422,6 +424,7 @@ impl Directory {
         Ok(match path.origin {
             PathOrigin::Push(_) => None,
             PathOrigin::Repeat(_) => removed_since,
+            // An older program does not say whether this is a push, so the delay of the record has to tell.
             PathOrigin::Unstated if path.renews.is_empty() => {
                 if is_announced_long_after_use(log, dot, path)? {
                     removed_since
@@ -430,7 +433,8 @@ impl Directory {
                 }
             }
             PathOrigin::Unstated => {
-                // A renewal replaces its author's own push. The pushes of others would still be here.
+                // An older program's renewal stands while a push that it renews is live. If one was its author's own,
+                // the renewal replaced it, so the times decide. Otherwise those pushes have been removed.
                 let live = self.live_dots(path.cache, hash);
                 let is_live = |push: &RecordId| {
                     live.iter()
@@ -522,10 +526,8 @@ impl Directory {
         cache: CacheId,
         hash: StorePathHash,
     ) -> impl Iterator<Item = &Tombstone> {
-        let number = self.cache_numbers.number(&cache);
-        let all = number
-            .into_iter()
-            .flat_map(move |number| self.tombstone_rows(number, hash));
+        let number = self.cache_numbers.number(&cache).into_iter();
+        let all = number.flat_map(move |number| self.tombstone_rows(number, hash));
         all.filter(move |tombstone| {
             let by = self.nodes.name(tombstone.by);
             self.cache(cache)
@@ -539,6 +541,7 @@ impl Directory {
             .with_prefix(path, |row| (row.cache, row.hash))
     }
 
+    /// Indexes tombstones by the node with the number `by`, keeping its latest one for each path and reason.
     pub(super) fn fold_tombstones(&mut self, by: u32, tombstones: &TombstoneRecord) -> Option<()> {
         let cache = self.intern_cache(by, tombstones.cache)?;
         let at = unix_seconds(tombstones.at);
@@ -579,7 +582,7 @@ impl Directory {
         Some(())
     }
 
-    /// Drops the tombstones that a checkpoint need not restate. Returns whether any is left.
+    /// Drops the tombstones that a checkpoint need not keep: expired and superseded ones. Returns whether any is left.
     pub(super) fn retain_live_tombstones(&self, by: u32, tombstones: &mut TombstoneRecord) -> bool {
         // Unlike the log's clock, the time of a heartbeat recovers from a jump into the future.
         if let Some(presence) = self.presence(self.nodes.name(by))

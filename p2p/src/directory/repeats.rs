@@ -1,4 +1,5 @@
-//! The records that an administrator must copy into its own log before the logs of ended CI jobs can be dropped.
+//! Each CI job is a short-lived member with its own log of records. Before such logs are dropped, an administrator
+//! copies (*repeats*) into its own log the records that still have an effect. This type lists what is left to copy.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Directory queries that scan all paths of a cache, such as for referrers. They use the in-memory indexes, and read as
-//! few records as possible from the logs.
+//! Queries that scan all paths of a cache in the *directory*, the in-memory indexes over the members' logs. They read
+//! few records. A *dot* is a record's id, and a record is *published* if it is by a writer and not removed.
 
 use std::collections::BTreeSet;
 
@@ -28,6 +28,7 @@ impl Directory {
             if author.derived.path_records == 0 || !self.records_count(self.nodes.name(by), name) {
                 continue;
             }
+            // The index of referrers omits paths that are split into parts, so all their `heads` are candidates.
             let candidates = author
                 .derived
                 .referrers
@@ -41,9 +42,7 @@ impl Directory {
         dots
     }
 
-    /// Removes from `paths` those that a published path outside of `ignored` refers to.
-    ///
-    /// **Errors**: the log cannot be read.
+    /// Removes from `paths` those that a published path outside of `ignored` refers to. Fails if a log cannot be read.
     pub fn retain_unreferenced<L: LogStore>(
         &self,
         log: &L,
@@ -55,10 +54,11 @@ impl Directory {
             return Ok(());
         };
         let name = &config.genesis.name;
-        let writers = self.authors.iter();
-        for (&by, author) in
-            writers.filter(|(by, _)| self.records_count(self.nodes.name(**by), name))
-        {
+        for (&by, author) in &self.authors {
+            if !self.records_count(self.nodes.name(by), name) {
+                continue;
+            }
+            // Reads a candidate from the log. `None` unless its references count.
             let look_up = |&(record_cache, position): &(u16, RecordPosition)| {
                 if record_cache != number || self.is_removed(by, position, name) {
                     return Ok(None);
@@ -83,7 +83,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Estimates the bytes of the live path records of `node` from their number.
+    /// Estimates the bytes of the published path records of `node`, to tell whether compacting its log is worthwhile.
     pub(crate) fn live_path_bytes(&self, node: NodeId) -> u64 {
         let (Some(number), Some(author)) = (self.nodes.number(&node), self.author(node)) else {
             return 0;

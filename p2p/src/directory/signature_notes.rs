@@ -1,4 +1,5 @@
-//! Indexes and applies *notes*: log records that add signatures to paths which were published earlier.
+//! Indexes and applies *notes*: log records that add signatures to paths which were published earlier, so that a cache
+//! can change its key without republishing them. A note also names the *ended* (retired) keys, whose signatures go.
 
 use attic_store::{Signature, StorePathHash};
 
@@ -22,6 +23,7 @@ impl Directory {
             return Ok(());
         };
         let hash = *path.info.path.hash();
+        // Only the notes of the cache's writers count. `author` is a node's short number.
         let counts =
             |author: u32| self.records_count(self.nodes.name(author), &config.genesis.name);
         let fingerprint = path.info.fingerprint(&config.store_dir);
@@ -35,9 +37,9 @@ impl Directory {
             of_cache
                 .any(|((_, author), names)| names.contains(signature.key_name()) && counts(*author))
         };
-        path.info
-            .signatures
-            .retain(|signature| !is_ended(signature) || is_valid(signature));
+        // A current key may have the name of an ended one.
+        let signatures = &mut path.info.signatures;
+        signatures.retain(|signature| !is_ended(signature) || is_valid(signature));
         for row in self.note_rows(cache, hash).filter(|row| counts(row.author)) {
             let dot = self.dot(row.author, row.position);
             let Some(Record::Notes(notes)) = self.record(log, dot)? else {
@@ -56,13 +58,14 @@ impl Directory {
         Ok(())
     }
 
-    /// Whether a note or a tombstone may make a path differ from what its record says.
+    /// Whether a note or a tombstone (the trace of a removal) may make a path differ from what its record says.
     pub fn is_annotated(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let number = self.cache_numbers.number(&cache);
         number.is_some_and(|number| self.note_rows(number, hash).next().is_some())
             || self.removed_since(cache, hash, UnixTime(0)).is_some()
     }
 
+    /// Indexes a record of notes. For each path, it replaces the earlier note of the same author.
     pub(super) fn fold_notes(
         &mut self,
         author: u32,
@@ -98,7 +101,7 @@ impl Directory {
         Some(())
     }
 
-    /// Drops the notes that a checkpoint (a compaction of the log) need not keep. Returns whether anything is left.
+    /// Drops the superseded notes and those of removed paths, for log compaction. Returns whether anything is left.
     pub(super) fn retain_live_notes(
         &self,
         author: u32,
@@ -126,6 +129,6 @@ impl Directory {
 
 /// A note may also have signatures of retired keys. So this many more are checked than the cache has keys.
 const EXTRA_SIGNATURES_MAX: usize = 64;
-/// Limits of the ended keys that one author can name for a cache.
+/// These limit the number of ended keys that one author can name for a cache, and the bytes of each name.
 const ENDED_KEYS_MAX: usize = 1024;
 const KEY_NAME_MAX: usize = 256;

@@ -25,7 +25,7 @@ impl<T: Copy + Ord> SortedSet<T> {
         self.len
     }
 
-    /// Adds `value`; false if it was there.
+    /// Adds `value`. Returns false if it was already there.
     pub(crate) fn insert(&mut self, value: T) -> bool {
         let at = self.chunk_of(&value);
         let Some(chunk) = self.chunks.get_mut(at) else {
@@ -50,7 +50,7 @@ impl<T: Copy + Ord> SortedSet<T> {
         true
     }
 
-    /// Removes `value`; false if it was not there.
+    /// Removes `value`. Returns false if it was not there.
     pub(crate) fn remove(&mut self, value: &T) -> bool {
         let at = self.chunk_of(value);
         let Some(chunk) = self.chunks.get_mut(at) else {
@@ -123,7 +123,7 @@ impl<T: Copy + Ord> SortedSet<T> {
 /// A chunk is split at this length.
 const CHUNK_MAX: usize = 512;
 
-/// Capacity added to a full chunk.
+/// The capacity that is added to a full chunk. Doubling would leave too much unused.
 const GROWTH: usize = 8;
 
 #[cfg(test)]

@@ -1,11 +1,9 @@
-//! Collections of signed *statements*, such as certificates and revocations. Any log that contains a statement is one
-//! of its *carriers*.
+//! Collections of signed *statements*, such as certificates and revocations. Members publish them in their logs, and
+//! each log that contains one is a *carrier* of it. When a log is compacted or discarded, it is removed as a carrier.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Statements by subject. A subject may have several versions, ordered by rank.
-///
-/// A statement exists as long as any log carries it.
+/// Statements by subject, each kept while a log carries it. A subject may have several versions, ordered by rank.
 #[derive(Clone, Debug)]
 pub(crate) struct VersionedStatements<K, T>(BTreeMap<(K, StatementRank), CarriedRecord<T>>);
 
@@ -29,10 +27,8 @@ impl<K, T> Default for VersionedStatements<K, T> {
 impl<K: Copy + Ord, T> VersionedStatements<K, T> {
     pub(crate) fn insert(&mut self, subject: K, rank: StatementRank, value: T, carrier: u32) {
         let carriers = BTreeSet::new();
-        let carried = self
-            .0
-            .entry((subject, rank))
-            .or_insert(CarriedRecord { value, carriers });
+        let entry = self.0.entry((subject, rank));
+        let carried = entry.or_insert(CarriedRecord { value, carriers });
         carried.carriers.insert(carrier);
     }
 
@@ -80,7 +76,7 @@ impl<K: Copy + Ord, T> VersionedStatements<K, T> {
     }
 }
 
-/// Statements that are never dropped, because forgetting them would be unsafe.
+/// Statements that are never dropped, because forgetting one, such as a revocation, would let a node back in.
 #[derive(Clone, Debug)]
 pub(crate) struct PermanentStatements<K, T>(BTreeMap<K, CarriedRecord<T>>);
 
@@ -95,10 +91,8 @@ impl<K: Copy + Ord, T> PermanentStatements<K, T> {
     pub(crate) fn insert(&mut self, key: K, value: T, carrier: Option<u32>) -> bool {
         let is_new = !self.contains(&key);
         let carriers = BTreeSet::new();
-        let carried = self
-            .0
-            .entry(key)
-            .or_insert(CarriedRecord { value, carriers });
+        let entry = self.0.entry(key);
+        let carried = entry.or_insert(CarriedRecord { value, carriers });
         carried.carriers.extend(carrier);
         is_new
     }

@@ -1,4 +1,4 @@
-//! Client token revocations published by members.
+//! Indexes the revocations of clients' access tokens, which members publish in their logs.
 //!
 //! Any member may revoke any token. The node that checks a token decides, from the revoker's own
 //! rights, which caches the revocation covers.
@@ -17,6 +17,7 @@ impl Directory {
             .collect()
     }
 
+    /// Indexes one record's revocations, keeping the latest time for each mark. `None` if the author's log is unknown.
     pub(super) fn fold_revoked_tokens(&mut self, author: u32, all: &[RevokedToken]) -> Option<()> {
         let of_author = &mut self.authors.get_mut(&author)?.derived;
         for token in all {

@@ -1,5 +1,8 @@
-//! Decides from certificates, rights and revocations whose records count. Runs at query time. A *keeper* is a member
-//! that may write the bucket, and a log *carries* the signed statements that it contains.
+//! Decides at query time whose log records count, from the certificates, rights and revocations in the members' logs.
+//!
+//! A *certificate* makes a node a member, with *scopes*: the caches that it may read and write. *Rights*, signed by the
+//! cluster key, replace those later. A *keeper* is a member that may write the bucket. A log *carries* the signed
+//! statements that it contains, and the `u32` in `carriers` is its author's number.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,9 +22,7 @@ use crate::record::{CacheConfig, PathRecord, RequiredKeys, TenantMark};
 use crate::signed::Signed;
 
 impl Directory {
-    /// The newest certificate in the log of `node` whose issuer is not revoked.
-    ///
-    /// Expiry is not checked and does not affect records.
+    /// The newest certificate in the log of `node` whose issuer is not revoked. Expiry does not affect records.
     pub fn member(&self, node: NodeId) -> Option<&Certificate> {
         Some(self.certificates(node).next()?.value())
     }
@@ -70,7 +71,7 @@ impl Directory {
         self.author(node)?.derived.left_at
     }
 
-    /// Whether `node` forked its log.
+    /// Whether `node` has signed two conflicting versions of its log, so that none of its records count.
     pub fn has_forked(&self, node: NodeId) -> bool {
         self.forks.contains(&node)
     }
@@ -88,10 +89,8 @@ impl Directory {
             return None;
         }
         let certified = &self.member(node)?.scopes;
-        Some(
-            self.rights(node)
-                .map_or(certified, |rights| &rights.value().scopes),
-        )
+        let rights = self.rights(node);
+        Some(rights.map_or(certified, |rights| &rights.value().scopes))
     }
 
     /// Whether `node` must get no signing keys. Only new rights lift this restriction; another ticket does not.
@@ -135,16 +134,14 @@ impl Directory {
 
     /// Whether `node` is a keeper under its current rights.
     pub fn is_active_keeper(&self, node: NodeId) -> bool {
+        let rights = self.rights(node);
+        let certified_role = self.member(node).map(|certificate| certificate.role);
         !self.is_revoked(node)
-            && self
-                .member(node)
-                .is_some_and(|certificate| certificate.role == Role::Keeper)
-            && self
-                .rights(node)
-                .is_none_or(|rights| rights.value().role == Role::Keeper)
+            && certified_role == Some(Role::Keeper)
+            && rights.is_none_or(|rights| rights.value().role == Role::Keeper)
     }
 
-    /// Whether `node` is or was a keeper, and is not revoked.
+    /// Whether `node` is or was a keeper, and is not revoked. What a former keeper stored in the bucket still counts.
     pub fn is_keeper(&self, node: NodeId) -> bool {
         !self.is_revoked(node)
             && self
@@ -152,6 +149,7 @@ impl Directory {
                 .any(|signed| signed.value().role == Role::Keeper)
     }
 
+    /// Whether `signed` is a certificate for `author` that chains to the cluster key.
     pub(crate) fn is_certificate(&self, author: NodeId, signed: &Signed<Certificate>) -> bool {
         let certificate = signed.verify_chain(&self.genesis);
         certificate.is_ok_and(|certificate| certificate.node == author)
@@ -192,8 +190,8 @@ impl Directory {
         Some(self.configs(cache).next()?.value.value())
     }
 
-    /// The next configuration of a cache, if concurrent changes have to be merged. Its new version
-    /// also makes the owners grant the signing key that has won.
+    /// The next configuration of a cache, if administrators changed it concurrently and the changes have to be merged.
+    /// Its higher version also makes the cache's owners hand the winning signing key to the members again.
     pub fn merged_cache(&self, cache: CacheId) -> Option<CacheConfig> {
         let mut configs = self.configs(cache).map(|carried| carried.value.value());
         let newest = configs.next()?;
@@ -206,15 +204,15 @@ impl Directory {
         (!unmerged.is_empty()).then_some(merged)
     }
 
-    /// The keys that a cache requires of pushed paths. An older version leaves them out when it
-    /// changes the cache, so they may be in an earlier configuration.
+    /// The keys of which one must have signed a path before the cache takes it. An older program leaves them out when
+    /// it changes the cache, so they may be in an earlier configuration.
     pub fn required_keys(&self, cache: CacheId) -> Option<&RequiredKeys> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().required.as_ref())
             .max_by_key(|required| required.rank())
     }
 
-    /// Whether a cache belongs to a tenant. Like its required keys, the mark may be in an earlier configuration.
+    /// Whether a cache belongs to a tenant (a user outside the team). This too may be in an earlier configuration.
     pub fn tenant_mark(&self, cache: CacheId) -> Option<TenantMark> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().tenant)
@@ -223,10 +221,8 @@ impl Directory {
 
     /// The nodes that published the newest configuration of a cache.
     pub fn last_config_authors(&self, cache: CacheId) -> Vec<NodeId> {
-        let carriers = self
-            .configs(cache)
-            .take(1)
-            .flat_map(|carried| &carried.carriers);
+        let newest = self.configs(cache).take(1);
+        let carriers = newest.flat_map(|carried| &carried.carriers);
         carriers.map(|number| self.nodes.name(*number)).collect()
     }
 
@@ -265,7 +261,8 @@ impl Directory {
     }
 }
 
-/// Whether `other` is a concurrent change that is not merged into `newest` yet.
+/// Whether `other` is a concurrent change that is not merged into `newest` yet. Equal versions always count as one,
+/// unless an older program, which writes no history of keys, wrote either.
 pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
     let mut merged = newest.clone();
     merged.merge(other);

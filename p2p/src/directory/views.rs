@@ -1,4 +1,5 @@
-//! The result types of queries to the directory, the cluster's shared view of caches and paths.
+//! The result types of queries to the *directory*, the state of caches and paths that each node derives from the
+//! records in the members' logs. A *dot* is a record's id, and a record is *live* until it is removed or replaced.
 
 use attic_store::{CacheName, StorePathHash};
 
@@ -28,7 +29,7 @@ pub enum RecordLiveness {
     Durable,
     /// Live, and not declared durable yet.
     Live,
-    /// Removed or replaced so recently that a read may still be in flight.
+    /// Removed or replaced so recently that a download of its data may still be running.
     Lingering,
     /// Unknown: its log is not applied that far, or it is encrypted and this node has no key.
     Unknown,
@@ -55,7 +56,7 @@ pub struct CacheView<'a> {
     pub config: &'a CacheConfig,
 }
 
-/// A valid pin.
+/// A pin (a name that protects a path from expiry) that a writer of the cache has set, and none has removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PinView<'a> {
     /// The pin's record, needed to remove it.

@@ -1,4 +1,4 @@
-//! Tracks which chunks of a download are stored, requested or open (neither), by section (run of chunks).
+//! Tracks which chunks of a NAR's download are stored, requested or *open* (neither), by *section* (run of chunks).
 
 use std::sync::Arc;
 
@@ -85,8 +85,8 @@ impl ChunkStates {
         }
     }
 
-    /// The first open chunks of a section, as many as fit into `bytes` but at least one, in at most
-    /// [`RANGES_MAX`] runs.
+    /// The chunks for one request: the first open ones of a section, as many as fit into `bytes` but at least one. They
+    /// form at most [`RANGES_MAX`] consecutive runs, the limit of a request on the wire.
     pub(super) fn next_block(&self, section: u32, bytes: u64) -> Vec<u32> {
         let mut block: Vec<u32> = Vec::new();
         let mut len = 0;

@@ -1,4 +1,5 @@
 //! The inputs (events) and outputs (actions) of the state machine that schedules a NAR's download from other nodes.
+//! A NAR is cut into *chunks*, which are requested singly, and sources announce them by *section* (run of chunks).
 
 use std::time::Duration;
 
@@ -19,11 +20,11 @@ pub enum SourceTier {
     Wireless,
     /// Connected directly, but not near. Also a wired neighbour that is too slow.
     Site,
-    /// Connected through a relay.
+    /// Connected through a relay, which is another member that forwards the bytes.
     Wan,
-    /// The bucket, which is not a peer and is costly to read from.
+    /// The cluster's S3 bucket, which is not a peer and is costly to read from.
     Origin,
-    /// A member at any distance that is paused, and should be used only as a last resort.
+    /// A member at any distance that is paused: it works for others only if no other member can.
     Paused,
 }
 
@@ -76,7 +77,7 @@ pub enum FetchEvent {
         /// The new sections. Out-of-range sections are ignored.
         sections: Vec<u32>,
     },
-    /// A source is fetching sections from a far source. Replaces its earlier intent.
+    /// A neighbour is fetching sections from afar, so this node should wait for them. Replaces its earlier intent.
     Intent {
         /// The source. Ignored unless it is on the local network.
         node: NodeId,
@@ -88,7 +89,7 @@ pub enum FetchEvent {
         /// The source.
         node: NodeId,
     },
-    /// A holder may soon be a source: its stream broke, or its reply is queued on a link that is alive.
+    /// A peer with the NAR may soon be a source, so do not give up: its stream broke, or its reply is still queued.
     Resuming,
     /// A chunk arrived and was verified; it counts even if the request is over.
     ChunkArrived {
@@ -98,7 +99,7 @@ pub enum FetchEvent {
         request: RequestId,
         /// The chunk's index.
         chunk: u32,
-        /// The number of bytes transferred, if the chunk came as a delta.
+        /// The number of bytes transferred, if the chunk came as a *delta*: its difference to data that this node has.
         delta_len: Option<u32>,
     },
     /// A chunk was stored by other means.
@@ -136,12 +137,12 @@ pub enum FetchEvent {
         /// The failed request.
         request: RequestId,
     },
-    /// The reader needs this chunk next.
+    /// The client that reads the NAR in order needs this chunk next.
     ReaderMoved {
         /// The chunk's index, or the chunk count when the reader is done.
         chunk: u32,
     },
-    /// The download's urgency has changed: a client waits for it, it is fetched ahead, or it is a copy.
+    /// The download's urgency has changed: a client waits for it, will request it soon, or it is a background copy.
     Urgency(DownloadUrgency),
     /// Time passed.
     Tick,

@@ -1,6 +1,8 @@
-//! Divides the work when many nodes fetch the same NAR from few complete sources. Rendezvous hashing
-//! ranks them for each section (run of chunks): rank 0 fetches it, and the next takes over if it stalls.
-//! A *complete* source has the whole NAR. Neighbours *share a line* if the nearest complete source is far.
+//! Divides the work when a *crowd* of nodes fetches one NAR from few *complete* sources, which have all of it.
+//!
+//! Rendezvous hashing ranks the nodes for each section (run of chunks): rank 0 fetches it, and the next takes over if
+//! it stalls. A section is *scarce* until a node of the crowd has it. Neighbours *share a line* (their uplink) if the
+//! nearest complete source is far. Each then announces an *intent* for the sections that it fetches.
 
 use std::time::Duration;
 
@@ -54,7 +56,7 @@ impl FetchScheduler {
         (takeover_after, LEFT_OUT_AFTER.max(2 * takeover_after))
     }
 
-    /// The time that a section takes from the fastest complete source; zero until it is measured.
+    /// The time that a section takes at the *goodput* (bytes a second) of the fastest complete source; zero if unknown.
     fn section_time(&self, now: Duration, peers: &PeerTable) -> Duration {
         let complete = self.sources.iter().filter(|(_, source)| source.is_complete);
         let goodput = complete
@@ -65,7 +67,8 @@ impl FetchScheduler {
         Duration::from_millis(millis.unwrap_or(0)).min(SECTION_TIME_MAX)
     }
 
-    /// Whether this node's rank lets it request `section` from `source`.
+    /// Whether this node's rank lets it request `section` from `source`. Ranks limit only the sources that the whole
+    /// crowd competes for: complete ones and, on a shared line, far ones.
     pub(super) fn is_allowed_by_rank(&self, source: &ChunkSource, section: u32) -> bool {
         let is_shared = source.is_complete || (self.rendezvous.shares_line && source.tier.is_far());
         if !is_shared || self.intents.is_own(section) {

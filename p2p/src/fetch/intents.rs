@@ -43,7 +43,7 @@ impl IntentTable {
         self.own.contains(&section)
     }
 
-    /// This node's intent, if it has grown or has to be repeated.
+    /// This node's intent, if it has grown or has to be repeated. One message takes at most `DELTA_MAX` sections.
     pub(super) fn take_due(&mut self, now: Duration) -> Option<Vec<u32>> {
         if self.own.is_empty() || now < self.renew_at {
             return None;
@@ -70,11 +70,9 @@ impl IntentTable {
     }
 
     pub(super) fn is_left_to_neighbour(&self, now: Duration, section: u32) -> bool {
+        let mut intents = self.neighbours.values();
         !self.is_own(section)
-            && self
-                .neighbours
-                .values()
-                .any(|intent| intent.is_active(now) && intent.sections.contains(&section))
+            && intents.any(|intent| intent.is_active(now) && intent.sections.contains(&section))
     }
 }
 
@@ -87,6 +85,7 @@ impl NeighbourIntent {
     }
 }
 
+/// How often this node repeats its intent. Several repetitions fit into [`INTENT_LIFETIME`].
 const RENEW_EVERY: Duration = Duration::from_millis(500);
 /// A neighbour's intent is ignored once it has repeated it for this long without sending a chunk.
 pub(super) const UNDELIVERED_MAX: Duration = Duration::from_secs(60);

@@ -1,5 +1,8 @@
-//! The rules by which a download prefers near sources. Far and paused sources get no request for a section (run of
-//! chunks) that a nearer one has, or has announced an *intent* to fetch. *Goodput* is measured bytes a second.
+//! The rules by which a NAR's download prefers near sources. Far and paused sources get no request for a section (run
+//! of chunks) that a nearer one has, or has announced an *intent* to fetch. *Goodput* is measured bytes a second.
+//!
+//! The *tiers*, nearest first, are `Lan`, `Crowded` (local, but shared by many), `Wireless`, `Site` (direct, but not
+//! near), `Wan` (relayed), `Origin` (the bucket) and `Paused` (a member to be used only as a last resort).
 
 use std::time::Duration;
 
@@ -38,7 +41,7 @@ impl FetchScheduler {
     }
 
     /// Whether a late request may move to a source of `tier`. For a farther member, it must have stalled or waited
-    /// long. The same applies while a holder is crowded, because every reply is then queued and would arrive twice.
+    /// long. The same applies while any source is `Crowded`, because every reply is then queued and would arrive twice.
     pub(super) fn may_move_request(
         &self,
         now: Duration,
@@ -52,24 +55,23 @@ impl FetchScheduler {
         }
         let age = now.saturating_sub(request.issued_at);
         match tier {
-            // On a full access point a stall says little. The caller changes this tier once no wired holder is alive.
+            // On busy Wi-Fi a stall says little. The caller re-rates wireless sources once no wired one is alive.
             SourceTier::Wireless => age >= BUSY_BEFORE_LAST_RESORT,
             SourceTier::Paused => age >= BUSY_BEFORE_LAST_RESORT || is_stalled(now, request, peers),
             _ => age >= BUSY_BEFORE_FAR || is_stalled(now, request, peers),
         }
     }
 
-    /// Whether a wired neighbour that now has `tier` is no longer local, and a nearer source has the complete NAR.
+    /// Whether to cancel the requests to `node`: it was wired, is now rated far, and a nearer source has the whole NAR.
     pub(super) fn is_overtaken(&self, node: &NodeId, tier: SourceTier) -> bool {
         let was_wired = matches!(
             self.sources.tier(node),
             Some(SourceTier::Lan | SourceTier::Crowded)
         );
+        let mut sources = self.sources.iter();
         was_wired
             && !tier.is_local()
-            && self
-                .sources
-                .iter()
+            && sources
                 .any(|(other, source)| other != node && source.is_complete && source.tier < tier)
     }
 
@@ -91,10 +93,9 @@ impl FetchScheduler {
             self.intents.retain_own(|own| !sections.contains(own));
         }
         self.intents.set_neighbour(now, node, sections);
-        if self
-            .needed()
-            .any(|section| self.intents.is_left_to_neighbour(now, section))
-        {
+        let is_left = |section| self.intents.is_left_to_neighbour(now, section);
+        if self.needed().any(is_left) {
+            // Waiting for a neighbour must not count towards the timeout for making no progress.
             self.deferred_at = now;
         }
     }
@@ -114,14 +115,10 @@ impl FetchScheduler {
     }
 
     fn is_section_arriving(&self, now: Duration, section: u32, peers: &PeerTable) -> bool {
-        match self
-            .requests
-            .in_flight
-            .values()
-            .find(|request| request.section == section)
-        {
+        let mut in_flight = self.requests.in_flight.values();
+        match in_flight.find(|request| request.section == section) {
             Some(request) => !is_stalled(now, request, peers),
-            // A copy yields to all other downloads, so its next request may be far off.
+            // A background copy yields to all other downloads, so its next request may be far off.
             None => self.urgency != DownloadUrgency::Copy && self.sources.has_source_for(section),
         }
     }
@@ -132,7 +129,7 @@ fn is_stalled(now: Duration, request: &SentRequest, peers: &PeerTable) -> bool {
     link.silence(now, request.issued_at) >= STALLED_AFTER
 }
 
-/// Whether a near source has a queue of over half a second, and a far one may be four times as fast.
+/// Whether a near source has a queue of over half a second, and a far one is unmeasured or four times as fast.
 fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
     let has_queue = near.goodput > 0 && near.outstanding > near.goodput / 2;
     has_queue && (far_goodput == 0 || far_goodput / u64::from(OUTRUN_FACTOR) > near.goodput)
@@ -140,5 +137,5 @@ fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
 
 /// How long a nearer source may be busy before a farther one is used.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
-/// The same delay for a wireless or paused source. It is longer than one requester's turn at a busy member.
+/// The same delay for a wireless or paused source. It outlasts the turn that a busy member gives to one requester.
 const BUSY_BEFORE_LAST_RESORT: Duration = Duration::from_secs(20);

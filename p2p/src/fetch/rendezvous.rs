@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-/// The result of rendezvous hashing over the sources that are still fetching.
+/// The result of rendezvous hashing, by which all nodes of the crowd compute the same ranks without any messages.
 #[derive(Debug)]
 pub(super) struct CrowdRanking {
     /// When a member of the crowd last got a scarce section, or a source was added or changed.
     pub(super) progressed_at: Duration,
-    /// The sources' count of changes at the time that `ranks` was computed.
+    /// How often the set of sources had changed when `ranks` was computed. `u64::MAX` forces the first computation.
     pub(super) sources_version: u64,
     /// How many fetching nodes come before this one for each section.
     pub(super) ranks: Vec<u16>,
@@ -17,7 +17,7 @@ pub(super) struct CrowdRanking {
     pub(super) rank_max: Option<u16>,
     /// Whether this node comes first for some scarce section, so that the crowd waits for it.
     pub(super) has_own_section: bool,
-    /// Whether the crowd shares one line to the complete sources. The limit then applies to all far sources.
+    /// Whether the crowd is on one local network, far from the complete sources. `rank_max` then covers far sources.
     pub(super) shares_line: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Tracks the chunk requests that one NAR download has in flight, and how long recent ones took.
+//! Tracks the chunk requests that one NAR download has in flight, and how long recent ones took, which tells when a
+//! request is late. Times are kept per *tier*, the network distance of a source. A *section* is a run of chunks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,7 +14,7 @@ pub(super) struct SentRequest {
     /// Outstanding chunks, ascending.
     pub(super) chunks: Vec<u32>,
     pub(super) issued_at: Duration,
-    /// Whether another request covers the same chunks.
+    /// Whether a second source was sent a request for the same chunks, because the first was late.
     pub(super) hedged: bool,
     /// Whether this is a sample of the round trip: the source was idle when it was sent, and no chunk has arrived yet.
     pub(super) measures_rtt: bool,
@@ -34,7 +35,7 @@ pub(super) enum RequestProgress {
     },
 }
 
-/// All requests of one download, by number.
+/// All requests of one download, by number. Methods that take a `node` ignore a request that went to another node.
 #[derive(Debug, Default)]
 pub(super) struct RequestTable {
     pub(super) in_flight: BTreeMap<RequestId, SentRequest>,
@@ -55,19 +56,16 @@ impl RequestTable {
     }
 
     pub(super) fn get_mut(&mut self, id: RequestId, node: NodeId) -> Option<&mut SentRequest> {
-        self.in_flight
-            .get_mut(&id)
-            .filter(|found| found.node == node)
+        let found = self.in_flight.get_mut(&id);
+        found.filter(|request| request.node == node)
     }
 
     pub(super) fn matching(
         &self,
         predicate: impl Fn(&SentRequest) -> bool,
     ) -> Vec<(RequestId, NodeId)> {
-        let found = self
-            .in_flight
-            .iter()
-            .filter(|(_, request)| predicate(request));
+        let all = self.in_flight.iter();
+        let found = all.filter(|(_, request)| predicate(request));
         found.map(|(id, request)| (*id, request.node)).collect()
     }
 

@@ -1,5 +1,8 @@
-//! Chooses the next section (run of chunks) to request, and its source. The origin is the bucket.
-//! A *complete* source has the whole NAR. A *demoted* one has stalled lately, and is the last choice.
+//! Chooses the next *section* (run of chunks) of a NAR to request, and its source: a peer, or the bucket (`Origin`).
+//!
+//! The *window* is the few sections that the reading client needs next. A *complete* source has the whole NAR, and a
+//! *demoted* one has stalled lately. A *crowd* of nodes that fetch one NAR divides its sections by rank, and by
+//! announcing *intents* to fetch them. *Goodput* is a peer's measured bytes a second, or 0 if it is unknown.
 
 use std::time::Duration;
 
@@ -37,11 +40,8 @@ impl FetchScheduler {
                 return;
             };
             let chunks = self.chunks.next_block(section, chosen.block_len);
-            if self
-                .sources
-                .tier(&chosen.node)
-                .is_some_and(SourceTier::is_far)
-            {
+            let tier = self.sources.tier(&chosen.node);
+            if tier.is_some_and(SourceTier::is_far) {
                 self.intents.add_own(section);
             }
             self.send_request(now, chosen.node, chunks, false, peers);
@@ -54,7 +54,7 @@ impl FetchScheduler {
         missing.filter(|section| self.is_within_read_ahead(*section))
     }
 
-    /// Sends one request for chunks of one section: *open* ones (not requested yet), or requested ones as a `hedge`.
+    /// Sends one request for chunks of one section. A `hedge` repeats chunks that another source is late with.
     pub(super) fn send_request(
         &mut self,
         now: Duration,
@@ -102,9 +102,8 @@ impl FetchScheduler {
         begin < reader.saturating_add(self.read_ahead) || section == self.reader_section()
     }
 
-    /// Sources that can take a request. At the limit of active sources, no idle source is added;
-    /// silent sources do not count. One slot is reserved for a complete source while a crowd relies
-    /// on this node to fetch from one.
+    /// The sources that can take a request, and that no more urgent download waits for. At the limit of active sources,
+    /// no idle one is added. One slot is reserved for a complete source while a crowd relies on this node to use one.
     fn available_sources(&self, now: Duration, peers: &PeerTable) -> Vec<CandidateSource> {
         let reserved = usize::from(self.rendezvous.has_own_section);
         let is_active =
@@ -180,17 +179,16 @@ impl FetchScheduler {
         }
     }
 
-    /// The most urgent section with open chunks that one of the `candidates` can serve.
+    /// The most urgent section with *open* chunks (neither stored nor requested) that a candidate can serve.
     fn next_section(&self, now: Duration, candidates: &[CandidateSource]) -> Option<u32> {
         let head = self.reader_section();
         let window_end = head.saturating_add(WINDOW_SECTIONS);
         let window = head..window_end.min(self.layout.sections());
         let requestable = |&section: &u32| {
+            let may_serve = |source: &CandidateSource| self.may_request(now, source, section);
             self.chunks.open_chunk_count(section) > 0
                 && self.is_within_read_ahead(section)
-                && candidates
-                    .iter()
-                    .any(|candidate| self.may_request(now, candidate, section))
+                && candidates.iter().any(may_serve)
         };
         window.clone().find(requestable).or_else(|| {
             let others = (0..window.start).chain(window.end..self.layout.sections());
@@ -206,7 +204,7 @@ impl FetchScheduler {
         (untouched, holders, self.random.tie_breaker(section))
     }
 
-    /// The better of two randomly chosen sources.
+    /// The better of two random sources. Always taking the best would send all nodes to the same peer.
     fn choose_source<'a>(
         &mut self,
         now: Duration,
@@ -228,27 +226,27 @@ impl FetchScheduler {
             return false;
         };
         let usable = !source.demoted || self.sources.usable_source_count(section) == 0;
+        let mut nearer = candidate
+            .preferred
+            .iter()
+            .filter_map(|near| self.sources.get(near));
         usable
             && source.have.contains(section)
             && self.is_allowed_by_rank(source, section)
             && !(source.tier.is_far() && self.intents.is_left_to_neighbour(now, section))
-            && !candidate
-                .preferred
-                .iter()
-                .filter_map(|near| self.sources.get(near))
-                .any(|near| near.have.contains(section))
+            && !nearer.any(|near| near.have.contains(section))
     }
 }
 
-/// Whether a peer can take another request. An unproven peer gets one at a time, so that requests
-/// lost to unresponsive peers fit in the hedge budget.
+/// Whether a peer can take another request. An unmeasured peer gets one at a time, so that the requests lost to
+/// unresponsive peers fit into the few bytes that may be requested twice.
 pub(super) fn has_capacity(snapshot: &PeerSnapshot) -> bool {
     let in_flight = snapshot.outstanding;
     in_flight == 0
         || (snapshot.goodput > 0 && in_flight + block_len(snapshot) <= snapshot.in_flight_max)
 }
 
-/// Bytes per request, sized so that two requests fill the pipe.
+/// The bytes of one request: half the peer's limit, so that one request is queued while another is served.
 fn block_len(snapshot: &PeerSnapshot) -> u64 {
     match snapshot.goodput {
         0 => BLOCK_MIN,
@@ -257,6 +255,7 @@ fn block_len(snapshot: &PeerSnapshot) -> u64 {
     }
 }
 
+/// The bounds of one request, in bytes.
 const BLOCK_MIN: u64 = 128 << 10;
 const BLOCK_MAX: u64 = 4 << 20;
 /// A source with outstanding requests stops counting as active after this much silence.

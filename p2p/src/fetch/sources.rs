@@ -1,5 +1,7 @@
-//! The sources of a NAR, and the sections (runs of chunks) that each has.
-//! The *crowd* is the sources that are still fetching it. They divide the sections by a hash that all can compute.
+//! The sources of one NAR's download, and the *sections* (runs of chunks) that each has.
+//!
+//! The *crowd* is the sources that are still fetching it too. They divide the sections by a hash that all can compute.
+//! A *tier* is a network distance, and a lower one is nearer. Neighbours *share a line* if they use one uplink.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -82,6 +84,7 @@ impl SourceTable {
         }
     }
 
+    /// Adds a source, or replaces its tier and sections. A new source is ignored while the table is full.
     pub(super) fn set(&mut self, node: NodeId, tier: SourceTier, have: SectionSet) {
         if self.map.len() >= SOURCES_MAX && !self.map.contains_key(&node) {
             return;
@@ -232,10 +235,10 @@ impl SourceTable {
         (1..=self.crowd().count()).contains(&self.complete_sources().count()) || self.shares_line()
     }
 
+    /// Whether a local source has lately served so many nodes at once that its replies are queued.
     pub(super) fn has_crowded_holder(&self) -> bool {
-        self.map
-            .values()
-            .any(|source| source.tier == SourceTier::Crowded)
+        let mut sources = self.map.values();
+        sources.any(|source| source.tier == SourceTier::Crowded)
     }
 
     /// Whether a neighbour is fetching too, and the nearest complete source is far.
@@ -247,9 +250,8 @@ impl SourceTable {
     fn complete_sources(&self) -> impl Iterator<Item = &ChunkSource> {
         // Demoted complete sources still get requests if there is no other, so they then count.
         let has_usable = usable(&self.map).any(|source| source.is_complete);
-        self.map
-            .values()
-            .filter(move |source| source.is_complete && !(source.demoted && has_usable))
+        let sources = self.map.values();
+        sources.filter(move |source| source.is_complete && !(source.demoted && has_usable))
     }
 
     fn nearest_complete(&self) -> Option<SourceTier> {
@@ -273,7 +275,7 @@ impl SourceTable {
         nearest
     }
 
-    /// How many of the fetching sources come before `me` for each section.
+    /// How many of the crowd come before `me` for each section. The highest hash of node and section comes first.
     pub(super) fn ranks(&self, me: &NodeId) -> Vec<u16> {
         let mine = placement::weight(self.nar.as_bytes(), me);
         let keys: Vec<u64> = self.crowd().map(|source| source.rank_key).collect();

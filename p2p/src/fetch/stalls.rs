@@ -1,5 +1,5 @@
-//! Takes requests away from stalled sources, and hedges late ones: repeats them at a second source.
-//! `SourceTier::Origin` is the bucket. *Goodput* is a source's measured bytes a second, or 0 if it is unknown.
+//! Takes a NAR download's requests away from stalled sources, and *hedges* late ones: repeats them at a second source.
+//! A *tier* is a network distance, and `Origin` is the bucket. *Goodput* is measured bytes a second, or 0 if unknown.
 //! For 30 s, a *demoted* source gets requests only for sections (runs of chunks) that no other has.
 
 use std::cmp::Reverse;
@@ -28,6 +28,7 @@ impl FetchScheduler {
         }
         for node in self.find_suspect_sources(now, peers) {
             self.cancel_requests_to(node, peers);
+            // The first time, a suspect is only avoided briefly. The second time in a row, it is demoted.
             match self.sources.count_error(node) {
                 1 => self.sources.avoid(node, now + SUSPECTED_FOR),
                 _ => peers.demote(now, node),
@@ -52,11 +53,8 @@ impl FetchScheduler {
         for node in self.sources.nodes() {
             let goodput = peers.snapshot(now, &node).goodput;
             let median = self.median_goodput(now, &node, peers);
-            let Some(source) = self
-                .sources
-                .get_mut(&node)
-                .filter(|source| source.in_flight > 0)
-            else {
+            let source = self.sources.get_mut(&node);
+            let Some(source) = source.filter(|source| source.in_flight > 0) else {
                 continue;
             };
             let slow = goodput > 0 && median.is_some_and(|median| goodput < median / SLOW_FRACTION);
@@ -95,17 +93,14 @@ impl FetchScheduler {
             .collect()
     }
 
-    /// Whether to cancel the requests at `node`. A peer's stream loses nothing, so another source must be quicker. The
-    /// bucket is always worth a new request, as each has a connection of its own.
+    /// Whether to cancel the requests at `node`. Requests on a peer's stream are never lost, so cancelling helps only
+    /// if another source is quicker. The bucket is always worth a new request, as each has a connection of its own.
     fn is_worth_cancelling(&self, now: Duration, node: NodeId, peers: &PeerTable) -> bool {
         if self.sources.tier(&node) == Some(SourceTier::Origin) {
             return true;
         }
-        let mut requests = self
-            .requests
-            .in_flight
-            .values()
-            .filter(|request| request.node == node);
+        let in_flight = self.requests.in_flight.values();
+        let mut requests = in_flight.filter(|request| request.node == node);
         // `may_move_request` allows a source that is no farther at once. For a farther member, or while a holder is
         // crowded, the link must be silent for 1 s or the request 2 s old (20 s for a wireless or paused source).
         requests.any(|request| {
@@ -119,7 +114,7 @@ impl FetchScheduler {
     }
 
     /// Whether `other` would have delivered the request while the request's own link was silent, or many times over
-    /// since it was sent. Behind one shared line neither happens: all sources queue alike.
+    /// since it was sent. Neither happens if this node's own uplink is the bottleneck, as all sources then queue alike.
     fn is_outrun(
         &self,
         now: Duration,
@@ -134,6 +129,7 @@ impl FetchScheduler {
         let age = now.saturating_sub(request.issued_at);
         let link = peers.snapshot(now, &request.node).link;
         let silence = link.silence(now, request.issued_at);
+        // `needed` is only a round trip for an unmeasured source, so the request must have been silent, or be old.
         if other.goodput == 0 {
             return silence >= needed.max(HEDGE_AFTER_MIN) || age >= STALLED_AFTER_MAX;
         }
@@ -238,7 +234,7 @@ fn chunk_time(goodput: u64) -> Duration {
     }
 }
 
-/// A request is outrun if another source would be this many times as fast. TCP never shares a line so unevenly.
+/// A request is outrun if another source would be this many times as fast. TCP never shares an uplink so unevenly.
 const OUTRUN_FACTOR: u32 = 8;
 /// A source is slow below the median goodput divided by this.
 const SLOW_FRACTION: u64 = 10;
@@ -248,7 +244,7 @@ const SLOW_FOR: Duration = Duration::from_secs(2);
 const LATE_FACTOR: u32 = 4;
 /// A source that is silent for so long while another delivers is a suspect.
 const SUSPECTED_AFTER: Duration = Duration::from_millis(250);
-/// A suspect gets no requests for this long. The second time in a row, it is demoted.
+/// A suspect gets no requests for this long.
 const SUSPECTED_FOR: Duration = Duration::from_secs(1);
 /// The length of two maximal chunks. A source has not stalled until it is silent for the time that these take.
 const LARGE_CHUNK_LEN: u64 = 1 << 20;

@@ -1,4 +1,5 @@
-//! Decides when a NAR download that receives no chunks looks for more sources, and when it fails.
+//! Decides when a NAR download that receives no chunks looks for more sources, and when it fails. Sources announce
+//! *sections* (runs of chunks). The `needed` ones are those missing within the read-ahead of the reading client.
 
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ impl FetchScheduler {
             self.sourceless_since = None;
             return self.check_progress(now, peers);
         }
+        // The rest scans all sections, so it runs only with the periodic check, not for every event.
         if self.checked_at != Some(now) {
             return None;
         }
@@ -28,9 +30,8 @@ impl FetchScheduler {
             self.progressed_at = now;
             return None;
         }
-        let has_source = self
-            .needed()
-            .any(|section| self.sources.has_source_for(section));
+        let is_offered = |section| self.sources.has_source_for(section);
+        let has_source = self.needed().any(is_offered);
         let since = *self.starved_since.get_or_insert(now);
         let may_search = self.searched_at.is_none_or(|at| now >= at + SEARCH_EVERY);
         if may_search && (!has_source || now >= since + SEARCH_AFTER) {
@@ -42,6 +43,7 @@ impl FetchScheduler {
             return (now >= since + NO_SOURCE_AFTER).then_some(FetchError::NoSource);
         }
         self.sourceless_since = None;
+        // Yielding a peer to a more urgent download is a reason to wait, not a failure.
         let mut nodes = self.sources.iter().map(|(node, _)| node);
         if nodes.any(|node| peers.is_outranked(self.urgency, node)) {
             self.deferred_at = now;
@@ -49,8 +51,8 @@ impl FetchScheduler {
         self.check_progress(now, peers)
     }
 
-    /// Fails after 30 s (`RATE_SPAN`) without a chunk or a reason to wait (`deferred_at`), unless a source's link still
-    /// delivers, to whichever download. A client's download always fails after 240 s without a chunk.
+    /// Fails after 30 s (`RATE_SPAN`) without a chunk or a reason to wait, unless a source's link still has the minimum
+    /// rate (until `trickles_at`), for whichever download. A client waits at most 240 s for a chunk.
     fn check_progress(&self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
         if self.urgency == DownloadUrgency::Client && now >= self.progressed_at + WAIT_MAX {
             return Some(FetchError::NoProgress);

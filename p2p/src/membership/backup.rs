@@ -60,7 +60,7 @@ impl FromStr for ClusterBackup {
     }
 }
 
-/// Removes spaces, quotation marks and `=`, which raw mail uses as an escape and before a line break.
+/// Removes spaces, quoting such as `>`, and `=`. Raw mail puts `=` before line breaks, and `=3D` for `=`.
 fn strip_mail_formatting(text: &str) -> String {
     let mut text = text.replace("=3D", "");
     text.retain(|character| character.is_ascii_graphic() && !"=>|\"'`".contains(character));
@@ -84,16 +84,13 @@ fn take_base64<T>(
     Some(value)
 }
 
-/// Finds the addresses in `text`. Each begins with a protocol, and ends with the id of a node that is no relay.
+/// Finds the addresses in `text`, which has no separators. Each runs from a protocol to a node id that is no relay's.
 fn find_addresses(text: &str) -> Vec<NodeAddress> {
     let mut addresses = Vec::new();
     let mut start = None;
     for (at, _) in text.match_indices('/') {
         let rest = &text[at..];
-        if FIRST_PROTOCOLS
-            .iter()
-            .any(|protocol| rest.starts_with(protocol))
-        {
+        if FIRST_PROTOCOLS.iter().any(|first| rest.starts_with(first)) {
             start = Some(at);
         } else if let Some(start) = start
             && rest.starts_with(PEER)

@@ -1,4 +1,4 @@
-//! Membership certificates and their chains to the cluster key.
+//! Membership certificates and their chains to the *cluster key*, whose public half is in the cluster's `genesis`.
 //!
 //! Either the cluster key signs a certificate, or it signs a delegation to another key that does. A delegated
 //! certificate's role, scopes and expiry must be within the delegation's. There is no third link, so verifying
@@ -35,11 +35,11 @@ pub struct Certificate {
     pub node: NodeId,
     /// The key that secrets for this node are encrypted to. Counts only if the node presents it, see [`super`].
     pub sealing_key: SealingKey,
-    /// The node's role.
+    /// The node's role: a plain member, or one that may also write the bucket.
     pub role: Role,
     /// The node's cache permissions.
     pub scopes: Scopes,
-    /// Random.
+    /// A random number, so that no two certificates are equal.
     pub serial: SerialNumber,
     /// The time of issue, by the issuer's clock.
     pub issued_at: UnixTime,
@@ -75,9 +75,8 @@ impl Certificate {
     /// How long a certificate lives; it may be less under a delegation, but never more.
     pub const LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-    /// A certificate from `now` on, to be signed with the issuer's key. `serial` must be random.
-    ///
-    /// Under a delegation it ends with the delegation, if that comes first.
+    /// A certificate from `now` on, to be signed with the issuer's key. It ends no later than the issuer's delegation.
+    /// `serial` must be random.
     pub fn new(
         cluster: ClusterId,
         subject: CertificateSubject,
@@ -145,9 +144,7 @@ impl Statement for Certificate {
 }
 
 impl Signed<Certificate> {
-    /// The certificate, if it chains to the cluster key of `genesis`.
-    ///
-    /// Ignores expiry and revocations, so the result never changes.
+    /// The certificate, if it chains to the cluster key. Ignores expiry and revocations, so the result never changes.
     pub fn verify_chain(&self, genesis: &ClusterGenesis) -> Result<&Certificate, CertificateError> {
         let certificate = self.value();
         check_version_and_cluster(certificate.version, certificate.cluster, genesis)?;
@@ -174,9 +171,8 @@ impl Signed<Certificate> {
 
     /// The certificate, if it chains to the cluster key of `genesis` and has not expired.
     ///
-    /// The time of issue is not checked, since the issuer's clock may run ahead.
-    ///
-    /// Expiry is reported only for an otherwise valid certificate.
+    /// The time of issue is not checked, since the issuer's clock may run ahead. Expiry is reported only for an
+    /// otherwise valid certificate.
     pub fn check(
         &self,
         genesis: &ClusterGenesis,
@@ -214,9 +210,9 @@ pub struct Delegation {
 /// The purpose of a delegated key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DelegationUse {
-    /// The key of an open ticket, known to every holder of the ticket.
+    /// The key of an *open ticket*: an invitation whose holders issue their own certificates with it.
     Invite,
-    /// The key of a node that redeems tickets and renews certificates.
+    /// The key of a node that issues certificates to joining nodes, and renews them.
     Issuer,
 }
 

@@ -6,8 +6,8 @@
 //! it, so a restart or a power loss is never mistaken for a clone, no clock is involved, and no member can forge the
 //! proof.
 //!
-//! **Shape**: the notes follow an admission message, where older versions ignore them: postcard, its length as a
-//! big-endian `u16`, and eight bytes that mark them.
+//! **Shape**: the notes follow the handshake's admission message, where older versions ignore them: postcard, its
+//! length as a big-endian `u16`, and eight bytes that mark them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -143,7 +143,7 @@ fn parse_notes(message: &[u8]) -> Option<HandshakeNotes> {
 }
 
 const MARK: &[u8; 8] = b"starts/1";
-/// Beyond each of these limits, an entry is forgotten.
+/// The most own starts, notes per peer, and peers that are remembered. Beyond each limit, an entry is forgotten.
 const OTHERS_MAX: usize = 16;
 const NOTES_MAX: usize = 4;
 const PEERS_MAX: usize = 1024;

@@ -1,4 +1,5 @@
-//! The signed statement with which an administrator tells all members to drop the logs of ended CI jobs.
+//! The signed statement with which an administrator tells all members to drop the logs of ended CI jobs. Each job joins
+//! as a short-lived member and writes its own log of changes, which every node would otherwise keep for ever.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,7 @@ pub struct EndedJobs {
 }
 
 impl EndedJobs {
-    /// Most nodes in one statement.
+    /// The most nodes in one statement. At 32 bytes each, they fit into its `LEN_MAX`.
     pub const NODES_MAX: usize = 400;
 }
 

@@ -1,5 +1,6 @@
-//! Decides whether a connecting node is admitted to the cluster, as a member or with a ticket. An *issuer* is a node
-//! that redeems tickets and renews certificates. With an *open* ticket, a node issues its own certificate.
+//! Decides whether a connecting node is admitted to the cluster, as a member or with a ticket. The *dialer* sends a
+//! hello, and the *listener* replies. An *issuer* is a node that redeems tickets and renews certificates. With an
+//! *open* ticket, a node issues its own certificate. Secrets for a node are encrypted to its public *sealing key*.
 //!
 //! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateSnapshot`] of the node's state.
 //! [`MemberGate`] connects them to the transport and does the I/O: it consults the issuer's on-disk invitation table
@@ -61,7 +62,7 @@ pub struct GateSnapshot {
     pub is_issuer: bool,
     /// Other issuers, to redirect joining nodes to.
     pub issuers: Vec<NodeAddress>,
-    /// The newest known rights of the members that have any.
+    /// The newest known *rights* of the members that have any: later changes to what their certificates allow.
     pub rights: BTreeMap<NodeId, Signed<MemberRights>>,
     /// The nodes that have left.
     pub departed: BTreeSet<NodeId>,
@@ -77,7 +78,7 @@ impl GateSnapshot {
         self.rights.get(node).map(Signed::value)
     }
 
-    /// Whether the rights of `node` make it an administrator. It may not have the key yet.
+    /// Whether the rights of `node` make it an administrator. It may not have the cluster key yet.
     pub fn is_admin(&self, node: &NodeId) -> bool {
         self.rights_of(node).is_some_and(|rights| rights.admin)
     }
@@ -101,7 +102,7 @@ impl GateSnapshot {
     /// The subject and rights of the next certificate, if a renewal is due.
     pub fn renewal(&self, certificate: &Certificate, now: UnixTime) -> Option<CertificateSubject> {
         let rights = self.rights_of(&certificate.node);
-        // The directory takes the certificate with the latest time of issue.
+        // A certificate that allows less than the rights is renewed early, but only if the new one would be the newer.
         let is_narrow =
             rights.is_some_and(|rights| rights.exceeds(certificate)) && now > certificate.issued_at;
         let is_too_late = self.has_lapsed(certificate, now)
@@ -208,10 +209,8 @@ fn check_join(
     remote: NodeId,
     join: &JoinCredential,
 ) -> Result<GateDecision, AdmissionRefusal> {
-    let proof = join
-        .proof
-        .verify(&join.invite)
-        .map_err(|_| AdmissionRefusal::BadProof)?;
+    let proof = join.proof.verify(&join.invite);
+    let proof = proof.map_err(|_| AdmissionRefusal::BadProof)?;
     if proof.cluster != view.genesis.cluster_id() {
         return Err(AdmissionRefusal::OtherCluster);
     }
@@ -248,7 +247,7 @@ pub fn check_reply(
         return Err(AdmissionRefusal::NotAMember);
     }
     let not_after = certificate.not_after;
-    // The listener will request a renewal.
+    // An expired listener is accepted if this node can renew its certificate, which it requests once connected.
     let renewable = view.is_issuer && view.renewal(certificate, now).is_some();
     if view.has_lapsed(certificate, now) && !renewable {
         return Err(AdmissionRefusal::Expired { not_after });
@@ -268,6 +267,7 @@ pub fn check_reply(
     if view.is_of_withdrawn_ticket(certificate) {
         return Err(AdmissionRefusal::TicketRevoked);
     }
+    // A joining node must have been granted a certificate. Any granted one must be valid for this node.
     match &admission.granted {
         Some(granted) if revoked(check_granted_certificate(view, now, granted)?) => {
             Err(AdmissionRefusal::Revoked)
@@ -309,7 +309,7 @@ pub trait GateState: Send + Sync + 'static {
     /// **Order**: the use is durable before the future completes. **Cancellation**: dropped when
     /// the joiner disconnects. The use may then be counted, and a retry succeeds.
     ///
-    /// **Errors**: as [`super::invite::InviteTable::redeem`], and [`AdmissionRefusal::Unavailable`] if the use cannot be saved.
+    /// **Errors**: the ticket is unknown, expired or used up, or the use cannot be saved.
     fn redeem(
         &self,
         invite: NodeId,
@@ -353,7 +353,7 @@ impl<S: GateState> MemberGate<S> {
         MemberGate { state }
     }
 
-    /// The policy for the sender of a message of type `T`. Senders that mark their messages are always admitted.
+    /// The policy for the sender of a message of type `T`. Newer programs mark their messages, and are always admitted.
     fn legacy_policy_for<T: DeserializeOwned>(&self, message: &[u8]) -> LegacyNodePolicy {
         if has_ability_mark::<T>(message) {
             LegacyNodePolicy::Admitted
@@ -362,6 +362,7 @@ impl<S: GateState> MemberGate<S> {
         }
     }
 
+    /// The listener's side: checks `hello`, issues a certificate if one is due, and adds revocations that may be new.
     async fn admit(
         &self,
         remote: NodeId,
@@ -402,7 +403,7 @@ impl<S: GateState> MemberGate<S> {
         })
     }
 
-    /// The revocation for which `remote` is refused.
+    /// The revocation for which `remote` is refused. It is sent along, as the dialer trusts no unsigned refusal.
     fn revocation_of(&self, remote: NodeId, shown: &Credential) -> Option<Signed<Revocation>> {
         let revocations = &self.state.view().revocations;
         let found = match shown {
@@ -442,10 +443,9 @@ impl<S: GateState> AdmissionGate for MemberGate<S> {
                 Credential::Join(join)
             }
         };
-        let revocations_digest = view.revocations.digest();
         let hello = Hello {
             credential,
-            revocations_digest,
+            revocations_digest: view.revocations.digest(),
         };
         with_ability_mark(hello.encode())
     }

@@ -127,7 +127,7 @@ impl ClusterKey {
         format!("{KEY_TEXT_PREFIX}{}", BASE64.encode(self.0.as_bytes()))
     }
 
-    /// The X25519 secret that opens data sealed to the cluster.
+    /// The X25519 secret that decrypts data which was encrypted to the cluster's public key.
     pub(super) fn opening_secret(&self) -> [u8; 32] {
         self.0.to_scalar_bytes()
     }

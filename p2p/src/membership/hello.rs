@@ -27,20 +27,20 @@ pub use crate::membership::refusal::AdmissionRefusal;
 pub struct Hello {
     /// The dialer's credential.
     pub credential: Credential,
-    /// The dialer's [`super::revocation::RevocationSet::digest`].
+    /// A hash of the revocations that the dialer knows, from which the listener sees whether to send its own.
     pub revocations_digest: [u8; 32],
 }
 
 /// A dialer's proof that it may connect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credential {
-    /// A member's certificate. Holders of an open ticket issue their own.
+    /// A member's certificate. With an *open* ticket, whose uses are not counted, a new member issues its own.
     Member(Signed<Certificate>),
     /// A request to join.
     Join(JoinCredential),
 }
 
-/// A counted ticket, shown to an issuer.
+/// A counted ticket, shown to its *issuer*: the member that counts its uses and makes the certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinCredential {
     /// The public half of the ticket's key.
@@ -77,7 +77,7 @@ pub struct JoinProof {
     pub(super) cluster: ClusterId,
     pub(super) joiner: NodeId,
     pub(super) listener: NodeId,
-    /// The joiner's sealing key, for its certificate.
+    /// The public key that secrets for the joiner are to be encrypted to, for its certificate.
     pub(super) sealing_key: SealingKey,
 }
 
@@ -120,7 +120,7 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Most revocations in one message. The rest come with the logs.
+    /// The most revocations in one message. The rest arrive later, when the nodes synchronise their logs of changes.
     pub const REVOCATIONS_MAX: usize = 48;
 }
 
@@ -148,8 +148,8 @@ impl HelloReply {
     }
 }
 
-/// Appends a mark that says that this program can drop the logs of CI jobs. A node's abilities are normally in its log,
-/// but a newcomer has not written one yet.
+/// Appends a mark that says that this program can drop the logs of ended CI jobs, which some clusters require. A node
+/// normally publishes its abilities in its own log, but a newcomer has not written one yet.
 pub(super) fn with_ability_mark(mut message: Vec<u8>) -> Vec<u8> {
     message.extend(FORGETS_JOBS);
     message
@@ -178,9 +178,10 @@ fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, AdmissionRefu
     Ok(message)
 }
 
+/// The bytes that [`with_ability_mark`] appends.
 const FORGETS_JOBS: [u8; 6] = *b"jobs/1";
 
-/// The longest admission that is ever written fits a message of the gate.
+/// The longest admission fits into one message. A signed statement adds 3 bytes of length and a 64-byte signature.
 const _: () = {
     const fn signed(body: usize) -> usize {
         3 + 64 + body

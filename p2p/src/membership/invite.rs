@@ -68,7 +68,7 @@ pub struct InviteTerms {
 }
 
 impl InviteTerms {
-    /// The terms of the open ticket with this delegation.
+    /// The terms of an *open* ticket. That kind is not counted: a `delegation` lets its key issue certificates.
     pub fn from_delegation(delegation: &Delegation) -> Self {
         Self {
             role: delegation.role,
@@ -169,10 +169,9 @@ impl InviteTable {
         node: NodeId,
         now: UnixTime,
     ) -> Result<&InviteTerms, AdmissionRefusal> {
-        let invite = self
-            .by_key
-            .get_mut(&key)
-            .ok_or(AdmissionRefusal::TicketUnknown)?;
+        let Some(invite) = self.by_key.get_mut(&key) else {
+            return Err(AdmissionRefusal::TicketUnknown);
+        };
         let not_after = invite.terms.not_after;
         if now > not_after {
             return Err(AdmissionRefusal::TicketExpired { not_after });

@@ -1,4 +1,5 @@
-//! Decides whether to admit nodes whose program is too old to drop the logs of ended CI jobs.
+//! Decides whether to admit nodes whose program is too old to drop the logs of ended CI jobs. Every member, a CI job
+//! too, writes a log of its changes, and all others replicate it. A *keeper* is a member that writes the S3 bucket.
 
 use crate::membership::refusal::AdmissionRefusal;
 use crate::membership::{Role, VERSION};
@@ -11,7 +12,7 @@ pub enum LegacyNodePolicy {
     Admitted,
     /// Admit them unless they write the bucket. They would restore dropped logs from it, and serve removed paths.
     NotAsKeepers,
-    /// Refuse them. A removal names a dropped log, for which they would wait for ever.
+    /// Refuse them. A path's removal names a record of a dropped log, for which they would wait for ever.
     Refused,
 }
 

@@ -1,4 +1,4 @@
-//! The connection gate of a *newcomer*: a node that has a ticket, and that no member has admitted yet.
+//! Checks the connections of a *newcomer*: a node that has a ticket to join, and that no member has admitted yet.
 //!
 //! A newcomer dials as a member does. If it is dialed, it checks the dialer's certificate against the ticket's cluster,
 //! and replies [`AdmissionRefusal::NotJoined`]. The two then swap roles, so the ticket goes through the usual checks,
@@ -35,6 +35,7 @@ impl<S: GateState> AdmissionGate for NewcomerGate<S> {
         self.0.hello(remote)
     }
 
+    /// Replies `NotJoined` to a member, but keeps the connection (`admit`) so that the roles can be swapped.
     fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
         let checked = self.require_member(remote, hello);
         let admit = checked.is_ok();

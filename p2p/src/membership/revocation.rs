@@ -1,4 +1,4 @@
-//! Revocation of nodes, tickets and caches.
+//! Revokes nodes, caches, and the *tickets* with which nodes join. With an *open* ticket, a node certifies itself.
 //!
 //! A revocation is signed by the cluster key and is permanent. The set only grows, so nodes
 //! converge regardless of arrival order. A node revoked by mistake must rejoin with a new key.
@@ -7,11 +7,10 @@
 //! backdated them. A member that joined with an open ticket survives its revocation once an issuer has renewed its
 //! certificate. A [withdrawal](RevokeTarget::withdrawal) keeps all members.
 //!
-//! Only a cache's owner key, stored by the node that created it, can change or destroy it. If that node is revoked, it
-//! keeps the cache's signing keys and no member can destroy the cache. The cluster key can therefore end a cache. This
-//! adds no power: it could already revoke all writers, and ending a cache makes no path trusted. A replacement cache
-//! has a new id and new keys. The administrator must check that the owner is gone. If that were checked here, a newly
-//! received log could revive an ended cache.
+//! Caches are included because only the node that created a cache has the owner key that can destroy it. If that node
+//! is revoked, it keeps the cache's signing keys, so the cluster key can *end* the cache instead. This adds no power:
+//! it could already revoke all writers, and ending a cache makes no path trusted. A replacement has a new id and new
+//! keys. The administrator must check that the owner is gone: a check here would let a new log revive the cache.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +33,7 @@ pub struct Revocation {
     pub cluster: ClusterId,
     /// The revoked node, ticket or cache.
     pub subject: RevokeTarget,
-    /// For a node, the last valid segment of its log. `None` keeps the whole log.
+    /// For a node, the log's *cut*: the number of the last batch of its records that counts. `None` keeps all.
     pub upto_seq: Option<u64>,
     /// The time of revocation. Informational only.
     pub at: UnixTime,

@@ -1,8 +1,9 @@
-//! Changes to a member's rights after it has joined, and the handover of the cluster key.
+//! Changes to a member's rights after it has joined, and the handover of the secret *cluster key*, the root of trust.
+//! Rights are a role (a `Keeper` may also write the S3 bucket) and *scopes*: the caches that it may read and write.
 //!
-//! A record counts if any certificate in its log allows it, so a member's earlier work outlasts its rights.
-//! [`MemberRights`] decide what a node may get and do from now on. Renewed certificates only ever allow more, since
-//! versions before 0.3.0 check all records against the newest certificate.
+//! Each member publishes its changes as records in its own log. A record counts if any certificate in that log allows
+//! it, so a member's earlier work outlasts its rights. [`MemberRights`] decide what a node may get and do from now on.
+//! Renewed certificates only ever allow more, since versions before 0.3.0 check all records against the newest one.
 //!
 //! An administrator is a member that has the cluster key. The key travels over a connection and never through a log,
 //! where a former administrator could decrypt it for ever.
@@ -108,7 +109,7 @@ impl Signed<MemberRights> {
     }
 }
 
-/// What a node has to do about the cluster key.
+/// What a node has to do so that it has the cluster key exactly if it is an administrator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterKeyAction {
     /// Request the key from the connected members.

@@ -60,7 +60,7 @@ impl Scopes {
         Self::new(self.read, self.write)
     }
 
-    /// Whether the node gets no signing key, so that other members sign its pushes.
+    /// Whether the node gets no cache's signing key, so that other members have to sign the paths that it pushes.
     pub fn is_keyless(&self) -> bool {
         self.is_keyless
     }
@@ -112,7 +112,7 @@ impl Scopes {
         !self.is_keyless && !self.write.is_empty()
     }
 
-    /// Whether the records of `cache` may be read even if it is private. Its writers read them too.
+    /// Whether the node may decrypt what is published about `cache` if that is private. Its writers need to as well.
     pub fn may_decrypt(&self, cache: &CacheName) -> bool {
         self.may_read(cache) || self.may_write(cache)
     }
@@ -220,6 +220,7 @@ impl CachePattern {
 pub fn glob(pattern: &[u8], text: &[u8]) -> bool {
     let mut p = 0;
     let mut t = 0;
+    // After the last star: where the pattern continues, and where the text that the star has not swallowed begins.
     let mut retry = None;
     while t < text.len() {
         match pattern.get(p) {

@@ -1,4 +1,4 @@
-//! Encryption of secrets for one node, and of records for the holders of a shared key.
+//! *Seals* (encrypts) a cache's keys for one node, and a private cache's log records for those that share its key.
 //!
 //! Both kinds of envelope authenticate their context, so they cannot be reused elsewhere:
 //!
@@ -155,9 +155,7 @@ impl ScopeKey {
         encrypt(&self.record_key(), nonce, body, &context.encode())
     }
 
-    /// Decrypts the body of a record.
-    ///
-    /// Allocates as much as `encrypted` is long: the caller bounds that.
+    /// Decrypts the body of a record. Allocates as much as `encrypted` is long, so the caller must bound that.
     pub fn open(
         &self,
         context: &RecordContext,
@@ -185,7 +183,7 @@ pub struct RecordContext {
     pub cluster: ClusterId,
     /// The cache.
     pub cache: CacheId,
-    /// The key's epoch.
+    /// The generation of the cache's key, which rises with each rotation.
     pub epoch: u64,
     /// The record's author.
     pub author: NodeId,

@@ -28,8 +28,8 @@ impl UnixTime {
 
     /// Year, month and day in UTC.
     ///
-    /// Years are counted from a first of March, which puts the leap day last: then months follow a
-    /// linear rule and 400 years are one fixed block.
+    /// This is Howard Hinnant's `civil_from_days`. Years are counted from a first of March, which puts the leap day
+    /// last. Five months then always have 153 days, and 4, 100 and 400 years each have a fixed number.
     pub fn date(self) -> (u64, u64, u64) {
         let days = self.0 / DAY + DAYS_TO_1970;
         let block = days / DAYS_OF_400_YEARS;

@@ -1,4 +1,5 @@
-//! Combines and configures the libp2p protocols that members speak: gossip, requests, bulk streams, relaying and more.
+//! Configures the libp2p protocols that members speak: gossip, small *control* requests, *bulk* streams for NAR chunks,
+//! and NAT traversal. A *circuit* is a connection through a relay, at which its target has a *reservation*.
 
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
@@ -24,7 +25,7 @@ use crate::transport::probe::AutonatClient;
 use crate::transport::relay_server::{RESERVATIONS_MAX, RelayServer};
 use crate::{bulk, control};
 
-/// Identifies the protocol generation. A number follows that lets peers detect a restart.
+/// Identifies the protocol generation. A random number for this start follows, which lets peers detect a restart.
 const PROTOCOL_VERSION: &str = "/attic/2";
 
 /// The generation up to version 0.2.0, which accepts 64 streams, and no bulk streams over a circuit.
@@ -87,6 +88,7 @@ pub(crate) struct Behaviour {
     circuits: Toggle<relay::client::Behaviour>,
     pub(crate) relay: Toggle<RelayServer>,
     pub(crate) punch: Toggle<dcutr::Behaviour>,
+    /// AutoNAT: `probe` has peers test which of this node's addresses they can reach, and `probed` tests theirs.
     probe: Toggle<AutonatClient>,
     probed: Toggle<autonat::v2::server::Behaviour>,
 }
@@ -110,7 +112,7 @@ impl Behaviour {
             .with_max_established_incoming(Some(INBOUND_MAX + reservations_max))
             .with_max_established_outgoing(Some(OUTBOUND_MAX as u32))
             .with_max_established_per_peer(Some(PER_PEER_MAX));
-        // Seeded by the operating system.
+        // `RandomState` is seeded by the operating system, so this number differs for every start.
         let start = RandomState::new().hash_one(identity.node_id());
         let version = format!("{PROTOCOL_VERSION} {start:016x}");
         let agent = match options.agent.as_str() {
@@ -169,7 +171,7 @@ fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, Bo
     for topic in &topics {
         config.max_transmit_size_for_topic(GOSSIP_MESSAGE_MAX, topic.hash());
     }
-    // Traffic is low, so meshes are small. Up to nine nodes form a full mesh.
+    // Traffic is low, so each node forwards to few peers. A message's id is its hash, so equal bytes travel once.
     let config = config
         .mesh_n(4)
         .mesh_n_low(3)
@@ -227,6 +229,7 @@ fn peer_score_params(topics: &[IdentTopic]) -> (PeerScoreParams, PeerScoreThresh
         ..PeerScoreParams::default()
     };
     let thresholds = PeerScoreThresholds {
+        // Two, three and four rejected messages in quick succession reach these scores.
         gossip_threshold: -40.0,
         publish_threshold: -80.0,
         graylist_threshold: -100.0,

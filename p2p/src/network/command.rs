@@ -1,4 +1,5 @@
-//! The messages from a network handle to the task that owns the swarm.
+//! The messages from a `NetworkHandle` to the task that owns all connections. Each variant carries the arguments of the
+//! handle's method of that name. A *bulk* stream transfers NAR chunks, and a *control* request is a small query.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +28,9 @@ pub(crate) enum NetworkCommand {
     OpenBulk(NodeId, ReplySender<BulkStream, OpenStreamError>),
     Dial(Multiaddr, ReplySender<NodeId, DialError>),
     SuggestAddresses(Vec<Multiaddr>),
+    /// Connects to these nodes directly or through a relay. The reply only says that the search has begun.
     Seek(Vec<NodeId>, oneshot::Sender<()>),
+    /// Sets the peers that are used as relays only if no other peer can relay.
     SpareRelays(BTreeSet<NodeId>),
     SetMembers(Arc<MemberList>),
     /// Requests a connection to one of the nodes. The reply says whether one of them may still connect.

@@ -47,7 +47,7 @@ pub enum GossipPublishError {
     Unavailable,
 }
 
-/// Why a control request got no reply.
+/// Why a *control request*, a small query to one peer, got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RequestError {
     /// Longer than [`crate::control::REQUEST_LEN_MAX`].
@@ -59,7 +59,7 @@ pub enum RequestError {
     /// All request slots for the peer are taken, and this kind of request does not wait for one.
     #[error("too many requests in flight to this peer")]
     TooMany,
-    /// The link was silent for [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE), or slower than the minimum rate.
+    /// The connection was silent for five seconds, or slower than the minimum rate.
     #[error("no response in time")]
     Deadline,
     /// The peer went away, or did not answer this request.
@@ -73,7 +73,7 @@ pub enum RequestError {
 /// Why a dial failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DialError {
-    /// Either side refused the connection.
+    /// Either side refused the other as a member of the cluster.
     #[error("{0}")]
     Refused(RefusalReason),
     /// No compatible node answered.

@@ -36,8 +36,8 @@ pub enum NetworkEvent {
         /// The address, without `/p2p/…`.
         address: Multiaddr,
     },
-    /// A gossip message. It is forwarded only after [`super::Network::report_validation`] accepts it. Dropped
-    /// when the queue is full or the sender is rate-limited; anti-entropy recovers it.
+    /// A gossip message. It is forwarded only after [`super::NetworkHandle::report_validation`] accepts it. Dropped
+    /// when the queue is full or the sender is rate-limited. The periodic comparison of logs with peers recovers it.
     Gossip {
         /// The forwarding peer, not necessarily the author.
         from: NodeId,
@@ -45,25 +45,25 @@ pub enum NetworkEvent {
         topic: GossipTopic,
         /// At most [`super::GOSSIP_LEN_MAX`].
         bytes: Bytes,
-        /// Identifies the message for [`super::Network::report_validation`].
+        /// Identifies the message for [`super::NetworkHandle::report_validation`].
         token: GossipToken,
     },
-    /// Gossip for a peer was dropped, as it is slow or its connection was replaced. Dropped when
-    /// the queue is full; anti-entropy catches the peer up later.
+    /// Gossip for a peer was dropped, as it is slow or its connection was replaced, so the peer may have missed
+    /// changes. Dropped when the queue is full. The periodic comparison of logs then catches the peer up.
     GossipUnsent {
         /// The peer.
         node: NodeId,
     },
-    /// A control request. Dropping `reply` fails the request, as does a full queue.
+    /// A *control request*, which is a small query by a peer. Dropping `reply` fails the request, as does a full queue.
     Request {
         /// The requesting peer.
         from: NodeId,
         /// At most [`crate::control::REQUEST_LEN_MAX`].
         bytes: Bytes,
-        /// Takes at most [`RESPONSE_LEN_MAX`](crate::control::RESPONSE_LEN_MAX), within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
+        /// Takes the response, of at most [`crate::control::RESPONSE_LEN_MAX`] bytes, within five seconds.
         reply: oneshot::Sender<Bytes>,
     },
-    /// A peer far exceeded a rate limit. The node decides whether to call [`super::Network::ban`]. The event is
+    /// A peer far exceeded a rate limit. The node decides whether to call [`super::NetworkHandle::ban`]. The event is
     /// repeated for each further flood.
     Misbehaved {
         /// The peer.

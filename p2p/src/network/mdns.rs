@@ -21,11 +21,11 @@ use crate::network::mdns::packet::DiscoveredAddress;
 use crate::network::mdns::responder::MdnsResponder;
 use crate::network::mdns::schedule::RESPONSE_INTERVAL_MIN;
 
-mod interface;
-mod neighbours;
-pub(crate) mod packet;
-mod responder;
-mod schedule;
+mod interface; // Lists the interfaces, and opens their sockets.
+mod neighbours; // Remembers the nodes found, until they expire.
+pub(crate) mod packet; // Encodes and decodes the packets.
+mod responder; // Runs the task of one interface.
+mod schedule; // Decides when to query and to respond.
 
 /// Runs an mDNS responder on each interface. Opens no socket until [`MdnsDiscovery::next`] is polled.
 pub(crate) struct MdnsDiscovery {
@@ -71,8 +71,8 @@ impl MdnsDiscovery {
         self.neighbours.contains(node)
     }
 
-    /// Adapts the response interval to the cluster's size. Members of a large cluster have published their addresses,
-    /// so they respond rarely: about two packets a second in total.
+    /// Adapts the response interval to the number of members other than CI jobs. In a large cluster they have published
+    /// their addresses, and send about two packets a second in total. Rounding avoids frequent restarts.
     pub(crate) fn set_members(&mut self, list: &MemberList) {
         let count = list.lasting().count();
         let gap = if count > list.limits.full_mesh {
@@ -104,17 +104,16 @@ impl MdnsDiscovery {
         self.responders
             .retain(|interface, task| interfaces.contains(interface) && !task.is_finished());
         for interface in interfaces {
-            self.responders
-                .entry(interface)
-                .or_insert_with_key(|interface| {
-                    let responder = MdnsResponder {
-                        me: self.me,
-                        response_interval: self.response_interval,
-                        interface: interface.clone(),
-                        sightings: self.sender.clone(),
-                    };
-                    AbortOnDropHandle::new(tokio::spawn(responder.run()))
-                });
+            let entry = self.responders.entry(interface);
+            entry.or_insert_with_key(|interface| {
+                let responder = MdnsResponder {
+                    me: self.me,
+                    response_interval: self.response_interval,
+                    interface: interface.clone(),
+                    sightings: self.sender.clone(),
+                };
+                AbortOnDropHandle::new(tokio::spawn(responder.run()))
+            });
         }
     }
 }

@@ -14,9 +14,9 @@ pub struct NetworkOptions {
     /// Peers to stay connected to, from the configuration. `/p2p/…` is optional. Host
     /// names (`/dns/…`) are resolved by the system.
     pub peers: Vec<Multiaddr>,
-    /// Like `peers`, from the ticket with which this node joins.
+    /// Like `peers`, but taken from the ticket (invitation) with which this node joins.
     pub from_ticket: Vec<Multiaddr>,
-    /// The members at the start: see [`super::Network::set_members`].
+    /// The members at the start: see [`super::NetworkHandle::set_members`].
     pub members: Arc<MemberList>,
     /// Addresses from [`super::NetworkEvent::AddressLearned`] in earlier runs, with `/p2p/…`.
     pub remembered: Vec<Multiaddr>,
@@ -45,7 +45,7 @@ pub struct NetworkOptions {
 }
 
 impl NetworkOptions {
-    /// Whether circuits through relays can be made.
+    /// Whether *circuits*, which are connections through a relaying member, can be made.
     pub(crate) fn uses_relays(&self) -> bool {
         self.relay_client || !self.relays.is_empty()
     }

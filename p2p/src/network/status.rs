@@ -1,4 +1,5 @@
-//! A snapshot of the peers, bans and counters of a network.
+//! A snapshot of the peers, bans and counters of the peer-to-peer network. A *circuit* is a connection through a
+//! relaying member, and a *bulk stream* transfers the chunks of NARs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,22 +20,21 @@ pub struct NetworkStatus {
     pub listen_addresses: Vec<Multiaddr>,
     /// Banned nodes, ordered by node.
     pub bans: Vec<PeerBan>,
-    /// Whether, at some point since the start, every known target had connected or finished a dial attempt.
+    /// Whether, at some point since the start, every peer to be dialed had connected or had a dial attempt finished.
     pub tried_all: bool,
-    /// Whether a route to some node is still being searched for: see [`super::Network::seek`].
+    /// Whether a route to some node is still being searched for: see [`super::NetworkHandle::seek`].
     pub is_seeking: bool,
-    /// The members that this node tries to stay connected to; `None` for all.
+    /// In a large cluster, the members that this node tries to stay connected to. `None` means all members.
     pub persistent_peers: Option<Arc<BTreeSet<NodeId>>>,
     /// Totals since the start.
     pub counters: NetworkCounters,
 }
 
 impl NetworkStatus {
-    /// Whether a member is dialed only when it is needed: see [`super::Network::reach`].
+    /// Whether a member is dialed only when it is needed: see [`super::NetworkHandle::reach`].
     pub fn is_on_demand(&self, node: &NodeId) -> bool {
-        self.persistent_peers
-            .as_ref()
-            .is_some_and(|persistent_peers| !persistent_peers.contains(node))
+        let persistent = self.persistent_peers.as_ref();
+        persistent.is_some_and(|peers| !peers.contains(node))
     }
 
     /// A node, if it is connected.
@@ -68,7 +68,7 @@ pub struct PeerInfo {
     pub is_dialable: bool,
     /// How far away the peer is.
     pub tier: SourceTier,
-    /// False for an older member over a circuit, which resets bulk streams.
+    /// False if the peer runs an older program and is connected over a circuit, where it resets bulk streams.
     pub supports_bulk: bool,
 }
 

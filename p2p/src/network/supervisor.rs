@@ -1,4 +1,4 @@
-//! Builds the libp2p swarm, runs it, and rebuilds it after a panic.
+//! Builds the libp2p *swarm*, which owns all connections to peers, runs it, and rebuilds it after a panic.
 //!
 //! A panic may happen in the task itself or in one of the tasks libp2p starts for connections. The
 //! second would leave a connection that is neither alive nor closed, so both end the swarm with all
@@ -71,7 +71,7 @@ impl SwarmSupervisor {
     /// Spawns the supervisor. It ends on [`NetworkCommand::Shutdown`] or when all handles are dropped.
     pub(crate) fn start(mut self) -> Result<(), NetworkStartError> {
         let first = self.build()?;
-        // `Network::shutdown` awaits this task by waiting for it to drop the command receiver.
+        // `NetworkHandle::shutdown` awaits this task by waiting for it to drop the command receiver.
         tokio::spawn(self.run(first));
         Ok(())
     }
@@ -98,10 +98,8 @@ impl SwarmSupervisor {
             match self.build() {
                 Ok(built) => instance = Some(built),
                 Err(error) => {
-                    tracing::error!(
-                        error = &error as &dyn std::error::Error,
-                        "network: rebuild the swarm"
-                    );
+                    let error: &dyn std::error::Error = &error;
+                    tracing::error!(error, "network: rebuild the swarm");
                 }
             }
         }
@@ -133,6 +131,7 @@ impl SwarmSupervisor {
         }
     }
 
+    /// Creates the TCP transport. Hole punching needs a port of its own, and is skipped if none can be reserved.
     fn new_tcp_transport(&mut self) -> TcpTransport {
         let mut port = None;
         if self.state.options.may_punch_holes() {
@@ -149,6 +148,7 @@ impl SwarmSupervisor {
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
         let failed = CancellationToken::new();
+        // libp2p spawns its tasks through this executor, which makes them stoppable and reports their panics.
         let executor = {
             let tasks = tasks.clone();
             let stop = stop.clone();
@@ -165,7 +165,7 @@ impl SwarmSupervisor {
             }
         };
         let config = swarm::Config::with_executor(executor)
-            // A request leaves with the name of its protocol, which saves a round trip.
+            // Send a request with the name of its protocol, without awaiting agreement. This saves a round trip.
             .with_substream_upgrade_protocol_override(Version::V1Lazy)
             .with_idle_connection_timeout(IDLE_TIMEOUT)
             .with_notify_handler_buffer_size(CONNECTION_BUFFER.try_into().expect("not zero"))

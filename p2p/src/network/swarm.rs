@@ -1,7 +1,9 @@
 //! The task that owns the libp2p swarm, and so all connections. It turns libp2p events into network events, and
 //! commands into libp2p calls.
 //!
-//! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue.
+//! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue. The *dialer* decides whom
+//! to dial and when. A *circuit* is a connection through a relaying peer, at which its target has a *reservation*. A
+//! *bulk* stream carries NAR chunks. If the node is slow, `to_node.send` keeps an event, and `to_node.offer` drops it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant, SystemTime};
@@ -34,19 +36,19 @@ use crate::network::swarm::state::NetworkState;
 use crate::relay_search::{RelayRoute, RelaySearches};
 use crate::replica::GossipDecision;
 
-mod connections;
-mod dialing;
-pub(crate) mod listening;
-mod on_demand;
-mod peers;
-pub(crate) mod rate_limit;
-mod relays;
-mod requests;
-mod reservation;
-mod reserving;
-mod resolve;
-mod route_upgrade;
-pub(crate) mod state;
+mod connections; // Handles connections that open, replace others and close.
+mod dialing; // Makes connection attempts.
+pub(crate) mod listening; // Opens the listen addresses.
+mod on_demand; // Connects to the members of a large cluster only while they are needed.
+mod peers; // Records each connected peer, and picks its best connection.
+pub(crate) mod rate_limit; // Detects floods.
+mod relays; // Opens circuits, and helps with hole punching.
+mod requests; // Sends and receives requests, and opens bulk streams.
+mod reservation; // Stores the state of one reservation.
+mod reserving; // Keeps a reservation with each relaying peer.
+mod resolve; // Resolves host names.
+mod route_upgrade; // Moves a connection onto a local network.
+pub(crate) mod state; // Stores what survives a restart of the swarm.
 
 /// The interval of periodic housekeeping.
 const TICK: Duration = Duration::from_secs(1);
@@ -172,6 +174,7 @@ impl<'a> SwarmTask<'a> {
     }
 
     fn on_command(&mut self, command: NetworkCommand) {
+        // The peer's circuit has closed and another is being sought, so the command waits for that instead of failing.
         if let NetworkCommand::Request(OutboundControlRequest { node, .. })
         | NetworkCommand::OpenBulk(node, _) = &command
             && let Some(peer) = self.peers.get_mut(node)
@@ -280,12 +283,13 @@ impl<'a> SwarmTask<'a> {
                 self.listen_addresses.retain(|other| *other != address);
                 self.publish_status();
             }
+            // A listener that is not one of the configured addresses stands for a reservation.
             SwarmEvent::ListenerClosed { listener_id, .. }
                 if !self.state.listeners.contains_key(&listener_id) =>
             {
                 self.on_reservation_ended(listener_id)?
             }
-            // Reservations are not announced.
+            // libp2p confirms the circuit address of each reservation, but this node does not announce those.
             SwarmEvent::ExternalAddrConfirmed { address } if is_circuit(&address) => {
                 self.swarm.remove_external_address(&address)
             }
@@ -405,6 +409,7 @@ impl<'a> SwarmTask<'a> {
         for node in self.state.take_expired_bans() {
             self.lift_ban(node);
         }
+        // Keep one connection per peer, but only once no new one has arrived for a moment.
         let settled = self.peers.values().filter(|peer| peer.is_stable(now.0));
         for surplus in settled.flat_map(PeerConnections::all_but_best) {
             self.swarm.close_connection(surplus.id);
@@ -491,14 +496,11 @@ impl<'a> SwarmTask<'a> {
 
     fn publish_status(&mut self) {
         self.state.is_seeking = self.searches.is_seeking_any();
-        let peers = self
-            .peers
-            .iter()
-            .map(|(node, peer)| peer.to_status(*node, self.mdns.sees(node)));
-        let others = self
-            .external_addresses
-            .iter()
-            .filter(|other| !self.listen_addresses.contains(other));
+        let to_status =
+            |(node, peer): (&NodeId, &PeerConnections)| peer.to_status(*node, self.mdns.sees(node));
+        let peers = self.peers.iter().map(to_status);
+        let external = self.external_addresses.iter();
+        let others = external.filter(|other| !self.listen_addresses.contains(other));
         let addresses = self.listen_addresses.iter().chain(others).cloned();
         self.state
             .publish_status(peers.collect(), addresses.collect());

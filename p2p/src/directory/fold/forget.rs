@@ -1,4 +1,5 @@
-//! Drops the logs of the ended CI jobs that a [`Record::Forget`] names. Those jobs are then *forgotten*.
+//! Drops the logs of the ended CI jobs that a [`Record::Forget`] names. Those jobs are then *forgotten*. Each job is a
+//! member with its own log, made of *segments* (batches of records). An administrator first copies its live records.
 //!
 //! A segment with a removal waits for the log whose record it removes, and may come before the `Forget` record that
 //! drops this log. `Forget` therefore works in two steps. Once a node has seen the record anywhere, nothing waits for
@@ -38,7 +39,7 @@ impl Directory {
         }
     }
 
-    /// Records that a removal by `remover` names a dropped log.
+    /// Records that a removal by `remover` names a dropped log, for which an older program would wait for ever.
     pub(super) fn mark_names_dropped_log(&mut self, remover: u32) {
         if let Some(derived) = self.derived(remover) {
             derived.names_dropped_log = true;
@@ -60,7 +61,7 @@ impl Directory {
         self.finish_fold(log).map(Some)
     }
 
-    /// Previews the segments that are stored but not folded. Returns whether they drop a new log.
+    /// Calls `mark_soon_forgotten` for the segments that are stored but not folded. True if one names a new log.
     pub(super) fn preview_stored_forgets(&mut self, log: &dyn LogStore) -> Result<bool, LogError> {
         let mut is_new = false;
         for node in log.nodes() {
@@ -90,7 +91,7 @@ impl Directory {
         is_new
     }
 
-    /// The segment that drops the log of `node`, and then those that drop later jobs.
+    /// The segments with the `Forget` records for `node` and for later jobs, for a peer that has missed them.
     pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = LogFrontier> {
         let segments = self.forgotten.lists_from(node).iter().filter_map(|list| {
             let (author, position) = list.carriers.first_key_value()?;
@@ -103,9 +104,10 @@ impl Directory {
         segments.filter(move |segment| last.replace(*segment) != Some(*segment))
     }
 
-    /// Returns the log position that a checkpoint of `author` must depend on if it omits a removal of a record of the
-    /// forgotten `node`. `None` while the checkpoint has to keep the removal: depending on anything but the end of
-    /// another checkpoint could deadlock.
+    /// A *checkpoint* (compacted log) of `author` may omit its removal of a record of the forgotten `node` only if
+    /// every reader drops that log first. So this returns the position to depend on: the end of a checkpoint that
+    /// contains the `Forget` record, or 0 if that is in the author's own log. `None` if there is no such position,
+    /// since depending on any other could deadlock. The removal must then be kept.
     pub(in crate::directory) fn checkpoint_that_forgets(
         &self,
         node: NodeId,
@@ -131,14 +133,9 @@ impl Directory {
         if nodes.is_empty() {
             return Ok(());
         }
-        let numbers: BTreeSet<u32> = nodes
-            .iter()
-            .filter_map(|node| self.nodes.number(node))
-            .collect();
-        if numbers
-            .iter()
-            .any(|number| self.authors.contains_key(number))
-        {
+        let number_of = |node: &NodeId| self.nodes.number(node);
+        let numbers: BTreeSet<u32> = nodes.iter().filter_map(number_of).collect();
+        if self.authors.keys().any(|number| numbers.contains(number)) {
             self.clear_authors(&numbers);
             self.authors.retain(|number, _| !numbers.contains(number));
         }

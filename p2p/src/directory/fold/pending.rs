@@ -1,5 +1,5 @@
-//! Applies *pending* checkpoints. A checkpoint replaces a log with its live records. It is pending while it is complete
-//! but waits for other logs to be folded (applied to the directory).
+//! Applies *pending* checkpoints. A checkpoint replaces a member's log with the records that still count. It is pending
+//! while all its *segments* (batches of records) are here, but it waits for other logs to be *folded* (applied).
 //!
 //! Two checkpoints may depend on each other after their predecessors were deleted everywhere. They must then take
 //! effect together, as the largest set of checkpoints that depend only on folded segments and on each other.
@@ -22,6 +22,7 @@ impl Directory {
             self.drop_void_logs(log)?;
             has_advanced = self.apply_pending(log)?;
             has_advanced |= self.replay_unfolded(log, 0)?;
+            // Only when nothing else moves is a pending checkpoint given up for a later one of the same log.
             if !has_advanced {
                 has_advanced = self.replay_unfolded(log, 1)?;
             }
@@ -62,6 +63,7 @@ impl Directory {
             let author = self.authors.get(number);
             author.is_some_and(|author| author.pending_checkpoint().is_some())
         });
+        // Start with all, and strike out those that need one outside the set, until the set stays the same.
         let mut ready: Vec<_> = self.pending_checkpoints.iter().copied().collect();
         let mut before = Vec::new();
         while ready != before {
@@ -75,7 +77,7 @@ impl Directory {
         Ok(!ready.is_empty())
     }
 
-    /// Replaces the contributions of these authors with their pending checkpoints.
+    /// Replaces all that these authors (by node number) have added to the directory with their pending checkpoints.
     pub(super) fn enact(&mut self, numbers: &[u32], log: &dyn LogStore) -> Result<(), LogError> {
         // All checkpoints are applied before any is folded, because they depend on each other.
         for number in numbers {
@@ -102,10 +104,8 @@ impl Directory {
         let pending = |number: u32| self.authors.get(&number)?.pending_checkpoint();
         pending(number).is_some_and(|run| {
             run.needs.iter().all(|(node, dependency)| {
-                let other = self
-                    .nodes
-                    .number(node)
-                    .filter(|other| applied_with.binary_search(other).is_ok());
+                let is_applied_too = |other: &u32| applied_with.binary_search(other).is_ok();
+                let other = self.nodes.number(node).filter(is_applied_too);
                 let end = other.and_then(pending).map(CheckpointParts::end);
                 self.has_received(*node, dependency.received)
                     && (self.has_folded(*node, dependency.folded) || end >= Some(dependency.folded))

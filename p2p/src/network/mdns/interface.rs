@@ -110,5 +110,5 @@ impl MdnsInterface {
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 const PORT: u16 = 5353;
-/// **Source**: RFC 6762, section 11.
+/// The TTL of sent packets. **Source**: RFC 6762, section 11.
 const HOPS: u32 = 255;

@@ -40,10 +40,8 @@ impl MdnsPacket {
         if message.queries.iter().any(|query| query.name == service) {
             return Some(Self::Query);
         }
-        let pointer = message
-            .answers
-            .iter()
-            .find(|record| record.name == service)?;
+        let mut answers = message.answers.iter();
+        let pointer = answers.find(|record| record.name == service)?;
         let ttl = Duration::from_secs(pointer.ttl.into());
         let named: Vec<(NodeId, Multiaddr)> = message
             .additionals
@@ -54,6 +52,7 @@ impl MdnsPacket {
             })
             .filter_map(|text| read_address(text))
             .collect();
+        // If the sender is none of the hosts that the packet names, a *reflector* forwarded it from another network.
         let is_reflected = named
             .iter()
             .all(|(_, address)| address.iter().next() != Some(source.into()));
@@ -85,9 +84,8 @@ pub(crate) fn encode(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Opti
         return None;
     }
     let ttl = u32::try_from(ttl.as_secs()).ok()?;
-    let name = service_name()
-        .prepend_label(me.to_string().as_bytes())
-        .ok()?;
+    let label = me.to_string();
+    let name = service_name().prepend_label(label.as_bytes()).ok()?;
     let mut message = Message::response(0, OpCode::Query);
     message.metadata.authoritative = true;
     let pointer = RData::PTR(PTR(name.clone()));
@@ -105,8 +103,8 @@ fn read_address(text: &[u8]) -> Option<(NodeId, Multiaddr)> {
     Some((node.filter(|node| node.peer_id().is_some())?, address))
 }
 
-/// The addresses to try for one that a packet names. The packet's source, if it can be dialed, replaces the named host.
-/// A reflector between two networks sends from its own address, so a private named host is then kept too.
+/// The addresses to try for one that a packet names. The packet's source replaces the named host, as it is known to be
+/// reachable. The named host is kept if the source is link-local, and so cannot be dialed, or may be a reflector.
 fn candidate_addresses(
     named: &Multiaddr,
     source: IpAddr,

@@ -28,6 +28,7 @@ impl MdnsResponder {
 
     async fn serve(&self) -> io::Result<()> {
         let receiver = self.interface.bind_receiver()?;
+        // A byte of the node's id gives each node a different delay, so that one node's query spares the others theirs.
         let jitter = JITTER_MAX / 256 * u32::from(self.me.as_bytes()[0]);
         let mut schedule = MdnsSchedule::new(Instant::now(), jitter, self.response_interval);
         let mut buffer = vec![0; PACKET_LEN_MAX];
@@ -43,9 +44,8 @@ impl MdnsResponder {
             {
                 self.send(&response);
             }
-            let Ok(received) =
-                timeout_at(schedule.next_wake(), receiver.recv_from(&mut buffer)).await
-            else {
+            let receive = receiver.recv_from(&mut buffer);
+            let Ok(received) = timeout_at(schedule.next_wake(), receive).await else {
                 continue;
             };
             let (len, from) = received?;

@@ -34,7 +34,7 @@ impl MdnsSchedule {
             .map_or(self.query_at, |at| at.min(self.query_at))
     }
 
-    /// Schedules a response. This node's own queries count too: its response to the first one announces it.
+    /// Schedules a response, and puts off the next own query. Own queries arrive here too, which announces a new node.
     pub(super) fn on_query(&mut self, now: Instant) {
         let allowed_at = self.responded_at.map(|at| at + self.response_interval);
         self.respond_at = Some(allowed_at.map_or(now, |at| now.max(at)));
@@ -73,7 +73,7 @@ const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: QUERY_EVERY,
 };
-/// **Source**: RFC 6762, section 6.
+/// A record must not be multicast more often than this. **Source**: RFC 6762, section 6.
 pub(super) const RESPONSE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
