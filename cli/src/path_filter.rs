@@ -1,5 +1,6 @@
-//! `--exclude` and `--size-max`, which all commands that push have in common. What they leave out is
-//! decided by [`PathFilter`].
+//! The options `--exclude`, `--size-max` and `--packages-only`, which leave paths out of a push. [`PathFilter`] applies
+//! the first two. The last one sends only downloads, *packages* (builds of source code in a `src`) and their
+//! references, since other builds, such as dotfiles or the variables of a development *shell*, may contain secrets.
 
 use attic_node_core::api::name_pattern::{NamePattern, RegexLikePattern};
 use attic_node_core::api::path_filter::{FilterMatch, PathExclusion, PathFilter};
@@ -44,7 +45,7 @@ impl PackagesArgs {
 }
 
 impl FilterArgs {
-    /// Whether it leaves out nothing by name or size.
+    /// Whether no path is left out by name or size. `--packages-only` does not count, since it is applied elsewhere.
     pub(crate) fn is_empty(&self) -> bool {
         self.exclude.is_empty() && self.size_max.is_none()
     }
@@ -56,6 +57,7 @@ impl FilterArgs {
         }
     }
 
+    /// Returns a suggested correction for each pattern that looks like a regular expression.
     pub(crate) fn regex_like(&self) -> impl Iterator<Item = RegexLikePattern> {
         self.exclude.iter().filter_map(NamePattern::regex_like)
     }
@@ -74,17 +76,17 @@ impl FilterArgs {
         }
     }
 
-    /// The words of a command line. They need no escaping for systemd or XML, but do for a shell.
+    /// Returns the options as words of a command line. They need no escaping for systemd or XML, but do for a shell.
     pub(crate) fn to_words(&self) -> Vec<String> {
-        let patterns = self
-            .exclude
-            .iter()
-            .map(|pattern| format!("{EXCLUDE}{pattern}"));
-        let size_max = self
-            .size_max
-            .map(|size| format!("{SIZE_MAX}{}", exact_size(size)));
-        let packages_only = self.packages_only.then(|| PACKAGES_ONLY.to_owned());
-        patterns.chain(size_max).chain(packages_only).collect()
+        let mut words = Vec::new();
+        for pattern in &self.exclude {
+            words.push(format!("{EXCLUDE}{pattern}"));
+        }
+        if let Some(size) = self.size_max {
+            words.push(format!("{SIZE_MAX}{}", exact_size(size)));
+        }
+        words.extend(self.packages_only.then(|| PACKAGES_ONLY.to_owned()));
+        words
     }
 
     /// The options to append to a command in a hint, each after a space.
@@ -124,7 +126,8 @@ pub(crate) fn explain(exclusion: &PathExclusion, name: impl Fn(&StorePath) -> St
     }
 }
 
-/// Why `--packages-only` leaves out a path that no package refers to.
+/// Explains why `--packages-only` leaves out a path that no package refers to. An empty output, such as the result of a
+/// test, is left out only if it was built with a private or *quarantined* (removed as bad) path.
 pub(crate) fn explain_no_package(attributes: &PathAttributes) -> String {
     match attributes.kind {
         PathKind::OtherBuild(_) if attributes.is_empty => {

@@ -1,10 +1,11 @@
-//! The client's side of a push, which uploads paths of the local store to a cache. Never prints.
+//! The client's side of a push, which uploads paths of the local Nix store to a cache on a node (the server). The node
+//! may be a *member* of a cluster, whose members copy each other's paths. This module never prints.
 //!
 //! [`PlannedPush::make`] learns from the node which paths are missing, and decides for each whether to send it.
 //! [`PlannedPush::push`] uploads them and reports progress to a [`PushObserver`]. A NAR is read once, in windows of a
 //! few MiB. Each window is chunked, hashed, checked against the node, compressed and sent while the next is read. The
-//! node verifies every hash; the client only proves possession of the chunks that it does not send. `NarSource`
-//! supplies the NARs when importing other caches.
+//! node verifies every hash. For a chunk that the node has already, the client proves that it has the bytes too. The
+//! plan opens a *session* on the node, which keeps the uploaded chunks until their paths are committed.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -17,7 +18,7 @@
 //! | `encode` | encodes chunks into request bodies, on a bounded number of threads |
 //! | `upload` | sends and commits each batch |
 //! | `meter` | counts the bytes that have left the machine |
-//! | `state` | has the state that the workers share |
+//! | `state`, `event` | have the state that the workers share, and the events for the observer |
 //! | `uses` | reports the inputs with which the builds were made |
 //! | `objects` | sends build logs, realisations, and the index of debug information (found by `debug_info`) |
 
@@ -77,14 +78,14 @@ mod window;
 /// Settings for the upload of a planned push.
 #[derive(Clone, Debug)]
 pub struct UploadOptions {
-    /// Batches in flight at once; at most 64 are used.
+    /// The number of batches of paths that are in flight at once. At most 64 are used.
     pub jobs: NonZeroUsize,
     /// Encoder threads, which compress for a remote node and only copy for a local node. `None` is
     /// one per processor.
     pub compress_threads: Option<NonZeroUsize>,
-    /// Source of build logs; `None` disables sending them.
+    /// Where Nix keeps build logs. With `None`, no logs are sent.
     pub logs: Option<BuildLogs>,
-    /// Source of realisations, without which Nix rebuilds content-addressed derivations.
+    /// Nix's state directory, which has the realisations. Without them, Nix rebuilds content-addressed derivations.
     pub state_dir: Option<PathBuf>,
     /// How long the builds took, as far as that is known.
     pub build_seconds: BTreeMap<StorePath, u32>,
@@ -106,11 +107,11 @@ impl UploadOptions {
 /// How to choose the paths to send.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PlanOptions {
-    /// Also send paths signed by the cache's upstream keys.
+    /// Also send the paths that an *upstream* (another cache that Nix uses, such as cache.nixos.org) has signed.
     pub(crate) ignore_upstream: bool,
     /// Skip cached paths only if the node can read them back.
     pub(crate) recheck: bool,
-    /// The plan is inspected, then abandoned.
+    /// The caller only inspects the plan and then abandons it, so the node frees no space for it.
     pub(crate) dry_run: bool,
     /// Leave out the paths that were removed from the cache.
     pub(crate) skip_removed: bool,
@@ -203,16 +204,14 @@ impl PlannedPush {
         let mut removed = Vec::new();
         if options.skip_removed {
             let hashes: BTreeSet<_> = reply.removed.iter().copied().collect();
-            removed.extend(
-                closure
-                    .paths
-                    .extract_if(.., |path| hashes.contains(path.info.path.hash())),
-            );
+            let is_removed = |path: &mut LocalPath| hashes.contains(path.info.path.hash());
+            removed.extend(closure.paths.extract_if(.., is_removed));
         }
         let mut paths = decide(closure, &reply, options.ignore_upstream);
         let is_over_cap = |planned: &PlannedPushPath| {
             matches!(planned.decision, SendDecision::OverSizeCap { .. })
         };
+        // The node compares uncompressed sizes with its size cap, but a path may fit once it is compressed.
         if paths.iter().any(is_over_cap) {
             let reconsidered = spawn_blocking(move || {
                 recheck_compressed_size(&mut paths, params);
@@ -254,11 +253,8 @@ impl PlannedPush {
         filter: &PathFilter,
         options: PlanOptions,
     ) -> Result<Self, PushError> {
-        if closure
-            .paths
-            .iter()
-            .all(|path| filter.find_match(&path.info).is_none())
-        {
+        let matches_filter = |path: &LocalPath| filter.find_match(&path.info).is_some();
+        if !closure.paths.iter().any(matches_filter) {
             return Self::make(client, cache, selected, options).await;
         }
         // A dry run comes first: for a real plan, the node would evict other paths to fit the excluded ones.
@@ -276,7 +272,7 @@ impl PlannedPush {
             filter.find_exclusions(closure.iter().map(|planned| planned.located(&in_cluster)));
         selected.paths.retain(|path| keeps(path, &reasons));
         let mut plan = Self::make(client, cache, selected, options).await?;
-        // A path that was cached a moment ago may be missing now.
+        // A path that was cached at the dry run may be missing now, so the filter is applied again to the real plan.
         let all = closure.iter().chain(&plan.paths);
         let reasons = filter.find_exclusions(all.map(|planned| planned.located(&in_cluster)));
         plan.paths.retain(|planned| keeps(&planned.path, &reasons));
@@ -284,7 +280,7 @@ impl PlannedPush {
         Ok(plan)
     }
 
-    /// The paths of private caches that this push makes public.
+    /// Returns the paths of private caches that this push makes public. The node says if there can be any.
     pub(crate) async fn disclosed(&self) -> Result<Vec<&StorePath>, ClientError> {
         if !self.reply.check_private {
             return Ok(Vec::new());
@@ -297,7 +293,7 @@ impl PlannedPush {
             .collect())
     }
 
-    /// The paths to send that would lift a quarantine.
+    /// Returns the paths to send that were *quarantined* (removed from the cache as bad). The push brings them back.
     pub(crate) fn quarantined(&self) -> impl Iterator<Item = (&LocalPath, Quarantine)> {
         let quarantined: BTreeSet<_> = self.reply.quarantined.iter().collect();
         self.to_send()
@@ -313,7 +309,7 @@ impl PlannedPush {
             .map(|planned| &planned.path)
     }
 
-    /// Whether the cache is private. False also if the node is too old to say so.
+    /// Whether the cache is private, so that not everybody may read it. This is false if the node is too old to say.
     pub(crate) fn is_private(&self) -> bool {
         self.reply.is_private
     }
@@ -323,24 +319,21 @@ impl PlannedPush {
         if !self.reply.is_private {
             return Vec::new();
         }
-        self.paths
-            .iter()
-            .filter(|planned| {
-                matches!(
-                    planned.decision,
-                    SendDecision::Send { .. } | SendDecision::Cached
-                )
-            })
-            .map(|planned| *planned.path.info.path.hash())
-            .collect()
+        let mut hashes = Vec::new();
+        for PlannedPushPath { path, decision } in &self.paths {
+            if matches!(decision, SendDecision::Send { .. } | SendDecision::Cached) {
+                hashes.push(*path.info.path.hash());
+            }
+        }
+        hashes
     }
 
-    /// The reason why the paths would not reach the team now.
+    /// Returns why the paths would not reach the other members now, if there is such a reason.
     pub(crate) fn wait_reason(&self) -> Option<&str> {
         self.reply.wait_because.as_deref()
     }
 
-    /// Whether the node needs a member with the cache's key, and none is connected.
+    /// Whether the node needs a *signer* (a member with the cache's signing key), and none is connected.
     pub(crate) fn is_signer_missing(&self) -> bool {
         self.reply.lacks_signer
     }
@@ -354,13 +347,13 @@ impl PlannedPush {
         })
     }
 
-    /// Whether any of these paths is neither with another member nor in the bucket, and should be.
+    /// Whether any of these paths still needs a copy on another member or in the cluster's S3 bucket.
     pub(crate) fn is_any_only_here(&self, paths: &[StorePath]) -> bool {
         let only_here: BTreeSet<_> = self.reply.only_here.iter().collect();
         paths.iter().any(|path| only_here.contains(path.hash()))
     }
 
-    /// Whether another member has any of these paths, but neither a server nor the bucket does.
+    /// Whether another member has any of these paths, but neither the bucket nor a member that keeps all paths does.
     pub(crate) fn is_any_not_on_server(&self, paths: &[StorePath]) -> bool {
         let not_on_server: BTreeSet<_> = self.reply.not_on_server.iter().collect();
         paths.iter().any(|path| not_on_server.contains(path.hash()))
@@ -395,7 +388,7 @@ impl PlannedPush {
         options: &UploadOptions,
         observer: Arc<dyn PushObserver>,
     ) -> Result<Vec<(StorePath, String)>, PushError> {
-        // Paths in the cache that may be outputs of content-addressed derivations.
+        // Collect the content-addressed paths that will be in the cache, since they may have realisations to send.
         let mut outputs = BTreeSet::new();
         for PlannedPushPath { path, decision } in &self.paths {
             if matches!(decision, SendDecision::Send { .. } | SendDecision::Cached)
@@ -437,12 +430,14 @@ impl PlannedPush {
                 SendDecision::TooLarge { .. } | SendDecision::OverSizeCap { .. } => {
                     failed_earlier.insert(path.info.path);
                 }
+                // An `untold` path has too many references to be announced to the cluster, so only this node serves it.
                 SendDecision::Cached if self.reply.untold.contains(path.info.path.hash()) => {
                     observer.event(&PushEvent::Unannounced(&path.info.path));
                 }
                 SendDecision::Cached | SendDecision::Upstream { .. } => {}
             }
         }
+        // The node opens no session if it has all paths.
         let Some(grant) = &self.reply.session else {
             return Ok(Vec::new());
         };
@@ -513,6 +508,7 @@ fn plan_request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath
             nar_hash: path.info.nar_hash,
             nar_size: Some(path.info.nar_size),
         });
+        // The node does not record this client as the pusher of a path that it has only fetched as a reference.
         if path.is_fetched_reference() {
             plan.references.insert(hash);
         }
@@ -527,5 +523,5 @@ const JOBS_MAX: usize = 64;
 pub const BATCH_IN_FLIGHT_LEN_MAX: usize = upload::SENDING_MAX * window::WINDOW_LEN;
 /// Maximum unacknowledged bytes across all batches. The node's body limit applies if it is lower.
 pub const IN_FLIGHT_LEN_MAX: usize = window::WINDOWS_MAX * window::WINDOW_LEN;
-/// At most two windows, so a lost request is cheap to resend.
+/// The largest request body in bytes. It is two windows, so that a lost request is cheap to resend.
 const BODY_LEN_MAX: u64 = 8 << 20;

@@ -1,4 +1,5 @@
-//! An on-disk queue of paths to push, so that a post-build-hook does not delay the build.
+//! An on-disk queue of paths to push, so that a post-build-hook does not delay the build. A *hook* adds the paths that
+//! Nix has built. A *worker* pushes them in *turns*: it locks the queue, pushes a batch, and saves what is left.
 //!
 //! ```text
 //! incoming       records that hooks add, one a line
@@ -7,7 +8,7 @@
 //! lock           held by the worker whose turn it is
 //! target         the cache and the filter of the last worker, for `status`
 //! roots/         links that keep paths from Nix's collector; running workers share a lock on it
-//! reservations/  the builds that are left to an `exec`
+//! reservations/  the builds that a running `attic-node exec` pushes itself, so that workers skip them
 //! dropped/       counts of the paths that were never pushed
 //! ```
 //!
@@ -82,7 +83,8 @@ impl PushQueue {
         &self.dir
     }
 
-    /// The user and group that control the queue's location, as [`files::controlling_user`] finds them.
+    /// The ids of the user and group, other than root, that control the queue's location. See
+    /// [`files::controlling_user`].
     pub(crate) fn owner(&self) -> Result<Option<(u32, u32)>, QueueError> {
         files::controlling_user(&self.dir).map_err(failed("read", &self.dir))
     }
@@ -127,6 +129,7 @@ impl PushQueue {
                 continue;
             }
             let metadata = file.metadata().map_err(failed("read", &path))?;
+            // A worker may have renamed the file since it was opened, and may have read it already.
             if !fs::metadata(&path).is_ok_and(|now| now.ino() == metadata.ino()) {
                 continue;
             }
@@ -151,12 +154,12 @@ impl PushQueue {
         let _ = DroppedCounts::add(&self.dir, cause, paths, unix_now());
     }
 
-    /// The same for a build that is left to another command.
+    /// Counts, for `status`, a build that was skipped because an `attic-node exec` has reserved it to push it itself.
     pub(crate) fn count_reserved(&self, build: &StorePath) {
         let _ = DroppedCounts::add_reserved(&self.dir, build);
     }
 
-    /// The same for builds that `--packages-only` keeps on this machine.
+    /// Records, for `status`, the builds that `--packages-only` keeps on this machine. A failure is ignored.
     pub(crate) fn record_stayed<'a>(&self, builds: impl Iterator<Item = &'a StorePath>) {
         let builds: Vec<&StorePath> = builds.collect();
         let _ = kept_local::add(&self.dir, &builds, unix_now());
@@ -193,7 +196,7 @@ impl PushQueue {
         };
         read_records(&self.pending(), &mut locked.backlog)?;
         if self.taken().exists() {
-            // Left by an interrupted worker.
+            // An interrupted worker has left this file. Its records are saved first, as the rename below overwrites it.
             self.read_taken(&mut locked.backlog)?;
             locked.write()?;
         }
@@ -292,13 +295,13 @@ fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> QueueError
     move |source| QueueError::Io(action, path.to_owned(), source)
 }
 
-/// Tens of thousands of records. Beyond this size a hook warns and adds nothing.
+/// The largest size of `incoming` in bytes, for tens of thousands of records. Beyond it, a hook warns and adds nothing.
 const INCOMING_LEN_MAX: u64 = 8 << 20;
 /// A worker leaves `incoming` alone while this many paths are pending.
 const PENDING_MAX: usize = 100_000;
-/// A worker renames `incoming` once per turn, so the second attempt nearly always succeeds.
+/// How often a hook tries to open `incoming`. A worker renames it once per turn, so two attempts nearly always suffice.
 const OPENS_MAX: u32 = 100;
-/// A hook writes for some microseconds.
+/// How often a worker waits [`WAIT`] for the hooks to finish writing, which takes them only microseconds.
 const WAITS_MAX: u32 = 100;
 const WAIT: Duration = Duration::from_millis(10);
 

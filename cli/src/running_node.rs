@@ -1,4 +1,4 @@
-//! Starts and stops a node inside this process, with logging and signal handling, for `up` and `join`.
+//! Starts and stops a node (the cache server) in this process, with logging and signal handling, for `up` and `join`.
 
 use attic_node_core::config::Config;
 use attic_node_core::node::Node;
@@ -37,6 +37,7 @@ impl RunningNode {
         let signals = StopSignals::new();
         let data_dir = config.data_dir.display().to_string();
         let node = Node::start(config).await?;
+        // This makes glibc keep large blocks in the heap. The node's big startup tables must be allocated before that.
         #[cfg(target_env = "gnu")]
         crate::allocator::reuse_buffers();
         watchdog::start();
@@ -63,7 +64,7 @@ impl RunningNode {
         ui.note(format_args!(
             "To have your Nix fetch from it, run `attic-node use {cache}`"
         ));
-        // A script gets the lines for nix.conf.
+        // If stdout is no terminal, a script reads it, and gets the lines for nix.conf.
         if ui.data_screen().is_some() {
             return Ok(());
         }
@@ -98,7 +99,8 @@ impl RunningNode {
         self.stop().await
     }
 
-    /// Stops gracefully, or immediately if a signal arrives.
+    /// Stops gracefully, or immediately if a signal arrives. The node is also removed from Nix's own cache of narinfos,
+    /// since an older Nix fails builds if a substituter that is listed there does not respond.
     pub(crate) async fn stop(mut self) -> Result<()> {
         let endpoint = endpoint_at(self.node.tcp_address())?;
         let forgotten = spawn_blocking(move || narinfo_cache::forget(&[endpoint.to_string()]));
@@ -113,6 +115,7 @@ impl RunningNode {
     }
 }
 
+/// Warns of name patterns in the configuration that look like regular expressions, which they are not.
 pub(crate) fn warn_of_patterns(ui: &Ui, config: &Config) {
     for (key, pattern) in &config.regex_like {
         ui.warn(format_args!("{key}: {pattern}"));

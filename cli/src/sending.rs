@@ -1,4 +1,5 @@
 //! Code shared by all commands that push: turns their options into a plan, and prints reports and warnings about it.
+//! A *plan* is the decision, made with the node, on which paths to send. An *upstream* is another cache that Nix uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,12 +70,10 @@ impl SendArgs {
         if self.filter.is_empty() {
             return Ok(PlannedPush::make(client, cache, selected, options).await?);
         }
+        // The filter also excludes paths that refer to an excluded one, so it needs the closure despite `--no-closure`.
         let closure = if self.no_closure {
-            let paths: BTreeSet<StorePath> = selected
-                .paths
-                .iter()
-                .map(|path| path.info.path.clone())
-                .collect();
+            let infos = selected.paths.iter().map(|path| &path.info);
+            let paths: BTreeSet<StorePath> = infos.map(|info| info.path.clone()).collect();
             let store = store.clone();
             spawn_blocking(move || store.query(&paths, QueryExtent::Closure)).await??
         } else {
@@ -156,8 +155,8 @@ pub(crate) fn report_too_large(
     plan.iter().filter_map(failure).collect()
 }
 
-/// Tells this machine's node, if it has one, which paths go from here to a private cache. If that cache is a tenant's,
-/// the node could not otherwise tell them from the tenant's own pushes.
+/// Tells this machine's node, if it has one, which paths go from here to a private cache, so that it keeps them out of
+/// public ones. If the cache belongs to a *tenant* (an outsider), they would look like the tenant's own pushes.
 pub(crate) async fn report_private_push(context: &Context, plan: &PlannedPush) {
     for paths in plan.private_paths().chunks(PLAN_PATHS_MAX) {
         let Ok(node) = context.own_node_client() else {
@@ -186,12 +185,11 @@ pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &PlannedPush) -> Result<()>
     Ok(())
 }
 
-/// Names the quarantined paths that a push brings back.
+/// Names the *quarantined* (removed as bad) paths that a push brings back, unless Nix has built them again since.
 pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &PlannedPush) {
     for (path, quarantine) in plan.quarantined() {
-        if QuarantineMatch::compare(quarantine, Some(&path.clone().into()), None)
-            == QuarantineMatch::No
-        {
+        let local_copy = QuarantineMatch::compare(quarantine, Some(&path.clone().into()), None);
+        if local_copy == QuarantineMatch::No {
             continue;
         }
         ui.warn(format_args!(
@@ -242,12 +240,12 @@ pub(crate) async fn is_cache_private(
     if empty_plan(client, cache, store_dir).await?.is_private() {
         return Ok(true);
     }
-    // The plan of an older node does not tell.
+    // An older node does not say in its plan whether the cache is private, so the cache's settings are fetched too.
     let view = client.cache(cache).await;
     Ok(view.is_ok_and(|view| !view.public))
 }
 
-/// Plans a push of no paths, to learn the node's response.
+/// Plans a push of no paths, which shows whether the node would accept a push, and on what terms.
 pub(crate) async fn empty_plan(
     client: &Client,
     cache: &CacheName,

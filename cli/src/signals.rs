@@ -52,14 +52,14 @@ impl StopSignals {
     }
 }
 
-/// Installs a handler for SIGHUP, unless that signal may be ignored, as under `nohup`: with a handler, child processes
-/// would no longer inherit that it is ignored.
+/// Installs a handler for SIGHUP. Returns `None` if the signal is ignored, as under `nohup`, or if that is unknown:
+/// child processes inherit an ignored signal, but would get the default action if there were a handler.
 pub(crate) fn hangups() -> Option<Signal> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let ignored = status
         .lines()
         .find_map(|line| line.strip_prefix("SigIgn:"))?;
-    // The lowest bit of the mask stands for signal 1.
+    // The mask lists the ignored signals. Its lowest bit stands for signal 1, which is SIGHUP.
     if u64::from_str_radix(ignored.trim(), 16).ok()? & 1 != 0 {
         return None;
     }

@@ -2,7 +2,7 @@
 //!
 //! Colours and moving bars appear only on a terminal; `NO_COLOR` and `TERM=dumb` turn colours off.
 //! Control characters are escaped, except by [`Ui::text`]. That includes line breaks, so untrusted text cannot forge a
-//! line. Messages hide the passwords of URLs, and pass through [`Ui::advice`].
+//! line. Messages hide the passwords of URLs, and have their commands adapted to this machine by [`Ui::advice`].
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -27,12 +27,12 @@ use crate::format::{chain, count, date};
 pub(crate) use self::escape::inline;
 pub(crate) use self::waiting::Spinner;
 
-pub(crate) mod escape;
-pub(crate) mod progress;
-mod rate;
-pub(crate) mod screen;
-pub(crate) mod table;
-mod waiting;
+pub(crate) mod escape; // Makes control characters visible.
+pub(crate) mod progress; // Prints the progress of a push.
+mod rate; // Computes an upload's rate and the time left.
+pub(crate) mod screen; // Fits text to the terminal's size.
+pub(crate) mod table; // Aligns columns.
+mod waiting; // Shows a spinner.
 
 /// A handle on the program's output. Clones share the progress bars.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct Ui {
     colour: bool,
     bars: MultiProgress,
     shell: Arc<ShellContext>,
-    /// The name of a stored login that the command did not use, to suggest if no local node is found.
+    /// A stored *login* (a remote node and its token) that was not used, to suggest if no local node is found.
     pub(crate) unused_login: Option<String>,
 }
 
@@ -69,7 +69,7 @@ impl Ui {
         self.terminal
     }
 
-    /// The terminal on stdout, if any. Without one, scripts rely on the lines and columns.
+    /// The size of the terminal on stdout. `None` means that a script may read the output, and relies on its format.
     pub(crate) fn data_screen(&self) -> Option<TerminalSize> {
         TerminalSize::from_stream(io::stdout())
     }
@@ -102,6 +102,7 @@ impl Ui {
         &self.shell
     }
 
+    /// Sets the program name and options with which suggested commands reach the node that this command uses.
     pub(crate) fn set_shell(&mut self, mut shell: ShellContext) {
         // These are inserted into messages after those were escaped, so they are escaped here.
         for words in [
@@ -124,7 +125,7 @@ impl Ui {
         self.shell.adapt_commands(text)
     }
 
-    /// Writes one line to stdout. A closed pipe is an error that exits with 0.
+    /// Writes one line to stdout. A closed pipe is an error, but the program then exits with the status 0.
     pub(crate) fn data(&self, line: impl Display) -> Result<()> {
         let written = self.write_line(&mut io::stdout(), &inline(line));
         written.map_err(CliError::Output)
@@ -274,7 +275,7 @@ impl Ui {
         if !self.is_interactive() {
             return false;
         }
-        // Not locked, since a node in this process goes on logging.
+        // Stderr is not locked during the wait, since a node in this process goes on logging.
         let mut stderr = io::stderr();
         let question = multiline(question);
         let asked = write!(stderr, "{question} [y/N] ").and_then(|()| stderr.flush());
@@ -295,7 +296,8 @@ impl Ui {
     }
 }
 
-/// Describes a certificate's expiry, with a hint if it has expired.
+/// Describes when a node's certificate of membership expires. If it `is_lasting`, the cluster's own key has signed it,
+/// and the membership outlasts the expiry.
 fn validity((not_after, is_lasting): (u64, bool)) -> String {
     let end = date(not_after);
     if is_lasting && not_after < unix_now() {
@@ -307,7 +309,8 @@ fn validity((not_after, is_lasting): (u64, bool)) -> String {
     }
 }
 
-/// Describes a node's certificate: its expiry, or the fork or revocation and its evidence.
+/// Describes a node's certificate of membership. `term` is the argument of [`validity`]. A node has `forked` if it has
+/// signed two different versions of its log of changes. A revocation is proven only by the cluster key's signature.
 pub(crate) fn certificate_status(
     term: (u64, bool),
     revoked: Option<&RevocationEvidence>,
@@ -340,11 +343,10 @@ const FORKED_STATUS: &str = "invalid: the node's log forked, as happens when its
 const REVOKED_HINT: &str = "the cluster's key signed it; after `attic-node leave` a new ticket lets \
                                 this node in under another id";
 
-/// A background job that reads from its terminal is stopped, as `attic-node up &` would be.
+/// Whether reading stdin is safe. A background job, such as `attic-node up &`, is stopped if it reads its terminal.
 fn is_in_foreground() -> bool {
-    rustix::termios::tcgetpgrp(io::stdin())
-        .ok()
-        .is_none_or(|group| group == rustix::process::getpgrp())
+    let foreground = rustix::termios::tcgetpgrp(io::stdin()).ok();
+    foreground.is_none_or(|group| group == rustix::process::getpgrp())
 }
 
 const RED: &str = "31";

@@ -1,9 +1,11 @@
-//! Log storage that buffers other nodes' log segments in memory while the disk refuses writes.
+//! Log storage that buffers other nodes' log segments in memory while the disk refuses writes. Each member of a cluster
+//! publishes its changes in a *log* of numbered *segments*, and stores the logs of all others. A *checkpoint* restates
+//! a log and replaces its earlier segments. The disk has a *reserve* of space for this node's own log.
 //!
 //! Removals, revocations and private paths thus take effect even on a full disk. Nothing may rely on a buffered
 //! segment: [`LogStore::sync`] fails until it is written, and after a restart it is fetched again.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::task::Poll;
 
@@ -66,16 +68,18 @@ impl<L: LogStore> BufferedLog<L> {
         Ok(())
     }
 
-    /// Writes the buffered segments that this node's own `segment` depends on. A removal depends on few, so it can be
-    /// written even if the whole buffer does not fit on the disk.
+    /// Writes the buffered segments that this node's own `segment` depends on, with all that arrived before them. A
+    /// removal depends on few, so it can be written even if the whole buffer does not fit. A checkpoint needs all.
     fn write_dependencies(&mut self, segment: &Segment) -> Result<(), LogError> {
         if segment.head().kind.begins_checkpoint() {
             return self.write_back();
         }
-        let mut needs = log_dependencies(segment);
-        needs.retain(|node, dependency| {
-            self.disk.last_seq(*node) < dependency.received.max(dependency.folded)
-        });
+        // For each log, this is the last segment that must be on the disk and is not there yet.
+        let mut needs = BTreeMap::new();
+        for (node, dependency) in log_dependencies(segment) {
+            needs.insert(node, dependency.received.max(dependency.folded));
+        }
+        needs.retain(|node, needed| self.disk.last_seq(*node) < *needed);
         let mut count = 0;
         let mut len = 0;
         let mut len_so_far = 0;
@@ -86,10 +90,7 @@ impl<L: LogStore> BufferedLog<L> {
             if let Some(bytes) = self.unwritten.read(*node, *seq)? {
                 len_so_far += bytes.len();
             }
-            if needs
-                .get(node)
-                .is_some_and(|dependency| *seq >= dependency.received.max(dependency.folded))
-            {
+            if needs.get(node).is_some_and(|needed| seq >= needed) {
                 needs.remove(node);
                 count = index + 1;
                 len = len_so_far;
@@ -107,10 +108,10 @@ impl<L: LogStore> BufferedLog<L> {
     }
 
     fn recount_bytes(&mut self) {
-        let logs = self.unwritten.nodes().into_iter();
-        self.unwritten_bytes = logs
-            .map(|node| self.unwritten.len_bytes(node) as usize)
-            .sum();
+        self.unwritten_bytes = 0;
+        for node in self.unwritten.nodes() {
+            self.unwritten_bytes += self.unwritten.len_bytes(node) as usize;
+        }
     }
 }
 
@@ -192,7 +193,7 @@ impl<L: LogStore> LogStore for BufferedLog<L> {
         self.disk.forget_after(node, seq)
     }
 
-    /// While segments are unwritten, the log stays until the next start.
+    /// Does nothing while segments are buffered, as with `forget_before`. The log then stays until the next start.
     fn forget(&mut self, node: NodeId) -> Result<(), LogError> {
         if self.has_unwritten() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Bulk streams: long-lived byte streams between two nodes, cut into frames.
+//! Bulk streams: long-lived byte streams between two nodes, cut into frames. They carry the chunks of NARs.
 //!
 //! A stream carries opaque frames both ways, each delivered whole or not at all. Streams are few
 //! and long-lived: opening one costs a round trip, and each peer gets only a handful.
@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 use crate::ids::NodeId;
 use crate::link::PeerLink;
 
-/// Longest frame, in bytes: a mebibyte and its header.
+/// The longest frame in bytes, which fits a mebibyte of data and a header.
 pub const FRAME_LEN_MAX: usize = 1024 * 1024 + 128;
 
 /// A send fails if the peer accepts no byte for this long.
@@ -121,8 +121,8 @@ impl BulkSender {
             return Err(BulkError::PartialFrame);
         }
         self.first_write.clear();
-        self.first_write
-            .extend_from_slice(&(len as u32).to_be_bytes());
+        let prefix = (len as u32).to_be_bytes();
+        self.first_write.extend_from_slice(&prefix);
         self.first_write.extend_from_slice(head);
         let capacity = FIRST_WRITE_LEN.saturating_sub(self.first_write.len());
         let (early, late) = body.split_at(capacity.min(body.len()));
@@ -159,12 +159,12 @@ pub struct BulkReceiver {
     filled: usize,
     /// When the first byte of the current frame arrived.
     frame_started_at: Option<Instant>,
-    /// Set if this node opened the stream. Received bytes are then replies, and count as progress on the link.
+    /// The statistics of the peer's connection, if this node opened the stream. Received bytes are then replies, and
+    /// show that the peer is making progress, so that requests to it do not time out.
     link: Option<PeerLink>,
     _slot: Arc<OwnedSemaphorePermit>,
 }
 
-/// The part of a frame being read.
 enum FramePart {
     Length([u8; 4]),
     Body(BytesMut),
@@ -173,7 +173,7 @@ enum FramePart {
 impl BulkReceiver {
     /// The next frame; `None` when the peer has finished.
     ///
-    /// Has no deadline: the peer's [`PeerLink`] tells whether it is worth waiting.
+    /// It has no deadline. The caller learns from the peer's [`PeerLink`] whether bytes still arrive.
     ///
     /// **Cancellation**: may be dropped and called again; no byte is lost.
     ///

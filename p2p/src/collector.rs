@@ -1,5 +1,7 @@
-//! Makes paths durable in the cluster's S3 bucket, and deletes unreferenced packs. A *keeper* is a member that may
-//! write the bucket. It *condemns* a pack to announce its deletion, and *dooms* it once that is irrevocable.
+//! Makes paths durable in the cluster's S3 bucket, and deletes unreferenced packs. A *pack* is an object with chunks of
+//! NARs. A *record* announces one path, and a *reference* lists the packs that it needs. A *keeper* is a member that
+//! may write the bucket, and its *journal* is the objects there that hold its references. A keeper *condemns* a pack to
+//! announce its deletion. It then either *saves* the pack, or *dooms* it, which is irrevocable.
 //!
 //! Does no I/O. Each state names the next bucket request, and only its response leads to the next state. This enforces
 //! the order that safety depends on:
@@ -14,10 +16,10 @@
 //!
 //! # Rewritten records
 //!
-//! A record needs only one of its references. Its condemned packs are deleted if some reference is intact: all of its
-//! packs exist and no keeper condemns any of them. A collector checks this in the same order as a writer: it condemns,
-//! *then* reads the journals, *then* all condemnations, *then* checks the packs. If no reference is intact, all
-//! references keep their packs.
+//! A record that was written again has several references, and needs only one. Its condemned packs are deleted if some
+//! reference is intact: all of its packs exist and no keeper condemns any of them. A collector checks this in the same
+//! order as a writer: it condemns, *then* reads the journals, *then* all condemnations, *then* checks the packs. If no
+//! reference is intact, all references keep their packs.
 //!
 //! Keepers never delete each other's copies, even in a cycle. Suppose reference A of a live record loses a pack because
 //! of reference B. The keeper condemned that pack, then saw B uncondemned, then saw that B's packs existed. These packs
@@ -103,7 +105,7 @@ pub struct IdleStep {
 pub struct WriteVersionStep {
     version: u64,
     sets: Condemnations,
-    /// Whether the version records the outcome of a search for references.
+    /// Whether the version records which packs are doomed. Otherwise it only condemns, or repeats the old state.
     is_decided: bool,
 }
 
@@ -173,8 +175,8 @@ impl IdleStep {
     /// Each pack must have appeared in a listing. Otherwise its upload may still be in flight, and
     /// its absence would not prove deletion.
     ///
-    /// The log records that the plan relied on must be in a journal. Otherwise a removal could be
-    /// lost and the path could reappear without its packs.
+    /// The members' log records from which the plan has concluded that paths are removed must be in a journal.
+    /// Otherwise a removal could be lost, and the path could reappear without its packs.
     pub fn condemn(self, packs: impl IntoIterator<Item = PackId>) -> Collector {
         let condemned: BTreeSet<PackId> = packs.into_iter().take(CONDEMNED_MAX).collect();
         if condemned.is_empty() {
@@ -205,6 +207,7 @@ impl WriteVersionStep {
     pub fn written(self) -> Collector {
         let Self { version, sets, .. } = self;
         if !self.is_decided {
+            // A restarted keeper that has only doomed packs needs no search, but must write a second version first.
             if sets.condemned.is_empty() {
                 return write_next_version(version, sets, true);
             }
@@ -235,11 +238,8 @@ impl ReadJournalsStep {
         liveness: impl FnMut(&RecordId) -> RecordLiveness,
     ) -> Collector {
         let dependencies = references.dependencies(&self.sets, liveness);
-        CondemnationReview {
-            step: self,
-            dependencies,
-        }
-        .check_alternatives()
+        let step = self;
+        CondemnationReview { step, dependencies }.check_alternatives()
     }
 
     /// Saves all condemned packs, because an unreadable journal object may refer to them.
@@ -265,6 +265,7 @@ fn write_next_version(version: u64, sets: Condemnations, is_decided: bool) -> Co
 }
 
 impl CondemnationReview {
+    /// Dooms at once if no record has an *alternative*: a reference without this keeper's condemned packs.
     fn check_alternatives(self) -> Collector {
         if self.dependencies.alternative_packs().is_empty() {
             self.doom()
@@ -273,22 +274,18 @@ impl CondemnationReview {
         }
     }
 
-    fn read(mut self, reader: CondemnationReader) -> Collector {
+    /// Once all condemnations are read, drops the alternatives that any keeper condemns, and has the rest checked.
+    fn read(self, reader: CondemnationReader) -> Collector {
+        let mut review = self;
         if !reader.is_done() {
-            return Collector::Read(ReadCondemnationsStep {
-                review: self,
-                reader,
-            });
+            return Collector::Read(ReadCondemnationsStep { review, reader });
         }
-        self.dependencies = self.dependencies.without(&reader.condemned);
-        let packs = self.dependencies.alternative_packs();
+        review.dependencies = review.dependencies.without(&reader.condemned);
+        let packs = review.dependencies.alternative_packs();
         if packs.is_empty() {
-            self.doom()
+            review.doom()
         } else {
-            Collector::CheckPacks(CheckReplacementsStep {
-                review: self,
-                packs,
-            })
+            Collector::CheckPacks(CheckReplacementsStep { review, packs })
         }
     }
 

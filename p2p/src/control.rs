@@ -23,7 +23,7 @@ pub const REQUEST_LEN_MAX: usize = 64 * 1024;
 /// Longest response, in bytes. Fits any chunk and its metadata.
 pub const RESPONSE_LEN_MAX: usize = (1024 + 64) * 1024;
 
-/// The timeout for a stream that a peer keeps open. It allows for the longest response at the lowest rate.
+/// The timeout for a stream that a peer keeps open. It allows for the longest response at [`RATE_MIN`] bytes a second.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(RESPONSE_LEN_MAX as u64 / RATE_MIN);
 
 /// The bytes that are read at a time, and that are written together with the length prefix.
@@ -47,11 +47,11 @@ pub(crate) fn behaviour() -> ControlBehaviour {
 #[derive(Debug)]
 pub(crate) struct ControlRequest {
     pub(crate) body: Bytes,
-    /// For an outgoing request, the peer's link, which records the progress of the response.
+    /// For an outgoing request, the peer's statistics. Recorded progress keeps the request from timing out.
     pub(crate) link: Option<PeerLink>,
 }
 
-/// Reads and writes length-prefixed messages. Each stream has its own clone.
+/// Reads and writes length-prefixed messages. Each stream has its own clone, which keeps `link` for the response.
 #[derive(Clone, Default)]
 pub(crate) struct ControlCodec {
     link: Option<PeerLink>,
@@ -130,8 +130,8 @@ async fn write(io: &mut (impl AsyncWrite + Unpin), body: &[u8], len_max: usize) 
         return Err(too_long(io::ErrorKind::InvalidInput, body.len()));
     }
     let (first_part, rest) = body.split_at(body.len().min(PART_LEN));
-    io.write_all(&[&(body.len() as u32).to_be_bytes(), first_part].concat())
-        .await?;
+    let prefix = (body.len() as u32).to_be_bytes();
+    io.write_all(&[&prefix, first_part].concat()).await?;
     io.write_all(rest).await?;
     io.close().await
 }

@@ -2,8 +2,8 @@
 //!
 //! Start with [`plan()`], which says what happens to a path.
 //!
-//! A copy counts only while a member *promises* it, by a record in its log. Announcements of stored NARs are only
-//! hints, which say where to download and which members to try first.
+//! Each member publishes its changes as records in a *log*, which all others read. A copy counts only while a member
+//! *promises* it by such a record. Announcements of stored NARs are only hints at where to download.
 //!
 //! - Every member that stores a path repairs its [`CopyShortfall`]. It requests copies from the members in rank order
 //!   until enough have promised ([`PromiseSearch`]). All use the same order, so nothing is copied twice.
@@ -26,10 +26,10 @@ pub use crate::copies::state::{
     RivalAvailability, StoredPath, SweepDepth,
 };
 
-mod cache_members;
-mod capacity;
-mod plan;
-mod request;
-mod search;
-mod shortfall;
-mod state;
+mod cache_members; // The members that may keep a cache's paths, and their promises.
+mod capacity; // How many bytes a member may promise.
+mod plan; // What happens to one path on one node.
+mod request; // What a member does when it is requested to keep a path.
+mod search; // Which members to request a copy from.
+mod shortfall; // Whether a path needs another copy.
+mod state; // The inputs of `plan`.

@@ -1,9 +1,9 @@
 //! Decides which peers to dial, and when. Uses no clock, sockets or randomness.
 //!
-//! Addresses come from the configuration, tickets, mDNS and peers (their own and other nodes'). The dialer dials every
-//! known node without a direct connection: immediately, then with backoff, and immediately again when the network
-//! changes or a lost peer returns. Recently connected peers are retried every few seconds. Time is an argument and
-//! jitter is derived from a seed.
+//! Addresses come from the configuration, *tickets* (invitations to join), mDNS and peers (their own and other nodes').
+//! The dialer dials every known node without a direct connection: immediately, then with backoff, and immediately again
+//! when the network changes or a lost peer returns. Recently connected peers are retried every few seconds. Time is an
+//! argument and jitter is derived from a seed. Addresses from mDNS and about other nodes are *unverified*.
 //!
 //! A former member is forgotten at once. A CI job's node and a *stranger* (a node that is no member) are forgotten
 //! after a few failures: if they still run, they dial in.
@@ -34,7 +34,7 @@ pub(crate) const OUTBOUND_MAX: usize = 256;
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
 pub(crate) const TARGETS_MAX: usize = 512;
 
-/// Maximum addresses per node. When full, the oldest is evicted: a private one first, a name last.
+/// Maximum addresses per node. When full, the oldest is evicted: a private IP address first, a host name last.
 pub(crate) const ADDRESSES_MAX: usize = 8;
 
 /// The most concurrent attempts, counted separately for public and private addresses. Away from the office, its private
@@ -43,8 +43,8 @@ const DIALS_MAX: usize = 16;
 
 /// The initial backoff. Doubles with each further failure.
 const BACKOFF_FIRST: Duration = Duration::from_secs(1);
-/// Maximum backoff by time since the last connection closed. Partitions usually heal, and only a
-/// dial detects that. Other targets use `BACKOFF_MAX`.
+/// Pairs of a time since the last connection closed, and the maximum backoff within that time. Partitions usually heal,
+/// and only a dial detects that. Other targets use `BACKOFF_MAX`.
 const BACKOFF_CAPS: [(Duration, Duration); 2] = [
     (Duration::from_secs(3600), BACKOFF_LOST_MAX),
     (Duration::from_secs(24 * 3600), Duration::from_secs(60)),
@@ -60,7 +60,7 @@ const BACKOFF_RELAYED_MAX: Duration = Duration::from_secs(60);
 /// Maximum backoff for a configured public address that was never reached. A machine there may be waiting for this dial
 /// in order to join.
 const BACKOFF_AWAITED_MAX: Duration = Duration::from_secs(30);
-/// The backoff after a refusal, which only an operator can resolve.
+/// The backoff after one side has refused the other, as for a revoked member. Only an operator can resolve that.
 const BACKOFF_REFUSED: Duration = Duration::from_secs(60);
 /// A peer that returns after this many failures suggests that a partition healed.
 const FAILURES_LOST: u32 = 3;
@@ -191,7 +191,7 @@ impl Dialer {
         self.list = list;
     }
 
-    /// Forgets the CI jobs and strangers that keep failing. Neighbours stay, since mDNS would not report them again.
+    /// Forgets the CI jobs and strangers that keep failing. Nodes on the LAN stay, as mDNS would not report them again.
     pub(crate) fn forget_failed(&mut self, is_neighbour: impl Fn(&NodeId) -> bool) {
         self.targets.retain(|target, entry| {
             let (node, failures_max) = match target {
@@ -208,7 +208,7 @@ impl Dialer {
         });
     }
 
-    /// Adds an address. A trailing `/p2p` identifies its node. For a circuit address, only the relay is added.
+    /// Adds an address. A trailing `/p2p` identifies its node. Of an address through a relay, only the relay is added.
     ///
     /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port, unspecified IP).
     pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: AddressSource) {
@@ -217,6 +217,7 @@ impl Dialer {
         }
     }
 
+    /// Adds an address without its `/p2p` part. A known address is dialed anew only if mDNS has just seen it again.
     fn add_bare(
         &mut self,
         now: Instant,
@@ -233,9 +234,9 @@ impl Dialer {
                 entry.origin = entry.origin.min(origin);
                 if origin == AddressSource::Discovered {
                     let first = self.first_dial(now, &target, origin);
-                    self.targets
-                        .entry(target)
-                        .and_modify(|entry| entry.dial_by(first));
+                    if let Some(entry) = self.targets.get_mut(&target) {
+                        entry.dial_by(first);
+                    }
                 }
                 return;
             }
@@ -371,6 +372,7 @@ impl Dialer {
         dials
     }
 
+    /// Takes the due dials among the public or among the private targets, up to [`DIALS_MAX`] in flight for each kind.
     fn take_due_among(
         &mut self,
         now: Instant,
@@ -379,17 +381,20 @@ impl Dialer {
     ) -> Vec<DialOrder> {
         let is_busy = |entry: &&DialEntry| entry.state == DialState::Dialing && is_among(entry);
         let busy = self.targets.values().filter(is_busy).count();
-        let mut due: Vec<_> = self
-            .targets
-            .iter_mut()
-            .filter(|(_, entry)| entry.is_due(now) && is_among(entry))
-            .filter(|(target, entry)| entry.should_dial(now, target, &self.selection))
-            .collect();
+        let mut due = Vec::new();
+        for (target, entry) in &mut self.targets {
+            if entry.is_due(now)
+                && is_among(entry)
+                && entry.should_dial(now, target, &self.selection)
+            {
+                due.push((target, entry));
+            }
+        }
+        // Nodes that a relay already reaches come last, and CI jobs come after other members.
+        let is_temporary = |node: NodeId| self.list.is_temporary(&node);
         due.sort_by_key(|(target, entry)| {
-            let is_temporary = target
-                .node()
-                .is_some_and(|node| self.list.is_temporary(&node));
-            (entry.is_relayed, is_temporary, entry.next_dial())
+            let is_job = target.node().is_some_and(is_temporary);
+            (entry.is_relayed, is_job, entry.next_dial())
         });
         due.into_iter()
             .take(capacity.min(DIALS_MAX.saturating_sub(busy)))
@@ -399,11 +404,8 @@ impl Dialer {
 
     /// When the next dial becomes due. Ignores dials that are already due and only wait for capacity.
     pub(crate) fn next_due_after(&self, now: Instant) -> Option<Instant> {
-        self.targets
-            .values()
-            .filter_map(DialEntry::next_dial)
-            .filter(|at| *at > now)
-            .min()
+        let times = self.targets.values().filter_map(DialEntry::next_dial);
+        times.filter(|at| *at > now).min()
     }
 
     /// Whether every target that should be dialed has connected or finished one attempt.
@@ -421,15 +423,13 @@ impl Dialer {
         })
     }
 
+    /// Schedules the next dial after a failed one. The constants above explain each limit on the backoff.
     fn postpone(&mut self, now: Instant, target: &DialTarget, refused: bool) {
-        let lost_count = self
-            .targets
-            .iter()
-            .filter(|(_, entry)| {
-                entry.lost.is_some() && !matches!(entry.state, DialState::Connected(_))
-            })
-            .filter(|(target, entry)| entry.should_dial(now, target, &self.selection))
-            .count() as u32;
+        let mut lost_count: u32 = 0;
+        for (target, entry) in &self.targets {
+            let is_lost = entry.lost.is_some() && !matches!(entry.state, DialState::Connected(_));
+            lost_count += u32::from(is_lost && entry.should_dial(now, target, &self.selection));
+        }
         let entry = self.targets.get_mut(target);
         let Some(entry) = entry.filter(|entry| entry.state == DialState::Dialing) else {
             return;
@@ -515,12 +515,11 @@ impl Dialer {
 impl DialEntry {
     /// Whether to dial this target. A node without peers dials all targets, since its member list may be stale.
     fn should_dial(&self, now: Instant, target: &DialTarget, selection: &PeerSelection) -> bool {
+        let node = target.node();
         self.origin == AddressSource::Configured
             || self.is_relayed
             || selection.peer_count() == 0
-            || target
-                .node()
-                .is_none_or(|node| selection.needs_connection(now, &node))
+            || node.is_none_or(|node| selection.needs_connection(now, &node))
     }
 
     fn is_due(&self, now: Instant) -> bool {

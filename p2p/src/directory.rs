@@ -1,8 +1,8 @@
 //! The cluster's state, *folded* (derived by applying records in order) from the logs of all members.
 //!
-//! Every node writes a log of signed segments and forwards all other logs. The directory derives from them the caches,
-//! their paths and the holders of each NAR. It depends only on the logs, not on arrival order, time or the folding node
-//! ([`Directory::digest`] compares two directories).
+//! Every node writes a log of signed *segments* (numbered batches of records) and forwards all other logs. The
+//! directory derives from them the caches, their paths and the *holders* of each NAR, which are the members that store
+//! it. It depends only on the logs, not on arrival order, time or the folding node (see [`Directory::digest`]).
 //!
 //! - A record is permanently identified by its [`RecordId`], or *dot*. A removal names the dots of a path's records, so
 //!   a concurrent push survives and a replay cannot restore a removed path.
@@ -12,7 +12,8 @@
 //!   ([`SegmentRejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
 //! - Trust is checked at query time, against the certificates and keys valid then. A certificate counts only in its own
 //!   node's log.
-//! - All records of a node that forks its log are ignored. A revocation states how much of the node's log counts.
+//! - All records of a node that *forks* its log (signs two different segments with one number) are ignored. A
+//!   revocation states how much of the node's log counts.
 //! - The log of a CI job is dropped once an administrator has repeated its live records.
 //! - Records of private caches are encrypted (*sealed*), and folded by nodes with the keys ([`crate::private`]). Their
 //!   state is kept separate, so digests and public holders are the same with and without keys.
@@ -58,35 +59,35 @@ pub use crate::directory::views::{
     fallback_names,
 };
 
-mod attachments;
-mod author;
-mod changes;
-mod check;
-mod checkpoint;
-mod digest;
-mod ended_jobs;
-mod fold;
-mod forgotten_jobs;
-mod holders;
-mod interner;
-mod last_use;
-mod live;
-mod path_parts;
-mod position;
-mod private_caches;
-mod promises;
-mod pushers;
-mod query;
-mod rejection;
-mod removals;
-mod repeats;
-mod scans;
-mod signature_notes;
-mod sorted_set;
-mod statements;
-mod tokens;
-mod trust;
-mod views;
+mod attachments; // The build logs and realisations of paths.
+mod author; // How far one log is folded, and its checkpoint.
+mod changes; // Notifications of what a fold has changed.
+mod check; // Whether a segment may be folded.
+mod checkpoint; // The contents of a node's next checkpoint.
+mod digest; // Hashes by which two nodes compare their directories.
+mod ended_jobs; // When the log of a CI job may be dropped.
+mod fold; // Applies segments.
+mod forgotten_jobs; // The CI jobs whose logs were dropped.
+mod holders; // A compact index from NARs to members.
+mod interner; // Small numbers for the ids of nodes and caches.
+mod last_use; // When paths were last read, from records called *touches*.
+mod live; // Which records of a log still have an effect.
+mod path_parts; // Path records that are split because of their length.
+mod position; // The position of a record in its log.
+mod private_caches; // Private caches, and the *grants* that give members their keys.
+mod promises; // Members' commitments to keep copies, and their heartbeats.
+mod pushers; // Which members have pushed a path.
+mod query; // Lookups of caches, paths, holders and *pins* (names that protect a closure from expiry).
+mod rejection; // Why a segment is rejected.
+mod removals; // Whether a path is still in its cache.
+mod repeats; // The records of ended CI jobs that an administrator must repeat.
+mod scans; // Queries that scan all paths of a cache.
+mod signature_notes; // *Notes*: records that add signatures to a path.
+mod sorted_set; // The compact set that the indexes use.
+mod statements; // Collections of signed statements, such as certificates.
+mod tokens; // Revoked client tokens.
+mod trust; // Whose records count.
+mod views; // The result types of queries.
 
 /// The directory is compared with a peer's in this many parts (shards), split by the first byte of each hash.
 pub const SHARDS: usize = 256;
@@ -118,7 +119,7 @@ pub struct Directory {
     promises: BTreeMap<CacheId, HolderIndex>,
     removals: SortedSet<RemovalRow>,
     tombstones: SortedSet<Tombstone>,
-    /// The path versions that each quarantine's tombstone names. Older programs omit them, so the digest does too.
+    /// The NARs that each *quarantine* (a removal as bad) names. Older programs omit them, as does the digest.
     quarantined_versions: BTreeMap<Tombstone, Vec<NarTag>>,
     notes: SortedSet<NoteRow>,
     /// The names of retired signing keys, by cache and author. They come from notes, the records that re-sign paths.
@@ -128,14 +129,14 @@ pub struct Directory {
     attached_keys: SortedSet<([u8; 8], [u8; 20], u32)>,
     durable: SortedSet<DurableRow>,
     touches: SortedSet<LastReadRow>,
-    /// Keyed by token mark and revoking author.
+    /// Revoked client tokens, by the id of the token or of its subject, and by the author that revoked it.
     revoked_tokens: BTreeMap<([u8; 16], u32), UnixTime>,
     members: VersionedStatements<NodeId, Signed<Certificate>>,
-    /// The nodes that have not left. They are few compared with a month of CI jobs.
+    /// The nodes that have not left. This saves scanning `members`, which also has a month of ended CI jobs.
     staying: BTreeSet<NodeId>,
     rights: VersionedStatements<NodeId, Signed<MemberRights>>,
     caches: VersionedStatements<CacheId, Signed<CacheConfig>>,
-    /// Each grant with the dot of its record.
+    /// The keys of caches that members were given, each with the dot of its record.
     grants: VersionedStatements<(CacheId, NodeId, CacheRight), (Signed<KeyGrant>, RecordId)>,
     pins: BTreeMap<(u32, RecordPosition), Pin>,
     /// The keys of `pins`, by cache and name.
@@ -280,7 +281,7 @@ impl Directory {
         self.author(node).map_or(0, |author| author.head.seq)
     }
 
-    /// The segment with which the log of `node` ends.
+    /// The *tip* of the log of `node`, which is its last folded segment.
     pub fn tip(&self, node: NodeId) -> LogTip {
         let head = self.author(node).map(|author| author.head);
         head.unwrap_or_else(|| LogTip::before_first(node, &self.cluster))
@@ -294,7 +295,7 @@ impl Directory {
             .map_or(1, |author| author.received().seq + 1)
     }
 
-    /// The first segment that a peer needs to fold the log of `node`.
+    /// The first segment that a peer needs to fold the log of `node`: the start of its checkpoint, if it has one.
     pub fn first_needed_seq(&self, node: NodeId) -> u64 {
         let base = self.author(node).and_then(|author| author.base.as_ref());
         base.map_or(1, |run| run.start)
@@ -368,7 +369,7 @@ impl Directory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PathRow {
     cache: u16,
-    /// Last byte first, see [`StorePathHash`].
+    /// The hash part of the store path, with the last byte first, which is how [`StorePathHash`] sorts.
     hash: [u8; 20],
     author: u32,
     position: RecordPosition,
@@ -416,7 +417,7 @@ struct NarRow {
     hash_prefix: [u8; 4],
 }
 
-/// A removal, by node `by`, of the record at `position` of `author`. Unpins have no reason of their own.
+/// A removal, by node `by`, of the record at `position` of `author`. For a removed pin, `reason` has no meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RemovalRow {
     author: u32,

@@ -8,19 +8,19 @@ use reqwest::Url;
 pub struct Substituter {
     /// URL of the cache.
     pub url: String,
-    /// Keys its paths are signed with, text form, the current one first.
+    /// The keys that sign its paths, as `name:base64`, with the current one first.
     pub public_keys: Vec<String>,
 }
 
 impl Substituter {
-    /// The two lines of a `nix.conf`.
+    /// Returns the two lines that add this cache to a `nix.conf`.
     pub fn nix_conf_lines(&self) -> String {
         let url = &self.url;
         let keys = self.writable_keys().join(" ");
         format!("{URLS_SETTING} = {url}\n{KEYS_SETTING} = {keys}\n")
     }
 
-    /// The same as a NixOS module.
+    /// Returns the same two settings as a NixOS module.
     pub fn nixos_module(&self) -> String {
         let keys = self.writable_keys().into_iter().map(nix_string);
         let url = nix_string(&self.url);
@@ -30,7 +30,7 @@ impl Substituter {
         )
     }
 
-    /// The keys that can be written into a `nix.conf`.
+    /// Returns the keys that a `nix.conf` can hold. It has no quoting, so a key with a `#` or a space is left out.
     pub(crate) fn writable_keys(&self) -> Vec<&str> {
         let keys = self.public_keys.iter().map(String::as_str);
         keys.filter(|key| is_word(key)).collect()
@@ -58,7 +58,7 @@ pub(crate) fn cache_name(url: &str) -> &str {
     base.rsplit('/').next().unwrap_or(base)
 }
 
-/// The URL without the cache's name, which is that of its node.
+/// Returns the URL of the node (the attic-node server) that serves a cache: the cache's URL without its last part.
 pub(crate) fn node_url(url: &str) -> &str {
     let base = url.split('?').next().unwrap_or(url).trim_end_matches('/');
     base.rsplit_once('/').map_or(base, |(node, _)| node)

@@ -14,7 +14,7 @@ use attic_store::topological::references_first;
 /// Some paths that are read, sent and committed together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UploadBatch {
-    /// Positions in the list that was batched; never empty, references before referrers.
+    /// The paths, as indexes into the list given to [`into_batches`]. References come first. It is never empty.
     pub(crate) paths: Vec<usize>,
     /// Positions of the earlier batches that contain references of these paths.
     pub(crate) after: BTreeSet<usize>,
@@ -41,8 +41,8 @@ pub(crate) fn into_batches(infos: &[&PathInfo]) -> Vec<UploadBatch> {
     groups.into_iter().enumerate().map(batch).collect()
 }
 
-/// Groups the paths in `order`. A large path goes ahead of the open bundle unless it refers to a
-/// path in that bundle.
+/// Groups the paths in `order`, which has references first. Small paths collect in a *bundle*. A large path is a group
+/// of its own, which goes ahead of the unfinished bundle unless it refers to a path in that bundle.
 fn group(infos: &[&PathInfo], order: &[usize]) -> Vec<Vec<usize>> {
     let mut groups = Vec::new();
     let mut bundle = SmallPathBundle::default();
@@ -90,12 +90,12 @@ impl<'a> SmallPathBundle<'a> {
     }
 }
 
-/// A larger NAR fills requests by itself.
+/// The largest NAR, in bytes, that shares a batch with others. A larger one fills requests by itself.
 const BUNDLED_NAR_LEN_MAX: u64 = 2 << 20;
-/// NAR bytes per bundle; bounds how much a retry rereads.
+/// The most NAR bytes in a bundle, which bounds how much a retry has to read again.
 const BUNDLE_NAR_LEN_MAX: u64 = 8 << 20;
 const BUNDLE_PATHS_MAX: usize = 64;
-/// References are names of up to 244 bytes in the head of a commit, whose body may be as short as a MiB.
+/// The request that commits a batch lists all references, at up to 244 bytes each, and may be limited to a MiB.
 const BUNDLE_REFERENCES_MAX: usize = 2048;
 
 #[cfg(test)]

@@ -1,16 +1,14 @@
-//! Finds separate debug information in a path.
-//!
-//! Debuggers fetch `debuginfo/<build id>.debug` from a cache to find the NAR and file to download.
+//! Finds the files of separate debug information in a store path, so that a push can upload an index entry for each.
+//! Debuggers fetch that entry, `debuginfo/<build id>.debug`, from a cache to find the NAR and file to download.
 
 use std::fs;
 use std::path::Path;
 
-/// A file of debug information inside a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DebugFile {
     /// Build id, 40 lower-case hexadecimal digits.
     pub(super) build_id: String,
-    /// Its name inside the path.
+    /// The file's location relative to the store path. Nix's index calls this the `member` of the archive.
     pub(super) member: String,
 }
 
@@ -20,12 +18,13 @@ pub(super) struct DebugFile {
 /// **Source**: `index-debug-info` in Nix's `binary-cache-store.cc`.
 pub(super) fn debug_files(root: &Path) -> Vec<DebugFile> {
     let dir = root.join("lib/debug/.build-id");
-    // A symlink could lead outside this NAR.
+    // A symlink could lead outside the store path, so `root`, `lib`, `debug` and `.build-id` must be real directories.
     let mut parents = dir.ancestors().take(4);
     if !parents.all(|dir| dir.symlink_metadata().is_ok_and(|meta| meta.is_dir())) {
         return Vec::new();
     }
     let mut files = Vec::new();
+    // A file is named `<first 2 digits of the build id>/<other 38 digits>.debug`.
     for start in names(&dir, |meta| meta.is_dir()) {
         for rest in names(&dir.join(&start), |meta| meta.is_file()) {
             let Some(digits) = rest.strip_suffix(".debug") else {

@@ -1,4 +1,5 @@
-//! Puts chunks into request bodies, compressed if they leave the machine, on a bounded number of threads.
+//! Puts the chunks of a push into request bodies, on a bounded number of threads. Each chunk becomes a *record*: a
+//! header and a zstd *frame*, which is compressed if it leaves the machine. A *window* holds the chunks' plain bytes.
 
 use std::sync::{Arc, Mutex};
 
@@ -40,6 +41,7 @@ impl EncoderPool {
         body_max: usize,
     ) -> Result<Vec<Vec<Bytes>>, JoinError> {
         let mut groups = Vec::new();
+        // Half a body leaves space for the headers, and for frames that are larger than their chunks.
         let group_len = GROUP_LEN.min(body_max / 2);
         for group in split(chunks, |chunk| chunk.len() as usize, group_len) {
             groups.push(self.spawn(Arc::clone(window), group).await);
@@ -91,7 +93,7 @@ fn encode(encoder: &mut FrameEncoder, window: &ChunkWindow, chunks: &[WindowChun
     records.into()
 }
 
-/// Groups of at most `len_max` bytes, or of one item.
+/// Splits `items`, in order, into groups of at most `len_max` bytes. A longer item is a group of its own.
 fn split<T>(items: Vec<T>, len_of: fn(&T) -> usize, len_max: usize) -> Vec<Vec<T>> {
     let mut groups: Vec<Vec<T>> = Vec::new();
     let mut len = 0;
@@ -108,7 +110,7 @@ fn split<T>(items: Vec<T>, len_of: fn(&T) -> usize, len_max: usize) -> Vec<Vec<T
     groups
 }
 
-/// Plain bytes one thread compresses at a time.
+/// The most uncompressed bytes that one thread encodes at a time.
 const GROUP_LEN: usize = 1 << 20;
 
 #[cfg(test)]

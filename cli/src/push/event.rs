@@ -1,4 +1,4 @@
-//! The events with which a push reports its progress, and the trait of their receivers.
+//! The events with which a push (an upload of store paths to a cache on a node) reports progress, and their receiver.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -7,24 +7,24 @@ use std::time::Duration;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
 
-/// A progress event. Each path ends exactly once.
+/// A progress event. Each path gets exactly one of `Pushed`, `Cached`, `Upstream`, `Excluded` and `Failed`.
 #[derive(Debug)]
 pub enum PushEvent<'a> {
     /// How far the upload is, and the first path that it has not finished. Emitted twice a second, if the observer
     /// [requests it](PushObserver::shows_progress).
     Progress(PushProgress, Option<&'a StorePath>),
-    /// The upload has ended, after the node took this many bytes of chunks, counted as sent.
+    /// The upload has ended. The node has accepted this many bytes of chunks, compressed as they were sent.
     Ended(u64),
     /// The path is now in the cache, after sending this many uncompressed bytes in this time.
     Pushed(&'a PathInfo, u64, Duration),
     /// The path was already in the cache.
     Cached(&'a PathInfo),
-    /// The path is skipped because the upstream key of this name signed it.
+    /// The path is skipped because another cache, such as cache.nixos.org, has signed it with the key of this name.
     Upstream(&'a PathInfo, &'a str),
     /// The path is left out for this reason, such as `--exclude`. That is no failure.
     Excluded(&'a PathInfo, &'a str),
-    /// The path is cached, but the node cannot announce it to the cluster. Emitted once, after the
-    /// path is pushed or found cached.
+    /// The path is cached, but has too many references to be announced to the other nodes, so only this node serves it.
+    /// This is emitted once, after the path is pushed or found cached.
     Unannounced(&'a StorePath),
     /// Nix will refuse to unpack the path, because this file is nested too deeply or has too long a
     /// name. Emitted each time the NAR is read.
@@ -40,7 +40,7 @@ pub enum PushEvent<'a> {
 /// How far an upload is, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PushProgress {
-    /// The NARs of all its paths.
+    /// The total size of the uncompressed NARs of all its paths.
     pub total: u64,
     /// The part of `total` that has been sent, or need not be.
     pub done: u64,

@@ -1,4 +1,5 @@
-//! Measures the stored size of paths whose uncompressed NAR exceeds the free space under the node's size cap.
+//! Measures how much space a path of a push would take on the node, which stores NARs as compressed, deduplicated
+//! chunks. A path may thus fit below the node's size cap even though its uncompressed NAR does not.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -22,6 +23,7 @@ pub(super) fn recheck_compressed_size(paths: &mut [PlannedPushPath], params: Chu
     }
 }
 
+/// Chunks and compresses the path's NAR as the node would, and stops once it exceeds `capacity` bytes.
 fn fits_compressed(path: &LocalPath, capacity: u64, params: ChunkerParams) -> bool {
     let mut len = 0;
     let mut known = BTreeSet::new();
@@ -43,11 +45,9 @@ fn fits_compressed(path: &LocalPath, capacity: u64, params: ChunkerParams) -> bo
             ControlFlow::Continue(())
         }
     });
-    chunker.finish(&mut |chunk| {
-        add(chunk);
-    });
+    chunker.finish(&mut |chunk| _ = add(chunk));
     read.is_ok() && len <= capacity
 }
 
-/// Approximate pack and index overhead per chunk, in bytes.
+/// The approximate bytes that the node needs to store and index a chunk, besides its compressed data.
 const RECORD_LEN: u64 = 128;

@@ -1,5 +1,5 @@
-//! Measures how far an upload is. A chunk counts when it has left the machine or the node turns out
-//! to have it, and not when it is read: reading is up to 24 MiB ahead.
+//! Measures how far the upload of a push is. A chunk counts when it has left the machine, or when the node (the server)
+//! turns out to have it. It does not count when it is read, since reading is up to 24 MiB ahead.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -33,10 +33,11 @@ struct ByteCounts {
 
 /// The request bodies that were made of one window, which is a run of chunks a few MiB long.
 pub(super) struct WindowTransfer {
-    /// The path and the plain length of each chunk.
+    /// The index of the path, and the uncompressed length, of each chunk.
     pub(super) chunks: Vec<(usize, u64)>,
-    /// Bytes in all bodies.
+    /// The total length of the bodies in bytes, compressed as they are sent.
     pub(super) len: u64,
+    /// For each body, a live count of the bytes that were written to its socket.
     pub(super) bodies: Vec<BytesWritten>,
 }
 
@@ -84,6 +85,7 @@ impl ProgressMeter {
         self.lock().done[path] += len;
     }
 
+    /// Counts a path as entirely done, whether it was pushed or has failed.
     pub(super) fn end(&self, path: usize) {
         self.lock().done[path] = self.nar_sizes[path];
     }
@@ -96,12 +98,13 @@ impl ProgressMeter {
         TransferGuard { meter: self, id }
     }
 
-    /// Bytes of the finished transfers.
+    /// Returns the bytes of the finished transfers.
     pub(super) fn sent(&self) -> u64 {
         self.lock().sent
     }
 
-    /// The current progress, given that `unacknowledged` of the written bytes are still in their sockets.
+    /// Returns the progress, given that `unacknowledged` of the written bytes are still in their sockets. Progress is
+    /// in NAR bytes, but sockets count compressed ones, so a running transfer counts by the share that has arrived.
     fn progress(&self, unacknowledged: u64) -> PushProgress {
         let counts = self.lock();
         let mut len = 0;
@@ -133,10 +136,8 @@ impl ProgressMeter {
                 *bytes.entry(*path).or_default() += len;
             }
         }
-        bytes
-            .into_iter()
-            .max_by_key(|(_, len)| *len)
-            .map(|(path, _)| path)
+        let (path, _) = bytes.into_iter().max_by_key(|(_, len)| *len)?;
+        Some(path)
     }
 
     fn first_unfinished(&self, batches: &[UploadBatch]) -> Option<usize> {

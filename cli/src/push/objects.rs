@@ -20,7 +20,7 @@ use crate::nix::realisations::Realisation;
 use crate::push::debug_info::debug_files;
 use crate::push::event::{PushEvent, PushObserver};
 
-/// A possible source of objects, inspected at send time.
+/// Something from which objects may be uploaded. Whether it has any is found out only when it is sent.
 pub(super) enum ObjectSource {
     /// A derivation that was perhaps built here.
     Derivation(BuildLogs, StorePath),
@@ -59,10 +59,8 @@ pub(super) async fn send(
 impl ObjectSource {
     /// The debug information of `paths`, and their build logs if `logs` is given.
     pub(super) fn for_paths(paths: &[Arc<LocalPath>], logs: Option<&BuildLogs>) -> Vec<Self> {
-        let derivers: BTreeSet<_> = paths
-            .iter()
-            .flat_map(|path| path.info.deriver.clone())
-            .collect();
+        let infos = paths.iter().map(|path| &path.info);
+        let derivers: BTreeSet<_> = infos.flat_map(|info| info.deriver.clone()).collect();
         let log = |deriver| Some(Self::Derivation(logs?.clone(), deriver));
         let paths = paths.iter().cloned().map(Self::Path);
         derivers.into_iter().filter_map(log).chain(paths).collect()
@@ -113,7 +111,7 @@ enum ObjectError {
 }
 
 impl ObjectError {
-    /// Whether later objects would fail the same way.
+    /// Whether later objects would fail the same way. The statuses 400 and 413 concern only this object's contents.
     fn is_persistent(&self) -> bool {
         match self {
             Self::Log(_) => false,

@@ -1,4 +1,8 @@
-//! Decides from the node's response which paths to send. Does no I/O.
+//! Decides from the node's reply to a push plan which paths to send. Does no I/O.
+//!
+//! A path that an *upstream* (another cache, such as cache.nixos.org) has signed is skipped, since Nix can fetch it
+//! there. The reply gives some upstream keys in full (`skip_signed_by`), whose signatures must verify. It gives others
+//! only by name (`upstream_key_names`), and for those a signature with that name is enough.
 
 use std::collections::BTreeSet;
 
@@ -24,8 +28,7 @@ pub(crate) struct PlannedPushPath {
 pub(crate) enum SendDecision {
     /// The path is missing in the cache.
     Send {
-        /// An upstream key named by a signature that does not verify. The path is therefore not
-        /// known to be upstream.
+        /// The name of an upstream key whose signature on the path does not verify, so that the path is sent after all.
         unproven: Option<String>,
     },
     /// The cache has the path.
@@ -34,7 +37,8 @@ pub(crate) enum SendDecision {
     Upstream { key: String },
     /// The NAR exceeds the node's size limit.
     TooLarge { nar_size_max: u64 },
-    /// A NAR of this size does not fit below the size cap of the node.
+    /// The NAR exceeds `capacity`, the bytes that fit below the node's size cap even if it evicts all that it can.
+    /// `because` says why the node cannot free more.
     OverSizeCap {
         capacity: u64,
         because: Option<String>,
@@ -42,7 +46,8 @@ pub(crate) enum SendDecision {
 }
 
 impl PlannedPushPath {
-    /// The path as a filter sees it. `in_cluster` has the paths that other members keep.
+    /// Returns the path and where it is available, as the filter of `--exclude` and `--size-max` needs to know.
+    /// `in_cluster` has the paths that other members keep.
     pub(crate) fn located(
         &self,
         in_cluster: &BTreeSet<StorePathHash>,
@@ -78,6 +83,7 @@ pub(crate) fn decide(
             return SendDecision::Cached;
         }
         let upstream_key = upstream_keys.key_name(info, &closure.store_dir);
+        // `upstream_key` is either a full key whose signature has verified, or one that is known only by name.
         let is_proven = upstream_key.is_some_and(is_skipped_key);
         match upstream_key {
             Some(key) if filters => SendDecision::Upstream { key: key.into() },
@@ -97,7 +103,7 @@ pub(crate) fn decide(
     };
     let plan = |mut path: LocalPath| {
         let decision = decide_path(&path.info);
-        // Most paths of a closure are not sent, and verifying takes time.
+        // Only the paths to send lose their bad signatures, since verifying takes time and most paths are not sent.
         if !matches!(
             decision,
             SendDecision::Cached | SendDecision::Upstream { .. }
@@ -114,7 +120,6 @@ pub(crate) fn decide(
     closure.paths.into_iter().map(plan).collect()
 }
 
-/// The number of paths with each decision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DecisionCounts {
     pub(crate) send: u64,
@@ -127,14 +132,14 @@ impl DecisionCounts {
     pub(crate) fn from_plan(plan: &[PlannedPushPath]) -> Self {
         let mut counts = Self::default();
         for planned in plan {
-            *match planned.decision {
-                SendDecision::Send { .. } => &mut counts.send,
-                SendDecision::Cached => &mut counts.cached,
-                SendDecision::Upstream { .. } => &mut counts.upstream,
+            match planned.decision {
+                SendDecision::Send { .. } => counts.send += 1,
+                SendDecision::Cached => counts.cached += 1,
+                SendDecision::Upstream { .. } => counts.upstream += 1,
                 SendDecision::TooLarge { .. } | SendDecision::OverSizeCap { .. } => {
-                    &mut counts.too_large
+                    counts.too_large += 1
                 }
-            } += 1;
+            }
         }
         counts
     }

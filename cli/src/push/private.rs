@@ -11,7 +11,8 @@ use attic_store::{CacheName, PathInfo, StorePathHash};
 
 use crate::client::{Client, ClientError};
 
-/// The paths that are not known to be public.
+/// Returns the `paths` that are private, or that no online member can classify. `is_stored` marks those that a private
+/// cache has now. The keys that this machine's Nix trusts tell the node which outsiders' private caches it uses.
 pub(crate) async fn find(
     client: &Client,
     cache: &CacheName,
@@ -26,6 +27,7 @@ pub(crate) async fn find(
             trusted_keys: Some(trusted_keys(Path::new("/"))),
         };
         let report = match client.private_paths(&query).await? {
+            // An older node sends one list, of the paths that are or may be private.
             PrivateReply::Paths(private) => PrivatePathsReport {
                 private,
                 ..PrivatePathsReport::default()
@@ -47,13 +49,13 @@ pub(crate) async fn find(
     Ok(found)
 }
 
-/// Groups of paths that each fit a request.
+/// Splits `paths` into groups that each fit into one request.
 fn split_for_requests(paths: Vec<PathInfo>) -> Vec<Vec<PathInfo>> {
     let mut parts = Vec::new();
     let mut part = Vec::new();
     let mut part_len = 0;
     for mut info in paths {
-        // References serve only to verify signatures.
+        // The node needs the references only to verify signatures, so an unsigned path is sent without them.
         if info.signatures.is_empty() {
             info.references.clear();
         }
@@ -70,5 +72,5 @@ fn split_for_requests(paths: Vec<PathInfo>) -> Vec<Vec<PathInfo>> {
     parts
 }
 
-/// A node may limit bodies to a MiB.
+/// The most bytes of JSON for the paths of one request. A node may limit bodies to a MiB.
 const PART_LEN_MAX: usize = 512 << 10;

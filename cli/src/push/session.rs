@@ -1,4 +1,4 @@
-//! Push sessions and the client's record of the chunks sent in them.
+//! Opens push *sessions*, in which the node keeps uploaded chunks until they are committed, and tracks the sent chunks.
 //!
 //! The node requires proof of possession for chunks not sent in the session, so both sides must
 //! agree on which were sent. [`SentChunks`] is the client's record. Chunks of an interrupted
@@ -19,17 +19,16 @@ use crate::client::{Client, ClientError};
 
 #[derive(Debug)]
 pub(super) struct UploadSession {
-    /// Its name in URLs.
+    /// The session's name in URLs.
     pub(super) id: String,
-    /// Key of its possession proofs.
+    /// The node's key for *possession proofs*: keyed hashes that show that the client has a chunk's actual bytes.
     pub(super) challenge: [u8; 32],
     /// Whether the node requires a proof for every chunk that it is queried about.
     pub(super) prove_chunks: bool,
     /// Whether the node accepts build times. Older nodes refuse a commit that has any.
     pub(super) takes_build_times: bool,
-    /// Sequence number within the push.
+    /// The number of sessions that this push has had before this one.
     pub(super) generation: u64,
-    /// Chunks sent in this session.
     pub(super) sent_chunks: Arc<SentChunks>,
     /// Set when an upload finds that the node no longer has the session.
     pub(super) lost: AtomicBool,
@@ -38,13 +37,11 @@ pub(super) struct UploadSession {
 impl UploadSession {
     pub(super) fn new(grant: &SessionGrant, generation: u64) -> Result<Self, ClientError> {
         let bad = || ClientError::BadResponse("challenge of push session".to_owned(), None);
-        let challenge = HEXLOWER.decode(grant.challenge.as_bytes());
+        let decoded = HEXLOWER.decode(grant.challenge.as_bytes());
+        let challenge = decoded.map_err(|_| bad())?;
         Ok(Self {
             id: grant.id.clone(),
-            challenge: challenge
-                .map_err(|_| bad())?
-                .try_into()
-                .map_err(|_| bad())?,
+            challenge: challenge.try_into().map_err(|_| bad())?,
             prove_chunks: grant.prove_chunks,
             takes_build_times: grant.takes_build_times,
             generation,
@@ -61,7 +58,7 @@ pub(super) struct SessionSequence {
     client: Client,
     /// All paths to send.
     plan: PushPlan,
-    /// The paths whose quarantine was known when the push began.
+    /// The paths that were known to be *quarantined* (removed from the cache as bad) when the push began.
     quarantined: HashSet<StorePathHash>,
     current: Mutex<Arc<SessionSlot>>,
 }
@@ -132,18 +129,16 @@ impl SessionSequence {
         let slot = self.slot();
         let open = || async {
             let reply = request_session(&self.client, &self.plan).await?;
-            // The node treats a session's plan as consent to lift the quarantine of its paths, so a new one is fatal.
-            if reply
-                .quarantined
-                .iter()
-                .any(|hash| !self.quarantined.contains(hash))
-            {
+            // The node takes a plan as consent to bring quarantined paths back. The user has not seen a quarantine that
+            // is newer than the push, so that ends the push.
+            let was_known = |hash: &StorePathHash| self.quarantined.contains(hash);
+            if !reply.quarantined.iter().all(was_known) {
                 return Err(ClientError::Quarantined);
             }
-            let session = reply
-                .session
-                .map(|grant| UploadSession::new(&grant, slot.generation));
-            Ok(session.transpose()?.map(Arc::new))
+            let Some(grant) = reply.session else {
+                return Ok(None);
+            };
+            Ok(Some(Arc::new(UploadSession::new(&grant, slot.generation)?)))
         };
         slot.session.get_or_try_init(open).await.cloned()
     }
@@ -167,7 +162,8 @@ pub(crate) async fn request_dry_run(
     Ok(reply)
 }
 
-/// Queries the node about all paths of `plan`, in as many requests as that takes. They share one session.
+/// Queries the node about all paths of `plan`, in as many requests as that takes. The requests share one session, and
+/// their replies are merged: lists of paths are joined, and the free space (`room`) is the smallest reported.
 pub(super) async fn request_session(
     client: &Client,
     plan: &PushPlan,
@@ -203,13 +199,14 @@ pub(super) async fn request_session(
         reply.not_on_server.extend(more.not_on_server);
         reply.room = reply.room.into_iter().chain(more.room).min();
         reply.full_because = more.full_because.or(reply.full_because);
-        // Each response credits the space of the paths that its own part replaces.
+        // Each reply adds to the quota the space of the paths that its own part replaces, so the largest value is used.
         reply.quota_left = reply.quota_left.max(more.quota_left);
     }
     Ok(reply)
 }
 
-/// Sends one plan request. An older node refuses the list of references, so it gets them as ordinary pushes.
+/// Sends one plan request. An older node refuses `references`, which marks the paths that the client did not build. The
+/// request is then repeated without these marks.
 async fn send_plan(client: &Client, mut plan: PushPlan) -> Result<PushPlanReply, ClientError> {
     match client.plan_push(&plan).await {
         Err(error) if error.status() == Some(400) && !plan.references.is_empty() => {
@@ -320,6 +317,7 @@ impl SentChunks {
         }
     }
 
+    /// Returns whether any of `ids` is in flight, and whether any is unsure.
     fn outstanding(&self, ids: &HashSet<ChunkId>) -> (bool, bool) {
         let chunks = self.lock();
         let any = |state| ids.iter().any(|id| chunks.get(id) == Some(&state));
@@ -360,8 +358,8 @@ impl Drop for ChunkAssignment {
     }
 }
 
-/// Chunks after which a fresh session is opened: some 32 GiB of plain bytes, 16 MiB of memory. A
-/// single NAR may exceed it, as it may any bound on lists of its chunks.
+/// A fresh session is opened after this many chunks, which are some 32 GiB of NARs and take 16 MiB to track. That
+/// happens only between batches of paths, so a single large NAR may exceed the limit.
 const SENT_CHUNKS_MAX: usize = 1 << 18;
 
 #[cfg(test)]

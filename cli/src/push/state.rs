@@ -1,4 +1,5 @@
-//! State shared by the workers of a push: taken and finished batches, failed paths, and whether to stop.
+//! The state that the workers of a push share. Each worker uploads one numbered *batch* of paths at a time, and commits
+//! it only after the batches that contain its references. A path whose reference has failed is not pushed.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -65,7 +66,7 @@ impl PushState {
         paths.intersection(&state.failed_names).next().cloned()
     }
 
-    /// Ends the push. Only the first reason is kept.
+    /// Makes all workers give up their remaining paths. Only the first reason is kept.
     pub(super) fn stop(&self, reason: String) {
         self.lock().stop_reason.get_or_insert(reason);
     }

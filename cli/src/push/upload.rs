@@ -1,11 +1,12 @@
 //! Uploads the batches of a push: reads each NAR once, queries the node, sends the missing chunks, and commits.
 //!
-//! A batch is sent in rounds. After a transient failure (a lost session, lost chunks, or a chunk
-//! that another batch failed to send), the next round rereads the NARs and sends only the missing
-//! chunks.
+//! A *batch* is some paths that are committed together. Its NARs are read in *windows* of a few MiB of chunks. The node
+//! keeps uploaded chunks in a *session* until the commit. For a chunk that it has from elsewhere, the client sends a
+//! *proof*: a keyed hash that shows that it has the bytes. `todo` and `at` are indexes into `BatchUploader::paths`.
 //!
-//! If the node runs out of space, the push stops after committing the fully uploaded paths of all
-//! batches in flight.
+//! A batch is sent in *rounds*. After a transient failure (a lost session, lost chunks, or a chunk that another batch
+//! failed to send), the next round rereads the NARs and sends only the missing chunks. If the node runs out of space,
+//! the push stops after committing the fully uploaded paths of all batches in flight.
 
 use std::collections::BTreeMap;
 use std::collections::{HashMap, HashSet};
@@ -46,7 +47,7 @@ pub(super) struct BatchUploader {
     pub(super) sessions: SessionSequence,
     pub(super) paths: Vec<Arc<LocalPath>>,
     pub(super) build_seconds: BTreeMap<StorePath, u32>,
-    /// The NAR source; `None` for the local store.
+    /// The source of the NARs in an import from another cache. With `None`, they come from the local store.
     pub(super) nars: Option<Arc<dyn NarSource>>,
     pub(super) batches: Vec<UploadBatch>,
     pub(super) params: ChunkerParams,
@@ -54,6 +55,7 @@ pub(super) struct BatchUploader {
     pub(super) windows: Arc<WindowPool>,
     pub(super) encoders: EncoderPool,
     pub(super) in_flight: InFlightLimit,
+    /// Limits the concurrent requests to the number that the node allows.
     pub(super) requests: Semaphore,
     pub(super) observer: Arc<dyn PushObserver>,
     pub(super) meter: ProgressMeter,
@@ -105,6 +107,7 @@ impl BatchUploader {
         let mut rounds = 0;
         while !todo.is_empty() {
             let failure = match self.run_round(batch, &mut todo).await {
+                // If paths are left after a successful round, the commit has found chunks of them missing.
                 Ok(()) => "the node keeps losing chunks".to_owned(),
                 Err(RoundError::Unreadable(UnreadablePath { path, source })) => {
                     self.fail(todo.remove(path), &chain(&source));
@@ -154,7 +157,7 @@ impl BatchUploader {
             return Err(RoundError::Stopped(reason));
         }
         let Some(session) = self.sessions.current().await? else {
-            // Committed by an earlier round whose response was lost, or by another client.
+            // The cache has all paths: an earlier round whose response was lost has committed them, or another client.
             for at in todo.drain(..) {
                 self.succeed(at, 0, Duration::ZERO);
             }
@@ -180,6 +183,7 @@ impl BatchUploader {
             self.keep_complete_paths(failure, session, todo, &mut uploads)
                 .await?;
         }
+        // The batches with these paths' references must be committed first. Some references may have failed there.
         self.state.wait_for(&batch.after).await;
         self.leave_out_dangling(todo, &mut uploads);
         if uploads.is_empty() {
@@ -191,6 +195,7 @@ impl BatchUploader {
             match outcome {
                 CommitOutcome::Ok { untold, .. } => {
                     self.succeed(at, upload.sent_bytes, upload.took);
+                    // The path has too many references to be announced to the cluster, so only this node serves it.
                     if untold {
                         let path = &self.paths[at].info.path;
                         self.observer.event(&PushEvent::Unannounced(path));
@@ -198,9 +203,8 @@ impl BatchUploader {
                 }
                 CommitOutcome::MissingChunks { missing } => {
                     let chunk = |&at: &u32| upload.chunks.get(at as usize);
-                    session
-                        .sent_chunks
-                        .mark_missing(missing.iter().filter_map(chunk));
+                    let lost = missing.iter().filter_map(chunk);
+                    session.sent_chunks.mark_missing(lost);
                     todo.push(at);
                 }
                 CommitOutcome::Rejected { message } => {
@@ -237,7 +241,8 @@ impl BatchUploader {
         }
     }
 
-    /// Implements `transfer`. On failure, requests in flight remain in `sending`.
+    /// Implements `transfer`. For each window, it queries the node and spawns a task that sends the missing chunks. On
+    /// failure, the requests in flight remain in `sending`.
     async fn transfer_by(
         self: &Arc<Self>,
         sending: &mut JoinSet<Result<(), RoundError>>,
@@ -255,7 +260,8 @@ impl BatchUploader {
         let mut already_sent = HashSet::new();
         while let Some(window) = windows.recv().await {
             let window = Arc::new(window.map_err(RoundError::Unreadable)?);
-            // A local node gets no hint: sending it the bytes costs less than its search for them in the Nix store.
+            // The hint names the window's middle path, in which the node looks for the chunks in its own Nix store. A
+            // local node gets no hint, since sending it the bytes costs less than that search.
             let middle = if self.client.endpoint().is_loopback() {
                 None
             } else {
@@ -268,25 +274,17 @@ impl BatchUploader {
                 join(sending).await?;
             }
             if actions.contains(&ChunkAction::Send) {
-                let to_send: Vec<_> = window
-                    .chunks
-                    .iter()
-                    .zip(&actions)
-                    .filter(|(_, action)| **action == ChunkAction::Send)
-                    .map(|(chunk, _)| chunk.clone())
-                    .collect();
-                let chunks = to_send
-                    .iter()
-                    .map(|chunk| (todo[chunk.path], chunk.len()))
-                    .collect();
+                let mut to_send = Vec::new();
+                let mut chunks = Vec::new();
+                for (chunk, action) in window.chunks.iter().zip(&actions) {
+                    if *action == ChunkAction::Send {
+                        to_send.push(chunk.clone());
+                        chunks.push((todo[chunk.path], chunk.len()));
+                    }
+                }
                 let upload = Arc::clone(self);
-                sending.spawn(upload.send(
-                    Arc::clone(session),
-                    window,
-                    to_send,
-                    chunks,
-                    assignment,
-                ));
+                let session = Arc::clone(session);
+                sending.spawn(upload.send(session, window, to_send, chunks, assignment));
             }
         }
         while !sending.is_empty() {
@@ -394,7 +392,7 @@ impl BatchUploader {
         }
     }
 
-    /// Encodes and sends the chunks `to_send` of a window. `chunks` describes them to the meter.
+    /// Encodes and sends the chunks `to_send` of a window. `chunks` has the path and length of each, for the meter.
     async fn send(
         self: Arc<Self>,
         session: Arc<UploadSession>,
@@ -439,6 +437,7 @@ impl BatchUploader {
         Ok(())
     }
 
+    /// Asks the node to assemble each path from its chunks and add it to the cache. Returns an outcome for each path.
     async fn commit(
         &self,
         session: &UploadSession,
@@ -541,7 +540,7 @@ impl InFlightLimit {
     }
 }
 
-/// Proves that the chunks `ids` of a window are here. Hashing them takes a few milliseconds at most.
+/// Returns a proof for each of the window's chunks `ids`. Hashing them takes a few milliseconds at most.
 fn prove(session: &UploadSession, window: &ChunkWindow, ids: &[ChunkId]) -> Vec<ChunkProof> {
     let chunks = window.chunks.iter();
     let plain: HashMap<_, _> = chunks.map(|p| (p.id, window.plain(p))).collect();
@@ -610,7 +609,7 @@ enum RoundError {
 }
 
 impl From<ClientError> for RoundError {
-    /// Every request but the plan names the session and nothing else that could be unknown.
+    /// A 404 means a lost session, since every request but the plan names nothing else that could be unknown.
     fn from(error: ClientError) -> Self {
         if error.is_not_found() {
             Self::SessionLost
@@ -620,14 +619,15 @@ impl From<ClientError> for RoundError {
     }
 }
 
-/// The scope that an error aborts.
+/// How much an error aborts: the round, which is then repeated, the batch, or the entire push.
 enum ErrorScope {
     Round,
-    /// The batch, without retries.
     Batch,
     Push,
 }
 
+/// A lost response, a timeout or an overloaded node may pass. An unreachable or full node (507), or missing rights,
+/// affect all paths. Any other refusal concerns the contents of this batch.
 fn scope_of(error: &ClientError) -> ErrorScope {
     match error.status() {
         None if error.may_have_run() => ErrorScope::Round,
@@ -641,9 +641,9 @@ fn is_full(error: &ClientError) -> bool {
     error.status() == Some(507)
 }
 
-/// Chunks of a path that a commit names itself: 128 KiB, about half a GiB of NAR.
+/// The most chunk ids of a path that go into the commit request itself. They take 128 KiB, for about 0.5 GiB of NAR.
 const INLINE_MAX: usize = 4096;
-/// Attempts at a batch; each already repeats its requests.
+/// The most rounds for a batch. Few are needed, since the client already retries each request.
 const ROUNDS_MAX: u32 = 5;
 /// Windows of one batch that are compressed or sent while the next one is read.
 pub(super) const SENDING_MAX: usize = 2;

@@ -1,5 +1,5 @@
-//! Tells the node which paths builds were made with. A compiler is in no closure of what it
-//! compiles, and would otherwise expire while it is in daily use.
+//! Tells the node which paths the pushed builds were made with, so that these count as used. A cache expires paths that
+//! are not used. A compiler is in no closure of what it compiles, so it would otherwise expire while in daily use.
 
 use std::collections::BTreeSet;
 
@@ -11,30 +11,26 @@ use tokio::task::spawn_blocking;
 use crate::client::Client;
 use crate::nix::{Closure, LocalPath, LocalStore};
 
-/// The builds of one push.
 pub(crate) struct PushedBuilds {
     derivations: BTreeSet<StorePath>,
-    /// All paths of the push, which renews their closures by itself.
+    /// All paths of the push. They need no report, since pushing a path counts as a use.
     pushed: BTreeSet<StorePath>,
 }
 
 impl PushedBuilds {
     pub(crate) fn of(closure: &Closure, is_built: impl Fn(&LocalPath) -> bool) -> Self {
         let built = closure.paths.iter().filter(|path| is_built(path));
+        let pushed = closure.paths.iter().map(|path| path.info.path.clone());
         Self {
             derivations: built.filter_map(|path| path.info.deriver.clone()).collect(),
-            pushed: closure
-                .paths
-                .iter()
-                .map(|path| path.info.path.clone())
-                .collect(),
+            pushed: pushed.collect(),
         }
     }
 
     /// Reports the builds' inputs. Errors, as with an older node, are ignored: the next build reports its inputs again.
     ///
-    /// The inputs come with their closures, since the cache may have a tool but not its wrapper.
-    /// `inputs` has those that were looked up already.
+    /// The inputs are reported with their closures, since the cache may have a tool but not the wrapper that a build
+    /// names. `inputs` has those that were looked up in the store already.
     pub(crate) async fn report_inputs(
         self,
         client: &Client,

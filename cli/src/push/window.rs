@@ -19,7 +19,7 @@ use crate::import::{ImportError, NarSource};
 use crate::nix::LocalPath;
 use crate::push::event::{PushEvent, PushObserver};
 
-/// Some consecutive chunks of the NARs of a batch.
+/// Some consecutive chunks of the NARs of a batch, which is a group of paths that are uploaded together.
 #[derive(Debug)]
 pub(super) struct ChunkWindow {
     /// In NAR order, path after path.
@@ -29,7 +29,6 @@ pub(super) struct ChunkWindow {
     _permit: OwnedSemaphorePermit,
 }
 
-/// One chunk in a window.
 #[derive(Clone, Debug)]
 pub(super) struct WindowChunk {
     /// Position of its path in the list that is read.
@@ -39,7 +38,6 @@ pub(super) struct WindowChunk {
 }
 
 impl WindowChunk {
-    /// Length of the plain chunk in bytes.
     pub(super) fn len(&self) -> u64 {
         self.range.len() as u64
     }
@@ -95,7 +93,6 @@ impl WindowPool {
 /// A path that is unreadable or does not match Nix's metadata.
 #[derive(Debug)]
 pub(super) struct UnreadablePath {
-    /// Position of the path.
     pub(super) path: usize,
     pub(super) source: NarReadError,
 }
@@ -114,7 +111,7 @@ pub(crate) enum NarReadError {
 /// local store, and cuts them into chunks.
 ///
 /// The channel ends after the last window or the first failure. Dropping it stops the reading. `observer` gets an event
-/// for each path that Nix will refuse.
+/// for each path that Nix will refuse to unpack, because a file in it is nested too deeply or has too long a name.
 pub(super) fn read(
     paths: Vec<Arc<LocalPath>>,
     nars: Option<Arc<dyn NarSource>>,
@@ -192,7 +189,6 @@ fn read_path(
     Ok(refused)
 }
 
-/// Fills windows and sends them off.
 struct WindowFiller {
     window: Option<ChunkWindow>,
     pool: Arc<WindowPool>,
@@ -233,9 +229,9 @@ impl WindowFiller {
 /// Bytes of chunks in a window.
 pub(super) const WINDOW_LEN: usize = 4 << 20;
 const _: () = assert!(WINDOW_LEN >= CHUNK_LEN_MAX);
-/// One to fill, one in the queue, two being sent.
+/// A batch needs four windows to run without pauses: one to fill, one in the channel, and two that are being sent.
 const WINDOWS_MIN: usize = 4;
-/// With the frames made from them: 48 MiB.
+/// Six windows and the compressed request bodies made from them take up to 48 MiB.
 pub(super) const WINDOWS_MAX: usize = 6;
 /// Windows read but not yet processed.
 const QUEUED_WINDOWS: usize = 1;

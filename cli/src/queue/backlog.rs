@@ -30,8 +30,8 @@ impl Backlog {
         &self.entries
     }
 
-    /// Adds a path. An existing entry is left unchanged, unless it has failed and the path is now built, or built
-    /// again.
+    /// Adds a path. An existing entry is kept, unless it has failed and the new entry comes from a build (it names a
+    /// derivation): either the old one was only queued as a reference, or Nix has just built the path again.
     pub(crate) fn add(&mut self, path: StorePath, entry: QueueEntry) {
         let is_new = self.entries.get(&path).is_none_or(|old| {
             old.failures > 0
@@ -70,7 +70,7 @@ impl Backlog {
         }
     }
 
-    /// Requeues a batch that failed through no fault of its paths.
+    /// Requeues a batch that failed through no fault of its paths, so they neither count a failure nor are held back.
     pub(crate) fn put_back_because(&mut self, mut batch: QueueBatch, reason: &str) {
         for entry in batch.values_mut() {
             entry.reason = Some(reason.to_owned());
@@ -103,8 +103,8 @@ impl Backlog {
         dropped
     }
 
-    /// Marks failed paths as held back: they stay queued because of a private or quarantined path. Such inputs are
-    /// recorded, since Nix may collect their derivations.
+    /// Marks failed paths as *held back*: they stay queued because they need a private or *quarantined* (removed as
+    /// bad) path. Such inputs are recorded in `held_for`, since Nix may collect the derivations that name them.
     pub(crate) fn hold_back(
         &mut self,
         held_back: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,

@@ -19,10 +19,10 @@ pub(crate) fn switch_thread(user: u32, group: u32, groups: &[u32]) -> io::Result
     Ok(())
 }
 
-/// This program with its arguments.
+/// Returns a command that runs this program again with the same arguments.
 pub(crate) fn same_command() -> io::Result<Command> {
     let program = env::current_exe()?;
-    // The link also works for a user who may not enter the program's directory, such as root's home.
+    // `/proc/self/exe` also works for a user who may not enter the program's directory, such as root's home.
     let mut command = if cfg!(target_os = "linux") {
         Command::new("/proc/self/exe")
     } else {
@@ -41,7 +41,8 @@ pub(crate) fn run_again_as(user: u32, group: u32, home: &Path, unset: &[&str]) -
     for variable in unset {
         command.env_remove(variable);
     }
-    // The Nix daemon may admit only the members of a group, and `Command` would drop them all.
+    // The Nix daemon may admit only the members of some group. `Command::uid` would drop all supplementary groups, so
+    // this thread takes on the user's identity itself before the `exec`.
     #[cfg(target_os = "linux")]
     if let Err(error) = switch_thread(user, group, &groups_of(user)) {
         return error;
@@ -51,7 +52,7 @@ pub(crate) fn run_again_as(user: u32, group: u32, home: &Path, unset: &[&str]) -
     command.env("HOME", home).exec()
 }
 
-/// Empty for a user without an account.
+/// Returns the ids of the user's groups. The list is empty for a user without an account.
 #[cfg(target_os = "linux")]
 fn groups_of(user: u32) -> Vec<u32> {
     let Ok(listed) = Command::new("id").args(["-G", &user.to_string()]).output() else {

@@ -1,4 +1,5 @@
-//! Creates and removes the links that keep queued paths from Nix's garbage collector.
+//! Creates and removes *roots*: the links that keep the paths in a push queue from Nix's garbage collector. Nix's
+//! post-build-hook queues paths, and a *worker* pushes them. While no worker runs, the number of roots is limited.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -17,8 +18,8 @@ impl PushQueue {
         self.roots().join(path.to_string())
     }
 
-    /// Creates the root of a path, unless that could fill the disk. A path that Nix collects because it has no root is
-    /// counted as dropped.
+    /// Creates the root of a path, unless that could fill the disk. A root is best effort, so errors are ignored: a
+    /// path that Nix collects before its push is counted as dropped.
     pub(crate) fn link(&self, store_dir: &Path, path: &StorePath) {
         if roots::is_nearly_full(store_dir) {
             self.prune_roots();
@@ -32,7 +33,8 @@ impl PushQueue {
         let _ = fs::remove_file(self.root_of(path));
     }
 
-    /// Removes the root of a path that has been tried, unless it is still queued and may be pushed soon.
+    /// Removes the root of a path after an attempt to push it. The root stays if the path is still queued (`entry`), is
+    /// less than a day old, and is not held back for needing a private or quarantined path, which may last long.
     pub(crate) fn review_root(&self, path: &StorePath, entry: Option<&QueueEntry>) {
         let is_spared = entry.is_some_and(|entry| {
             entry.hold.is_none() && unix_now().abs_diff(entry.since) < roots::AGE_MAX
@@ -42,7 +44,7 @@ impl PushQueue {
         }
     }
 
-    /// See [`roots::prune`].
+    /// Removes the roots that are a day old, or all if the disk is nearly full. Returns how many builds still have one.
     pub(crate) fn prune_roots(&self) -> usize {
         roots::prune(&self.dir, unix_now())
     }

@@ -54,7 +54,7 @@ impl LoggingGuard {
         Ok(Self { spans })
     }
 
-    /// Flushes pending spans; takes a few seconds at most.
+    /// Sends the spans that are still buffered, which takes a few seconds at most.
     pub(super) async fn stop(self) {
         if let Some(spans) = self.spans {
             // Spans that cannot be sent are dropped.
@@ -63,7 +63,7 @@ impl LoggingGuard {
     }
 }
 
-/// Formats fields as usual, but escapes control characters, which the default formatter passes through.
+/// Formats fields as usual, but escapes control characters, so that untrusted text cannot forge a line of the log.
 struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
@@ -101,7 +101,7 @@ fn span_exporter(endpoint: &str) -> Result<SdkTracerProvider> {
 
 /// The log filter. Targets in [`QUIET_TARGETS`] stay quiet unless `level` names them.
 fn log_filter(level: &str) -> Result<EnvFilter, ParseError> {
-    // libp2p reports routine work at the level `info`.
+    // libp2p reports routine work at the level `info`, so a general `info` shows only its warnings.
     let routine = if level.split(',').any(|part| part.trim() == "info") {
         "libp2p=warn,"
     } else {

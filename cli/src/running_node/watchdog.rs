@@ -7,7 +7,8 @@ use tokio::time::sleep;
 
 /// Sends the readiness notification, and starts the heartbeat. Does nothing unless systemd expects them.
 ///
-/// The heartbeat is a task among those that serve requests, so it stops when they are stuck.
+/// The heartbeat is a task among those that serve requests, so it stops when they are stuck. It is sent ten times per
+/// watchdog timeout, so that a short delay does not get the node killed.
 pub(super) fn start() {
     let _ = notify(false, &[NotifyState::Ready]);
     let mut limit_micros = 0;

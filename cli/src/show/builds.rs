@@ -1,4 +1,5 @@
-//! Prints the state of `build-once`: the builds that members are running, and the time that was saved.
+//! Prints the state of `build-once`, a feature with which Nix waits for another member's build of a derivation and
+//! fetches it, instead of building it too. It shows the builds that are running, and the time that was saved.
 
 use attic_node_core::api::builds::{BuildView, BuildsStatus};
 
@@ -19,20 +20,16 @@ pub(crate) fn print(ui: &Ui, is_on: Option<bool>, builds: &BuildsStatus) -> Resu
 }
 
 pub(crate) fn line(build: &BuildView) -> String {
-    let what = build
-        .path
-        .as_ref()
-        .map_or("a derivation", |path| path.name());
+    let path = build.path.as_ref();
+    let what = path.map_or("a derivation", |path| path.name());
     let who = build.member.as_deref().unwrap_or("this machine");
     let awaited = if build.is_awaited {
         "; Nix here waits for it"
     } else {
         ""
     };
-    format!(
-        "  {who} has been building {what} for {}{awaited}",
-        elapsed(build.seconds)
-    )
+    let time = elapsed(build.seconds);
+    format!("  {who} has been building {what} for {time}{awaited}")
 }
 
 const LINES_MAX: usize = 10;

@@ -1,4 +1,5 @@
-//! Prints the messages about the cluster and its members that several commands share.
+//! Prints the messages about the cluster and its members that several commands share. A *ticket* is an invitation to
+//! join. Tickets and members have *rights*: patterns for the names of the caches that they may read or write.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -11,6 +12,7 @@ use crate::client::Client;
 use crate::format::{count, suffix};
 use crate::ui::Ui;
 
+/// Reports that this node has left its cluster, and warns of the data that no other member has taken over.
 pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
     if reply.handed_off == 0 {
         ui.note(format_args!("✅ Left cluster \"{name}\""));
@@ -49,6 +51,7 @@ pub(crate) async fn show_port(ui: &Ui, client: &Client) {
     let Ok(cluster) = client.cluster().await else {
         return;
     };
+    // The addresses are libp2p multiaddresses, such as `/ip4/10.0.0.1/tcp/4001`.
     let port = |address: &String| {
         let (_, rest) = address.split_once("/tcp/")?;
         rest.split('/').next().map(str::to_owned)
@@ -78,7 +81,7 @@ fn is_loopback(multiaddr: &str) -> bool {
     matches!(ip, Some(Ok(ip)) if ip.is_loopback())
 }
 
-/// A member in a message: its name for a person, and also its id in a log.
+/// Names a member in a message: by its name on a terminal, and with its id too if the output goes to a log.
 pub(crate) fn member_label(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     match name {
         Some(name) if ui.message_screen().is_some() => name.to_owned(),
@@ -96,7 +99,7 @@ pub(crate) fn name_or_id(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     }
 }
 
-/// `3 of 3 members connected`. This node counts, as on the web page.
+/// Returns text like `3 of 3 members connected`. This node counts as connected, as it does on the web page.
 pub(crate) fn connected_text(other_connected: u64, members: u64) -> String {
     let connected = (other_connected + 1).min(members);
     format!("{connected} of {} connected", count(members, "member"))
@@ -109,12 +112,13 @@ pub(crate) fn patterns_text(patterns: &[String]) -> String {
     }
 }
 
-/// The suffix for the list of caches that a member or ticket may write.
+/// Returns the suffix that marks a member or ticket that may write caches, but does not get their signing keys.
 pub(crate) fn no_key_suffix(no_key: bool) -> &'static str {
     if no_key { " (no key)" } else { "" }
 }
 
-/// Warns of caches that the rights name but that are not shared: the first `invite` shares only the public ones.
+/// Warns of caches that the rights name, but that this node does not share with its cluster. The first `invite` shares
+/// only the public caches. The pattern `*` names no cache in particular, and so causes no warning.
 pub(crate) fn warn_of_unshared(ui: &Ui, read: &[String], write: &[String], caches: &[CacheView]) {
     let patterns: Vec<CachePattern> = read
         .iter()
@@ -127,10 +131,8 @@ pub(crate) fn warn_of_unshared(ui: &Ui, read: &[String], write: &[String], cache
             ui.warn(format_args!(
                 "\"{name}\" is not shared, so the member will not have it"
             ));
-            ui.hint(format_args!(
-                "share it with: {}",
-                ui.command(format_args!("cache configure {name} --share"))
-            ));
+            let command = ui.command(format_args!("cache configure {name} --share"));
+            ui.hint(format_args!("share it with: {command}"));
         }
     }
 }
@@ -143,7 +145,8 @@ pub(crate) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
     }
 }
 
-/// Advises new keys for the caches that a node may no longer write. With `--keep-old`, it could go on signing.
+/// Advises new signing keys for the caches that a node may no longer write. The old keys must be retired too, or the
+/// node could go on signing with them.
 pub(crate) fn advise_rotation(ui: &Ui, node: impl Display, caches: &[impl Display]) {
     for cache in caches {
         ui.hint(format_args!(

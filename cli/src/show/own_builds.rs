@@ -5,17 +5,17 @@ use attic_node_core::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
 
 use crate::format::{bytes, count, suffix};
 
-/// `3 paths (1.20 MiB) only here: 1 queued, 2 being copied; 1 path not on a server yet: attic is off`
+/// Returns a line like `3 paths (1.20 MiB) only here: 3 being copied; 1 path not on a server yet: s1 is full`.
 pub(crate) fn line(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "here")
 }
 
-/// The [`line()`] of another machine.
+/// Returns the [`line()`] for another member's builds.
 pub(crate) fn line_of_member(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "there")
 }
 
-/// The builds that `--packages-only` has kept on this machine.
+/// Returns the line about the builds that were not pushed, because `--packages-only` keeps them on this machine.
 pub(crate) fn stayed_line(builds: u64) -> String {
     let builds = count(builds, "build");
     format!("{builds} in the last week, by --packages-only; `attic-node doctor PATH` says why")
@@ -39,11 +39,10 @@ fn line_for(builds: &UnreplicatedBuilds, location: &str) -> String {
     }
     if builds.not_on_server_paths > 0 {
         let paths = count(builds.not_on_server_paths, "path");
-        let servers: Vec<String> = builds
-            .servers
-            .iter()
-            .map(|(name, state)| format!("{name} is {}", state_text(*state)))
-            .collect();
+        let mut servers = Vec::new();
+        for (name, state) in &builds.servers {
+            servers.push(format!("{name} is {}", state_text(*state)));
+        }
         let because = servers.join(", ");
         parts.push(format!("{about}{paths} not on a server yet: {because}"));
     }

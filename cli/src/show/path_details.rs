@@ -1,11 +1,12 @@
-//! Formats who stores a path, what refers to it, and when it expires.
+//! Formats who stores a path, what refers to it, and when it expires. A *pin* is a name that protects a path's closure
+//! from expiry. A path is *durable* if the cluster's S3 bucket has it.
 
 use attic_node_core::api::PathCopies;
 use attic_node_core::api::inspect::{PathExpiry, PathLifetime};
 
 use crate::format::{count, date};
 
-/// `this node, server, the bucket`
+/// Lists where a path is stored, such as `this node, server, the bucket`.
 pub(crate) fn holders_text(copies: &PathCopies) -> String {
     let mut names = Vec::new();
     if copies.here {
@@ -21,7 +22,7 @@ pub(crate) fn holders_text(copies: &PathCopies) -> String {
     names.join(", ")
 }
 
-/// `3 (the pin release, app-1.0, app-1.1)`
+/// Counts the pins and paths that refer to a path, and names the first few: `3 (the pin release, app-1.0, app-1.1)`.
 pub(crate) fn reference_count(lifetime: &PathLifetime) -> String {
     let pins = lifetime.pins.iter().map(|pin| format!("the pin {pin}"));
     let paths = lifetime.referrers.iter().map(|path| path.name().to_owned());

@@ -5,7 +5,7 @@ use attic_node_core::api::pushers::PusherView;
 use crate::format::{date, elapsed, suffix};
 use crate::input::members::short_id;
 
-/// `laptop`, `CI job on runner-3`, `server (token ci)`.
+/// Returns a name like `laptop`, `CI job on runner-3`, or `server (token ci)` for a client that pushed with a token.
 pub(crate) fn name(pusher: &PusherView) -> String {
     let job = suffix(pusher.ci_job.then_some("CI job on "));
     let name = pusher.name.clone().unwrap_or_else(|| short_id(pusher.node));
@@ -19,11 +19,8 @@ pub(crate) fn by_whom_and_when(pusher: &PusherView) -> String {
     let took = pusher
         .build_seconds
         .map(|seconds| format!(", after a build of {}", elapsed(seconds.into())));
-    format!(
-        "by {} [{}] on {}{}",
-        name(pusher),
-        short_id(pusher.node),
-        date(pusher.at),
-        suffix(took)
-    )
+    let who = name(pusher);
+    let id = short_id(pusher.node);
+    let when = date(pusher.at);
+    format!("by {who} [{id}] on {when}{}", suffix(took))
 }

@@ -4,7 +4,7 @@ use attic_node_core::api::health::FetchSavings;
 
 use crate::format::{bytes, count, date, elapsed};
 
-/// The text that follows the label "Saved".
+/// Returns the text after the label "Saved". The build time is a lower bound if that of some builds is unknown.
 pub(crate) fn line(savings: &FetchSavings) -> String {
     let since = date(savings.since);
     let mut parts = Vec::new();

@@ -1,4 +1,4 @@
-//! Prints the state of the disk and of the bucket.
+//! Prints the state of the node's disk and of the cluster's S3 bucket. Both store the chunks of NARs in *packs*.
 
 use attic_node_core::api::StoreUsage;
 use attic_node_core::api::bucket::{BucketGcReply, BucketView, PackTotals};
@@ -19,6 +19,7 @@ pub(crate) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
     ui.count_if_any("Damaged and not served", store.damaged_nars, "NAR")
 }
 
+/// Returns the disk usage of the node's store, with its size cap and the free space of the disk.
 pub(crate) fn disk_line(store: &StoreUsage) -> String {
     let used = bytes(store.disk_bytes);
     let [cap, free] = [store.size_cap, store.free_bytes].map(|len| len.map(bytes));
@@ -27,6 +28,7 @@ pub(crate) fn disk_line(store: &StoreUsage) -> String {
     format!("{used} ({limit}{free})")
 }
 
+/// Prints the result of a garbage collection in the bucket. Unneeded packs stay for the period `s3.grace` first.
 pub(crate) fn print_collected(ui: &Ui, reply: &BucketGcReply) -> Result<()> {
     let packs =
         |packs: PackTotals| format!("{}, {}", count(packs.count, "pack"), bytes(packs.bytes));
@@ -70,6 +72,7 @@ pub(crate) fn print_collected(ui: &Ui, reply: &BucketGcReply) -> Result<()> {
     Ok(())
 }
 
+/// Returns the bucket's status: whether this node writes it, the paths that wait for their upload, and any problem.
 pub(crate) fn bucket_line(bucket: &BucketView) -> String {
     let role = if bucket.writes { "writes" } else { "reads" };
     let waiting = count(bucket.waiting, "path");

@@ -1,4 +1,5 @@
-//! Installs the build hook of `build-once`, and removes it again if Nix does not call it.
+//! Installs the build hook of `build-once`, and removes it again if Nix does not call it. With this hook, Nix waits for
+//! a build that another member of the cluster is running and fetches its outputs, instead of building them too.
 
 use crate::doctor::build_once::check_hook;
 use crate::exit::{CliError, Result};
@@ -8,6 +9,7 @@ use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::ConfScope;
 
+/// Writes `hook` into the system's Nix settings (the default removes it), and restarts the daemon after its builds.
 pub(crate) fn set(changes: ChangeReporter, hook: BuildHookSetup) -> Result<()> {
     let machine = LockedMachine::lock(changes, ConfScope::of_system())?;
     let mut desired = machine.setup();

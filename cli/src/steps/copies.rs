@@ -1,4 +1,5 @@
-//! Implements `--wait=copied`: waits until pushed paths are safe without this machine ("with the team").
+//! Implements `--wait=copied`: waits until pushed paths are safe without this machine ("with the team"), because other
+//! members or the cluster's S3 bucket have copies.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +13,12 @@ use crate::exit::{CliError, Result};
 use crate::show::own_builds;
 use crate::ui::Ui;
 
-/// Fails if no copy of this cache's paths can ever be made.
+/// Fails if no copy of this cache's paths can ever be made. The node reports that even for a query about no paths.
 pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
     query_copies(client, cache, Some(&[])).await.map(drop)
 }
 
-/// Waits for copies of `paths`, or without them, of all that was pushed to this cache of the node.
+/// Waits for copies of `paths`. If that is `None`, waits for all paths that were pushed to this cache of the node.
 ///
 /// Returns whether they are with the team. While no server (a member that keeps every path) is on and has free space,
 /// another member's copy ends the wait, with a warning.
@@ -45,6 +46,7 @@ pub(crate) async fn wait(
             ));
             return Ok(false);
         }
+        // No member learns of a path that has too many references to be announced, or that is not in the cache.
         if left.count(&[OnlyHereReason::Unannounceable, OnlyHereReason::Absent]) > 0 {
             return Err(CliError::Incomplete(format!("no copy can be made: {line}")));
         }
@@ -57,10 +59,12 @@ pub(crate) async fn wait(
         bar.show(&line, total - left.paths(), total);
         let only_here: Vec<OnlyHereReason> = left.reasons.into_keys().collect();
         let reasons = Some((only_here, left.servers));
+        // Without a terminal there is no bar, so a line is printed whenever the reasons for waiting change.
         if !ui.is_terminal() && reasons != printed {
             ui.note(line);
             printed = reasons;
         }
+        // Slow queries are spaced out, so that they take at most a fifth of the node's time.
         sleep(POLL_INTERVAL.max(4 * queried_at.elapsed())).await;
     }
 }

@@ -1,4 +1,6 @@
-//! Joins a cluster, and reports the progress.
+//! Joins a cluster with a *ticket* (an invitation that carries rights), and reports the progress. A new member first
+//! downloads the members' *logs*, which list the caches and paths and come in *segments*. If a local cache has the name
+//! of one of the cluster's, the join *renames* it, or *drops* it if it is empty.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,7 +22,7 @@ use crate::ui::Ui;
 
 pub(crate) enum JoinOutcome {
     NewMember(JoinReply),
-    /// The node was already in the ticket's cluster.
+    /// The node was in the ticket's cluster already, and has *redeemed* the ticket: it has asked for its rights.
     AlreadyMember(Box<ClusterView>, RedeemReply),
 }
 
@@ -62,7 +64,7 @@ pub(crate) async fn join(ui: &Ui, client: &Client, request: &JoinRequest) -> Res
     let joining = ui
         .wait("Joining")
         .follow(join_or_redeem(client, request), || client.progress());
-    // The log of a CI job shows no bar.
+    // Output that is no terminal, such as the log of a CI job, shows no bar and gets a line every few seconds instead.
     let print_lines = async {
         let mut step = String::new();
         loop {
@@ -90,6 +92,7 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<JoinOu
     match client.join(request).await {
         Err(error) if error.is(ErrorKind::InCluster) => {
             let cluster = client.cluster().await?;
+            // A node that was revoked, or whose log has forked (its data was copied), must leave before it can join.
             let is_out = cluster.revoked.is_some() || cluster.forked;
             match ticket_cluster(&request.ticket) {
                 Ok(requested) if requested != cluster.cluster => {
@@ -101,10 +104,8 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<JoinOu
                         Err(error) if error.status() == Some(404) => RedeemReply::default(),
                         redeemed => redeemed?,
                     };
-                    Ok(JoinOutcome::AlreadyMember(
-                        Box::new(client.cluster().await?),
-                        redeemed,
-                    ))
+                    let cluster = Box::new(client.cluster().await?);
+                    Ok(JoinOutcome::AlreadyMember(cluster, redeemed))
                 }
                 Ok(_) | Err(_) => Err(error.into()),
             }
@@ -190,7 +191,8 @@ fn show_redeemed(ui: &Ui, name: &str, redeemed: &RedeemReply) {
     }
 }
 
-/// Waits until all members are connected, and mentions those that stay away.
+/// Waits until all members are connected, and counts those that stay away. In a large cluster, some members are dialed
+/// only when they are needed, so those do not count.
 pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
     let _waiting = ui.wait_with_notice("Connecting to the other members");
     let started = Instant::now();
@@ -226,7 +228,7 @@ fn is_connected(peer: &PeerView) -> bool {
     peer.state == PeerState::Connected
 }
 
-/// Maximum wait for unreachable peers.
+/// The longest wait for members that are not connected yet.
 const WATCH_MAX: Duration = Duration::from_secs(5);
 
 /// Members are discovered through each other, so the list counts as complete only after this long without a new peer.

@@ -1,4 +1,5 @@
-//! Finds the ways by which this machine would publish builds that are made for a private cache.
+//! Warns of the two ways by which this machine could publish builds that are made for a private cache: it may push all
+//! of its builds to another cache automatically, or it may let other members fetch them from its Nix store.
 
 use attic_node_core::api::sharing::ShareState;
 use attic_store::CacheName;
@@ -9,7 +10,7 @@ use crate::machine::unit::pushed_cache;
 use crate::nix::settings::NixSettings;
 use crate::ui::Ui;
 
-/// A queue that gets all builds of this machine, and pushes them to another cache.
+/// The automatic push of all builds of this machine to another cache. The name of that cache may be unknown.
 pub(crate) struct OtherCachePusher(Option<CacheName>);
 
 impl OtherCachePusher {
@@ -17,6 +18,7 @@ impl OtherCachePusher {
     pub(crate) fn find(settings: &NixSettings, cache: &CacheName) -> Option<Self> {
         match pushed_cache(settings) {
             Some(other) if other == *cache => None,
+            // Nix runs no post-build-hook of this program, or only that of a CI job, which does not count.
             None if hook::in_use(settings).is_none_or(hook::is_of_job) => None,
             other => Some(Self(other)),
         }
@@ -42,11 +44,10 @@ pub(crate) async fn warn_of_shared_builds(context: &Context, cache: &CacheName) 
         && sharing.offer.includes_builds()
         && !matches!(sharing.offer.state, ShareState::Off | ShareState::Undecided)
     {
-        context.ui.warn(format_args!(
+        let ui = &context.ui;
+        ui.warn(format_args!(
             "this machine shares its builds, so members can fetch these through a public cache until they are in \"{cache}\""
         ));
-        context
-            .ui
-            .hint("to prevent that, run `sudo attic-node share pause` first");
+        ui.hint("to prevent that, run `sudo attic-node share pause` first");
     }
 }

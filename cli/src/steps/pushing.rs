@@ -10,12 +10,13 @@ use crate::nix::settings::NixSettings;
 use crate::path_filter::FilterArgs;
 use crate::queue::PushQueue;
 
-/// The cache to which the service pushes this machine's builds.
+/// Returns the cache to which the system service pushes this machine's builds, if it pushes them.
 pub(crate) fn cache() -> Option<CacheName> {
     pushed_cache(&NixSettings::of_system().ok()?)
 }
 
-/// Warns of queued builds and a remaining hook. `filter` is the one to resume with, or `None` if the queue is deleted.
+/// Warns, after pushes were turned off, of builds that are still queued and of a post-build-hook that Nix still runs.
+/// `filter` has the options with which to resume, or is `None` if the queue is deleted.
 pub(crate) fn warn_of_leftovers(changes: ChangeReporter, filter: Option<&FilterArgs>) {
     if let Ok(queue) = PushQueue::new(service::queue()).read()
         && queue.len() > 0
@@ -25,10 +26,8 @@ pub(crate) fn warn_of_leftovers(changes: ChangeReporter, filter: Option<&FilterA
         match filter.map(FilterArgs::for_shell) {
             Some(options) => {
                 ui.warn(format_args!("{paths} built here, but not pushed yet; `install --push CACHE{options}` resumes"));
-                ui.hint(format_args!(
-                    "to forget the queue, delete {}",
-                    service::queue().display()
-                ));
+                let dir = service::queue().display().to_string();
+                ui.hint(format_args!("to forget the queue, delete {dir}"));
             }
             None => ui.warn(format_args!("{paths} built here will not be pushed")),
         }

@@ -1,4 +1,7 @@
-//! Turns the sharing of the Nix store on and off, asks the operator about it, and prints its state.
+//! Turns the sharing of the Nix store on and off, asks the operator about it, and prints its state. Other members fetch
+//! paths from a shared store instead of the internet. Local builds are shared only on request, as the node signs them.
+//! A *pause* applies to the entire machine, even if its store is not shared: members then use it only as a last resort.
+//! The `offer` in a status is the state of this machine's own store.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +19,7 @@ use crate::ui::Ui;
 
 /// Applies `--share-store` and `--share-builds`, and asks the operator if the choice has not been made yet.
 pub(crate) async fn decide(context: &Context, mut args: ShareArgs) -> Result<()> {
-    // A node of an older version has no such route.
+    // An older node cannot report the state of sharing, and then nothing is asked.
     if context.ui.is_interactive()
         && let Ok(SharingStatus { offer, .. }) = context.client()?.sharing().await
     {
@@ -39,12 +42,11 @@ pub(crate) fn ask(ui: &Ui, mut args: ShareArgs, offer: &OwnStoreStatus) -> Share
     args
 }
 
+/// Applies the options that were given, without asking.
 pub(crate) async fn set(context: &Context, args: ShareArgs) -> Result<()> {
     if let Some(builds) = args.share_builds {
-        context
-            .client()?
-            .change_sharing(ShareChange::Builds(builds))
-            .await?;
+        let change = ShareChange::Builds(builds);
+        context.client()?.change_sharing(change).await?;
     }
     match args.should_share_store() {
         Some(share) => apply(context, ShareChange::Share(share)).await,
@@ -52,18 +54,12 @@ pub(crate) async fn set(context: &Context, args: ShareArgs) -> Result<()> {
     }
 }
 
-/// The dry run of [`decide`], which needs no node.
+/// Lists the paths that these options would share, for a dry run. It needs no running node.
 pub(crate) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
     let config = context.config()?;
-    let with_builds = args
-        .share_builds
-        .unwrap_or(config.nix_store.share_local_builds);
-    if args
-        .share_store
-        .or(args.share_builds)
-        .or(config.nix_store.share)
-        != Some(true)
-    {
+    let configured = &config.nix_store;
+    let with_builds = args.share_builds.unwrap_or(configured.share_local_builds);
+    if args.share_store.or(args.share_builds).or(configured.share) != Some(true) {
         context.ui.note(
             "Nothing was changed. Add --share-store to list the paths that would be offered.",
         );
@@ -88,6 +84,7 @@ pub(crate) async fn apply(context: &Context, change: ShareChange) -> Result<()> 
     Ok(())
 }
 
+/// Says if local builds are left out. That needs no hint if the machine pushes its builds to a cache anyway.
 pub(crate) fn hint_at_builds(ui: &Ui, SharingStatus { offer, .. }: &SharingStatus) {
     match (offer.state, offer.builds, &offer.cannot_sign) {
         (ShareState::On, Some(true), Some(cause)) => ui.warn(format_args!("local builds are not shared: {cause}")),
@@ -116,6 +113,7 @@ pub(crate) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
     ))
 }
 
+/// Describes the store's state. The pause is named separately if that state does not show it, as for an unshared store.
 pub(crate) fn state_text(status: &SharingStatus) -> String {
     let offer = &status.offer;
     let store = describe(offer.state, offer);

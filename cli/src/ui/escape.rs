@@ -8,7 +8,7 @@ pub(crate) fn inline(text: impl Display) -> String {
     escape(&text.to_string(), &[])
 }
 
-/// Keeps line breaks and tabs.
+/// Escapes control characters except line breaks and tabs, for trusted text of several lines.
 pub(super) fn multiline(text: impl Display) -> String {
     escape(&text.to_string(), &['\n', '\t'])
 }
@@ -25,7 +25,7 @@ fn escape(text: &str, kept: &[char]) -> String {
     escaped
 }
 
-/// Includes Unicode's separators of lines, and its overrides of the writing direction.
+/// Whether a character must be escaped. That includes Unicode's line separators and its overrides of the direction.
 fn is_control(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -1,4 +1,5 @@
-//! Observers that print a push's progress: a line per path with a bar below on a terminal, or JSON.
+//! Observers that print a push's progress: a line per path with a bar below on a terminal, or JSON. A path is
+//! *deduplicated* as far as the node had its chunks already, so that they were not sent.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -65,14 +66,14 @@ impl ProgressPrinter {
 
     fn print_pushed(&self, info: &PathInfo, sent_bytes: u64, elapsed: Duration) {
         let Some(screen) = self.ui.message_screen() else {
-            self.ui
-                .note(pushed_line(&info.path, info.nar_size, sent_bytes, elapsed));
+            let line = pushed_line(&info.path, info.nar_size, sent_bytes, elapsed);
+            self.ui.note(line);
             return;
         };
         let mut state = self.lock_state();
         state.paths += 1;
         state.nar_bytes += info.nar_size;
-        // A path's own rate counts bytes that were never sent, and would contradict the bar.
+        // A terminal shows no rate per path: it would count bytes that were never sent, and contradict the bar's rate.
         let size = match sent_bytes {
             0 => "deduplicated".to_owned(),
             _ => bytes(info.nar_size),
@@ -106,7 +107,7 @@ impl PushObserver for ProgressPrinter {
             PushEvent::Pushed(info, sent_bytes, elapsed) => {
                 self.print_pushed(info, sent_bytes, elapsed)
             }
-            // Counted in the summary line.
+            // These get no line of their own, since the command counts them in its summary.
             PushEvent::Cached(_) | PushEvent::Upstream(..) => {}
             PushEvent::Excluded(info, reason) => {
                 self.ui
@@ -204,7 +205,7 @@ impl PushObserver for CountingObserver {
     }
 }
 
-/// `✅ <path> (29.69 MiB/s, 41.0% deduplicated)`
+/// Returns the line for output that is no terminal, such as `✅ <path> (29.69 MiB/s, 41.0% deduplicated)`.
 fn pushed_line(path: &StorePath, nar_size: u64, sent_bytes: u64, elapsed: Duration) -> String {
     if sent_bytes == 0 {
         return format!("✅ {path} (deduplicated)");
@@ -222,7 +223,7 @@ fn speed(len: u64, elapsed: Duration) -> String {
     format!("{}/s", bytes(per_second as u64))
 }
 
-/// One line, since redrawing more would erase the output of a command that `exec` runs.
+/// The bar takes only one line, since redrawing more would erase the output of a command that `exec` runs.
 fn style() -> ProgressStyle {
     ProgressStyle::with_template("{spinner} {bar:10.green/blue} {wide_msg}")
         .expect("the template is well-formed")

@@ -1,4 +1,5 @@
-//! Formats the progress of an upload, with its recent rate and the time left. Does no I/O.
+//! Formats the progress of an upload, with its recent rate and the time left. Does no I/O. `total` and `done` count
+//! uncompressed bytes, including those that the node had already. `sent` and `queued` count bytes on the wire.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,13 +12,13 @@ use crate::push::PushProgress;
 pub(super) struct RecentRate(VecDeque<(Duration, PushProgress)>);
 
 impl RecentRate {
-    /// `41% of 7.63 MiB, 3.13 MiB sent, 466.20 KiB/s, 10 s left`
+    /// Adds a sample, and returns a line like `41% of 7.63 MiB, 3.13 MiB sent, 466.20 KiB/s, 10 s left`.
     pub(super) fn advance(&mut self, now: Duration, progress: PushProgress) -> String {
         let PushProgress {
             total, done, sent, ..
         } = progress;
         self.0.retain(|(at, _)| *at + RATE_WINDOW >= now);
-        // The first bytes fill buffers on the way, faster than the link carries them.
+        // Sampling begins after the first bytes, since those fill buffers on the way faster than the link carries them.
         if done > 0 {
             self.0.push_back((now, progress));
         }
@@ -41,15 +42,12 @@ impl RecentRate {
             return Some(WAITING.to_owned());
         }
         let mut left = (progress.total - progress.done) as f64 / done_rate;
-        // Chunks that the node had were done at once, which says nothing about those in the queue.
+        // Chunks that the node had were done at once, so `done_rate` may be too high for the bytes that must be sent.
         if sent_rate > 0.0 {
             left = left.max(progress.queued as f64 / sent_rate);
         }
-        Some(format!(
-            "{}/s, {} left",
-            bytes(sent_rate as u64),
-            elapsed(left.ceil() as u64)
-        ))
+        let rate = bytes(sent_rate as u64);
+        Some(format!("{rate}/s, {} left", elapsed(left.ceil() as u64)))
     }
 }
 

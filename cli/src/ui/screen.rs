@@ -59,7 +59,7 @@ pub(crate) fn width(text: &str) -> usize {
     text.width()
 }
 
-/// Leaves out the middle of a longer text, since names often differ only at their end.
+/// Shortens `text` to `columns` by leaving out its middle, since names often differ only at their end.
 pub(crate) fn shorten(text: &str, columns: usize) -> String {
     if width(text) <= columns {
         return text.to_owned();
@@ -70,6 +70,7 @@ pub(crate) fn shorten(text: &str, columns: usize) -> String {
     format!("{start}…{}", end.unwrap_or_default())
 }
 
+/// Returns the longest beginning of `text` that fits into `columns`.
 fn head(text: &str, columns: usize) -> &str {
     text.char_indices()
         .map(|(at, character)| &text[..at + character.len_utf8()])

@@ -1,5 +1,7 @@
 //! Lays out a text table by padding its cells into aligned columns.
 
+use std::iter::once;
+
 use crate::ui::escape::inline;
 use crate::ui::screen::width;
 
@@ -12,11 +14,7 @@ pub(crate) struct Column {
 impl Column {
     pub(crate) fn left(heading: &str, cells: impl IntoIterator<Item = String>) -> Self {
         Self {
-            cells: [heading.to_owned()]
-                .into_iter()
-                .chain(cells)
-                .map(inline)
-                .collect(),
+            cells: once(heading.to_owned()).chain(cells).map(inline).collect(),
             aligns_right: false,
         }
     }
@@ -33,7 +31,7 @@ impl Column {
     }
 }
 
-/// The line of the headings, and one for each row.
+/// Returns the table's lines: that of the headings, and one for each row.
 pub(crate) fn lines(columns: &[Column]) -> Vec<String> {
     let mut lines = vec![String::new(); columns.first().map_or(0, |first| first.cells.len())];
     for column in columns {
@@ -47,10 +45,8 @@ pub(crate) fn lines(columns: &[Column]) -> Vec<String> {
             }
         }
     }
-    lines
-        .iter()
-        .map(|line| line.trim_end().to_owned())
-        .collect()
+    let trimmed = lines.iter().map(|line| line.trim_end().to_owned());
+    trimmed.collect()
 }
 
 /// The first columns, as many as fit into `width_max`, and at least one.

@@ -8,7 +8,7 @@ use attic_node_core::api::inspect::OperationProgress;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::sleep;
 
-/// Disappears when it is dropped, and shows only on a terminal.
+/// A spinner or bar. It shows only on a terminal, and disappears when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Spinner {
     bar: ProgressBar,
@@ -27,7 +27,7 @@ impl Spinner {
         waiting
     }
 
-    /// Calls `announce` if the wait lasts. It uses a thread, since the work may block the runtime.
+    /// Calls `announce` if the spinner outlives [`SILENCE_MAX`]. It uses a thread, as the work may block the runtime.
     pub(super) fn announce_if_slow(&mut self, announce: impl FnOnce() + Send + 'static) {
         let (sender, ended) = mpsc::channel();
         self.announcement = Some(sender);
@@ -38,16 +38,15 @@ impl Spinner {
         });
     }
 
-    /// A `total` of 0 means that it is unknown.
+    /// Shows `step` with a bar of `done` out of `total`, or with only the spinner if `total` is 0, which means unknown.
     pub(crate) fn show(&self, step: &str, done: u64, total: u64) {
-        // Paths and packs differ in size, so their count tells nothing of the time that is left.
+        // The items differ in size, so their count tells nothing of the time that is left, and none is shown.
         let template = match total {
             0 => "{spinner} {msg} ({elapsed})",
             _ => "{spinner} {msg} {wide_bar:.green/blue} {human_pos}/{human_len} ({elapsed})",
         };
-        self.bar.set_style(
-            ProgressStyle::with_template(template).expect("the template is well-formed"),
-        );
+        let style = ProgressStyle::with_template(template).expect("the template is well-formed");
+        self.bar.set_style(style);
         self.bar.set_length(total);
         self.bar.set_position(done);
         self.bar.set_message(step.to_owned());

@@ -1,6 +1,6 @@
-//! Gathers builds that end in quick succession, so that they share one push.
-//!
-//! A push makes several requests and syncs several files, which costs more than a tiny build.
+//! Gathers builds that end in quick succession, so that they share one push. A push makes several requests and syncs
+//! several files, which costs more than a tiny build. Nix's post-build-hook reports each build by appending it to the
+//! file `incoming` of the push queue, whose directory is watched here.
 
 use std::io;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use tokio::time::{Instant, timeout};
 use crate::queue::INCOMING_FILE;
 use crate::unattended::watch::DirWatch;
 
-/// The builds that were queued since a push began.
+/// Tracks when the first build was queued since the current push began.
 #[derive(Default)]
 pub(super) struct BuildBurst {
     began_at: Option<Instant>,
 }
 
 impl BuildBurst {
-    /// Records when the first build is queued, and runs until the watch fails. Cancel safe.
+    /// Records when the first build is queued. It runs during a push, and returns only if the watch fails. Cancel safe.
     pub(super) async fn record_arrivals(&mut self, watch: &mut DirWatch) -> io::Error {
         loop {
             if let Err(error) = wait_for_incoming(watch).await {
@@ -46,7 +46,7 @@ impl BuildBurst {
     }
 }
 
-/// Returns when a hook has queued paths. Cancel safe.
+/// Returns when a hook has queued paths, or may have because the watch has missed events. Cancel safe.
 pub(super) async fn wait_for_incoming(watch: &mut DirWatch) -> io::Result<()> {
     loop {
         let events = watch.next().await?;
@@ -56,6 +56,7 @@ pub(super) async fn wait_for_incoming(watch: &mut DirWatch) -> io::Result<()> {
     }
 }
 
+/// A burst is over once no build has been queued for this long.
 const BURST_GAP: Duration = Duration::from_millis(250);
 /// The longest delay of a push, which is short because a colleague's Nix may be waiting for one of the builds.
 const GATHER_MAX: Duration = Duration::from_secs(2);

@@ -1,7 +1,9 @@
-//! The push policy's decisions on one batch of an unattended push, and their explanations for the user.
+//! The decisions on which paths of one batch an automatic push may send, and their explanations for the user.
 //!
-//! A path is *held back* if it stays queued because of a private or quarantined path. *Tooling* is a small generated
-//! text, such as a wrapper script, which holds back no build even if it is private.
+//! A path is *held back* (it stays queued) if it refers to, or was built with, a path that is *private* (from a private
+//! cache) or *quarantined* (removed as bad). *Tooling* is a small generated text, such as a wrapper script, which holds
+//! back no build even if it is private. A path that an *upstream* (a public cache) has signed is not private. A
+//! *package* is a build of source code; any other build, such as a dotfile, may contain secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +21,12 @@ use attic_store::{CacheName, StoreDir, StorePath};
 use crate::path_filter::{explain, explain_no_package};
 use crate::push::plan::PlannedPushPath;
 
-/// Paths are identified by index. The first indices, those in `planned`, are the batch's closure; inputs follow.
+/// Paths are identified by index. The first indices, those in `planned`, are the batch's closure; build inputs follow.
 pub(super) struct BatchEvaluation {
     /// The node's response to a dry run.
     pub(super) reply: PushPlanReply,
     pub(super) planned: Vec<PlannedPushPath>,
+    /// Has all paths with their attributes. A path's `valid` is `None` if Nix has deleted or replaced it.
     pub(super) gatherer: InputReader,
     pub(super) decisions: Vec<PushDecision>,
     pub(super) exclusions: BTreeMap<StorePath, PathExclusion>,
@@ -47,8 +50,8 @@ impl BatchEvaluation {
             .collect()
     }
 
-    /// The paths that keep others out unless an upstream has them: private ones, and the absent inputs
-    /// that keep those from being tooling.
+    /// Returns the paths that are worth looking up in the upstreams, because finding them there would free others: the
+    /// private paths that block a push, and the deleted inputs that keep such a path from counting as tooling.
     pub(super) fn upstream_candidates(&self) -> BTreeSet<usize> {
         let kept_out = (0..self.planned.len()).filter(|index| {
             matches!(
@@ -59,7 +62,7 @@ impl BatchEvaluation {
                 } | PushAction::LeaveOut(OmissionReason::UsesPrivate(_))
             )
         });
-        // A private script or profile may be private only by its inputs.
+        // A private script or profile may be private only because of its inputs, so the search goes on through it.
         let is_generated = |index: usize| {
             let attributes = &self.at(index).attributes;
             match attributes.kind {
@@ -69,21 +72,16 @@ impl BatchEvaluation {
                 _ => false,
             }
         };
+        let is_followed = |index: usize| !self.is_private_input(index) || is_generated(index);
         let mut candidates = BTreeSet::new();
-        for part in self.parts(kept_out, |index| {
-            !self.is_private_input(index) || is_generated(index)
-        }) {
+        for part in self.parts(kept_out, is_followed) {
             let is_reference = part < self.planned.len();
             if self.is_private_input(part) || (is_reference && self.decisions[part].is_private) {
                 candidates.insert(part);
                 let attributes = &self.at(part).attributes;
                 if attributes.may_be_tooling {
-                    candidates.extend(
-                        attributes
-                            .inputs
-                            .iter()
-                            .filter(|input| self.at(**input).valid.is_none()),
-                    );
+                    let inputs = attributes.inputs.iter();
+                    candidates.extend(inputs.filter(|input| self.at(**input).valid.is_none()));
                 }
             }
         }
@@ -99,7 +97,8 @@ impl BatchEvaluation {
             .map(|index| &self.at(index).path)
     }
 
-    /// Explains why the path at `index` is held back, and what the user can do. No such advice lifts a quarantine.
+    /// Explains why the path at `index` is held back, and what the user can do. It never suggests pushing a quarantined
+    /// path itself, which would bring that back. `needed` is the path at fault, and `is_input` if it is no reference.
     pub(super) fn explain_hold(
         &self,
         index: usize,
@@ -133,14 +132,12 @@ impl BatchEvaluation {
         }
         let reason = cause.reason(path, needed, is_input);
         let is_own = path == needed;
-        Some((
-            HoldBackStatus { cause, is_own },
-            format!("{reason}, and {hint}"),
-        ))
+        let status = HoldBackStatus { cause, is_own };
+        Some((status, format!("{reason}, and {hint}")))
     }
 
-    /// One command for all private inputs of a build. Of their own inputs it names only downloads, and
-    /// so not the tree of a library. `None` if Nix has collected one.
+    /// Suggests one command that publishes all private inputs of a build. Of the inputs of those inputs, it names only
+    /// downloads, so that no private source tree is published. Returns `None` if Nix has collected one of the inputs.
     fn advice_on_inputs(
         &self,
         build: usize,
@@ -164,6 +161,7 @@ impl BatchEvaluation {
         for index in &inputs {
             let info = &self.at(*index).valid.as_ref()?.info;
             command += &format!(" {}", info.path.full(store_dir));
+            // A plain push would skip an input that an upstream has signed.
             if self.gatherer.upstream.key_name(info, store_dir).is_some() {
                 options = " --no-closure --ignore-upstream-cache-filter";
             }
@@ -182,9 +180,8 @@ impl BatchEvaluation {
         let PushAction::LeaveOut(omission) = self.decisions[index].action else {
             return None;
         };
-        let GatheredPath {
-            path, attributes, ..
-        } = self.at(index);
+        let path = &self.at(index).path;
+        let attributes = &self.at(index).attributes;
         Some(match omission {
             OmissionReason::Excluded => explain(&self.exclusions[path], StorePath::to_string),
             OmissionReason::Shell if attributes.kind == PathKind::Shell => {
@@ -215,7 +212,7 @@ impl BatchEvaluation {
         self.decisions[index].is_private && !self.decisions[index].is_tooling
     }
 
-    /// The `builds` with their closures, and in turn the inputs of each path that `is_followed`.
+    /// Returns the `builds` with their closures. For each path that `is_followed`, its inputs are added likewise.
     fn parts(
         &self,
         builds: impl IntoIterator<Item = usize>,

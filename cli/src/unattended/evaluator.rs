@@ -1,5 +1,7 @@
-//! Decides which paths of a batch an unattended push may send. It queries the node about the paths and their inputs,
-//! and applies the rules of [`push_policy`](attic_node_core::nix_store::push_policy).
+//! Decides which paths of a batch an automatic push may send, by the rules of
+//! [`push_policy`](attic_node_core::nix_store::push_policy). A build is *held back* if it needs, or was built with, a
+//! path that is *private* (from a private cache) or *quarantined* (removed as bad). So the node is queried in *rounds*:
+//! first about the batch's closure, and then about the build inputs of each path that is not *published* (public) yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,10 +33,10 @@ pub(crate) struct BatchEvaluator<'a> {
     pub(super) args: &'a SendArgs,
     pub(crate) store: LocalStore,
     pub(super) pusher: PushTool,
-    /// Paths among these are pushed by another command.
+    /// The builds that an `attic-node exec` has reserved to push them itself, perhaps to a private cache.
     pub(crate) reservations: Option<ExecReservations>,
-    /// The start of a CI job. What the job makes from then on is pushed even if no member can tell
-    /// whether it is private: it comes from no cache, and from no earlier job.
+    /// The state of the store at the start of a CI job. What the job makes from then on is pushed even if no member can
+    /// tell whether it is private, because it comes from no cache and from no earlier job.
     pub(crate) job_start: Option<StoreMark>,
 }
 
@@ -73,6 +75,7 @@ impl BatchEvaluator<'_> {
         for (path, entry) in held_back.iter().chain(batch) {
             gatherer.add_queue_entry(path, entry);
         }
+        // The first round is the closure, about which the dry run has already told. Later rounds need new requests.
         let round = gatherer.next_round().iter().collect();
         let mut statuses = self.read_statuses(client, round, &reply).await?;
         while !statuses.is_empty() {
@@ -90,6 +93,7 @@ impl BatchEvaluator<'_> {
         Ok(evaluation)
     }
 
+    /// Stores a round's results, and reads the inputs for the next round from the Nix store.
     async fn apply_statuses(
         &self,
         mut gatherer: InputReader,
@@ -106,18 +110,19 @@ impl BatchEvaluator<'_> {
         Ok(followed.await?.map_err(PushError::Inputs)?)
     }
 
-    /// Looks for seemingly private paths in the upstreams: a local build of an upstream's path has no signature.
+    /// Looks up seemingly private paths in the *upstreams* (public caches), and decides again. A local build of a path
+    /// that an upstream has too is public, but has no signature to show that.
     async fn check_upstreams(&self, evaluation: &mut BatchEvaluation) {
         let candidates = evaluation.upstream_candidates();
         if candidates.is_empty() {
             return;
         }
         let gatherer = &mut evaluation.gatherer;
-        let paths = candidates
-            .into_iter()
-            .map(|index| (index, gatherer.inputs.paths[index].info()));
-        let found =
-            substituters::find_signed(paths.collect(), &gatherer.upstream, &self.store.store_dir);
+        let mut builds = BTreeMap::new();
+        for index in candidates {
+            builds.insert(index, gatherer.inputs.paths[index].info());
+        }
+        let found = substituters::find_signed(builds, &gatherer.upstream, &self.store.store_dir);
         for (index, signed) in found.await {
             gatherer.record_found_upstream(index);
             if let Some(planned) = evaluation.planned.get_mut(index) {
@@ -134,7 +139,8 @@ impl BatchEvaluator<'_> {
         client: &Client,
         round: &[GatheredPath],
     ) -> Result<Vec<PathLookup>> {
-        // A path can be both known and unknown, and a request may name it only once, so there are two requests.
+        // A path may appear twice: with its current contents (`valid`), and with unknown earlier ones that a build has
+        // used. A request may name it only once, so there are two requests.
         let (known, unknown) = round.iter().partition(|input| input.valid.is_some());
         let mut known = self.query(client, known).await?.into_iter();
         let mut unknown = self.query(client, unknown).await?.into_iter();

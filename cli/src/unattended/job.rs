@@ -1,11 +1,12 @@
 //! The state of a CI job between `ci start` and `ci finish`. It is all in files, since its processes may be killed.
+//! A job pushes its builds through a temporary node of its own, or to the *endpoint* (URL) of an existing node.
 //!
 //! ```text
 //! job.json      the job; anybody can read it, and it has no secret
 //! token ca.pem  for the endpoint
 //! node/         the data of the job's own node
-//! claims/       see `ExecReservations`
-//! runs/         its builds, and those that earlier jobs could not push
+//! claims/       the builds that an `attic-node exec` in the job has reserved, to push them itself
+//! runs/         queues (*runs*) of its builds, and of those that earlier jobs could not push
 //! failed/       a file for each job that has ended without all of its pushes
 //! ```
 
@@ -41,19 +42,20 @@ pub(crate) struct CiJob {
     #[serde(skip)]
     pub(crate) dir: JobDir,
     pub(crate) cache: CacheName,
-    /// `None` for the job's own node.
+    /// The URL of the node to push to. `None` if the job has its own node.
     pub(crate) endpoint: Option<String>,
-    /// Set if the token was exchanged for the job's identity.
+    /// The OIDC audience, if the job's token was obtained in exchange for an identity token of the CI service.
     pub(crate) audience: Option<String>,
-    /// The first substituter, once it is in nix.conf.
+    /// The URL of the first cache that the job has added to nix.conf, once it has.
     pub(crate) url: Option<String>,
     #[serde(default)]
     pub(crate) identity: JobIdentity,
-    /// The state of Nix's store at the start. Released versions wrote none.
+    /// The state of Nix's store at the start, from which later builds are found. Older versions did not write it.
     pub(crate) mark: Option<StoreMark>,
     /// The path of its [`PushRun`], relative to the job's directory.
     #[serde(default = "queue_of_released_versions")]
     pub(crate) run: PathBuf,
+    /// Whether the job only fetches from the cache, and pushes nothing.
     #[serde(default)]
     pub(crate) is_read_only: bool,
     #[serde(default)]
@@ -85,9 +87,8 @@ impl CiJob {
         let write = || {
             let mut draft = tempfile::NamedTempFile::new_in(&self.dir.0)?;
             draft.write_all(self.to_json().as_bytes())?;
-            draft
-                .as_file()
-                .set_permissions(Permissions::from_mode(0o644))?;
+            let readable = Permissions::from_mode(0o644);
+            draft.as_file().set_permissions(readable)?;
             draft.as_file().sync_all()?;
             io::Result::Ok(draft.persist_noclobber(&file)?)
         };
@@ -135,7 +136,7 @@ impl CiJob {
         }
     }
 
-    /// `context` and `args` are the job's own.
+    /// Creates the pusher for the job's queue. `context` and `args` must be those that this job has provided.
     pub(crate) fn batch_pusher<'a>(
         &'a self,
         context: &'a Context,
@@ -177,7 +178,7 @@ impl CiJob {
         self.dir.0.join(name)
     }
 
-    /// Options that make a command a client of the job's node or endpoint, and nothing else.
+    /// Returns options that make a command use the job's node or endpoint, and none of the machine's configuration.
     pub(crate) fn global_args(&self) -> GlobalArgs {
         GlobalArgs {
             config: Some("/dev/null".into()),

@@ -16,8 +16,8 @@ use crate::args::GlobalArgs;
 use crate::exit::{CliError, Result};
 use crate::files::is_locked;
 
-/// A process with a `.pid` and a `.log` file at this path. It holds a lock on its log, so a process id that was reused
-/// is never signalled.
+/// A process of this program, with a `.pid` and a `.log` file at this path. The log is its stderr and stays locked for
+/// as long as it runs. That shows whether it is alive, so a process id that was reused is never signalled.
 pub(crate) struct BackgroundProcess(pub(super) PathBuf);
 
 impl BackgroundProcess {
@@ -29,18 +29,15 @@ impl BackgroundProcess {
     ) -> Result<()> {
         let spawn = || {
             let mut options = File::options();
-            let log = options
-                .create(true)
-                .append(true)
-                .mode(0o600)
-                .open(self.file("log"))?;
+            options.create(true).append(true).mode(0o600);
+            let log = options.open(self.file("log"))?;
             log.try_lock()?;
             let mut command = Command::new(env::current_exe()?);
             command.args(words);
             for (flag, value) in flags(global) {
                 command.args(value.into_iter().flat_map(|value| [flag.as_ref(), value]));
             }
-            // GitHub's runner ends the processes that have this variable.
+            // GitHub's runner ends the processes that have the first variable. The others would override the options.
             command
                 .env_remove("RUNNER_TRACKING_ID")
                 .env_remove("ATTIC_NODE_TICKET")
@@ -88,17 +85,14 @@ impl BackgroundProcess {
 }
 
 fn flags(global: &GlobalArgs) -> [(&'static str, Option<&OsStr>); 5] {
+    let config = global.config.as_deref().map(Path::as_os_str);
+    let data_dir = global.data_dir.as_deref().map(Path::as_os_str);
+    let token_file = global.token_file.as_deref().map(Path::as_os_str);
     [
-        ("--config", global.config.as_deref().map(Path::as_os_str)),
-        (
-            "--data-dir",
-            global.data_dir.as_deref().map(Path::as_os_str),
-        ),
+        ("--config", config),
+        ("--data-dir", data_dir),
         ("--endpoint", global.endpoint.as_deref().map(OsStr::new)),
-        (
-            "--token-file",
-            global.token_file.as_deref().map(Path::as_os_str),
-        ),
+        ("--token-file", token_file),
         ("--ca-file", global.ca_file.as_deref().map(Path::as_os_str)),
     ]
 }

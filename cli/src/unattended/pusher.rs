@@ -1,4 +1,9 @@
 //! Pushes the batches of a queue as the push policy allows, and backs off while the node is unavailable.
+//!
+//! The policy keeps secrets out of public caches. A path is *held back* (it stays queued) if it needs a *bad* path: one
+//! that is *private* (from a private cache) or *quarantined* (removed as bad). A path that is *left out* leaves the
+//! queue without failing. *Tooling* is small generated text, such as a wrapper, which holds nothing back. A build is
+//! *reserved* if an `attic-node exec` pushes it itself. The node *postpones* pushes that would reach no other member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,10 +45,10 @@ pub(crate) struct BatchPusher<'a> {
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
     failures: u32,
-    /// Whether the node has told the last batch to wait.
+    /// Whether the node has postponed the last batch.
     is_postponed: bool,
     last_warning: Option<String>,
-    /// Whether the hint about skipped paths was shown.
+    /// Whether the hint about paths that were skipped for an upstream cache's signature was shown.
     hinted_left_out: bool,
     /// Whether the warning about missing derivations was shown.
     warned_of_missing_derivation: bool,
@@ -67,7 +72,7 @@ pub(crate) struct UnsentPaths {
     pub(crate) failed: Vec<(StorePath, String)>,
     /// Paths that are not valid in the local store, or no longer.
     pub(crate) gone: BTreeSet<StorePath>,
-    /// Paths that another command pushes. Shells are not listed, since that command may leave them out.
+    /// The reserved paths. Development shells are not listed, since the command that has reserved them may omit them.
     pub(crate) reserved: Vec<StorePath>,
     /// Paths that `--packages-only` keeps on this machine. They count as `excluded` too.
     pub(crate) stayed: Vec<StorePath>,
@@ -128,13 +133,11 @@ impl<'a> BatchPusher<'a> {
 
     /// Whether the cache has this path. False if the node does not say.
     pub(crate) async fn is_cached(&self, path: &StorePath) -> bool {
-        match self.context.client() {
-            Ok(client) => client
-                .narinfo(self.evaluator.cache, path.hash())
-                .await
-                .is_ok(),
-            Err(_) => false,
-        }
+        let Ok(client) = self.context.client() else {
+            return false;
+        };
+        let cache = self.evaluator.cache;
+        client.narinfo(cache, path.hash()).await.is_ok()
     }
 
     /// Like `check_cache`, but only warns if the node is unavailable.
@@ -148,8 +151,8 @@ impl<'a> BatchPusher<'a> {
         }
     }
 
-    /// Pushes a batch. Dropping the future cancels the push; the node keeps uploaded data for a
-    /// while. `held_back` is from [`Backlog::held_back`].
+    /// Pushes a batch. Dropping the future cancels the push; the node keeps uploaded data for a while. `held_back` has
+    /// the queue's other paths that are held back, since the batch may need one of them.
     pub(crate) async fn push(
         &mut self,
         batch: &QueueBatch,
@@ -218,7 +221,7 @@ impl<'a> BatchPusher<'a> {
             BatchOutcome::Retry => backlog.put_back(batch),
             BatchOutcome::Unavailable(error) => {
                 self.warn_once(&error);
-                // A later run must still see why these were held back.
+                // The held-back paths keep their old reason, since a later run must still see why they were held back.
                 let (held_back, others) = split_held_back(batch);
                 backlog.put_back(held_back);
                 backlog.put_back_because(others, &chain(&error));
@@ -237,6 +240,7 @@ impl<'a> BatchPusher<'a> {
         if self.is_postponed {
             fail_if_postponed(self.empty_plan().await?.wait_reason())?;
         }
+        // A running `exec` may be about to reserve a build that a hook has just queued here.
         if let Some(reservations) = &self.evaluator.reservations {
             reservations.wait_for_pending().await;
         }
@@ -255,24 +259,23 @@ impl<'a> BatchPusher<'a> {
         // Use a new client: the node may have restarted with another address or token.
         let client = self.context.client()?;
         let builds = PushedBuilds::of(&closure, |path| batch.contains_key(&path.info.path));
-        let evaluation = self
-            .evaluator
-            .evaluate(&client, closure, batch, held_back)
-            .await?;
+        let evaluator = &self.evaluator;
+        let evaluating = evaluator.evaluate(&client, closure, batch, held_back);
+        let evaluation = evaluating.await?;
         fail_if_postponed(evaluation.reply.wait_because.as_deref())?;
         let Some(plan) = self.plan(&client, &evaluation).await? else {
             return Ok(None);
         };
         self.report(&evaluation, &mut unsent);
         self.warn_of_inputs(&evaluation, batch);
-        unsent
-            .failed
-            .extend(report_too_large(&*self.observer, plan.paths()));
+        let too_large = report_too_large(&*self.observer, plan.paths());
+        unsent.failed.extend(too_large);
         let BatchEvaluator {
             cache, args, store, ..
         } = &self.evaluator;
         let mut options = args.upload_options(store);
         if args.filter.packages_only {
+            // The logs of builds that are no packages, such as dotfiles, may show secrets.
             let withheld = evaluation.derivations_of_other_builds();
             options.logs = options.logs.map(|logs| logs.without(withheld));
         }
@@ -283,9 +286,8 @@ impl<'a> BatchPusher<'a> {
         report_private_push(self.context, &plan).await;
         let failed = plan.push(&options, Arc::clone(&self.observer)).await?;
         unsent.failed.extend(failed);
-        builds
-            .report_inputs(&client, cache, store, evaluation.gatherer.inputs)
-            .await;
+        let inputs = evaluation.gatherer.inputs;
+        builds.report_inputs(&client, cache, store, inputs).await;
         Ok(Some(unsent))
     }
 
@@ -293,7 +295,8 @@ impl<'a> BatchPusher<'a> {
         let paths = batch.keys().cloned().collect();
         let store = self.evaluator.store.clone();
         let mut closure = spawn_blocking(move || store.read_closure(&paths)).await??;
-        // The queue also has paths that Nix has fetched, and references that were held back.
+        // `is_named` makes the node record this machine as the pusher. That is right only for builds, and the queue
+        // also has paths that Nix has fetched, and references that were held back.
         for path in &mut closure.paths {
             let entry = batch.get(&path.info.path);
             path.is_named &= entry.is_some_and(|entry| entry.derivation.is_some());
@@ -301,7 +304,8 @@ impl<'a> BatchPusher<'a> {
         Ok(closure)
     }
 
-    /// Plans the paths that are to be sent. `None` if another path has become missing or quarantined meanwhile.
+    /// Plans the paths to upload, and the cached ones, for which a push postpones the expiry. Returns `None` if another
+    /// path has become missing or quarantined since the evaluation, which has not approved of sending it.
     async fn plan(
         &self,
         client: &Client,
@@ -353,14 +357,12 @@ impl<'a> BatchPusher<'a> {
             if let Some((hold, reason)) = evaluation.explain_hold(index, cache, &store.store_dir) {
                 self.observer.event(&PushEvent::Failed(&info.path, &reason));
                 unsent.failed.push((info.path.clone(), reason));
-                let inputs = decision
-                    .bad_inputs
-                    .iter()
-                    .map(|input| evaluation.at(*input));
-                let inputs = inputs.map(|input| (input.path.clone(), input.derivation.clone()));
-                unsent
-                    .held_back
-                    .insert(info.path.clone(), (hold, inputs.collect()));
+                let mut inputs = DirectInputs::new();
+                for index in &decision.bad_inputs {
+                    let input = evaluation.at(*index);
+                    inputs.insert(input.path.clone(), input.derivation.clone());
+                }
+                unsent.held_back.insert(info.path.clone(), (hold, inputs));
             } else if let Some(reason) = evaluation.explain_omission(index) {
                 unsent.excluded += u64::from(evaluation.at(index).attributes.is_queued);
                 excluded.push((info.clone(), reason));
@@ -379,7 +381,7 @@ impl<'a> BatchPusher<'a> {
         self.report_excluded(&excluded);
     }
 
-    /// Warns of uploads that may have parts of a private path.
+    /// Warns of uploads that may contain parts of a private path, because they were built with one and are sent anyway.
     fn warn_of_inputs(&mut self, evaluation: &BatchEvaluation, batch: &QueueBatch) {
         let BatchEvaluator { cache, store, .. } = &self.evaluator;
         let ui = &self.context.ui;
@@ -412,6 +414,7 @@ impl<'a> BatchPusher<'a> {
         }
     }
 
+    /// Records the excluded paths for the command's final report, or reports them now if there is none or that fails.
     fn report_excluded(&self, paths: &[(PathInfo, String)]) {
         if paths.is_empty() {
             return;
@@ -433,7 +436,7 @@ impl<'a> BatchPusher<'a> {
         }
     }
 
-    /// Takes the paths out of `batch` that the filter of another command excludes, and names them.
+    /// Removes from `batch` the paths that an earlier command's `filter` excludes, by a dry run, and names them.
     pub(crate) async fn apply_filter(
         &self,
         filter: FilterArgs,
@@ -466,8 +469,8 @@ impl<'a> BatchPusher<'a> {
         Ok(plan.abandon().await?)
     }
 
-    /// Takes the paths out of `batch` that another run has held back as private, and returns them,
-    /// unless this pusher would hold them back too. Its credentials may see fewer private caches.
+    /// Takes the paths out of `batch` that an earlier command has held back, and returns them, unless this pusher would
+    /// hold them back too. Its token may see fewer private caches, so that it would take them for public.
     pub(crate) async fn take_held_back(&self, batch: &mut QueueBatch) -> QueueBatch {
         if batch.values().all(|entry| entry.hold.is_none()) {
             return QueueBatch::new();
@@ -480,16 +483,15 @@ impl<'a> BatchPusher<'a> {
         held_back
     }
 
-    /// Whether the node tells this pusher of the private paths that are queued with their referrers.
+    /// Whether the node reveals to this pusher that the private paths in `batch` are private, so that none is uploaded.
     async fn is_privacy_visible(&self, batch: &QueueBatch) -> Result<bool> {
         let mut private = batch.clone();
         private.retain(|_, entry| entry.is_private());
         let closure = self.closure_of(&private).await?;
         let client = self.context.client()?;
-        let evaluation = self
-            .evaluator
-            .evaluate(&client, closure, &private, batch)
-            .await?;
+        let evaluator = &self.evaluator;
+        let evaluating = evaluator.evaluate(&client, closure, &private, batch);
+        let evaluation = evaluating.await?;
         let discloses = |index: usize| {
             let input = evaluation.at(index);
             input.attributes.is_queued
@@ -518,9 +520,8 @@ fn fail_if_postponed(wait_reason: Option<&str>) -> Result<()> {
 
 /// The paths that were held back at their last attempt, and the others.
 fn split_held_back(batch: QueueBatch) -> (QueueBatch, QueueBatch) {
-    batch
-        .into_iter()
-        .partition(|(_, entry)| entry.hold.is_some())
+    let entries = batch.into_iter();
+    entries.partition(|(_, entry)| entry.hold.is_some())
 }
 
 /// Whether the node is unavailable, regardless of the request.
@@ -534,7 +535,7 @@ pub(crate) fn is_unavailable(error: &CliError) -> bool {
     }
 }
 
-/// Whether the error comes from the local environment.
+/// Whether the error comes from this machine's setup, so that no path of the batch is at fault.
 fn is_setup_error(error: &CliError) -> bool {
     matches!(
         error,
@@ -546,8 +547,8 @@ fn is_setup_error(error: &CliError) -> bool {
     )
 }
 
-/// Matches the number of paths in one Nix query.
+/// The most paths in a batch, which is as many as one query to Nix takes.
 const BATCH_MAX: usize = 2000;
-/// A node that comes back is noticed within a minute.
+/// The longest pause after failures, so that a node that comes back is noticed within a minute.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const POSTPONED_PAUSE: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
-//! A run: the on-disk record of the builds of one `exec` or CI job, from their end until they are in the cache.
+//! A *run*: the on-disk record of the builds of one `exec` or CI job, from their end until they are in the cache.
 //!
 //! ```text
-//! DESTINATION-RANDOM/          a queue, whose paths have roots
+//! DESTINATION-RANDOM/          a push queue, with roots that keep its paths from Nix's garbage collector
 //! DESTINATION-RANDOM/seen      all that was ever queued there, in the same form
 //! DESTINATION-RANDOM/filter    its `--exclude` and `--size-max`, if any
 //! DESTINATION-RANDOM/excluded  the paths that were left out, in the form of a queue
@@ -9,8 +9,8 @@
 //! DESTINATION-RANDOM/owner     locked while a command works on the run
 //! ```
 //!
-//! What a run cannot push stays, without any credential. The next run for the same destination takes
-//! it over, and any run drops it after a week.
+//! `DESTINATION` is a hash of the node and the cache. The paths that a run cannot push stay on disk, without any
+//! credential. The next run for the same destination takes them over, and any run drops them after a week.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::exit::{CliError, Result};
 use crate::files;
-use crate::format::{chain, count, span};
+use crate::format::{chain, count, span, suffix};
 use crate::nix::built::BuiltPaths;
 use crate::nix::{LocalStore, QueryExtent};
 use crate::path_filter::FilterArgs;
@@ -56,7 +56,7 @@ pub(crate) struct PushLimits {
 }
 
 impl PushLimits {
-    /// A `timeout` that the user has given is also spent on a node that is down.
+    /// Allows an hour in all, and five minutes for a node that is down. A `timeout` from the user replaces both.
     pub(crate) fn from_now(timeout: Option<Duration>) -> Self {
         Self {
             deadline: Instant::now() + timeout.unwrap_or(Duration::from_secs(60 * 60)),
@@ -79,7 +79,7 @@ impl PushRun {
         let hash = blake3::hash(destination.join("\n").as_bytes()).to_hex();
         let made = DirBuilder::new().recursive(true).mode(0o700).create(runs);
         made.map_err(CliError::file("create", runs))?;
-        // Other runs see it only once it is locked.
+        // The directory is made under a name with a leading dot, which other runs skip, and renamed once it is locked.
         let draft = tempfile::Builder::new()
             .prefix(".")
             .permissions(Permissions::from_mode(0o700))
@@ -87,9 +87,8 @@ impl PushRun {
             .map_err(CliError::file("create a directory in", runs))?;
         let run = Self::at(draft.path());
         run.seen.create()?;
-        let run_lock = run
-            .try_lock()
-            .ok_or_else(|| QueueError::Busy(runs.to_owned()))?;
+        let busy = || QueueError::Busy(runs.to_owned());
+        let run_lock = run.try_lock().ok_or_else(busy)?;
         let dir = runs.join(format!("{}-{}", &hash[..DESTINATION_LEN], &run.name()[1..]));
         fs::rename(draft.keep(), &dir).map_err(CliError::file("create", &dir))?;
         Ok((Self::at(&dir), run_lock))
@@ -112,7 +111,7 @@ impl PushRun {
         Some(RunLock { _lock: lock })
     }
 
-    /// Keeps a later run with other options from pushing what this one excludes.
+    /// Saves the filter, so that a later run with other options does not push the leftovers that this one excludes.
     pub(crate) fn save_filter(&self, filter: &FilterArgs) -> Result<()> {
         if filter.is_empty() {
             return Ok(());
@@ -124,15 +123,13 @@ impl PushRun {
 
     fn filter(&self) -> Result<FilterArgs> {
         let file = self.queue.dir().join(FILTER);
-        let saved = files::read(&file)
-            .map_err(CliError::file("read", &file))?
-            .unwrap_or_default();
-        Ok(FilterArgs::from_words(
-            String::from_utf8_lossy(&saved).lines(),
-        ))
+        let saved = files::read(&file).map_err(CliError::file("read", &file))?;
+        let saved = saved.unwrap_or_default();
+        let text = String::from_utf8_lossy(&saved);
+        Ok(FilterArgs::from_words(text.lines()))
     }
 
-    /// Queues paths that have their roots.
+    /// Queues paths for which the caller has already created garbage collector roots.
     pub(crate) fn add_rooted(&self, batch: &QueueBatch) -> Result<(), QueueError> {
         self.queue.add(batch)?;
         self.seen.add(batch)
@@ -159,24 +156,20 @@ impl PushRun {
             let seen = self.seen.read()?;
             built.retain(|path, _| !seen.entries().contains_key(path));
         }
-        let entry = |derivation| QueueEntry {
-            derivation,
-            ..QueueEntry::new(unix_now())
-        };
-        Ok(built
-            .into_iter()
-            .map(|(path, derivation)| (path, entry(derivation)))
-            .collect())
+        let mut batch = QueueBatch::new();
+        for (path, derivation) in built {
+            let mut entry = QueueEntry::new(unix_now());
+            entry.derivation = derivation;
+            batch.insert(path, entry);
+        }
+        Ok(batch)
     }
 
     /// The derivations of the paths that were queued.
     pub(crate) fn seen_derivations(&self) -> Result<BTreeSet<StorePath>> {
         let seen = self.seen.read()?;
-        Ok(seen
-            .entries()
-            .values()
-            .filter_map(|entry| entry.derivation.clone())
-            .collect())
+        let entries = seen.entries().values();
+        Ok(entries.flat_map(|entry| entry.derivation.clone()).collect())
     }
 
     /// Makes the run fail at its end, since a derivation's outputs cannot be pushed.
@@ -186,7 +179,7 @@ impl PushRun {
         file.write_all(format!("{derivation}\n").as_bytes())
     }
 
-    /// Queues again all that was pushed, because it has not reached the cluster after all.
+    /// Queues the pushed paths that pass `is_own` again, because they have not left the CI job's temporary node.
     pub(crate) fn queue_again(
         &self,
         store: &LocalStore,
@@ -201,10 +194,9 @@ impl PushRun {
     /// Takes over what earlier runs for the same destination have left, and drops what is too old.
     pub(crate) async fn inherit_leftovers(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
         let runs = self.queue.dir().with_file_name("");
-        for dir in fs::read_dir(&runs)
-            .map_err(CliError::file("read", &runs))?
-            .flatten()
-        {
+        let dirs = fs::read_dir(&runs).map_err(CliError::file("read", &runs))?;
+        for dir in dirs.flatten() {
+            // Runs that are being created (with a leading dot) or are locked belong to a command that is still running.
             let earlier = Self::at(&dir.path());
             if earlier.name().starts_with('.') || earlier.name() == self.name() {
                 continue;
@@ -229,12 +221,13 @@ impl PushRun {
                     ));
                     continue;
                 }
-                left.backlog
-                    .put_back(pusher.take_held_back(&mut paths).await);
+                // Paths that were held back as private stay in the earlier run if this one might publish them.
+                let held_back = pusher.take_held_back(&mut paths).await;
+                left.backlog.put_back(held_back);
                 if !paths.is_empty() {
+                    let paths = count(paths.len() as u64, "path");
                     ui.note(format_args!(
-                        "Also pushing {} that an earlier run has left",
-                        count(paths.len() as u64, "path")
+                        "Also pushing {paths} that an earlier run has left"
                     ));
                 }
                 self.add(&pusher.evaluator.store, &paths)?;
@@ -245,8 +238,9 @@ impl PushRun {
         Ok(())
     }
 
-    /// Pushes what is still queued, within `limits`, and returns the number of the run's paths. Fails unless all that
-    /// were queued since the time `started` are in the cache or excluded, and prints the others.
+    /// Pushes what is still queued, within `limits`, and returns the number of the run's *own* paths: those queued
+    /// since the Unix time `started`, except the ones that a nested `exec` has reserved to push itself. Fails unless
+    /// all own paths are in the cache or excluded, and prints the others. Inherited paths never fail the run.
     pub(crate) async fn push_remaining(
         &self,
         ui: &Ui,
@@ -257,11 +251,6 @@ impl PushRun {
         let limit = limits.deadline.saturating_duration_since(Instant::now());
         let seen = self.seen.read()?;
         let reservations = pusher.evaluator.reservations.clone();
-        let is_reserved = |path: &StorePath| {
-            reservations
-                .as_ref()
-                .is_some_and(|reservations| reservations.contains(path))
-        };
         let queued = self.queue.read()?;
         let mut own = BTreeSet::new();
         for (path, entry) in seen.entries().iter().chain(queued.entries()) {
@@ -287,7 +276,9 @@ impl PushRun {
             })
             .await;
         }
-        own.retain(|path| !is_reserved(path));
+        if let Some(reservations) = reservations {
+            own.retain(|path| !reservations.contains(path));
+        }
         let built = own.len() as u64;
         let own = &own - &self.print_excluded(ui)?;
         let lost = self.print_lost(ui);
@@ -315,10 +306,8 @@ impl PushRun {
             ui.note(format_args!("excluded: {path}: {reason}"));
         }
         if excluded.len() > 0 {
-            ui.note(format_args!(
-                "Excluded {}",
-                count(excluded.len() as u64, "path")
-            ));
+            let paths = count(excluded.len() as u64, "path");
+            ui.note(format_args!("Excluded {paths}"));
         }
         Ok(excluded.entries().keys().cloned().collect())
     }
@@ -345,12 +334,9 @@ impl PushRun {
         let queued = self.print_queued(ui)?;
         self.hint_at_private_paths(ui, pusher)?;
         let mut missing = own.intersection(&queued).count() as u64;
-        for path in pusher
-            .evaluator
-            .store
-            .query(&(own - &queued), QueryExtent::Paths)?
-            .invalid
-        {
+        // A path has also left the queue if Nix has collected it before its push.
+        let store = &pusher.evaluator.store;
+        for path in store.query(&(own - &queued), QueryExtent::Paths)?.invalid {
             if !pusher.is_cached(&path).await {
                 ui.note(format_args!("not pushed, and gone from the store: {path}"));
                 missing += 1;
@@ -359,7 +345,8 @@ impl PushRun {
         Ok(missing)
     }
 
-    /// Prints one command for all private paths: a public project may need hundreds of a private one's downloads.
+    /// Suggests one command that publishes all paths that are held back for being in a private cache. A public project
+    /// may need hundreds of the downloads of a private one.
     fn hint_at_private_paths(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
         let evaluator = &pusher.evaluator;
         let queued = self.queue.read()?;
@@ -383,10 +370,7 @@ impl PushRun {
     pub(crate) fn print_queued(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
         let queued = self.queue.read()?;
         for (path, entry) in queued.entries() {
-            let reason = entry
-                .reason
-                .as_ref()
-                .map_or(String::new(), |reason| format!(": {reason}"));
+            let reason = suffix(entry.reason.as_ref().map(|reason| format!(": {reason}")));
             ui.note(format_args!("not pushed, still queued: {path}{reason}"));
         }
         if queued.len() > 0 {
@@ -410,16 +394,13 @@ impl PushRun {
 
 /// This user's directory for what outlasts a command, but is no node's data.
 pub(crate) fn state_home() -> Option<PathBuf> {
-    let dir = |name| {
-        env::var_os(name)
-            .map(PathBuf::from)
-            .filter(|dir| dir.is_absolute())
-    };
+    let path_in = |name| env::var_os(name).map(PathBuf::from);
+    let dir = |name| path_in(name).filter(|dir| dir.is_absolute());
     let base = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")))?;
     Some(base.join("attic-node"))
 }
 
-/// The thread of a cancelled worker may still create four files, and each can make a removal fail.
+/// Attempts to delete a run. A cancelled worker's thread may still create four files, and each can fail one attempt.
 const REMOVALS_MAX: usize = 5;
 const FILTER: &str = "filter";
 const LOST: &str = "lost";

@@ -1,4 +1,5 @@
-//! Identifies the current CI job from the environment variables of its CI service.
+//! Identifies the current CI job from the environment variables of its CI service. That tells the steps of one job from
+//! other jobs on the same machine, and shows when a job that never ran `ci finish` must have ended.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,12 +10,12 @@ use crate::machine::proxy::{ProcessEnvironment, environments};
 pub(crate) struct JobIdentity {
     /// The same in all steps of a job, and in no other job.
     pub(crate) job: String,
-    /// The runner's slot, which is the same only for jobs that cannot run at once.
+    /// The runner's *slot*, which runs one job at a time. It is the same only for jobs that cannot run at once.
     slot: String,
 }
 
 impl JobIdentity {
-    /// Also looks at the processes that have started this one, since sudo drops the variables.
+    /// Reads the identity from this process, or else from one of its ancestors, since sudo drops the variables.
     pub(crate) fn find() -> Self {
         environments()
             .find_map(|environment| Self::from_environment(&environment))
@@ -46,7 +47,7 @@ impl JobIdentity {
         self.job != other.job && self.slot == other.slot
     }
 
-    /// A step without an identity, as when a person cleans up, counts as part of any job.
+    /// Whether this step may finish the job `started`. One without an identity, as when a person cleans up, always may.
     pub(crate) fn may_finish(&self, started: &Self) -> bool {
         self.job.is_empty() || started.job.is_empty() || self.job == started.job
     }

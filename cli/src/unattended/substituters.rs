@@ -1,7 +1,6 @@
-//! Queries Nix's substituters for whether a public upstream has signed a path that was built here.
-//!
-//! A request names only the hash of a path, as Nix's own does before a build. It has no credentials, so only a public
-//! cache can respond.
+//! Queries Nix's substituters for whether an *upstream* (a public cache, such as cache.nixos.org) has signed a path
+//! that was built here. Such a path is not private, even if a private cache has it too. A request names only the hash
+//! of a path, as Nix's own does before a build. It has no credentials, so only a public cache can respond.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +13,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::nix::settings::NixSettings;
 
-/// Returns the upstreams' narinfos of these builds, under the same keys. A NarSize of 0 matches any contents. A
-/// substituter that fails is not queried further.
+/// Returns the signed metadata that upstreams have for these `builds`, under the caller's map keys. A `nar_size` of 0
+/// means that a build's contents are unknown, and then any match. A substituter that fails is not queried further.
 pub(super) async fn find_signed(
     mut builds: BTreeMap<usize, PathInfo>,
     upstream: &UpstreamKeys,
@@ -65,7 +64,7 @@ fn public_url(substituter: &str) -> Option<String> {
     Some(url.as_str().trim_end_matches('/').to_owned())
 }
 
-/// Empty for a miss.
+/// Returns the narinfo's text, which is empty if the substituter does not have it.
 async fn fetch_narinfo(request: RequestBuilder) -> reqwest::Result<Vec<u8>> {
     let mut response = request.send().await?;
     let mut text = Vec::new();

@@ -1,4 +1,5 @@
-//! Finds in Nix's database the builds of a CI job that its post-build-hook has missed, and queues them. Blocks.
+//! Finds in Nix's database the builds of a CI job that its post-build-hook has missed, and adds them to the job's queue
+//! (its *run*). A *mark* is a moment in the store's history: the last path id, and a time. All methods block.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -23,7 +24,7 @@ pub(crate) struct MissedBuildFinder {
 #[derive(Serialize, Deserialize)]
 struct SearchProgress {
     mark: StoreMark,
-    /// Whether a path was deleted before a search saw it.
+    /// Whether Nix has deleted a path before a search saw it, so that a build may have been missed.
     has_gaps: bool,
 }
 
@@ -33,14 +34,15 @@ impl MissedBuildFinder {
         self.search().map(drop)
     }
 
-    /// Queues all builds, and records as lost those that were collected before they were found.
+    /// Queues all builds since the job's start, after reading the entire database. Builds that Nix has collected before
+    /// they were found are recorded as *lost*, which fails the job.
     pub(crate) fn queue_all(&self) -> Result<()> {
         let has_gaps = self.search()?.has_gaps;
         let built = self.store.built_since(self.start, true)?;
         let mut known = self.run.seen_derivations()?;
         known.extend(built.values().flatten().cloned());
         self.run.add(&self.store, &self.run.never_queued(built)?)?;
-        // Without a gap, a log that has no outputs is that of a build that has failed.
+        // A build log without known outputs belongs to a failed build, or, only if there are gaps, to a lost one.
         if has_gaps {
             for derivation in self.store.logged_since(self.start).difference(&known) {
                 let added = self.run.add_lost(&derivation.to_string());
@@ -57,14 +59,13 @@ impl MissedBuildFinder {
         let _lock = File::create(&lock)
             .and_then(|lock| lock.lock().map(|()| lock))
             .map_err(CliError::file("lock", &lock))?;
-        let saved = fs::read(&file)
-            .ok()
-            .and_then(|saved| serde_json::from_slice(&saved).ok());
+        let text = fs::read(&file).unwrap_or_default();
+        let saved = serde_json::from_slice(&text).ok();
         let before = saved.unwrap_or(SearchProgress {
             mark: self.start,
             has_gaps: false,
         });
-        // The log of a remote build may be much older than its result.
+        // A remote build is recognised by a log newer than the mark, and may take long, so the time stays the same.
         let mark = self.store.mark()?.with_time_of(self.start);
         if mark == before.mark {
             return Ok(before);

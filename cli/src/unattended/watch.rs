@@ -1,4 +1,4 @@
-//! Watches a queue directory or the local Nix store for new entries.
+//! Watches a push queue's directory or the local Nix store for new entries, so that they can be pushed at once.
 //!
 //! Nix holds `<path>.lock` while creating a path and removes it once the path is valid. Inotify
 //! reports the removal, or an overflow beyond `fs.inotify.max_queued_events` unread events. A
@@ -63,8 +63,8 @@ impl DirWatch {
     }
 }
 
-/// The store path that may have become valid when the lock file `name` was removed. Skips
-/// derivations and sources, which are not worth caching.
+/// Returns the store path that may have become valid when the lock file `name` was removed. It skips derivations and
+/// sources, which are not worth caching.
 pub(crate) fn unlocked_path(name: &str) -> Option<StorePath> {
     parse_cacheable_path(name.strip_suffix(LOCK_SUFFIX)?)
 }
@@ -82,8 +82,8 @@ pub(crate) struct StoreRescan {
 }
 
 impl StoreRescan {
-    /// Starts scanning `dir` for paths that became valid after `since`, but none whose files are older than
-    /// the watch. Both times are Unix seconds.
+    /// Starts scanning `dir` for paths that may have become valid after `since`. Paths whose files are older than the
+    /// start of the watch, `watched_since`, are left out. Both times are Unix seconds.
     pub(crate) fn new(dir: &Path, since: u64, watched_since: u64) -> io::Result<Self> {
         let since = since.saturating_sub(VALID_AFTER_MAX).max(watched_since);
         Ok(Self {
@@ -112,7 +112,7 @@ impl StoreRescan {
     }
 }
 
-/// Seconds from the last change to the files of a path until it is valid: Nix reads it all in between.
+/// The most seconds from the last change to a path's files until it is valid. Nix hashes the entire path in between.
 const VALID_AFTER_MAX: u64 = 1800;
 
 #[cfg(test)]

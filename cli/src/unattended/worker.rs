@@ -1,4 +1,6 @@
-//! The worker loops that push a queue's paths: continuously, or once for all that is queued at the start.
+//! The worker loops that push a queue's paths: continuously, or once for all that is queued at the start. A worker
+//! locks the on-disk queue, pushes one batch of its *backlog* (the waiting paths), and saves the rest. *Roots* are the
+//! links that keep queued paths from Nix's garbage collector. The node *postpones* pushes that would reach no member.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -35,7 +37,7 @@ pub(crate) async fn push_forever(
             error = burst.record_arrivals(&mut watch) => return Err(watch_failed(error)),
         };
         let wait = match pushed {
-            // For example a full disk. The queue is left unchanged.
+            // The queue cannot be read or saved, as on a full disk. It is left unchanged, and tried again later.
             Err(error @ CliError::Queue(_)) => {
                 pusher.back_off(&error);
                 None
@@ -92,11 +94,11 @@ pub(crate) struct FlushRetryPolicy {
     pub(crate) waits_for_node: bool,
     /// How long the node may be down without a break.
     pub(crate) outage_max: Duration,
-    /// Paths that were queued before this time get a single attempt.
+    /// Paths that were queued before this Unix time, by an earlier command, get a single attempt.
     pub(crate) retries_since: u64,
 }
 
-/// The counts of paths with which [`push_queued`] has ended.
+/// The result of [`push_queued`]: how many paths it had, how many Nix had collected, and how many were left out.
 pub(crate) struct FlushResult {
     pub(crate) total: u64,
     pub(crate) gone: u64,
@@ -113,6 +115,7 @@ pub(crate) async fn push_queued(
     retry: FlushRetryPolicy,
 ) -> Result<FlushResult> {
     let mut locked = wait_for_lock(ui, queue).await?;
+    // Every path gets fresh attempts now, however long its backoff has grown.
     locked.backlog.reset_failures();
     let mut targets: BTreeSet<StorePath> = locked.backlog.entries().keys().cloned().collect();
     let mut gone = 0;
@@ -148,7 +151,7 @@ pub(crate) async fn push_queued(
                 | BatchOutcome::Retry => None,
                 BatchOutcome::Unavailable(_) => down_since.or(Some(Instant::now())),
             };
-            // A long upload may break twice, although the node was up in between.
+            // The node is checked once more, since a long upload may break twice although the node was up in between.
             let is_dead = down_since
                 .is_some_and(|since: Instant| since.elapsed() >= retry.outage_max)
                 && pusher.check_cache().await.is_err();
@@ -173,21 +176,25 @@ fn remaining(
     targets: &BTreeSet<StorePath>,
     retry: FlushRetryPolicy,
 ) -> (bool, Vec<(StorePath, String)>) {
-    let queued = backlog
-        .entries()
-        .iter()
-        .filter(|(path, _)| targets.contains(path));
-    let (failed, open): (Vec<_>, Vec<_>) = queued.partition(|(_, entry)| {
+    let mut is_open = false;
+    let mut failed = Vec::new();
+    for (path, entry) in backlog.entries() {
+        if !targets.contains(path) {
+            continue;
+        }
         let is_retried = retry.waits_for_node && entry.since >= retry.retries_since;
-        entry.failures >= if is_retried { FAILURES_MAX } else { 1 }
-    });
-    let reason = |entry: &QueueEntry| entry.reason.clone().unwrap_or_default();
-    let failed = failed
-        .into_iter()
-        .map(|(path, entry)| (path.clone(), reason(entry)));
-    (!open.is_empty(), failed.collect())
+        if entry.failures >= if is_retried { FAILURES_MAX } else { 1 } {
+            failed.push((path.clone(), entry.reason.clone().unwrap_or_default()));
+        } else {
+            is_open = true;
+        }
+    }
+    (is_open, failed)
 }
 
+/// Updates the backlog after a batch, removes the roots that are no longer needed, and counts for `status` the builds
+/// that will not be pushed: Nix has collected them, they are too old, an `exec` has `reserved` them to push them
+/// itself, or they `stayed` on this machine because of `--packages-only`.
 fn record_outcome(
     pusher: &mut BatchPusher<'_>,
     queue: &PushQueue,
@@ -201,16 +208,12 @@ fn record_outcome(
         .filter(|(_, entry)| entry.is_build())
         .map(|(path, _)| path.clone())
         .collect();
-    if let BatchOutcome::Pushed(UnsentPaths {
-        gone,
-        reserved,
-        stayed,
-        ..
-    }) = &outcome
-    {
-        queue.record_stayed(stayed.iter().filter(|path| builds.contains(path)));
-        queue.count_dropped(DropCause::Collected, gone.intersection(&builds).count());
-        for build in reserved.iter().filter(|path| builds.contains(path)) {
+    if let BatchOutcome::Pushed(unsent) = &outcome {
+        let is_build = |path: &&StorePath| builds.contains(*path);
+        queue.record_stayed(unsent.stayed.iter().filter(is_build));
+        let collected = unsent.gone.intersection(&builds).count();
+        queue.count_dropped(DropCause::Collected, collected);
+        for build in unsent.reserved.iter().filter(is_build) {
             queue.count_reserved(build);
         }
     }
@@ -226,7 +229,7 @@ fn record_outcome(
     queue.prune_roots();
 }
 
-/// Prints the dropped paths and returns their count.
+/// Prints the paths that were dropped because the store no longer has them, and returns their count.
 fn report_gone(ui: &Ui, outcome: &BatchOutcome) -> u64 {
     let BatchOutcome::Pushed(UnsentPaths { gone, .. }) = outcome else {
         return 0;
@@ -239,7 +242,7 @@ fn report_gone(ui: &Ui, outcome: &BatchOutcome) -> u64 {
     gone.len() as u64
 }
 
-/// Waits until no other worker has its turn.
+/// Waits until no other worker holds the queue's lock, and takes it.
 async fn wait_for_lock(ui: &Ui, queue: &PushQueue) -> Result<LockedQueue> {
     let mut waiting = None;
     loop {
@@ -260,7 +263,6 @@ async fn save(locked: LockedQueue) -> Result<()> {
     Ok(spawn_blocking(move || locked.save()).await??)
 }
 
-/// Polling interval while another worker holds the queue.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Consecutive failures, spanning several seconds, after which a path is no longer retried.
 const FAILURES_MAX: u32 = 5;

@@ -1,4 +1,5 @@
-//! Tracks which member is building which derivation. A *claim* says that a member is building one.
+//! Tracks which member of the cluster is building which derivation, so that others can wait for the result instead of
+//! building it too. A *claim* says that a member is building one. The *audience* is the members that read its cache.
 //!
 //! A member that builds sends a [`ClaimReport`] with all its claims to the readers of its cache, and each reader
 //! replies with its own report. The next report thus repairs a lost one, and nothing is stored on disk.
@@ -19,7 +20,7 @@ use crate::time::UnixMillis;
 /// A message that lists all build claims of its sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimReport {
-    /// Rises with every change, also across restarts, since reports can overtake each other.
+    /// Rises with every change, since reports can overtake each other. It starts from the clock, to survive restarts.
     pub version: u64,
     /// The cache whose readers get the results; `None` while the sender is idle.
     pub cache: Option<CacheId>,
@@ -89,7 +90,7 @@ struct MemberClaims {
     cache: Option<CacheId>,
     claims: BTreeMap<BuildId, BuildClaim>,
     last_report_at: Option<UnixMillis>,
-    /// The version of this node's newest report that the member has replied to.
+    /// The version of the newest report of this node to which the member has replied.
     acknowledged: u64,
     sent_at: UnixMillis,
     /// The version of the report that awaits its reply.
@@ -167,6 +168,7 @@ impl ClaimTable {
     /// Returns the members of `audience` that must be sent the report now. Each needs a [`Self::record_reply`] later.
     /// Call this after each change, and every [`OBJECTION_TIME`] until the node is idle.
     pub fn take_due_recipients(&mut self, audience: &[NodeId], now: UnixMillis) -> Vec<NodeId> {
+        // A finished build is reported for one more lease. After a lease without any claim, the node becomes idle.
         self.own
             .retain(|_, own| own.stage != ClaimStage::Built || now.since(own.at) < LEASE);
         if !self.own.is_empty() {
@@ -206,6 +208,7 @@ impl ClaimTable {
             }
         };
         let mut claims: Vec<_> = self.own.iter().map(claim).collect();
+        // If there are too many claims, the finished builds are cut off first.
         claims.sort_by_key(|claim| claim.stage == ClaimStage::Built);
         claims.truncate(CLAIMS_MAX);
         ClaimReport {
@@ -232,16 +235,15 @@ impl ClaimTable {
     pub fn receive(&mut self, node: NodeId, mut report: ClaimReport, now: UnixMillis) {
         let member = self.members.entry(node).or_default();
         member.failures = 0;
-        let is_default = report == ClaimReport::default();
-        if report.version < member.version && !is_default && member.has_reported_within(LEASE, now)
-        {
+        // An overtaken report is ignored. The default report has no version, and after a lease the member may have
+        // restarted with an earlier clock.
+        let is_overtaken = report.version < member.version && report != ClaimReport::default();
+        if is_overtaken && member.has_reported_within(LEASE, now) {
             return;
         }
         report.claims.truncate(CLAIMS_MAX);
-        let (built, open): (Vec<_>, _) = report
-            .claims
-            .into_iter()
-            .partition(|claim| claim.stage == ClaimStage::Built);
+        let is_built = |claim: &BuildClaim| claim.stage == ClaimStage::Built;
+        let (built, open): (Vec<_>, Vec<_>) = report.claims.into_iter().partition(is_built);
         member.claims = open.into_iter().map(|claim| (claim.build, claim)).collect();
         member.version = report.version;
         member.cache = report.cache;
@@ -302,7 +304,8 @@ impl MemberClaims {
         self.last_report_at.is_some_and(|at| now.since(at) < time)
     }
 
-    /// Two members never both consider each other idle, since a member stays active for a [`LEASE`] after proposing.
+    /// Whether the member has lately reported that it builds nothing. Two proposers never both consider each other
+    /// idle, since a member stays active for a [`LEASE`] after proposing.
     fn is_idle(&self, now: UnixMillis) -> bool {
         self.cache.is_none() && self.has_reported_within(2 * RENEWAL_INTERVAL, now)
     }
@@ -312,15 +315,13 @@ impl MemberClaims {
         self.failures > 0 || (self.in_flight.is_some() && now.since(self.sent_at) >= OBJECTION_TIME)
     }
 
+    /// The least time between two reports to this member. Only an active member that replies gets them at once.
     fn pause_min(&self, now: UnixMillis) -> Duration {
-        match self.failures {
-            0 if !self.is_idle(now) => Duration::ZERO,
-            failures => Backoff {
-                first: REPORT_PAUSE,
-                max: REPORT_PAUSE * 32,
-            }
-            .pause(failures),
+        if self.failures == 0 && !self.is_idle(now) {
+            return Duration::ZERO;
         }
+        let (first, max) = (REPORT_PAUSE, REPORT_PAUSE * 32);
+        Backoff { first, max }.pause(self.failures)
     }
 }
 
@@ -328,10 +329,11 @@ impl MemberClaims {
 pub const OBJECTION_TIME: Duration = Duration::from_millis(100);
 /// A claim lapses this long after its last report, by the receiver's clock.
 pub const LEASE: Duration = Duration::from_secs(10);
-/// A quicker build leaves no result: Nix needs up to a second to notice a fetched one.
+/// A quicker build is not reported as finished, since Nix needs up to a second to notice fetched outputs.
 pub const BUILD_TIME_MIN: Duration = Duration::from_millis(500);
 /// The most claims in a report, which then stays below 16 KiB. Further builds go unclaimed.
 pub const CLAIMS_MAX: usize = 512;
+/// How often an unchanged report is sent again, so that its claims do not lapse.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause between two reports to an idle member. It doubles with each report that gets no reply.
 const REPORT_PAUSE: Duration = Duration::from_millis(250);

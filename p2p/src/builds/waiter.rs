@@ -1,4 +1,5 @@
-//! Decides whether a Nix command waits for another member's build.
+//! Decides whether a Nix command waits for another member's build of a derivation, instead of building it too. A
+//! *claim* is a member's report that it is building one, and a *rival* is a member whose claim goes before this node's.
 //!
 //! A member that lets the command wait in vain is not waited for again. A member's false claims therefore cost a
 //! command at most its time limit once, plus a few seconds per build.
@@ -26,7 +27,7 @@ pub enum BuildDecision {
 pub struct BuildWaiter {
     limit: Duration,
     waits: BTreeMap<BuildId, ActiveWait>,
-    /// Builds that are not waited for again, so that a failure shows on all machines at once.
+    /// Builds that are not waited for again. Otherwise a failing build would be tried by one member after another.
     given_up: BTreeSet<BuildId>,
     /// Members whose claims are ignored.
     unreliable: BTreeSet<NodeId>,
@@ -74,6 +75,7 @@ impl BuildWaiter {
         }
         let is_awaited =
             |builder: &RemoteBuilder| wait.is_some_and(|wait| wait.builder == builder.node);
+        // The member that is already awaited is preferred, so that the wait does not move between builders.
         let rivals = claims.rivals(build, now);
         let rival = rivals
             .filter(|rival| uses_cache(rival.cache) && !self.unreliable.contains(&rival.node))
@@ -83,6 +85,7 @@ impl BuildWaiter {
         } else {
             None
         };
+        // Give up if the time is over, or if the awaited builder has dropped its claim after a long wait.
         if let Some(wait) = wait
             && (time_left.is_zero()
                 || (kept.is_none() && now.since(wait.builder_since) >= FUTILE_WAIT_MIN))
@@ -114,7 +117,8 @@ impl BuildWaiter {
     }
 }
 
-/// A claim that ends sooner without a result is excused: it lost a tie, found no build slot, or was a quick build.
+/// A wait in vain counts against a member only from this length on. A claim that ends sooner is excused: it lost a tie,
+/// found no build slot, or was a quick build.
 const FUTILE_WAIT_MIN: Duration = Duration::from_secs(5);
 /// The least time for a fetch, even if the result comes at the end of the wait.
 const FETCH_TIME_MIN: Duration = Duration::from_secs(10);

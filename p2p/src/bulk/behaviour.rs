@@ -1,7 +1,7 @@
 //! The libp2p behaviour that opens and accepts bulk streams, the long-lived streams that carry chunks.
 //!
-//! Inbound streams reach the swarm's task as ordinary events, so they are never lost. A stream over
-//! the peer's limit is reset on arrival.
+//! Inbound streams reach the swarm's task as ordinary events, so they are never lost. Each open stream takes a *slot*
+//! (a semaphore permit) of its connection. A stream over the peer's limit is reset on arrival.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -24,7 +24,7 @@ use crate::link::PeerLink;
 
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/bulk/1");
 
-/// A request to open a stream, with the channel on which its caller waits.
+/// A request to open a stream. `link` records the stream's progress, and the caller waits on `reply`.
 #[derive(Debug)]
 pub(crate) struct OpenStreamRequest {
     pub(crate) link: PeerLink,
@@ -42,7 +42,7 @@ pub(crate) enum BulkEvent {
 #[derive(Default)]
 pub(crate) struct BulkBehaviour {
     events: VecDeque<ToSwarm<BulkEvent, OpenStreamRequest>>,
-    /// The free slots of each connection, for both directions.
+    /// The outbound and the inbound slots of each connection. They are weak, so that closed connections can be pruned.
     slots: HashMap<ConnectionId, [Weak<Semaphore>; 2]>,
 }
 
@@ -60,7 +60,7 @@ impl BulkBehaviour {
         });
     }
 
-    /// Whether either end has a stream open.
+    /// Whether either end has a stream open on this connection, in which case not all of its slots are free.
     pub(crate) fn has_streams(&self, connection: ConnectionId) -> bool {
         let slots = self.slots.get(&connection).into_iter().flatten();
         let free: usize = slots
@@ -75,7 +75,7 @@ impl BulkBehaviour {
         connection: ConnectionId,
         peer: PeerId,
     ) -> Result<BulkConnectionHandler, ConnectionDenied> {
-        // The transport already rejects other keys.
+        // The transport already rejects keys that are no node ids, so this error does not occur.
         let no_node = || ConnectionDenied::new("the peer's key is not a node key");
         let handler = BulkConnectionHandler {
             node: NodeId::from_peer_id(&peer).ok_or_else(no_node)?,

@@ -1,5 +1,5 @@
-//! Reads the *condemnations* in the bucket, one object at a time. They list the packs that each keeper (a member that
-//! writes the bucket) is about to delete.
+//! Reads the *condemnations* in the cluster's S3 bucket, one object at a time, without doing I/O itself. They list the
+//! *packs* (objects with chunks) that each *keeper* (a member that writes the bucket) is about to delete.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,12 +13,12 @@ use crate::journal::{CONDEMNATIONS, Condemnations, newest_condemnations, parse_c
 pub(super) struct CondemnationReader {
     /// The keepers and keys of the objects left to read.
     unread: VecDeque<(NodeId, String)>,
-    /// The queried packs that the objects read so far list.
+    /// The packs of interest to the caller that are listed in one of the objects read so far.
     pub(super) condemned: BTreeSet<PackId>,
 }
 
 impl CondemnationReader {
-    /// Starts from all keys below [`CONDEMNATIONS`], and queues each keeper's newest version.
+    /// Starts from all keys below [`CONDEMNATIONS`]. Only each keeper's newest version is read, with all its keys.
     pub(super) fn from_listing(keys: Vec<&str>) -> Result<Self, BadCondemnation> {
         // Some S3 tools create placeholder objects for directories.
         let is_directory = |key: &str| key.starts_with(CONDEMNATIONS) && key.ends_with('/');
@@ -46,7 +46,7 @@ impl CondemnationReader {
         (keeper, key)
     }
 
-    /// Records which of `packs` the next object lists, and advances.
+    /// Takes the contents of the next object, records which of `packs` it lists, and advances.
     pub(super) fn read(&mut self, sets: &Condemnations, packs: impl Iterator<Item = PackId>) {
         self.condemned
             .extend(packs.filter(|pack| sets.contains(pack)));

@@ -1,5 +1,6 @@
-//! Tracks which path records still need packs that a collector has *condemned* (announced for deletion). Such a pack is
-//! *saved* unless each of these records has an *alternative*: another list of packs with the same data.
+//! Tracks which path records still need *packs* (objects with chunks, in the S3 bucket) that the garbage collector has
+//! *condemned* (announced for deletion). A *reference* is a list of packs with all data of a record. A condemned pack
+//! is *saved* unless each record that needs it has an *alternative*: a reference without condemned packs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,13 +28,10 @@ pub(super) struct RecordDependency {
 }
 
 impl PackDependencies {
-    /// `pack` maps pack numbers to ids.
+    /// Starts with all dependencies unresolved. `pack` maps the packs' numbers, which save memory, to their ids.
     pub(super) fn new(open: Vec<RecordDependency>, pack: impl Fn(u32) -> PackId) -> Self {
-        let packs = open
-            .iter()
-            .flat_map(RecordDependency::packs)
-            .map(|number| (number, pack(number)))
-            .collect();
+        let numbers = open.iter().flat_map(RecordDependency::packs);
+        let packs = numbers.map(|number| (number, pack(number))).collect();
         let saved = BTreeSet::new();
         Self { saved, open, packs }.resolve()
     }
@@ -45,7 +43,7 @@ impl PackDependencies {
         numbers.map(|number| self.packs[number]).collect()
     }
 
-    /// Drops alternatives that rely on one of these packs.
+    /// Drops the alternatives that rely on one of these packs, which are missing or condemned by another collector.
     pub(super) fn without(mut self, unreliable: &BTreeSet<PackId>) -> Self {
         let is_reliable = |number: &u32| !unreliable.contains(&self.packs[number]);
         for RecordDependency { alternatives, .. } in &mut self.open {

@@ -1,5 +1,7 @@
-//! Decides which packs in the S3 bucket are garbage or worth rewriting, and whether deleting them looks safe.
-//! A *reference* lists the packs that a path record needs. References come from the journals in the bucket.
+//! Decides which *packs* (objects with chunks of NARs) in the S3 bucket are garbage or worth rewriting, and whether
+//! deleting them looks safe. A *record* announces a path, and a *reference* lists the packs that it needs. *Keepers*
+//! (members that write the bucket) store references in *journals* there, and *condemn* a pack before they delete it.
+//! A record is *durable* once its data was verified in the bucket, and *lingers* for a while after its removal.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -15,7 +17,7 @@ use crate::membership::time::UnixTime;
 
 /// The state of every pack in the bucket.
 ///
-/// A plan is an optimisation. Safety does not depend on it.
+/// A plan only proposes packs. The collector checks for references again before it deletes any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CollectionPlan {
     /// All packs with their states, ascending.
@@ -45,7 +47,7 @@ pub struct PlanInput<'a> {
     pub condemned: &'a [PackId],
     /// Packs that the operator exempted from [`SafetyLimits::share_max_percent`].
     pub allowed: &'a [PackId],
-    /// The time by the server's clock, and by this machine's.
+    /// The time by the S3 server's clock, and by this machine's.
     pub now: ClockReadings,
     /// Safety limits.
     pub limits: SafetyLimits,
@@ -267,21 +269,20 @@ impl CollectionPlan {
 
     /// The packs worth rewriting, ascending. All records that need them are known to be live, with no better reference.
     pub fn repack(&self) -> impl Iterator<Item = (PackId, RepackReason)> {
-        self.packs
-            .iter()
-            .filter_map(|(listed, state)| match *state {
-                PackState::Kept(KeepReason::Live { len_max, mixed }) if !mixed => {
-                    Some((listed.pack, RepackReason::for_pack(listed, len_max)?))
-                }
-                _ => None,
-            })
+        let packs = self.packs.iter();
+        packs.filter_map(|(listed, state)| match *state {
+            PackState::Kept(KeepReason::Live { len_max, mixed }) if !mixed => {
+                Some((listed.pack, RepackReason::for_pack(listed, len_max)?))
+            }
+            _ => None,
+        })
     }
 }
 
 impl RepackReason {
     /// The reason to rewrite a pack with at most `live_len` needed bytes, if any.
     fn for_pack(listed: &ListedPack, live_len: u64) -> Option<Self> {
-        // Exclude the framing, or a tiny pack would be rewritten forever.
+        // The pack's own overhead is not counted as waste, or a tiny pack would be rewritten forever.
         if live_len.saturating_mul(2) < listed.len.saturating_sub(FRAME_LEN) {
             return Some(Self::Sparse);
         }
@@ -289,7 +290,6 @@ impl RepackReason {
     }
 }
 
-/// Usage of one pack.
 #[derive(Clone, Copy, Debug, Default)]
 struct PackTally {
     live_len: u64,
@@ -324,6 +324,7 @@ impl PackListing {
         needs.iter().filter_map(found)
     }
 
+    /// Whether all packs of a reference exist, and none of them is `unreliable`.
     fn is_intact(&self, needs: &[NeededPack], unreliable: &HashSet<PackId>) -> bool {
         let packs = self.find(needs).map(|(_, index)| &self.listed[index].pack);
         packs.filter(|pack| !unreliable.contains(pack)).count() == needs.len()
@@ -388,7 +389,7 @@ fn pack_state(listed: &ListedPack, tally: &PackTally, input: &PlanInput<'_>) -> 
     }
 }
 
-/// Upper bound on the framing bytes of a pack with few entries.
+/// An upper bound on the bytes of a pack that are not chunks, if it has few of them.
 const FRAME_LEN: u64 = 4096;
 
 fn totals(packs: &[(ListedPack, PackState)]) -> PlanTotals {
@@ -437,7 +438,7 @@ fn abort_reasons(
     reasons
 }
 
-/// Bytes below which a pack is small.
+/// A pack of fewer bytes than this is worth merging with others.
 const SMALL_LEN: u64 = 4 << 20;
 
 #[cfg(test)]

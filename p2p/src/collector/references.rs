@@ -1,4 +1,6 @@
-//! An in-memory index of the bucket's journals: which packs each path record needs. A *dot* is a record's id.
+//! An in-memory index of which *packs* (objects with chunks, in the S3 bucket) each path needs. A path is announced by
+//! a *record*, whose id (*dot*) is its author, a sequence number and an index. A *reference* lists the packs of a
+//! record, and comes from the *journals* in the bucket. Packs are *condemned* and then *doomed* before their deletion.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::Hash;
@@ -41,12 +43,10 @@ impl ReferenceRow {
     }
 }
 
-/// A pack that a record needs.
+/// A pack that a record needs, by its number in the index, with the bytes that are needed from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct NeededPack {
-    /// Number of the pack.
     pub(super) pack: u32,
-    /// Bytes needed from the pack.
     pub(super) len: u32,
 }
 
@@ -118,8 +118,8 @@ impl ReferenceIndex {
         PackDependencies::new(open, |number| self.packs.values[number as usize])
     }
 
-    /// The records, dead or live, that need any of `packs`. Once the packs are doomed (certain to be deleted), these
-    /// records must not be trusted as durable: a removed record reappears if its remover loses authority.
+    /// Returns the records, dead or live, that need any of `packs`. Once the packs are doomed, these records must not
+    /// be trusted to be in the bucket: a removed record comes back if the member that removed it loses that right.
     pub fn records_of(&self, packs: &BTreeSet<PackId>) -> BTreeSet<RecordId> {
         let numbers = self.pack_numbers(packs);
         let rows = self.rows_needing(&numbers);
@@ -166,7 +166,7 @@ impl ReferenceIndex {
     }
 }
 
-/// Values, numbered in first-seen order.
+/// Numbers values in the order in which they are first seen, so that rows can store small numbers instead of long ids.
 #[derive(Debug)]
 pub(super) struct NumberedValues<T, N> {
     pub(super) values: Vec<T>,

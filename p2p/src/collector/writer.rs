@@ -1,5 +1,7 @@
-//! A state machine that makes uploaded paths durable in the bucket. It writes their *references* (the packs that each
-//! needs), and then checks that these packs exist and are not *condemned* (announced for deletion).
+//! A state machine, without I/O, that makes uploaded paths *durable* (safely stored) in the S3 bucket. It writes their
+//! *references* (the *packs* of chunks that each path's record needs) to a *journal* in the bucket. Only then does it
+//! check that these packs exist and are not *condemned* (announced for deletion). The garbage collector condemns first
+//! and then looks for references, so one of the two always sees the other.
 
 use std::collections::BTreeSet;
 
@@ -78,9 +80,8 @@ impl WriteReferencesStep {
 
     /// Advances after the bucket acknowledged all references.
     pub fn written(self) -> DurabilityWriter {
-        DurabilityWriter::List(WriterListStep {
-            references: self.references,
-        })
+        let references = self.references;
+        DurabilityWriter::List(WriterListStep { references })
     }
 }
 

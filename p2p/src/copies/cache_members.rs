@@ -1,5 +1,7 @@
 //! Lists the members that may keep a cache's paths, and counts their *promises*: the log records by which a member
-//! commits to keep a *version*, which is a path with one particular NAR.
+//! commits to keep a *version*, which is a path with one particular NAR (named by a `NarTag`). The *directory* is the
+//! state derived from all members' logs. A member's *presence* is its last heartbeat there. A *holder* has announced
+//! that it stores a NAR, but need not keep it. A version is *durable* if the cluster's S3 bucket has it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -103,10 +105,9 @@ impl CacheMembers {
             return cache_members;
         };
         let name = &config.genesis.name;
-        for certificate in directory
-            .current_members()
-            .chain(directory.member(cache_members.me))
-        {
+        // This node is looked up even if it is not a current member, so that its own rights are known.
+        let own_certificate = directory.member(cache_members.me);
+        for certificate in directory.current_members().chain(own_certificate) {
             let node = certificate.node;
             let Some(scopes) = directory.scopes(node) else {
                 continue;
@@ -134,10 +135,9 @@ impl CacheMembers {
             cache_members.members.insert(node, member);
         }
         if cache_members.own_policy != CopyPolicy::All {
-            let nodes = cache_members.members.keys().copied();
-            cache_members.servers = nodes
-                .filter(|node| cache_members.policy(*node) == CopyPolicy::All)
-                .collect();
+            let mut servers: Vec<NodeId> = cache_members.members.keys().copied().collect();
+            servers.retain(|node| cache_members.policy(*node) == CopyPolicy::All);
+            cache_members.servers = servers;
         }
         cache_members
     }
@@ -154,18 +154,14 @@ impl CacheMembers {
 
     /// Returns whether the promises of `node` count.
     pub fn is_counted(&self, node: NodeId) -> bool {
-        self.members
-            .get(&node)
-            .is_some_and(|member| !member.has_lapsed)
+        let member = self.members.get(&node);
+        member.is_some_and(|member| !member.has_lapsed)
     }
 
     /// Returns whether `node` is a *legacy* member, which runs an older release that writes no promises into its log.
     pub fn is_legacy(&self, node: NodeId) -> bool {
-        node != self.me
-            && self
-                .members
-                .get(&node)
-                .is_some_and(|member| member.presence.is_none())
+        let member = self.members.get(&node);
+        node != self.me && member.is_some_and(|member| member.presence.is_none())
     }
 
     /// Returns whether `node` keeps build logs and realisations with their paths.
@@ -183,6 +179,7 @@ impl CacheMembers {
             .unwrap_or_default()
     }
 
+    /// Returns how far away a member is on the network.
     pub(super) fn tier(&self, node: NodeId) -> SourceTier {
         self.tiers.get(&node).copied().unwrap_or(SourceTier::Lan)
     }
@@ -198,11 +195,8 @@ impl CacheMembers {
 
     /// Returns whether `node` and this node may both write the cache.
     pub fn may_both_write(&self, node: NodeId) -> bool {
-        self.may_write
-            && self
-                .members
-                .get(&node)
-                .is_some_and(|member| member.may_write)
+        let member = self.members.get(&node);
+        self.may_write && member.is_some_and(|member| member.may_write)
     }
 
     /// Collects the copies of a version. `legacy` lists the legacy members that have confirmed a copy.
@@ -276,7 +270,7 @@ impl CacheMembers {
         self.copy_recipients().any(|node| self.is_available(node))
     }
 
-    /// Returns whether a member is connected and not paused.
+    /// Returns whether a member is connected, and its operator has not paused it to reduce its load.
     pub fn is_available(&self, node: NodeId) -> bool {
         self.is_connected(node) && !self.is_paused(node)
     }
@@ -288,11 +282,11 @@ impl CacheMembers {
 
     /// Returns whether this node must keep its copy: it has promised it, or the version is live and no member has.
     pub fn must_keep(&self, directory: &Directory, copies: &PromisedCopies) -> bool {
+        if copies.promised_by.is_empty() {
+            let live_versions = directory.versions(self.cache, copies.hash);
+            return live_versions.contains(&copies.nar);
+        }
         copies.promised_by.contains(&self.me)
-            || (copies.promised_by.is_empty()
-                && directory
-                    .versions(self.cache, copies.hash)
-                    .contains(&copies.nar))
     }
 
     /// Returns whether this node has a version, or can fetch it now.

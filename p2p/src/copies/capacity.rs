@@ -1,11 +1,12 @@
-//! Computes how many bytes a member may promise to keep for the cluster, and when it must hand some over to others.
+//! Computes how many bytes a member may *promise* to keep for the cluster, and when it must hand some over to others.
+//! A promised path may not be evicted. The gap between the two limits, 60 % and 70 %, keeps paths from moving back.
 
 use attic_store::CapThreshold;
 
 /// A measurement of a member's storage, in bytes. Space that it does not promise is for its own pushes and downloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorageCapacity {
-    /// The size cap, if there is one.
+    /// The configured limit on the size of the node's store, if there is one.
     pub cap: Option<u64>,
     /// The size of the store.
     pub used: u64,

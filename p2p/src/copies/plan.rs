@@ -4,10 +4,11 @@
 //! its store or in the directory, and when a *sweep* (a scan of all paths) finds that the two differ. Planning a path
 //! again is harmless, so no rule depends on when that happens.
 //!
-//! A *version* is a path with one particular NAR. A path is *promised* if this node has recorded in its log that it
-//! keeps it. It is *bound* if it is undamaged, and this node has promised it or written its record. A copy that Nix has
-//! merely fetched is neither. A node has *caught up* once it has compared its logs with a member's since
-//! its start, and no segments are arriving.
+//! Each member publishes *records* in its *log*, which travels in *segments*. The *directory* is the state derived from
+//! all logs. A *version* is a path with one particular NAR. A path is *promised* if this node has recorded in its log
+//! that it keeps it. It is *bound* if it is undamaged, and this node has promised it or written its record. A copy that
+//! Nix has merely fetched is neither. A node has *caught up* once it has compared its logs with a member's since its
+//! start, and no segments are arriving. A node with `copies = "own"` keeps only its pushes; `"all"` keeps everything.
 //!
 //! Four things happen outside the plan, because they depend on a client, another member or the entire store:
 //!
@@ -100,6 +101,7 @@ fn resolve_mismatch(
         PathMismatch::Unverified => vec![],
         // The path is planned again when its record arrives.
         PathMismatch::AwaitsRecord => vec![],
+        // This node has left and joined again, and no log has the path. If it cannot announce it, it keeps its copy.
         PathMismatch::Rejoined { is_signed, .. } if path.may_write && is_signed => {
             vec![PathAction::Announce]
         }
@@ -119,6 +121,7 @@ fn resolve_mismatch(
             vec![PathAction::Announce]
         }
         PathMismatch::Expired { .. } => vec![PathAction::Delete(PathStatus::Expired)],
+        // A path is doubtful if the cluster may have removed it, and forgotten that, while this node was away.
         PathMismatch::Unrecorded {
             is_used,
             is_pinned,
@@ -130,8 +133,8 @@ fn resolve_mismatch(
     }
 }
 
-/// Plans a path that no log mentions. Either its record was lost, or it has expired and a checkpoint has dropped
-/// all traces of it. So the retention period decides again.
+/// Plans a path that no log mentions. Either its record was lost, or it has expired and the compaction of a log has
+/// dropped all traces of it. So the retention period decides again, in the form of `is_needed`.
 fn plan_unrecorded(path: &PathState, is_needed: bool) -> Vec<PathAction> {
     if path.sync_state != LogSyncState::CaughtUp {
         vec![PathAction::Wait]
@@ -151,6 +154,8 @@ fn plan_replaced(path: &PathState, replacement: &ReplacedVersion, is_bound: bool
         dot, record, rival, ..
     } = replacement;
     let may_overrule = is_bound && path.may_write && path.sync_state == LogSyncState::CaughtUp;
+    // If no member has the rival, this node makes its own version win. Otherwise it switches once the rival is in
+    // reach.
     if !rival.is_kept && may_overrule {
         if replacement.is_announced {
             PathAction::RemoveRival(*dot)
@@ -173,14 +178,15 @@ fn plan_copies(path: &PathState) -> Vec<PathAction> {
     let mut actions = Vec::new();
     for shortfall in &path.shortfalls {
         let is_stored = intact.is_some_and(|stored| stored.nar == shortfall.nar);
-        // Other holders leave the first copies to the pusher, which knows the members that are near it.
+        // Members leave the first copies to the pusher, which knows the members near it. They step in at a sweep, or if
+        // they keep all paths and have not promised this one (`is_missed_here`).
         let is_responsible =
             path.has_own_record || shortfall.is_missed_here || path.trigger == PlanTrigger::Sweep;
         if is_responsible && should_request_copies(shortfall, is_stored) {
             actions.push(PathAction::RequestCopies(shortfall.nar));
         }
     }
-    // A path is unwanted if a member with `copies = "own"` has signed it for another.
+    // A member with `copies = "own"` hands over a path that it has only signed for another, once others can take it.
     if let Some(stored) = intact
         && stored.is_promised
         && stored.is_unwanted
@@ -211,10 +217,9 @@ fn plan_attachments(path: &PathState) -> Vec<PathAction> {
         actions.push(PathAction::AnnounceAttachments);
     }
     if let Some(stored) = &path.stored {
-        if stored.is_intact && stored.is_promised && !path.missing_attachments.is_empty() {
-            actions.push(PathAction::FetchAttachments(
-                path.missing_attachments.clone(),
-            ));
+        let missing = &path.missing_attachments;
+        if stored.is_intact && stored.is_promised && !missing.is_empty() {
+            actions.push(PathAction::FetchAttachments(missing.clone()));
         }
     } else if path.has_attachments {
         actions.push(if path.is_announced {

@@ -1,5 +1,6 @@
 //! Decides what a member does when it gets a request to keep a *version*, which is a path with one particular NAR.
-//! To accept, the member *promises* the version: it records in its log that it keeps a copy.
+//! To accept, the member *promises* the version: it records in its log that it keeps a copy. In a *handover*, the
+//! requester then drops its own copy. The *directory* is the state derived from the logs of all members.
 
 use crate::copies::cache_members::{CacheMembers, PromisedCopies};
 use crate::copies::search::KeepReply;
@@ -17,7 +18,7 @@ pub struct EvaluatedKeepRequest {
     pub is_promised: bool,
     /// Whether the requester is about to give up its copy.
     pub is_handover: bool,
-    /// Whether this node is missing records of the path that it needs in order to take over.
+    /// Whether this node has yet to see the requester's records of the path. It might delete the path without them.
     pub is_behind: bool,
 }
 
@@ -64,6 +65,7 @@ impl EvaluatedKeepRequest {
             LocalCopyState::Stored | LocalCopyState::Checked if self.is_behind => {
                 return KeepStep::Reply(KeepReply::Working);
             }
+            // The stored bytes are verified before a new promise, and before the requester gives up its copy for them.
             LocalCopyState::Stored if self.is_handover || !self.is_promised => KeepStep::Check,
             LocalCopyState::Stored | LocalCopyState::Checked => KeepStep::Promise,
         };
@@ -88,10 +90,9 @@ impl CacheMembers {
         stored: Option<VersionTag>,
     ) -> EvaluatedKeepRequest {
         let is_promised = copies.promised_by.contains(&self.me);
-        let has_own_record = directory
-            .live_dots(self.cache, copies.hash)
-            .iter()
-            .any(|dot| dot.node == self.me);
+        let live_records = directory.live_dots(self.cache, copies.hash);
+        let has_own_record = live_records.iter().any(|dot| dot.node == self.me);
+        // A node with `copies = "own"` keeps only what it has promised or pushed, not what it has signed for others.
         let is_own = is_promised
             || (has_own_record && !self.is_unwanted(directory, log, copies.hash))
             || stored.is_some_and(|version| directory.has_promised(self.me, self.cache, version));
@@ -108,8 +109,8 @@ impl CacheMembers {
         }
     }
 
-    /// Returns whether `requester` may request this copy. A writer always may. A reader may only if other members have
-    /// too few copies of the version, or this node keeps all paths.
+    /// Returns whether `requester` may request this copy. A writer of the cache always may. So that a reader cannot
+    /// fill this node's disk, it may only if other members have too few copies, or this node keeps all paths.
     fn may_request(
         &self,
         directory: &Directory,
@@ -125,10 +126,8 @@ impl CacheMembers {
         if requester == self.me || scopes.may_write(name) {
             return true;
         }
-        let others = copies
-            .promised_by
-            .iter()
-            .filter(|node| **node != requester && **node != self.me);
+        let promisers = copies.promised_by.iter();
+        let others = promisers.filter(|node| **node != requester && **node != self.me);
         scopes.may_read(name)
             && (self.policy(self.me) == CopyPolicy::All || others.count() < self.target_copies())
     }

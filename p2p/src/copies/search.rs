@@ -1,6 +1,8 @@
 //! Chooses the members from which to request a *promise* to keep a path, until it has enough copies. It does no I/O.
 //!
-//! A *successor* is a member whose confirmed promise lets the requester withdraw its own, in a *handover*.
+//! A promise is a record in a member's log, and is about a *version*: a path with one particular NAR. A *successor* is
+//! a member whose confirmed promise lets the requester withdraw its own, in a *handover*. A *holder* has announced that
+//! it stores a NAR. A *writer* may write the cache. The *directory* is the state derived from all logs.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +60,9 @@ impl CacheMembers {
         }
     }
 
-    /// Returns the connected members that may accept a version, in the order in which they are queried.
+    /// Returns the connected members that may accept a version, in the order in which they are queried. Members that
+    /// keep all paths come first, then those that have promised it, are not paused, have it, or are near. Ties follow a
+    /// hash ranking on which all members agree, so that they choose the same ones.
     fn rank_candidates(
         &self,
         directory: &Directory,
@@ -87,7 +91,7 @@ impl CacheMembers {
                 self.is_paused(*node),
                 !holders.contains(node),
                 prefers_near.then(|| self.tier(*node)),
-                // Legacy members come last: they log no promises, so others cannot see their copies.
+                // Members of an older release come last: they log no promises, so others cannot see their copies.
                 self.is_legacy(*node),
             )
         });
@@ -193,26 +197,22 @@ impl PromiseSearch {
         if let Some(node) = self.always_queried.iter().find(is_unqueried) {
             return vec![*node];
         }
+        // A handover needs a successor, so the trusted members are queried one by one until one of them is willing.
         if self.goal != SearchGoal::Repair
             && !self.trusted.iter().any(is_willing)
             && let Some(node) = self.trusted.iter().find(is_unqueried)
         {
             return vec![*node];
         }
-        let mut found = self
-            .candidates
-            .iter()
-            .filter(|node| is_willing(node))
-            .count();
+        let willing = self.candidates.iter().filter(|node| is_willing(node));
+        let mut found = willing.count();
         // A leaving node does not rely on unconfirmed promises, because an offline member may never come back.
         if self.goal != SearchGoal::Leave {
             found += self.relied_on;
         }
+        let missing = self.target_copies.saturating_sub(found);
         let unqueried = self.candidates.iter().filter(is_unqueried);
-        unqueried
-            .take(self.target_copies.saturating_sub(found))
-            .copied()
-            .collect()
+        unqueried.take(missing).copied().collect()
     }
 
     /// Records the reply of a member.
@@ -232,12 +232,9 @@ impl PromiseSearch {
 
     /// Returns the number of promises that count, including the unconfirmed ones that the search relies on.
     pub fn count_promises(&self) -> usize {
-        self.relied_on
-            + self
-                .replies
-                .values()
-                .filter(|given| **given == KeepReply::Promised)
-                .count()
+        let replies = self.replies.values();
+        let confirmed = replies.filter(|given| **given == KeepReply::Promised);
+        self.relied_on + confirmed.count()
     }
 
     /// Returns whether the path has all the copies that were sought.
@@ -248,16 +245,12 @@ impl PromiseSearch {
     /// Returns a member that has confirmed its promise, and that the requester can rely on.
     pub fn successor(&self) -> Option<NodeId> {
         let has_promised = |node: &&NodeId| self.replies.get(node) == Some(&KeepReply::Promised);
+        let is_working = |node: &NodeId| self.reply_of(*node) == Some(KeepReply::Working);
         let trusted = self.trusted.iter().find(has_promised);
-        if self.goal == SearchGoal::Leave
-            && !self
-                .trusted
-                .iter()
-                .any(|node| self.reply_of(*node) == Some(KeepReply::Working))
-        {
-            return trusted
-                .or(self.candidates.iter().find(has_promised))
-                .copied();
+        // A leaving node takes its copy away in any case, so it settles for any member unless a trusted one is coming.
+        if self.goal == SearchGoal::Leave && !self.trusted.iter().any(is_working) {
+            let untrusted = self.candidates.iter().find(has_promised);
+            return trusted.or(untrusted).copied();
         }
         trusted.copied()
     }
@@ -277,5 +270,5 @@ impl PromiseSearch {
 }
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
-/// A push counts as new for long enough to make the first copies of a large one.
+/// How long a push counts as new, which is long enough to make the first copies of a large one.
 const NEW_FOR_SECONDS: u64 = 15 * 60;

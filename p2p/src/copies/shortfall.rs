@@ -1,5 +1,5 @@
 //! Decides whether a *version* (a path with one particular NAR) needs another copy. A copy counts only if its member
-//! has promised in its log to keep it.
+//! has promised in its log to keep it. If a path has several versions, one *wins*, and the others are not copied.
 
 use attic_store::StorePathHash;
 
@@ -17,14 +17,14 @@ pub struct CopyShortfall {
     pub is_under_replicated: bool,
     /// Whether this node keeps all paths, but has not promised this one.
     pub is_missed_here: bool,
-    /// Whether only members of an older release have the version. Those repair only their own pushes.
+    /// Whether only *legacy* members (of an older release) have it, and too few. Those repair only their own pushes.
     pub is_only_on_legacy: bool,
     /// Whether this node has the version, or can fetch it now.
     pub is_in_reach: bool,
 }
 
 impl CacheMembers {
-    /// Returns `None` if an announced version needs no further copy.
+    /// Returns why an announced version needs another copy. `None` if it needs none, or this node may not read it.
     pub fn shortfall(
         &self,
         directory: &Directory,

@@ -1,7 +1,9 @@
 //! Defines the inputs of [`plan`](crate::copies::plan()), and the queries that read them from the directory.
 //!
-//! A *version* is a path with one particular NAR. A *rival* is a version that wins over the stored one. A *dot* is a
-//! [`RecordId`]: the position of a record in its author's log.
+//! The *directory* is the state derived from the *records* in all members' *logs*, which travel in *segments*.
+//! A *dot* is a [`RecordId`]: the position of a record in its author's log. A *version* is a path with one particular
+//! NAR. A *rival* is a version that wins over the stored one. A *promise* is a member's record that it keeps a version.
+//! A *pin* protects a closure from expiry. *Attachments* are the build log and the realisations of a path.
 
 use attic_store::pusher::PathPusher;
 use attic_store::{PathInfo, StorePathHash};
@@ -44,7 +46,7 @@ pub struct PathState {
 pub enum PlanTrigger {
     /// The path may differ from its records.
     Change,
-    /// The path is due in the queue.
+    /// The path is due in the node's queue of changed and waiting paths.
     Queue,
     /// A sweep has found too few copies of the path.
     Sweep,
@@ -77,7 +79,7 @@ pub struct StoredPath {
     pub is_unwanted: bool,
     /// Whether other members could keep all its copies, and one that could take over is connected.
     pub has_successors: bool,
-    /// This is `None` if the path agrees with the directory, as nearly all paths do.
+    /// How it differs from the directory. This is `None` if the two agree, as they do for nearly all paths.
     pub mismatch: Option<PathMismatch>,
 }
 
@@ -90,7 +92,7 @@ pub enum PathMismatch {
     Signatures(Box<PathInfo>),
     /// Its record cannot be verified yet.
     Unverified,
-    /// A record is on its way: from this node's outbox, or from the member that sent the path.
+    /// A record is on its way: this node has yet to write it to its log, or the member that sent the path has.
     AwaitsRecord,
     /// It was removed on request.
     Removed,
@@ -221,10 +223,10 @@ impl CacheMembers {
         }
     }
 
-    /// Returns whether this node keeps only its own pushes, and has signed this one for another member.
+    /// Returns whether this node keeps only its own pushes, and has signed this one for a member without the key.
     ///
-    /// A record names only the first two pushers. A later push counts as this node's own if both
-    /// were persistent members that signed for themselves.
+    /// A record names only the first two pushers, so this node may have pushed the path as a third. That is assumed if
+    /// both wrote records of their own, since this node then had no reason to sign for them.
     pub fn is_unwanted(
         &self,
         directory: &Directory,
@@ -241,12 +243,10 @@ impl CacheMembers {
             return false;
         };
         let pushers = &record.pushers;
+        let has_signed_for = |pusher: &PathPusher| has_needed_signer(pusher, &dots);
         matches!(record.origin, PathOrigin::Push(_))
             && !pushers.contains(self.me.as_bytes())
-            && (pushers.iter().count() == 1
-                || pushers
-                    .iter()
-                    .any(|pusher| has_needed_signer(pusher, &dots)))
+            && (pushers.iter().count() == 1 || pushers.iter().any(has_signed_for))
     }
 
     /// Returns whether other members could keep all copies of a version, and one that could take over this node's
@@ -289,7 +289,8 @@ impl CacheMembers {
                 .is_none()
     }
 
-    /// Returns whether `info` equals the path's record. That is the usual case, and saves checking a signature.
+    /// Returns whether `info` equals the path's record. That is the usual case, and saves checking a signature. The
+    /// answer is false if later records may have added signatures or removed the path (`is_annotated`).
     fn equals_record(
         &self,
         directory: &Directory,

@@ -1,5 +1,5 @@
-//! The dialer's methods for a cluster that is too large for a full mesh. A node then stays connected to a few
-//! *persistent* peers, and dials other members on demand.
+//! The dialer's methods for a cluster that is too large for a *full mesh*, in which all members connect to each other.
+//! A node then stays connected to a few *persistent* peers, and dials other members on demand.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,8 +57,8 @@ impl Dialer {
         self.selection.needs_connection(now, node)
     }
 
-    /// Whether to request a relayed circuit to a member that nobody waits for, while `sought` other searches run. A
-    /// relay cannot carry the persistent connections of all members.
+    /// Whether to look for a route through a relay to a member that nobody waits for, while `sought` other such
+    /// searches run. A relay cannot carry all members' persistent connections, so only a node with few peers does.
     pub(crate) fn should_relay_to(&self, node: &NodeId, sought: usize) -> bool {
         let has_few_peers = self.selection.peer_count() + sought <= self.list.limits.persistent / 4;
         self.selection.is_in_full_mesh(node)
@@ -67,13 +67,12 @@ impl Dialer {
 
     /// The members that this node stays connected to. `None` if the cluster fits into a full mesh.
     pub(crate) fn persistent_peers(&self) -> Option<Arc<BTreeSet<NodeId>>> {
-        self.list
-            .is_large()
-            .then(|| Arc::clone(&self.selection.persistent))
+        let is_large = self.list.is_large();
+        is_large.then(|| Arc::clone(&self.selection.persistent))
     }
 
-    /// Returns the `dialed` peers to disconnect. Call it every second. Only the side that dialed closes a connection;
-    /// if the other side still needs it, that side dials the next one.
+    /// Returns the `dialed` peers to disconnect, but none with a configured address. Call it every second. Only the
+    /// side that dialed closes a connection; if the other side still needs it, that side dials the next one.
     pub fn surplus_peers(
         &mut self,
         now: Instant,
@@ -89,11 +88,11 @@ impl Dialer {
         self.selection.surplus_peers(now, dialed, is_busy)
     }
 
+    /// Chooses the persistent peers again if needed, and makes the unconnected ones targets of the dialer.
     pub(super) fn update_selection(&mut self, now: Instant) {
-        for node in self
-            .selection
-            .update(|node| self.targets.contains_key(&DialTarget::Node(*node)))
-        {
+        let has_address = |node: &NodeId| self.targets.contains_key(&DialTarget::Node(*node));
+        let unconnected = self.selection.update(has_address);
+        for node in unconnected {
             self.add_member_addresses(now, node);
         }
     }

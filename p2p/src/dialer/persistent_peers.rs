@@ -1,5 +1,5 @@
 //! Ranks the candidates for the peers that a node of a large cluster stays connected to. A *hub* is a member that
-//! relays for others, and a *keeper* is one that writes the bucket.
+//! relays for others, and a *keeper* is one that writes the S3 bucket. CI jobs are not *lasting*, and are never chosen.
 
 use crate::ids::NodeId;
 use crate::member_list::{ListedMember, MemberList};
@@ -20,6 +20,7 @@ impl CandidateGroup {
         let mut groups = vec![
             Self::ranked(list, me, persistent, |_| true),
             Self::ring(list, me),
+            // A node must reach some members that can take over its paths when it leaves or runs out of space.
             Self::ranked(list, me, quarter, |member| member.may_take_over),
             // Members that keep every path fetch only from connected members.
             Self::ranked(list, me, quarter, |member| member.keeps_all),
@@ -33,7 +34,7 @@ impl CandidateGroup {
         groups
     }
 
-    /// The hubs through which `node` may be reachable. Includes one spare, as one of its own may be offline.
+    /// Returns the hubs through which `node` may be reachable: those that it chooses itself, and one spare per kind.
     pub(super) fn hubs_of(list: &MemberList, node: NodeId) -> [Self; 2] {
         let mut groups = Self::hubs(list, node, HUBS_PER_KIND + 1);
         for group in &mut groups {
@@ -47,13 +48,10 @@ impl CandidateGroup {
             .map(|hub| Self::ranked(list, origin, count, |member| member.hub == Some(hub)))
     }
 
-    /// The next member by id. These links form a ring, which keeps all mutually reachable members connected.
+    /// Ranks the members that follow `me` by id, wrapping around. The ring of these links keeps the cluster whole.
     fn ring(list: &MemberList, me: NodeId) -> Self {
-        let mut candidates: Vec<NodeId> = list
-            .lasting()
-            .map(|(node, _)| node)
-            .filter(|node| *node != me)
-            .collect();
+        let mut candidates: Vec<NodeId> = list.lasting().map(|(node, _)| node).collect();
+        candidates.retain(|node| *node != me);
         candidates.sort_by_key(|node| *node < me);
         Self {
             candidates,
@@ -61,6 +59,7 @@ impl CandidateGroup {
         }
     }
 
+    /// Ranks the matching members by their [`distance`] from `origin`.
     fn ranked(
         list: &MemberList,
         origin: NodeId,
@@ -85,4 +84,5 @@ fn distance(one: &NodeId, other: &NodeId) -> [u8; 32] {
 }
 
 const HUBS_PER_KIND: usize = 2;
+/// The most hubs of one kind that are tried in order to reach another member.
 const HUBS_TRIED_MAX: usize = 8;

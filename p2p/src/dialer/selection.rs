@@ -1,5 +1,6 @@
-//! Selects the peers of a node in a large cluster: the *persistent* ones, which stay connected, and those that are
-//! needed right now. A *hub* is a member that relays for members behind routers.
+//! Selects the peers of a node in a cluster that is too large for a *full mesh* of connections: the *persistent* ones,
+//! which stay connected, and those that are needed right now. A *hub* is a member that relays for members behind
+//! routers. The *lasting* members are all but the nodes of CI jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,16 +77,12 @@ impl PeerSelection {
         self.persistent = Arc::new(if self.groups.is_empty() {
             self.list.lasting().map(|(node, _)| node).collect()
         } else {
-            self.groups
-                .iter()
-                .flat_map(|group| self.choose(group, &has_address))
-                .collect()
+            let choose = |group: &CandidateGroup| self.choose(group, &has_address);
+            self.groups.iter().flat_map(choose).collect()
         });
-        self.persistent
-            .iter()
-            .copied()
-            .filter(|node| !self.peers.contains_key(node))
-            .collect()
+        let persistent = self.persistent.iter().copied();
+        let unconnected = persistent.filter(|node| !self.peers.contains_key(node));
+        unconnected.collect()
     }
 
     /// Takes a group's candidates in order, until enough of them are connected or untried. The unreachable ones among
@@ -112,19 +109,17 @@ impl PeerSelection {
     }
 
     pub(super) fn needs_connection(&self, now: Instant, node: &NodeId) -> bool {
+        let needed_at = self.peers.get(node);
         self.is_in_full_mesh(node)
             || self.persistent.contains(node)
             || self.is_awaited(now, node)
-            || self
-                .peers
-                .get(node)
-                .is_some_and(|at| now < *at + IN_USE_FOR)
+            || needed_at.is_some_and(|at| now < *at + IN_USE_FOR)
     }
 
+    /// Whether a connection to `node` was requested so recently that it may still succeed.
     pub(super) fn is_awaited(&self, now: Instant, node: &NodeId) -> bool {
-        self.requests
-            .get(node)
-            .is_some_and(|request| now < request.since + ON_DEMAND_TIMEOUT)
+        let request = self.requests.get(node);
+        request.is_some_and(|request| now < request.since + ON_DEMAND_TIMEOUT)
     }
 
     pub(super) fn peer_count(&self) -> usize {
@@ -134,15 +129,13 @@ impl PeerSelection {
     /// Returns the members to dial so that one of `nodes` gets connected: two at first, more with each call, and also
     /// the hubs of members that have not connected in time.
     pub(super) fn request_connection(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
-        let connected: Vec<NodeId> = nodes
-            .iter()
-            .copied()
-            .filter(|node| self.peers.contains_key(node))
-            .take(FIRST_DIALS)
-            .collect();
+        // If some are connected already, the first few of them are only marked as needed, so that they stay.
+        let mut connected = nodes.to_vec();
+        connected.retain(|node| self.peers.contains_key(node));
         if !connected.is_empty() {
-            self.peers
-                .extend(connected.into_iter().map(|node| (node, now)));
+            for node in connected.into_iter().take(FIRST_DIALS) {
+                self.peers.insert(node, now);
+            }
             return Vec::new();
         }
         self.requests
@@ -151,10 +144,9 @@ impl PeerSelection {
             .iter()
             .filter(|node| self.list.members.contains_key(node) && !self.is_in_full_mesh(node))
             .partition(|node| self.requests.contains_key(node));
-        if tried
-            .iter()
-            .any(|node| now < self.requests[node].since + ON_DEMAND_INTERVAL)
-        {
+        // The previous dials get some time before more are started.
+        let is_recent = |node: &NodeId| now < self.requests[node].since + ON_DEMAND_INTERVAL;
+        if tried.iter().any(is_recent) {
             return Vec::new();
         }
         due.sort_by_key(|node| self.unreachable.contains(node));
@@ -196,12 +188,12 @@ impl PeerSelection {
         dialed.sort_by_cached_key(|node| (is_busy(node), self.peers[node]));
         let lingering = dialed.split_off(dialed.len().saturating_sub(LINGERING_MAX));
         let limits = self.list.limits;
-        dialed.extend(
-            lingering
-                .into_iter()
-                .filter(|node| now >= self.peers[node] + limits.linger && !is_busy(node)),
-        );
-        // Any peer is better than none.
+        for node in lingering {
+            if now >= self.peers[&node] + limits.linger && !is_busy(&node) {
+                dialed.push(node);
+            }
+        }
+        // Any peer is better than none, so as many connections stay as there should be persistent peers.
         dialed.truncate(self.peers.len().saturating_sub(limits.persistent));
         dialed
     }
@@ -209,6 +201,7 @@ impl PeerSelection {
 
 /// The most members of one group that are dialed, even if most of them are offline.
 const CANDIDATES_MAX: usize = 128;
+/// The first step of a request dials two members, in case one is offline. Later steps dial more, up to the maximum.
 const FIRST_DIALS: usize = 2;
 const STEP_DIALS_MAX: usize = 16;
 /// After a member has failed to connect on demand, no caller waits for it again for this long.

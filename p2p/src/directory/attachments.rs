@@ -1,5 +1,6 @@
-//! Indexes and looks up *attachments*: the build logs and realisations that belong to a store path. A *dot* is the id
-//! of a log record, and to *fold* a record is to apply it to the directory.
+//! Indexes and looks up *attachments*: the build logs and realisations that belong to a store path. Members announce
+//! them by records in their logs. A *dot* is the id of such a record, and to *fold* it is to apply it to the directory
+//! (the cluster's state). Index rows name authors and caches by small numbers, and the record is read from its log.
 
 use attic_store::StorePathHash;
 
@@ -33,7 +34,7 @@ impl Directory {
         Ok(attachments)
     }
 
-    /// The attachments with this key, across all paths of the cache.
+    /// The attachments with this key, such as `log/<derivation>`, across all paths of the cache.
     pub fn attachments_by_key<L: LogStore>(
         &self,
         log: &L,
@@ -57,16 +58,16 @@ impl Directory {
     /// The paths of a cache that [have attachments](Self::has_attachments). Scans all attachments.
     pub fn paths_with_attachments(&self, cache: CacheId) -> Vec<StorePathHash> {
         let number = self.cache_numbers.number(&cache);
-        let mut paths: Vec<_> = self
-            .attachments
-            .iter()
-            .filter(|row| Some(row.cache) == number)
+        let rows = self.attachments.iter();
+        let of_cache = rows.filter(|row| Some(row.cache) == number);
+        let mut paths: Vec<_> = of_cache
             .map(|row| StorePathHash::from_bytes(row.hash))
             .collect();
         paths.dedup();
         paths
     }
 
+    /// Replaces the author's older record for the same path and key. `None` if the author has named too many caches.
     pub(super) fn fold_attachment(
         &mut self,
         author: u32,
@@ -95,7 +96,8 @@ impl Directory {
         Some(())
     }
 
-    /// Whether the attachment still counts, so that a checkpoint (a compaction of its log) must keep it.
+    /// Whether the attachment still counts, so that a checkpoint (a compaction of its log) must keep it. It does if it
+    /// is its author's newest and its path is live. It also does if its cache is unknown, but not if that has ended.
     pub(super) fn is_live_attachment(
         &self,
         author: u32,
@@ -114,9 +116,8 @@ impl Directory {
     pub(super) fn attachment_by(&self, author: u32, attachment: &Attachment) -> Option<RecordId> {
         let cache = self.cache_numbers.number(&attachment.cache)?;
         let key = key_tag(&attachment.key);
-        let row = self
-            .attachment_rows(cache, attachment.path)
-            .find(|row| row.author == author && row.key == key)?;
+        let mut rows = self.attachment_rows(cache, attachment.path);
+        let row = rows.find(|row| row.author == author && row.key == key)?;
         Some(self.dot(author, row.position))
     }
 
@@ -131,6 +132,7 @@ impl Directory {
     }
 }
 
+/// Shortens a key to 8 bytes for the index. Tags may collide, so a lookup by key compares the full key too.
 fn key_tag(key: &str) -> [u8; 8] {
     let hash = blake3::hash(key.as_bytes());
     *hash.as_bytes().first_chunk().expect("8 of 32 bytes")

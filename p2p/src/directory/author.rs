@@ -1,6 +1,7 @@
-//! How far one node's log has been folded (applied to the directory), and its checkpoint: the
-//! segments that restate its live records and replace all earlier ones.
-//! A *run* is the parts of one checkpoint. A log *jumps* if a checkpoint arrives without the segments before it.
+//! Tracks how far one node's log has been *folded* (applied to the directory, the cluster's state). A log is a chain of
+//! numbered *segments* of records. A *checkpoint* is a series of segments, its *parts*, that restate the log's live
+//! records under their old positions and replace all earlier segments. A *run* is the parts of one checkpoint that have
+//! arrived. A log *jumps* if a checkpoint arrives without the segments before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +41,7 @@ impl LogTip {
 /// A dependency on another log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogDependency {
-    /// The log must be received up to here, because its records are named.
+    /// The log must be received up to this segment, because the dependent log removes records in it.
     pub(crate) received: u64,
     /// The log must be folded up to here, where its checkpoint has dropped some records. The dependent log has left out
     /// its removals of them, so they would otherwise come back.
@@ -90,7 +91,7 @@ impl CheckpointParts {
         true
     }
 
-    /// The contribution of `segment`, if it is a valid next part.
+    /// Returns what `segment` adds, if it is the next part. Its records must ascend, and be older than the checkpoint.
     fn validate_part(&self, segment: &Segment, part: u32, parts: u32) -> Option<ValidatedPart> {
         if part as usize != self.firsts.len() || parts != self.parts {
             return None;
@@ -148,6 +149,7 @@ pub(crate) struct AuthorLog {
     /// The last received segment, if it is past the head: part of a checkpoint that jumped, or a
     /// successor of a waiting checkpoint.
     ahead: Option<LogTip>,
+    /// The latest time of the author's hybrid logical clock, in milliseconds.
     pub(crate) hlc: u64,
     pub(crate) derived: DerivedState,
 }
@@ -155,12 +157,12 @@ pub(crate) struct AuthorLog {
 /// The state derived from an author's records. A checkpoint resets it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DerivedState {
-    /// Counts the author's records that are kept in memory, such as certificates and pins.
+    /// Counts the author's records that are kept in memory, such as certificates and pins, in order to limit them.
     pub(crate) statements: RecordQuota,
     pub(crate) grants: RecordQuota,
     /// Counts the paths for which the author's last read time is kept.
     pub(crate) touched: RecordQuota,
-    /// Caches named in unsealed records and in no earlier sealed record.
+    /// The numbers of the caches that its plain records name, unless an earlier sealed (encrypted) record did.
     pub(crate) caches: BTreeSet<u16>,
     /// Caches with sealed records, decrypted or not.
     pub(crate) sealed_caches: BTreeSet<CacheId>,
@@ -242,7 +244,7 @@ impl AuthorLog {
     pub(crate) fn apply_checkpoint(&mut self) {
         let run = self.run.take_if(|run| run.is_complete());
         if let Some((mut run, tip)) = run.and_then(|run| run.tip.map(|tip| (run, tip))) {
-            // Dependencies stay met.
+            // The dependencies are met and stay so, which makes their list unnecessary.
             run.needs.clear();
             self.head = tip;
             self.base = Some(run);
@@ -265,7 +267,7 @@ impl AuthorLog {
         }
     }
 
-    /// The segment that contains the record at `position`, if the record still counts.
+    /// The segment with the record at `position`, if it still counts. An old record has moved into the checkpoint.
     pub(crate) fn segment_of(&self, position: RecordPosition) -> Option<u64> {
         let seq = u64::from(position.seq);
         match &self.base {
@@ -294,6 +296,8 @@ impl AuthorLog {
         }
     }
 
+    /// Adds a part of a checkpoint. In a log without a gap, the head moves over an incomplete or void run. After a
+    /// jump, and for a complete run, only `ahead` moves, since the checkpoint has yet to take effect.
     fn advance_run(&mut self, segment: &Segment, part: u32, parts: u32) -> FoldStep {
         let seq = segment.head().seq;
         if part == 0 {
@@ -321,10 +325,11 @@ impl AuthorLog {
 pub(crate) fn log_dependencies(segment: &Segment) -> BTreeMap<NodeId, LogDependency> {
     let mut needs: BTreeMap<NodeId, LogDependency> = BTreeMap::new();
     // Most records have no dependencies, so skip decoding them.
-    let records = segment.entries().map(|entry| entry.record);
-    for raw in
-        records.filter(|raw| matches!(raw.kind, kind::REMOVE | kind::UNPIN | kind::DEPENDS_ON))
-    {
+    for entry in segment.entries() {
+        let raw = entry.record;
+        if !matches!(raw.kind, kind::REMOVE | kind::UNPIN | kind::DEPENDS_ON) {
+            continue;
+        }
         match raw.decode() {
             Record::Remove(RemovalRecord { dots, .. }) | Record::Unpin(dots) => {
                 for dot in dots {

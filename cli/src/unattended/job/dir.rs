@@ -1,4 +1,5 @@
-//! The directory of CI jobs, and what stays in it from one job to the next.
+//! The directory in which `ci start` keeps the state of a CI job, and what stays in it from one job to the next: the
+//! queues of unpushed builds (`runs`), and the reasons why jobs have failed to push (`failed`).
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -15,7 +16,7 @@ use crate::queue::backlog::KEPT_MAX;
 use crate::unattended::run::state_home;
 use crate::unattended::runner::JobIdentity;
 
-/// The directory of root's jobs, or of those of a user who owns the Nix store.
+/// A directory of jobs. Root has one, and so does a user who owns the Nix store and therefore needs no sudo.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct JobDir(pub(super) PathBuf);
 
@@ -70,7 +71,7 @@ impl JobDir {
         self.0.join("failed").join(&name[..32])
     }
 
-    /// Removes old records, and the directories that are empty.
+    /// Removes the failure records that are older than a week, and the directories that are empty.
     pub(crate) fn tidy(&self) {
         let failed = self.0.join("failed");
         for file in fs::read_dir(&failed).into_iter().flatten().flatten() {

@@ -1,4 +1,5 @@
-//! Starts the node of a CI job, and directs commands to it.
+//! Starts the temporary node of a CI job, and directs commands to it. If root runs it, other users cannot read its
+//! admin token. They get its status from its *guest socket*, and reach its caches over HTTP.
 
 use std::ffi::OsStr;
 use std::time::{Duration, Instant};
@@ -26,36 +27,29 @@ impl CiJob {
         let node = self.node();
         if !node.is_running() {
             let socket = self.file(GUEST_SOCKET);
-            // The machine may have a node of its own.
+            // The machine may have a node of its own, so this one takes free ports, for members and for HTTP.
             let mut variables = vec![("ATTIC_NODE_MESH_LISTEN", OsStr::new("[::]:0"))];
             if geteuid().is_root() {
                 variables.push(("ATTIC_NODE_HTTP_GUEST_SOCKET", socket.as_os_str()));
             }
-            node.start(
-                &self.global_args(),
-                &["up", "--listen", "127.0.0.1:0"],
-                &variables,
-            )?;
+            let words = ["up", "--listen", "127.0.0.1:0"];
+            node.start(&self.global_args(), &words, &variables)?;
         }
         let context = self.context(ui);
         let started = Instant::now();
         while node.is_running() && started.elapsed() < START_MAX {
+            // The node is ready once it accepts the admin token that it writes at its start.
             if let Ok(client) = context.client()
-                && client
-                    .with_retries(RetryPolicy::NONE)
-                    .about()
-                    .await
-                    .is_ok_and(|about| about.admin)
+                && let Ok(about) = client.with_retries(RetryPolicy::NONE).about().await
+                && about.admin
             {
                 return Ok(client);
             }
             sleep(Duration::from_millis(20)).await;
         }
         let log = node.log();
-        Err(CliError::Incomplete(format!(
-            "the job's node did not start: {}",
-            log.trim()
-        )))
+        let message = format!("the job's node did not start: {}", log.trim());
+        Err(CliError::Incomplete(message))
     }
 }
 
@@ -68,7 +62,8 @@ pub(crate) enum RequiredAccess {
     Changes,
 }
 
-/// Redirects `given` to the CI job's node if the command is a step of that job, or if no other node runs.
+/// Redirects `given` to the CI job's node if the command is a step of that job, or if no other node runs. Options that
+/// select a node always win.
 pub(crate) async fn of_job(given: Context, access: RequiredAccess) -> Context {
     let args = given.global_args();
     if args.endpoint.is_some() || args.data_dir.is_some() || args.config.is_some() {
@@ -81,6 +76,7 @@ pub(crate) async fn of_job(given: Context, access: RequiredAccess) -> Context {
         return given;
     };
     let is_step = !job.identity.job.is_empty() && job.identity.job == JobIdentity::find().job;
+    // A command outside the job, or one that changes a cache, stays with the machine's own node if that responds.
     if (!is_step || access == RequiredAccess::Changes)
         && let Ok(client) = given.client()
         && client.with_retries(RetryPolicy::NONE).about().await.is_ok()
@@ -93,6 +89,7 @@ pub(crate) async fn of_job(given: Context, access: RequiredAccess) -> Context {
     ));
     let mut args = job.global_args();
     if job.has_node() && !is_readable(&DataDir::new(job.file("node")).admin_token()) {
+        // A data directory that does not exist keeps the client from using the token of this or another node.
         args.data_dir = Some(job.file("no-data"));
         args.endpoint = match access {
             RequiredAccess::Status => Some(format!("unix:{}", job.file(GUEST_SOCKET).display())),

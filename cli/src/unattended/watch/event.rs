@@ -4,7 +4,8 @@
 pub(crate) enum WatchedChange {
     /// A file that was written to has been closed.
     Written,
-    /// The lock file of a store path has been removed. The removal of other files may be reported too.
+    /// The lock file of a store path has been removed, which Nix does once the path is valid. The removal of other
+    /// files may be reported too.
     Unlocked,
 }
 

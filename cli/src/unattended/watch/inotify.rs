@@ -1,4 +1,4 @@
-//! Watches a directory with Linux's inotify.
+//! Watches a directory with Linux's inotify, for written files or for the removal of Nix's lock files.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -15,7 +15,7 @@ use crate::unattended::watch::event::{WatchEvents, WatchedChange};
 #[derive(Debug)]
 pub(crate) struct InotifyWatch {
     inotify: AsyncFd<OwnedFd>,
-    /// The last time the event queue was seen empty.
+    /// The last Unix time at which the kernel's event queue was seen empty. An overflow loses only later events.
     quiet_at: u64,
 }
 
@@ -63,7 +63,7 @@ impl InotifyWatch {
     }
 }
 
-/// Reads one buffer of events.
+/// Reads one buffer of events. The event `IGNORED` means that the watch has ended, because the directory is gone.
 ///
 /// **Errors**: [`io::ErrorKind::WouldBlock`] when there are none.
 fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<WatchEvents> {

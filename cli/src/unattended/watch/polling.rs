@@ -1,4 +1,5 @@
-//! Watches a directory by polling it every second, on systems without inotify.
+//! Watches a directory by polling it every second, on systems without inotify. It imitates two kinds of events: that a
+//! file of a push queue was written, and that Nix has removed `<path>.lock`, which it does once a store path is valid.
 
 use std::collections::HashSet;
 use std::fs::DirEntry;
@@ -61,7 +62,7 @@ impl PollingWatch {
     pub(super) fn try_next(&mut self) -> io::Result<Option<WatchEvents>> {
         let mut events = WatchEvents::default();
         match &mut self.snapshot {
-            // A file may have been written and renamed since the last poll, so no name is certain.
+            // A file may have been written and renamed since the last poll, so any change counts as missed events.
             DirSnapshot::Files { stamps, at } => {
                 let since = replace(at, unix_now());
                 let before = replace(stamps, stamps_in(&self.dir)?);
@@ -84,13 +85,13 @@ fn stamps_in(dir: &Path) -> io::Result<Vec<FileStamp>> {
 #[derive(Debug)]
 struct StoreListing {
     unlocked: HashSet<String>,
-    /// When the directory had last changed. `None` if that was so recent that the next change could get
-    /// the same time.
+    /// When the directory had last changed. It is `None` if that was so recent that the next change could get the same
+    /// time, so that the next poll must list the directory again.
     modified: Option<SystemTime>,
 }
 
 impl StoreListing {
-    /// Reads names only: a status for each entry of a large store would take many seconds.
+    /// Lists the directory. It reads only names, since a `stat` of each entry of a large store would take many seconds.
     fn read(dir: &Path) -> io::Result<Self> {
         let modified = dir.metadata()?.modified()?;
         let is_recent = modified.elapsed().is_ok_and(|age| age < CLOCK_TICK_MAX);
@@ -138,17 +139,16 @@ impl StoreListing {
     }
 }
 
-/// Tells a lock file from a store path with such a name, as `Cargo.lock` has. Those are read-only.
+/// Tells a lock file from a store path with such a name, like `…-Cargo.lock`, which is read-only or a symlink.
 fn is_lock(entry: &DirEntry) -> bool {
-    !entry
-        .metadata()
-        .is_ok_and(|file| file.is_symlink() || file.permissions().readonly())
+    let metadata = entry.metadata();
+    !metadata.is_ok_and(|file| file.is_symlink() || file.permissions().readonly())
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause is this many times a poll's duration, so polling a large, changing store takes about 2 % of the time.
 const REST_FACTOR: u32 = 50;
-/// File systems stamp changes with a coarse clock.
+/// File systems stamp changes with a coarse clock, so two changes this close together may get the same time.
 const CLOCK_TICK_MAX: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
