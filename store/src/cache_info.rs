@@ -20,8 +20,8 @@ impl NixCacheInfo {
     /// The longest text that [`parse`](Self::parse) reads, in bytes.
     pub const LEN_MAX: usize = 64 << 10;
 
-    /// Parses like Nix: unknown lines are skipped, values are trimmed and the last duplicate wins.
-    /// `StoreDir` defaults to `client`, `WantMassQuery` to false and `Priority` to 0.
+    /// Parses like Nix: unknown lines are skipped, values are trimmed and the last duplicate wins. `StoreDir` defaults
+    /// to `client`, the reader's own store directory, `WantMassQuery` to false and `Priority` to 0.
     pub fn parse(text: &[u8], client: &StoreDir) -> Result<Self, ParseError> {
         let invalid = |fault: &str| ParseError(format!("nix-cache-info{fault}"));
         let len = text.len();

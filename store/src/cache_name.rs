@@ -7,7 +7,7 @@ use crate::text_form::{ParseError, debug_as_display, serde_as_text};
 
 /// The name of a cache: one segment of its URL.
 ///
-/// **Shape** a letter or digit, then up to 49 of `[A-Za-z0-9-_+]`. This is attic's rule, so names
+/// **Shape** a letter or digit, then up to 49 of `[A-Za-z0-9-_+]`. The cache server attic has the same rule, so names
 /// are portable. Serialised as this text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CacheName(Box<str>);

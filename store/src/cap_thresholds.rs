@@ -1,16 +1,19 @@
-//! The fill levels of a store's size cap at which a node changes its behaviour. A *promise* is a member's commitment to
-//! keep a path; a *handover* passes it to another member.
+//! The fill levels of a store's size cap (its limit on disk) at which a node changes its behaviour.
+//!
+//! *Collection* frees garbage by copying the live records out of *packs*, the store's data files, so it needs free
+//! space itself. *Eviction* also removes least recently used paths. A member of a cluster may not evict a path that it
+//! has *promised* to keep, until a *handover* has passed that promise to another member.
 
 /// A fill level, in percent of the size cap. Eviction itself begins just below the cap: see `EvictLimits`.
 #[derive(Clone, Copy, Debug)]
 pub enum CapThreshold {
-    /// A member accepts copies while the paths that it may not evict stay within this level.
+    /// A member accepts copies of others' paths while the paths that it may not evict stay within this level.
     Promises = 60,
-    /// Above this level it hands such paths over, down to `Promises`. The gap keeps paths from moving back.
+    /// Above this level a member hands promised paths over, down to `Promises`. The gap keeps them from moving back.
     Handover = 70,
     /// Above this store size, idle uploads are dropped sooner, so that fewer paths are evicted.
     ShortOfSpace = 75,
-    /// A push waits for a handover if it exceeds this level together with the paths that may not be evicted.
+    /// A push waits for a handover if its size plus that of the paths that may not be evicted exceeds this level.
     PushFits = 80,
     /// Above this store size, garbage is collected ahead of schedule.
     Collection = 95,
@@ -42,8 +45,7 @@ pub(crate) struct EvictLimits {
 
 #[cfg(feature = "backends")]
 impl EvictLimits {
-    /// Thresholds for a cap of `cap` bytes. Two packs fit between start and cap, since a pack may
-    /// exceed `pack_len` by one record.
+    /// The limits for a cap of `cap` bytes. Two packs fit above `start`, as a pack may exceed `pack_len` by a record.
     pub(crate) fn for_cap(cap: u64, pack_len: u64) -> EvictLimits {
         // Leaves a margin for pack footers and for index growth between measurements.
         const UNMEASURED_MAX: u64 = 1 << 20;
@@ -59,8 +61,8 @@ impl EvictLimits {
 
     /// Bytes to evict from a store of `total` bytes before writing `len` more.
     ///
-    /// `deferred_garbage` is the garbage in packs currently in use. It will be freed later, so below the critical size
-    /// nothing is evicted instead of it.
+    /// `deferred_garbage` is the garbage in packs that are in use. It will be freed later, so it counts as freed.
+    /// Beyond `critical` that cannot be waited for, and at least enough is evicted to get back to `start`.
     pub(crate) fn bytes_to_evict(&self, total: u64, len: u64, deferred_garbage: u64) -> u64 {
         let excess = total.saturating_sub(self.target);
         let critical_excess = if total + len > self.critical {

@@ -1,9 +1,8 @@
-//! Content-defined chunking of a NAR stream.
+//! Cuts a NAR (Nix's archive format) into chunks by content, so that similar NARs share most of their chunks.
 //!
-//! [`Chunker`] is FastCDC (Xia et al., 2020, normalisation level 1) over the plain NAR, fed in slices of any size.
-//! [`ChunkerParams`] are versioned and recorded in every manifest, so NARs chunked with older parameters stay readable.
-//!
-//! See the crate documentation for the measurement that chose the parameters.
+//! [`Chunker`] is FastCDC (Xia et al., 2020, normalisation level 1) over the uncompressed NAR. Each NAR's *manifest*,
+//! its list of chunks, records the version of the [`ChunkerParams`], so NARs cut with older ones stay readable. The
+//! crate documentation has the measurement that chose the parameters.
 
 use fastcdc::v2020::FastCDC;
 use serde::{Deserialize, Serialize};
@@ -46,7 +45,7 @@ pub struct Chunker {
     pending: Vec<u8>,
     /// Offset of the next chunk in `pending`.
     start: usize,
-    /// Bytes of the next chunk scanned without finding a cut. Even, as the scan reads pairs.
+    /// Bytes of the next chunk scanned without finding a cut. It is kept even, as FastCDC reads two bytes at a time.
     scanned: usize,
 }
 
@@ -63,6 +62,7 @@ impl Chunker {
 
     /// Takes the next bytes and passes every chunk they complete to `emit`, in order.
     pub fn push(&mut self, mut bytes: &[u8], emit: &mut impl FnMut(&[u8])) {
+        // Emitted bytes are removed only when the buffer of four longest chunks is full, so that bytes seldom move.
         let window = 4 * self.params.lens().2;
         while !bytes.is_empty() {
             let capacity = window - self.pending.len();
@@ -120,15 +120,16 @@ impl Chunker {
         let len_from = |from| FastCDC::new(chunk, from, avg, max).cut(0, chunk.len()).1;
         let from = self.scanned.saturating_sub(HASH_WINDOW_LEN).max(min);
         match len_from(from) {
-            // A false cut: the hash window was not yet full.
+            // The hash restarts at `from`, so a cut in the bytes that were already scanned is false. Scan them all.
             len if from > min && len < self.scanned => len_from(min),
             len => len,
         }
     }
 }
 
-/// Minimum new bytes before scanning again.
+/// A scan resumes only after this many new bytes, so that small writes do not each pay for one.
 const SCAN_LEN_MIN: usize = 32 << 10;
+/// The bytes on which the rolling hash depends. A resumed scan goes back this far to rebuild it.
 const HASH_WINDOW_LEN: usize = 64;
 
 #[cfg(test)]

@@ -1,16 +1,18 @@
 //! Local garbage collection: deletes unreferenced data and enforces the size cap.
 //!
-//! 1. **Evict** (only near the size cap) the least recently used paths, referrers before their
-//!    references. Pinned closures ([`crate::liveness`]) and guarded paths
-//!    ([`Store::set_eviction_guard`]) are exempt, and existing garbage counts as freed.
-//! 2. **Drop** unreferenced NARs: immediately if they were published, otherwise after the upload
-//!    grace period.
-//! 3. **Condemn** packs with enough dead bytes, unless a lease pins them. *Then* re-read the live
-//!    and leased data, so concurrent lookups and publishes are not missed ([`crate::lease`]).
+//! Store paths refer to NARs, a NAR's *manifest* lists its chunks, and all are records in append-only *pack* files. An
+//! upload or download protects what it uses with a *lease*. A *pin* protects a path's closure. The steps are:
+//!
+//! 1. **Evict** (only near the size cap) the least recently used paths, referrers before their references. Pinned
+//!    closures and guarded paths ([`Store::set_eviction_guard`]) are exempt, and existing garbage counts as freed.
+//! 2. **Drop** unreferenced NARs: at once if a path was published with them, otherwise after the upload grace period.
+//! 3. **Condemn** packs with enough dead bytes, unless a lease pins them, so that no new lease uses them. *Then*
+//!    re-read the live and leased data, so concurrent lookups and publishes are not missed ([`crate::lease`]).
 //! 4. **Rewrite**: copy live records into a new pack, make it durable, delete the old pack.
 //!
-//! A crash never loses data; it may leave duplicates, which the next collection removes. Any read
-//! error aborts the run before it deletes anything.
+//! A crash never loses data; it may leave duplicates, which the next collection removes. Any read error aborts the run
+//! before it deletes anything. The `housekeeping` lock admits one collection or verification at a time. Publishing and
+//! pinning take the `publishing` lock shared, and eviction and dropping take it exclusively.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
@@ -30,9 +32,9 @@ use crate::store::progress::CollectionProgress;
 use crate::store::timeline::now;
 use crate::store_path::StorePathHash;
 
-mod live;
-mod packs;
-mod throttle;
+mod live; // Marks live data in a compact set.
+mod packs; // Condemns and rewrites packs.
+mod throttle; // Slows rewriting down.
 
 pub(crate) use live::LiveHashSet;
 
@@ -69,16 +71,15 @@ pub struct CollectReport {
 }
 
 impl Store {
-    /// Collects garbage, concurrently with uploads, publishes and downloads.
-    /// Work completed before an error remains valid.
+    /// Collects garbage, concurrently with uploads, publishes and downloads. Work done before an error remains valid.
     pub fn collect(&self, options: &CollectionOptions) -> Result<CollectReport> {
         let _housekeeping = self.inner.housekeeping.lock();
         if options.dry_run {
             return self.inner.dry_run(options, &HashSet::new());
         }
-        self.inner
-            .emergency_space
-            .with_release(|| self.inner.collect(options))
+        // On a full disk, a placeholder file is deleted to provide the space that collection needs.
+        let space = &self.inner.emergency_space;
+        space.with_release(|| self.inner.collect(options))
     }
 
     /// Predicts a collection as if the paths in `without` were removed. Changes nothing.
@@ -98,9 +99,9 @@ impl Store {
 
     /// Installs callbacks that protect paths from eviction. Only the first call has an effect.
     ///
-    /// `clearance` runs during eviction, and must be quick. `confirm` gets the unconfirmed paths
-    /// that are next in line, and may take seconds: paths are served and published meanwhile.
-    /// Neither may publish, remove or pin anything.
+    /// `clearance` decides on one path during eviction, and must be quick. `confirm` gets the paths next in line that
+    /// were `Unconfirmed`, so that `clearance` can decide them afterwards. It may take seconds: paths are served and
+    /// published meanwhile. Neither may publish, remove or pin anything.
     pub fn set_eviction_guard(
         &self,
         clearance: impl Fn(&CacheName, &StorePathHash) -> EvictPermit + Send + Sync + 'static,
@@ -112,8 +113,8 @@ impl Store {
         });
     }
 
-    /// The least recently used paths accepted by `may_evict` whose files add up to `bytes`, with their NARs. Ignores
-    /// the eviction guard.
+    /// The least recently used paths accepted by `may_evict` whose compressed NARs add up to `bytes`, with those NARs.
+    /// Ignores the eviction guard.
     pub fn find_evictable(
         &self,
         bytes: u64,
@@ -122,7 +123,7 @@ impl Store {
         self.inner.find_evictable(bytes, may_evict)
     }
 
-    /// Evicts those of these paths that the eviction guard allows, even pinned ones. Their attachments stay.
+    /// Evicts those of these paths that the guard allows, even pinned ones. Their build logs and other objects stay.
     pub fn evict_paths(&self, cache: &CacheName, mut hashes: Vec<StorePathHash>) -> Result<()> {
         let _exclusive = self.inner.publishing.write();
         hashes.retain(|hash| self.inner.clearance(cache, hash) == EvictPermit::Granted);
@@ -162,7 +163,7 @@ impl StoreInner {
         freed.fetch_add(report.freed_bytes, Ordering::Relaxed);
     }
 
-    /// Predicts [`collect`](Self::collect) without these paths. Estimates only the first eviction round.
+    /// Predicts [`collect`](Self::collect) as if the paths in `without` were gone. Estimates only one eviction round.
     fn dry_run(
         &self,
         options: &CollectionOptions,
@@ -182,6 +183,7 @@ impl StoreInner {
             let bytes_to_evict = thresholds.bytes_to_evict(left, 0, deferred_garbage);
             if left > thresholds.start && bytes_to_evict > 0 {
                 let (granted, unconfirmed) = self.eviction_plan(bytes_to_evict)?;
+                // A real run would now evict and rewrite fully, so the prediction starts over without those paths.
                 let mut removed = without.clone();
                 removed.extend(granted.into_iter().chain(unconfirmed));
                 let scan = self.scan_paths(&removed)?;
@@ -203,7 +205,9 @@ impl StoreInner {
         Some(EvictLimits::for_cap(cap, self.options.pack_len_target))
     }
 
+    /// Drops unreferenced NARs and rewrites packs. Evicts only if the store is still near its cap after that.
     fn collect(&self, options: &CollectionOptions) -> Result<CollectReport> {
+        // Eviction goes by access times. The 0 writes all pending ones, however recent.
         self.flush_access_times(0)?;
         self.measure_size();
         let bytes_before = self.packs.size_bytes();
@@ -225,9 +229,9 @@ impl StoreInner {
         Ok(report)
     }
 
-    /// Rewrites the packs with enough garbage. A full collection repeats while it frees space: a removal record is dead
-    /// only once no other pack has a row as old as the removed one, so packs with both rows and removals keep each
-    /// other's removals alive until merged.
+    /// Rewrites the packs with enough garbage. A full collection repeats while it frees space, because the record of a
+    /// removal must stay while any other pack has older metadata that it might cancel. Such records become garbage only
+    /// after a round has merged those packs.
     fn collect_packs(
         &self,
         options: &CollectionOptions,
@@ -248,7 +252,7 @@ impl StoreInner {
         Ok(())
     }
 
-    /// Seals idle packs. A pack that cannot be sealed on a full disk is skipped this time.
+    /// Seals (finishes) the packs that no writer uses, as only sealed packs are rewritten. A full disk skips that.
     fn seal_for_collection(&self) -> Result<()> {
         match self.seal_idle() {
             Err(StoreError::NoSpace { what, .. }) => {
@@ -261,9 +265,8 @@ impl StoreInner {
 
     /// Frees garbage, then evicts until the target is reached or eviction stops freeing space.
     ///
-    /// Garbage in packs being written or read counts as freed, so the store may temporarily exceed
-    /// the target by that much. This applies only up to a quarter of the way from `start` to the
-    /// cap; disk usage never exceeds the cap.
+    /// Garbage in packs being written or read counts as freed, so the store may temporarily exceed the target by that
+    /// much. This applies only up to a quarter of the way from `start` to the cap; disk usage never exceeds the cap.
     fn free_space(
         &self,
         thresholds: EvictLimits,
@@ -297,6 +300,7 @@ impl StoreInner {
         report.dropped_nars += scan.unreferenced.len() as u64;
         self.seal_for_collection()?;
         let before = self.size.total();
+        // Near the cap, even a pack with little garbage is worth rewriting.
         let options = CollectionOptions {
             dry_run: false,
             full: true,
@@ -309,7 +313,7 @@ impl StoreInner {
         })
     }
 
-    /// Removes the least recently used paths whose files add up to `excess` bytes.
+    /// Removes the least recently used paths whose compressed NARs add up to `excess` bytes, and returns their number.
     fn evict(&self, excess: u64) -> Result<u64> {
         let mut confirmations = 0;
         let (_exclusive, granted) = loop {
@@ -319,6 +323,7 @@ impl StoreInner {
             if unconfirmed.is_empty() || confirmations == CONFIRMATIONS_MAX {
                 break (exclusive, granted);
             }
+            // Confirming may take seconds, so it runs without the lock, and the plan is then made again.
             drop(exclusive);
             if let Some(guard) = self.guard.get() {
                 (guard.confirm)(unconfirmed);
@@ -332,6 +337,7 @@ impl StoreInner {
         if by_cache.is_empty() {
             return Ok(0);
         }
+        // The evictions are saved first, so that a later upload that refers to one of these paths is refused.
         let now = now();
         for (cache, hashes) in &by_cache {
             self.evicted.record(cache, hashes.iter().copied(), now);
@@ -353,8 +359,7 @@ impl StoreInner {
         Ok(())
     }
 
-    /// The least recently used unprotected paths whose files add up to `excess` bytes: those that
-    /// may be evicted, and those that are unconfirmed.
+    /// The next `excess` bytes of paths to evict: those that the guard grants, and those that it must confirm first.
     fn eviction_plan(&self, excess: u64) -> Result<(CachePathList, CachePathList)> {
         let mut granted = Vec::new();
         let mut unconfirmed = Vec::new();
@@ -388,6 +393,7 @@ impl StoreInner {
             if !may_evict(&cache, &hash, &nar) {
                 continue;
             }
+            // Paths may share a NAR, whose bytes are freed only once.
             if counted.insert(nar) {
                 sum += index.nar(&nar)?.map_or(0, |row| row.file_size);
             }
@@ -443,7 +449,7 @@ impl StoreInner {
         Ok(all.into_iter().map(|(_, path)| path).collect())
     }
 
-    /// Bytes of NARs protected by pins or the eviction guard.
+    /// Compressed bytes of the NARs that pins or the eviction guard protect: those of all paths that are not evictable.
     pub(crate) fn protected_bytes(&self) -> Result<u64> {
         let evictable: CachePathSet = self
             .eviction_order(|_| false)?
@@ -459,7 +465,7 @@ impl StoreInner {
         })
     }
 
-    /// Scans all paths outside `removed`.
+    /// Finds the live metadata rows and the droppable NARs, as if the paths in `removed` were gone.
     fn scan_paths(&self, removed: &CachePathSet) -> Result<PathScan> {
         let index = self.index()?;
         let mut referenced = LiveHashSet::default();
@@ -477,13 +483,11 @@ impl StoreInner {
                 unreferenced.insert(hash);
             }
         }
-        Ok(PathScan {
-            unreferenced,
-            rows: rows.seal(),
-        })
+        let rows = rows.seal();
+        Ok(PathScan { unreferenced, rows })
     }
 
-    /// Returns a predicate for whether a NAR is unleased and past its grace period.
+    /// Returns a test for NARs that no upload waits on: unleased, and once published or past the upload grace period.
     fn droppable_predicate(&self) -> impl Fn(&NarHash, &NarRow) -> bool {
         let grace_cutoff = self.timeline.time_before(self.options.upload_grace);
         move |hash, row| {
@@ -517,13 +521,11 @@ impl StoreInner {
                 }
             }
         }
-        Ok(PathScan {
-            unreferenced: dropped,
-            rows,
-        })
+        let unreferenced = dropped;
+        Ok(PathScan { unreferenced, rows })
     }
 
-    /// Every chunk that a lease, a NAR or a small object needs, and the NARs' manifests. Skips the NARs in `without`.
+    /// Every chunk that a lease, a NAR or a blob (such as a log) needs, and all manifests. Skips the NARs in `without`.
     pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveHashSet> {
         let mut live = LiveHashSet::default();
         // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
@@ -533,10 +535,8 @@ impl StoreInner {
             if without.contains(&hash) {
                 continue;
             }
-            live.insert_record(LiveRecord::Manifest {
-                pack: row.pack,
-                offset: row.offset,
-            });
+            let NarRow { pack, offset, .. } = row;
+            live.insert_record(LiveRecord::Manifest { pack, offset });
             match self.manifest_at(&hash, &row)? {
                 Some(manifest) => manifest
                     .all_chunks()
@@ -573,7 +573,7 @@ fn for_each_referenced(
 struct PathScan {
     /// Unleased NARs past their grace period that no path refers to.
     unreferenced: BTreeSet<NarHash>,
-    /// The rows of the paths.
+    /// The metadata rows of the live paths, by their store-wide sequence numbers.
     rows: LiveHashSet,
 }
 
@@ -588,7 +588,7 @@ type CachePathSet = HashSet<(CacheName, StorePathHash)>;
 /// NARs dropped between index space checks, and the index space they may need.
 const DROP_BATCH_LEN: usize = 256;
 const DROP_BATCH_INDEX_BYTES: u64 = 16 << 10;
-/// The first round frees nearly everything, the second the records that the first merged.
+/// The most rounds of a full collection. The first frees nearly everything, the next obsolete records of removals.
 const FULL_ROUNDS_MAX: usize = 4;
 /// The most confirmation rounds. Each takes the next paths in line, to replace those that the previous one refused.
 const CONFIRMATIONS_MAX: usize = 3;

@@ -1,6 +1,6 @@
-//! Deltas: a part of a NAR, compressed with the matching region of an older version as zstd's prefix.
+//! Deltas: a part of a NAR, compressed with the matching region of an older version as zstd's prefix (dictionary).
 //!
-//! The older version is the *base*. Deltas exist only on the wire.
+//! The older version is the *base*. A node that has it receives only the difference. Deltas are never stored.
 
 use std::ops::Range;
 
@@ -40,14 +40,13 @@ impl BaseRegion {
     }
 }
 
-/// The delta of `plain`. `None` unless it is shorter than `len_to_beat`.
+/// The delta of the uncompressed bytes `plain` against the base's `region`. `None` unless it is under `len_to_beat`.
 ///
 /// It has a checksum of `plain`, so that a receiver notices when its region differs.
 pub fn encode(region: &[u8], plain: &[u8], len_to_beat: usize) -> Option<Vec<u8>> {
     let mut context = CCtx::try_create()?;
-    context
-        .set_parameter(CParameter::CompressionLevel(LEVEL))
-        .ok()?;
+    let level = CParameter::CompressionLevel(LEVEL);
+    context.set_parameter(level).ok()?;
     context.set_parameter(CParameter::ChecksumFlag(true)).ok()?;
     context.ref_prefix(region).ok()?;
     let mut delta = Vec::with_capacity(zstd::zstd_safe::compress_bound(plain.len()));
@@ -68,7 +67,7 @@ pub fn decode(region: &[u8], delta: &[u8], len: usize) -> Option<Vec<u8>> {
     (plain.len() == len).then_some(plain)
 }
 
-/// The region for each chunk of a NAR.
+/// For each of a NAR's chunks, the region of the base that probably has its older version.
 ///
 /// `offset_in_base` finds the chunks that occur once in the base. They are anchors, as are both ends, and the offset of
 /// any other chunk is interpolated between the two anchors around it.
@@ -127,7 +126,7 @@ fn scaled(position: u64, from_len: u64, to_len: u64) -> u64 {
 
 /// Level 1 hardly uses a prefix. Level 6 takes four times as long and saves 3 % more.
 const LEVEL: i32 = 3;
-/// Margins from 32 to 512 KiB give deltas of about the same length.
+/// Bytes added on both sides of an estimated region. Margins from 32 to 512 KiB give deltas of about the same length.
 const CHUNK_MARGIN: u64 = 64 << 10;
 const SCALED_MARGIN: u64 = 128 << 10;
 

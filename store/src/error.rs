@@ -1,4 +1,7 @@
 //! The errors of the on-disk store and of NAR imports, grouped by what the caller can do about them.
+//!
+//! A NAR is stored as *chunks*, each compressed into a zstd *frame*, and a *manifest* that lists them. All data is in
+//! *pack* files. The index of metadata and the *locator* table of chunk positions are derived from those.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -74,7 +77,7 @@ pub enum StoreError {
         /// The supported version.
         known: &'static str,
     },
-    /// A stored chunk is gone or damaged; it was quarantined and a re-push heals it.
+    /// A stored chunk is gone or damaged. The bad copy is no longer used, and pushing the path again heals it.
     #[error("chunk {0} is missing or damaged")]
     Chunk(ChunkId),
     /// The NAR of the path being published is missing or has a different size.

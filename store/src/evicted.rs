@@ -1,15 +1,14 @@
 //! Tracks recently evicted paths, for clients that upload a closure path by path.
 //!
-//! Plain `nix copy --to` sends references before their referrers, in separate requests. If the
-//! closure exceeds the size cap, later paths evict earlier ones that the client counts as
-//! present; Nix caches that for days. A path that refers to a recently evicted path is
-//! therefore rejected ([`Store::publish_with_references`](crate::Store::publish_with_references)).
-//! Eviction removes referrers first, so accepted paths keep their references too.
+//! Plain `nix copy --to` sends references before their referrers, in separate requests. If the closure exceeds the
+//! store's size cap, later paths evict earlier ones that the client counts as present; Nix caches that for days. A path
+//! that refers to a recently evicted path is therefore rejected
+//! ([`Store::publish_with_references`](crate::Store::publish_with_references)). Eviction removes referrers first, so
+//! accepted paths keep their references too.
 //!
-//! The latest [`EVICTED_MAX`] paths are kept for a day. The list is saved before each eviction and
-//! on close, without fsync, so a machine crash may lose the newest entries. A forgotten path is
-//! treated as never stored. After a crash, a republished path counts as evicted again if it is
-//! removed.
+//! The latest [`EVICTED_MAX`] paths are kept for a day. The list is saved before each eviction and on close, without
+//! fsync, so a machine crash may lose the newest entries. A forgotten path is treated as never stored. A crash may also
+//! bring back the entry of a path that was uploaded again, which matters only once that path is missing again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;

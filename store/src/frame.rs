@@ -1,8 +1,7 @@
-//! Frames: the storage and wire format of a chunk.
+//! Frames: the storage and wire format of a *chunk*, which is a part of a NAR of about 128 KiB.
 //!
-//! A frame is exactly one zstd frame that decodes to exactly one chunk. Because each carries its own
-//! length and no dictionary, frames laid end to end are a valid `.nar.zst`: a node serves a NAR by
-//! concatenating what it stores, without decompressing or recompressing anything.
+//! A frame is exactly one zstd frame that decodes to exactly one chunk. Each carries its own length and no dictionary,
+//! so frames laid end to end are a valid `.nar.zst`: a node serves a NAR by concatenating what it stores.
 //!
 //! Frames are deterministic. [`FrameCodec`] pins the compressor's level and flags, and `Cargo.lock` its version, so
 //! every node turns a chunk into the same bytes and a download begun at one node can be resumed at another. A golden
@@ -98,8 +97,7 @@ impl FrameEncoder {
         }))
     }
 
-    /// Appends the frame of one chunk to `out` and returns its length.
-    /// After an error, `out` is as it was.
+    /// Appends the frame of one chunk to `out` and returns its length. After an error, `out` is as it was.
     pub fn encode_into(&mut self, chunk: &[u8], out: &mut Vec<u8>) -> Result<usize, FrameError> {
         check_chunk_len(chunk.len())?;
         let start = out.len();
@@ -110,7 +108,7 @@ impl FrameEncoder {
         Ok(out.len() - start)
     }
 
-    /// A compressed frame, if that is worthwhile.
+    /// A compressed frame, if it is at least 1/32 shorter than the chunk.
     fn compress(&mut self, chunk: &[u8]) -> Option<Vec<u8>> {
         let len_max = chunk.len() - chunk.len() / 32;
         let frame = self.compressor.as_mut()?.compress(chunk).ok()?;
@@ -138,8 +136,7 @@ impl FrameDecoder {
 
     /// Appends the chunk of `raw_len` bytes that `frame` holds to `out`.
     ///
-    /// Never writes more than `raw_len` bytes, whatever the frame claims.
-    /// After an error, `out` is as it was.
+    /// Never writes more than `raw_len` bytes, whatever the frame claims. After an error, `out` is as it was.
     pub fn decode_into(
         &mut self,
         frame: &[u8],
@@ -205,12 +202,12 @@ pub(crate) fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError
     }
 }
 
-/// Whether a frame is a single segment of this length, as those of [`FrameCodec::V1`] are. A client then needs no
-/// larger window to decode it.
+/// Whether a frame declares `raw_len` as its content size and is in zstd's single-segment mode, like those of
+/// [`FrameCodec::V1`]. A client then needs no more memory than that to decode it.
 pub fn declares_len(frame: &[u8], raw_len: u32) -> bool {
-    let is_single_segment = frame
-        .get(4)
-        .is_some_and(|flags| flags & SINGLE_SEGMENT != 0);
+    // The header's flags follow the four bytes of magic.
+    let flags = frame.get(4).copied().unwrap_or(0);
+    let is_single_segment = flags & SINGLE_SEGMENT != 0;
     is_single_segment
         && matches!(get_frame_content_size(frame), Ok(Some(len)) if len == u64::from(raw_len))
 }
@@ -225,6 +222,7 @@ fn write_raw_frame(chunk: &[u8], frame: &mut Vec<u8>) {
     let blocks = chunk.len().div_ceil(BLOCK_LEN_MAX);
     for (index, block) in chunk.chunks(BLOCK_LEN_MAX).enumerate() {
         let last = u32::from(index + 1 == blocks);
+        // A block header has the length, two bits of block type (0 is raw), and the flag for the last block.
         let header = (block.len() as u32) << 3 | last;
         frame.extend_from_slice(&header.to_le_bytes()[..BLOCK_HEADER_LEN]);
         frame.extend_from_slice(block);

@@ -1,4 +1,4 @@
-//! The callbacks by which the program that uses a store protects paths from eviction.
+//! The callbacks by which a node protects paths from *eviction*, their removal to keep the store below its size cap.
 
 use crate::cache_name::CacheName;
 use crate::store_path::StorePathHash;
@@ -8,12 +8,13 @@ use crate::store_path::StorePathHash;
 pub enum EvictPermit {
     /// The path may be evicted.
     Granted,
-    /// The path can probably be evicted, but the guard has to confirm that first.
+    /// The path can be evicted if a slow check succeeds, such as a search for its copy in the cluster's S3 bucket.
     Unconfirmed,
     /// The path must stay.
     Refused,
 }
 
+/// `clearance` quickly decides on one path. `confirm` runs the slow check, whose result `clearance` then reports.
 pub(crate) struct EvictionGuard {
     pub(crate) clearance: Box<ClearanceCallback>,
     pub(crate) confirm: Box<dyn Fn(CachePathList) + Send + Sync>,

@@ -1,8 +1,7 @@
 //! Hashes as types that cannot be mistaken for one another.
 //!
-//! [`NarHash`] covers the plain NAR and [`FileHash`] the transferred file (compressed or not); both
-//! are SHA-256 in Nix's text forms. [`ChunkId`] is BLAKE3 over a plain chunk and is specific to
-//! this project.
+//! [`NarHash`] covers the uncompressed NAR and [`FileHash`] the transferred file (compressed or not); both are SHA-256
+//! in Nix's text forms. [`ChunkId`] is BLAKE3 over an uncompressed *chunk*, one of the parts that NARs are stored in.
 
 use std::fmt;
 use std::str::FromStr;
@@ -85,8 +84,8 @@ sha256_newtype! {
 
 /// BLAKE3 of a plain chunk.
 ///
-/// **Shape** 32 bytes; text is 64 lower-case hex characters, and only that is parsed.
-/// In postcard 32 bytes, in JSON the text.
+/// **Shape** 32 bytes; text is 64 lower-case hex characters, and only that is parsed. In postcard 32 bytes, in JSON the
+/// text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkId([u8; 32]);
 

@@ -1,7 +1,7 @@
 //! The outgoing HTTP client that both the S3 SDK and the node's downloads use.
 //!
-//! It speaks HTTP/1.1, plain or over TLS, and on request HTTP/2. It reuses connections,
-//! follows no redirect and repeats no request that was sent.
+//! It speaks HTTP/1.1, plain or over TLS, and optionally HTTP/2. It reuses connections, follows no redirect and repeats
+//! no request that was sent. The `proxy` module opens its TCP connections, directly or through a proxy.
 
 use std::error::Error;
 use std::io;
@@ -45,7 +45,8 @@ pub struct HttpClientOptions {
     pub http2: bool,
     /// The proxies to go through.
     pub proxies: ProxySettings,
-    /// Whether connections fail as soon as their local address is gone. A client that reuses them needs this.
+    /// Whether connections fail once their local IP address is gone. Otherwise, after a change of network, requests
+    /// would be sent on dead pooled connections.
     pub watches_addresses: bool,
 }
 
@@ -140,10 +141,10 @@ fn classify(error: HyperError) -> HttpError {
 
 /// Shorter than servers' keep-alive timeouts, so requests rarely meet a connection just closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes that a response may be ahead of its reader: about what the kernel allows a TCP connection.
+/// HTTP/2 bytes that a response may be ahead of its reader: about what the kernel allows a TCP connection.
 const STREAM_WINDOW: u32 = 4 << 20;
 /// The window of a whole HTTP/2 connection. It is so large that responses with slow readers never block the others.
 const CONNECTION_WINDOW: u32 = 1 << 30;
-/// A dead HTTP/2 connection would otherwise get every new request, as after a router has restarted.
+/// Pings detect a dead HTTP/2 connection, as after a router's restart. It would otherwise get every new request.
 const PING_AFTER: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,15 +1,15 @@
-//! Imports NARs into the store: cuts them into chunks, compresses those, and writes them with a manifest.
+//! Imports NARs into the store: cuts them into *chunks*, compresses each into a zstd *frame*, and appends the new
+//! frames to *pack* files, followed by the *manifest* that lists the NAR's chunks.
 //!
-//! A NAR is *imported* once its chunks and manifest are stored: it can be read by its hash, but no
-//! cache shows it until a path is published with it. There are three ways in:
+//! An imported NAR can be read by its hash, but no cache shows it until a path is published with it. Until then, the
+//! caller's *lease* keeps garbage collection away from it. There are three ways in:
 //!
-//! - [`Store::import`] takes a NAR stream in one pass: parse, SHA-256, cut, and on the pool's
-//!   threads BLAKE3, look-up and zstd;
-//! - [`Store::put_frames`] takes chunks, already framed, and [`Store::assemble`] makes a NAR
-//!   of stored chunks, hashing and parsing all of it;
+//! - [`Store::import`] takes a NAR stream in one pass. A thread pool hashes, looks up and compresses the chunks.
+//! - [`Store::put_frames`] takes compressed chunks, and [`Store::assemble`] makes a NAR of stored chunks.
 //! - [`Store::import_verified`] takes a download that was hashed and parsed as it arrived.
 //!
-//! Memory per import: the manifest and a window of 16 chunks, regardless of NAR size.
+//! An import needs memory for the manifest and 16 chunks. A chunk may have several stored copies. A damaged one is
+//! *quarantined*, which hides it, so the read loops here find another copy when they look the chunk up again.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -61,8 +61,7 @@ pub enum AssembleResult {
 impl Store {
     /// Imports a NAR from a stream. The lease keeps its chunks alive.
     ///
-    /// The thread must not be killed midway. Any error, including one from `nar`, leaves only
-    /// garbage for the next collection.
+    /// The thread must not be killed midway. Any error, even one from `nar`, leaves only garbage to be collected.
     pub fn import(&self, lease: &Lease, nar: &mut dyn Read) -> Result<ImportedNar, ImportError> {
         let mut import = StreamingImport {
             tasks: OrderedPoolTasks(VecDeque::new()),
@@ -72,16 +71,15 @@ impl Store {
             state: NarAccumulator::new(self.inner.options.nar_size_max),
         };
         import.read(nar)?;
-        // Return the writer, so that the manifest follows its chunks in the pack.
+        // Dropping the appender hands its pack back for reuse, so that the manifest follows its chunks in that pack.
         drop(import.appender);
         import.state.finish(&self.inner, lease)
     }
 
-    /// Verifies each frame against its id and length, and stores the chunks in parallel. Idempotent.
+    /// Verifies each `(id, uncompressed length, frame)`, and stores the chunks in parallel. Idempotent.
     ///
-    /// Any zstd frame of a chunk is accepted, but the store re-encodes it: the served bytes and
-    /// the memory needed to decode them must not depend on the sender.
-    /// After an error, the chunks before the faulty one are stored.
+    /// Any zstd frame of a chunk is accepted, but the store re-encodes it: the served bytes and the memory needed to
+    /// decode them must not depend on the sender. After an error, the chunks before the faulty one are stored.
     pub fn put_frames(
         &self,
         lease: &Lease,
@@ -91,6 +89,7 @@ impl Store {
         let mut tasks = OrderedPoolTasks(VecDeque::new());
         let mut frames = frames.iter();
         let mut outcome = Ok(());
+        // The pool is kept busy, and results are written in order. After an error, no more tasks are started.
         loop {
             while outcome.is_ok()
                 && tasks.0.len() < IN_FLIGHT_MAX
@@ -115,8 +114,7 @@ impl Store {
 
     /// Assembles a NAR from stored chunks by reading, hashing and parsing all of them.
     ///
-    /// `on_chunk` gets every chunk in order with its plain bytes.
-    /// After an error, nothing is visible.
+    /// `on_chunk` gets every chunk in order with its uncompressed bytes. After an error, nothing is visible.
     pub fn assemble(
         &self,
         lease: &Lease,
@@ -127,6 +125,7 @@ impl Store {
             return Err(ManifestError::Chunks(chunks.len()).into());
         }
         let found = self.inner.lookup_many(chunks)?;
+        // A chunk is also missing if the lease cannot retain it, because its pack is about to be deleted.
         let mut missing: Vec<u32> = (0..)
             .zip(chunks.iter().zip(&found))
             .filter(|(_, (id, at))| !at.is_some_and(|at| self.inner.retain(lease, id, &at)))
@@ -138,6 +137,7 @@ impl Store {
         let mut located = chunks.iter().zip(found.into_iter().flatten());
         let mut state = NarAccumulator::new(self.inner.options.nar_size_max);
         let mut tasks = OrderedPoolTasks(VecDeque::new());
+        // The pool reads and decodes chunks ahead, while this thread hashes and parses them in order.
         for index in 0.. {
             for (&id, at) in located.by_ref().take(IN_FLIGHT_MAX - tasks.0.len()) {
                 tasks.submit(&self.inner, lease, move |store, lease, codecs| {
@@ -200,11 +200,8 @@ impl NarAccumulator {
         Ok(())
     }
 
-    fn add(
-        &mut self,
-        FramedChunk { entry, frame }: &FramedChunk,
-        stored: ChunkWrite,
-    ) -> Result<(), ImportError> {
+    fn add(&mut self, framed: &FramedChunk, stored: ChunkWrite) -> Result<(), ImportError> {
+        let FramedChunk { entry, frame } = framed;
         if self.entries.len() == CHUNKS_MAX {
             return Err(ManifestError::Chunks(CHUNKS_MAX + 1).into());
         }
@@ -217,7 +214,7 @@ impl NarAccumulator {
         Ok(())
     }
 
-    /// Stores listing and manifest.
+    /// Stores the manifest and the NAR's file listing (`.ls`).
     fn finish(self, store: &StoreInner, lease: &Lease) -> Result<ImportedNar, ImportError> {
         let listing = self.parser.finish()?;
         let nar_hash = NarHash::from_bytes(self.nar_hash.finish());
@@ -230,7 +227,7 @@ impl NarAccumulator {
     }
 }
 
-/// A frame with its manifest entry.
+/// A compressed chunk with its manifest entry. The store reads a frame as a pair of its bytes and their checksum.
 struct FramedChunk {
     entry: ManifestEntry,
     frame: Vec<u8>,
@@ -308,7 +305,6 @@ struct StreamingImport<'a> {
 type PreparedChunk = (FramedChunk, Option<ChunkLocation>);
 
 impl StreamingImport<'_> {
-    /// Stores all chunks of `nar`.
     fn read(&mut self, nar: &mut dyn Read) -> Result<(), ImportError> {
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
         let mut buffer = vec![0; READ_LEN];
@@ -333,6 +329,7 @@ impl StreamingImport<'_> {
         self.drain(0)
     }
 
+    /// Hands a chunk to the pool. It first waits until there is space for one more in flight.
     fn push(&mut self, chunk: Vec<u8>) -> Result<(), ImportError> {
         self.drain(IN_FLIGHT_MAX - 1)?;
         self.tasks
@@ -357,15 +354,14 @@ impl StreamingImport<'_> {
         let (at, stored) =
             self.appender
                 .chunk(self.lease, &framed.entry, &framed.frame, SizeCap::Enforced)?;
-        // The manifest must describe the stored frame, even if another import wrote it.
+        // The manifest must describe the stored frame, and another import may have stored a different one meanwhile.
         if stored == ChunkWrite::AlreadyStored
             && read_at != Some(at)
             && let Some(there) = self.store.read_leased_frame(self.lease, &id, at)?
         {
             framed = FramedChunk::new(id, raw_len, there);
         }
-        self.state.add(&framed, stored)?;
-        Ok(())
+        self.state.add(&framed, stored)
     }
 }
 
@@ -378,10 +374,8 @@ fn check_frame(
     frame: &[u8],
     codecs: &mut WorkerCodecs,
 ) -> Result<Option<FramedChunk>, ImportError> {
-    let chunk = codecs
-        .decoder
-        .decode(frame, raw_len as usize)
-        .map_err(|source| ImportError::Frame { id, source })?;
+    let decoded = codecs.decoder.decode(frame, raw_len as usize);
+    let chunk = decoded.map_err(|source| ImportError::Frame { id, source })?;
     if ChunkId::of(&chunk) != id {
         return Err(ImportError::WrongChunk(id));
     }
@@ -389,7 +383,7 @@ fn check_frame(
     Ok(is_new.then(|| FramedChunk::encode(&mut codecs.encoder, id, &chunk)))
 }
 
-/// The frame of a chunk: the stored one if there is one, since the manifest pins its bytes.
+/// The frame of a chunk. A stored frame is preferred, since the manifest must have the checksum of the served bytes.
 fn prepare_chunk(
     store: &StoreInner,
     lease: &Lease,
@@ -415,7 +409,7 @@ impl StoreInner {
         listing: &NarListing,
     ) -> Result<ImportedNar, ImportError> {
         let listing = match listing.json() {
-            // A listing is stored even when the size cap leaves no space for another NAR.
+            // The listing ignores the size cap, so that an import whose chunks all fitted does not fail at its end.
             Some(json) => self.store_small(lease, json.as_bytes(), SizeCap::Ignored)?,
             None => Vec::new(),
         };
@@ -457,8 +451,7 @@ impl StoreInner {
         Ok(None)
     }
 
-    /// Reads a leased chunk's frame from `at`, or from its new location if a collection moved it.
-    /// `None` if no intact copy exists.
+    /// Reads a leased chunk's frame and checksum from `at`, or from wherever it was moved. `None` if no copy is intact.
     fn read_leased_frame(
         &self,
         lease: &Lease,
@@ -476,7 +469,7 @@ impl StoreInner {
         Ok(None)
     }
 
-    /// Stores a log or a listing as chunks.
+    /// Stores a small object, such as a build log or a file listing, as chunks without a manifest.
     pub(crate) fn store_small(
         &self,
         lease: &Lease,

@@ -1,18 +1,19 @@
-//! The store's index, kept in sled: paths, pins and other metadata *rows*, and the location of each NAR's manifest. It
-//! is derived from the packs, and rebuilt from them after any loss.
+//! The store's index, kept in the sled database. The source of truth is the *packs*, append-only files of chunks,
+//! *manifests* (the chunk list of a NAR) and metadata *rows*. The index is rebuilt from them after any loss.
 //!
-//! Only this module uses sled. Every row carries its sequence number and every removal leaves a
-//! numbered tombstone, so applying rows is idempotent and order-independent.
+//! It has each manifest's location and the current rows: paths, *blobs* (small objects such as build logs), *pins*
+//! (named roots, with one *generation* for each path that the name was set to) and the file names of uploads.
 //!
-//! sled keeps a prefix of its history over a crash. Rows are applied before their pack is marked
-//! as [applied](StoreIndex::mark_applied), so a marked pack never needs to be read again.
+//! Only this module uses sled. Every row carries its sequence number (`seq`) and every removal leaves a numbered
+//! tombstone, so applying rows is idempotent and order-independent. sled keeps a prefix of its history over a crash.
+//! Rows are applied before their pack is [marked](StoreIndex::mark_applied), so a marked pack is never read again.
 
-mod families;
-mod keys;
-mod panics;
-mod reserve;
-mod seal;
-mod summary;
+mod families; // Lists the newest versions of each package.
+mod keys; // Builds the byte keys.
+mod panics; // Turns sled's panics into errors.
+mod reserve; // Preallocates disk space for sled.
+mod seal; // Detects changes to the closed files.
+mod summary; // Keeps each cache's totals and referrers in memory.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Bound;
@@ -67,7 +68,6 @@ pub struct NarRow {
 }
 
 impl NarRow {
-    /// The row for the manifest record at `entry` of `pack`.
     pub(crate) fn new(
         manifest: &Manifest,
         imported: &ImportedManifest<'_>,
@@ -103,7 +103,6 @@ impl SeqRange {
         max: 0,
     };
 
-    /// Extends the range to include `seq`.
     pub(crate) fn with(self, seq: u64) -> Self {
         Self {
             min: self.min.min(seq),
@@ -118,7 +117,6 @@ struct SequencedRow<T> {
     row: T,
 }
 
-/// The index of one store.
 pub(crate) struct StoreIndex {
     db: Db,
     paths: Tree,
@@ -132,15 +130,17 @@ pub(crate) struct StoreIndex {
     removed: Tree,
     /// Sealed packs whose rows are all applied.
     packs: Tree,
+    /// When each path was last served.
     accessed: Tree,
+    /// The NARs that cannot be served, and the damaged copies of chunks.
     damaged: Tree,
     bad_copies: Tree,
     /// Locked while a row of `nars` is read and replaced.
     replacing_nar: Mutex<()>,
-    /// Whether the files were unchanged since a clean close.
+    /// Whether the last process closed the index cleanly, and its files have not changed since.
     pub(crate) was_sealed: bool,
     reserve: LogSpaceReserve,
-    /// Must follow the database, so that it is closed before it is sealed.
+    /// Writes a checksum of the files when dropped. It must be declared after the database, which is then closed first.
     _seal: IndexSealGuard,
     summaries: CacheSummaryTable,
     families: Mutex<FamilyTable>,
@@ -169,6 +169,7 @@ impl StoreIndex {
         }
         catch_panic(|| {
             let index = Self::open_files(dir, reserve, seal)?;
+            // Without a seal, as after a crash, nothing vouches for the files.
             if sealed == SealStatus::Absent {
                 index.read_all()?;
             }
@@ -212,7 +213,6 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// Whether the index was newly created.
     pub(crate) fn is_new(&self) -> bool {
         !self.db.was_recovered()
     }
@@ -289,10 +289,8 @@ impl StoreIndex {
             return Ok(());
         }
         let old = self.path(&path.cache, hash)?;
-
-        if let Some(old) = old
-            .as_ref()
-            .filter(|old| old.info.nar_hash != path.info.nar_hash)
+        if let Some(old) = &old
+            && old.info.nar_hash != path.info.nar_hash
         {
             self.paths_by_nar.remove(keys::path_by_nar(old))?;
         }
@@ -306,6 +304,7 @@ impl StoreIndex {
         self.mark_published(&path.info.nar_hash)
     }
 
+    /// Removes a path's row and access time, and leaves a tombstone. A row that is newer than `seq` stays.
     fn remove_path(&self, cache: &CacheName, hash: &StorePathHash, seq: u64) -> Result<()> {
         let key = keys::path(cache, hash);
         let mut gone = None;
@@ -335,15 +334,15 @@ impl StoreIndex {
     ) -> Result<()> {
         let mut summaries = self.summaries.by_cache.lock();
         if !summaries.contains_key(cache) && new.is_some() {
+            // A cache's first path starts a complete summary. A cache that has paths is counted on demand.
             let is_complete = self.paths(cache, None).next().is_none();
             summaries.entry(cache.clone()).or_default().is_complete = is_complete;
         }
         let old = old.map(|row| self.with_file_size(row)).transpose()?;
         let new = new.map(|row| self.with_file_size(row)).transpose()?;
         change()?;
-        if let Some(summary) = summaries
-            .get_mut(cache)
-            .filter(|summary| summary.covers(hash))
+        if let Some(summary) = summaries.get_mut(cache)
+            && summary.covers(hash)
         {
             summary.replace(old, new);
             if summary.is_bloated() {
@@ -389,6 +388,7 @@ impl StoreIndex {
         self.with_summary(cache, |summary| summary.totals)
     }
 
+    /// The paths of a cache that may refer to one of `paths`. The caller must check each.
     pub(crate) fn referrer_candidates(
         &self,
         cache: &CacheName,
@@ -418,7 +418,7 @@ impl StoreIndex {
         })?
     }
 
-    /// The newest paths of a cache in the family of `path`, as far as the index has been read.
+    /// The newest paths of a cache that are versions of the same package as `path`, among those scanned so far.
     pub(crate) fn family(&self, cache: &CacheName, path: &StorePath) -> Result<Vec<StorePathHash>> {
         let mut families = self.families.lock();
         if matches!(families.scan, FamilyScanState::NotBegun) {
@@ -428,7 +428,7 @@ impl StoreIndex {
         Ok(families.members_of(cache, path))
     }
 
-    /// Reads more paths for [`family`](Self::family), once that was called. Returns whether any are left.
+    /// Scans more paths for [`family`](Self::family), if that was ever called. Returns whether any are left.
     pub(crate) fn scan_families(&self) -> Result<bool> {
         self.scan_page(&mut self.families.lock())
     }
@@ -449,7 +449,7 @@ impl StoreIndex {
         Ok(false)
     }
 
-    /// The caches that have paths.
+    /// The caches that have paths. It reads one row of each cache, and then skips to the next cache's keys.
     pub(crate) fn caches(&self) -> Result<Vec<CacheName>> {
         let mut caches = Vec::new();
         let mut from = Vec::new();
@@ -480,6 +480,7 @@ impl StoreIndex {
                 live(&self.pins, keys::pin(&pin.cache, &pin.name, &pin.path))
             }
             MetadataChange::UploadName(upload) => {
+                // An upload's name is useless once its NAR is dropped.
                 let nar_here = self.nars.contains_key(upload.nar_hash.as_bytes())?;
                 Ok(nar_here && live(&self.uploads, keys::named(&upload.cache, &upload.file))?)
             }
@@ -507,6 +508,7 @@ impl StoreIndex {
         Ok(())
     }
 
+    /// Stores a blob, pin or upload name, unless its key has a newer write or removal.
     fn put<T: Serialize>(
         &self,
         tree: &Tree,
@@ -522,7 +524,8 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// Whether the key has no write or removal newer than `seq`.
+    /// Whether the key has no write, removal or purge of its cache newer than `seq`. `prefix` is the tree's tombstone
+    /// tag.
     fn is_newest(
         &self,
         tree: &Tree,
@@ -537,6 +540,7 @@ impl StoreIndex {
         Ok(newest.is_none_or(|newest| newest <= seq))
     }
 
+    /// Removes a key and leaves a tombstone, which keeps an older row that is replayed later from coming back.
     fn remove(&self, tree: &Tree, prefix: u8, key: Vec<u8>, seq: u64) -> Result<()> {
         if seq_at(tree, &key)? > Some(seq) {
             return Ok(());
@@ -549,6 +553,7 @@ impl StoreIndex {
         Ok(())
     }
 
+    /// Removes all rows of a cache that are older than `seq`. One tombstone stands for them all.
     fn purge(&self, cache: &CacheName, seq: u64) -> Result<()> {
         let key = keys::cache(cache);
         if self.removal_seq(CACHES, &key)? >= Some(seq) {
@@ -569,7 +574,7 @@ impl StoreIndex {
                 }
             }
         }
-        // Recomputed on demand.
+        // The summary is counted again on demand.
         self.summaries.by_cache.lock().remove(cache);
         for key in self.accessed.scan_prefix(&key).keys() {
             self.accessed.remove(key?)?;
@@ -630,11 +635,9 @@ impl StoreIndex {
     ) -> impl Iterator<Item = Result<StorePathHash>> {
         let keys = self.paths_by_nar.scan_prefix(keys::nar(cache, nar)).keys();
         keys.map(|key| {
-            let hash = key?
-                .last_chunk()
-                .copied()
-                .ok_or(StoreError::IndexRow("path by NAR"))?;
-            Ok(StorePathHash::from_bytes(hash))
+            let bytes = key?.last_chunk().copied();
+            let hash = bytes.map(StorePathHash::from_bytes);
+            hash.ok_or(StoreError::IndexRow("path by NAR"))
         })
     }
 
@@ -651,7 +654,6 @@ impl StoreIndex {
         })
     }
 
-    /// The small object of a cache under this name.
     pub(crate) fn blob(&self, cache: &CacheName, name: &str) -> Result<Option<BlobRow>> {
         let row = self.blobs.get(keys::named(cache, name))?;
         row.map(|row| decode_row(&row, "blob")).transpose()
@@ -674,7 +676,7 @@ impl StoreIndex {
         self.blobs.iter().map(|row| decode_row(&row?.1, "blob"))
     }
 
-    /// Whether the index has a row whose number is not in `known`.
+    /// Whether the index has a row whose number is not in `known`, the rows that are intact in the packs.
     pub(crate) fn has_row_outside(&self, known: &HashSet<u64>) -> Result<bool> {
         for tree in [&self.paths, &self.blobs, &self.pins, &self.uploads] {
             for value in tree.iter().values() {
@@ -686,21 +688,16 @@ impl StoreIndex {
         Ok(false)
     }
 
-    /// The rows whose numbers are not in `known`, to be written again.
+    /// The rows whose numbers are not in `known`. Their records are damaged, so the caller writes them again.
     pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<MetadataChange>> {
+        use MetadataChange::{Blob, Path, Pin, UploadName};
         type RowDecoder = fn(&[u8]) -> Result<MetadataChange>;
         let trees: [(&Tree, RowDecoder); 4] = [
-            (&self.paths, |row| {
-                decode_row(row, "path").map(MetadataChange::Path)
-            }),
-            (&self.blobs, |row| {
-                decode_row(row, "blob").map(MetadataChange::Blob)
-            }),
-            (&self.pins, |row| {
-                decode_row(row, "pin").map(MetadataChange::Pin)
-            }),
+            (&self.paths, |row| decode_row(row, "path").map(Path)),
+            (&self.blobs, |row| decode_row(row, "blob").map(Blob)),
+            (&self.pins, |row| decode_row(row, "pin").map(Pin)),
             (&self.uploads, |row| {
-                decode_row(row, "upload").map(MetadataChange::UploadName)
+                decode_row(row, "upload").map(UploadName)
             }),
         ];
         let mut changes = Vec::new();
@@ -729,7 +726,7 @@ impl StoreIndex {
         let rows = self.pins.scan_prefix(prefix);
         let numbered = rows.map(|row| decode(&row?.1, "pin"));
         let mut pins: Vec<SequencedRow<Pin>> = numbered.collect::<Result<_>>()?;
-        // A cluster's pins arrive in any order.
+        // Pins from other members arrive in any order, so the creation time decides before the sequence number.
         pins.sort_by(|a, b| {
             let newest_first = (b.row.created_at, b.seq).cmp(&(a.row.created_at, a.seq));
             a.row.name.cmp(&b.row.name).then(newest_first)
@@ -737,7 +734,6 @@ impl StoreIndex {
         Ok(pins.into_iter().map(|numbered| numbered.row).collect())
     }
 
-    /// The upload with this file name in a cache.
     pub(crate) fn upload(&self, cache: &CacheName, file: &str) -> Result<Option<UploadName>> {
         let row = self.uploads.get(keys::named(cache, file))?;
         row.map(|row| decode_row(&row, "upload")).transpose()
@@ -756,10 +752,12 @@ impl StoreIndex {
             if known.seq > row.seq {
                 return Ok(());
             }
+            // The same `seq` means that the manifest was only moved or replayed. A new import starts unpublished.
             row.published = known.seq == row.seq && known.published;
             is_resized = known.file_size != row.file_size;
         }
         self.nars.insert(hash.as_bytes(), encode(&row))?;
+        // Summaries that counted another size for this NAR, or none, are wrong now and must be counted again.
         let mut summaries = self.summaries.by_cache.lock();
         summaries.retain(|_, summary| !is_resized && !summary.absent.contains(hash));
         Ok(())
@@ -770,7 +768,6 @@ impl StoreIndex {
         row.map(|row| decode(&row, "nar")).transpose()
     }
 
-    /// All NARs, by hash.
     pub(crate) fn nars(&self) -> impl Iterator<Item = Result<(NarHash, NarRow)>> {
         self.nars.iter().map(|row| {
             let (key, value) = row?;
@@ -787,6 +784,7 @@ impl StoreIndex {
         Ok(())
     }
 
+    /// Drops a NAR for good, with its damage mark. No path may refer to it, so no summary changes.
     pub(crate) fn remove_nar(&self, hash: &NarHash) -> Result<()> {
         let _exclusive = self.replacing_nar.lock();
         self.nars.remove(hash.as_bytes())?;
@@ -794,6 +792,7 @@ impl StoreIndex {
         Ok(())
     }
 
+    /// Notes that a path has had this NAR. Once unreferenced, it is then dropped without the grace period of uploads.
     fn mark_published(&self, hash: &NarHash) -> Result<()> {
         let _exclusive = self.replacing_nar.lock();
         if let Some(mut row) = self.nar(hash)?.filter(|row| !row.published) {
@@ -803,13 +802,12 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// Marks a sealed pack all of whose rows are applied.
+    /// Marks a finished pack all of whose rows are applied, with the range of their sequence numbers.
     pub(crate) fn mark_applied(&self, pack: PackId, range: SeqRange) -> Result<()> {
         self.packs.insert(pack.as_bytes(), encode(&range))?;
         Ok(())
     }
 
-    /// The packs marked as applied.
     pub(crate) fn applied(&self) -> Result<Vec<(PackId, SeqRange)>> {
         let row = |row: sled::Result<(IVec, IVec)>| {
             let (key, value) = row?;
@@ -819,7 +817,6 @@ impl StoreIndex {
         self.packs.iter().map(row).collect()
     }
 
-    /// Forgets a pack that is gone.
     pub(crate) fn remove_pack(&self, pack: PackId) -> Result<()> {
         self.packs.remove(pack.as_bytes())?;
         for row in self.bad_copies.scan_prefix(pack.as_bytes()) {
@@ -844,7 +841,7 @@ impl StoreIndex {
             .collect()
     }
 
-    /// Quarantines one copy of a chunk.
+    /// Quarantines one copy of a chunk: records it as damaged, so that it stays hidden after a restart.
     pub(crate) fn add_bad_copy(&self, id: &ChunkId, at: &ChunkLocation) -> Result<()> {
         let value = encode(&(*id, at.raw_len, at.frame_len));
         self.bad_copies
@@ -852,7 +849,6 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// All quarantined copies.
     pub(crate) fn bad_copies(&self) -> Result<Vec<(ChunkId, ChunkLocation)>> {
         let row = |row: sled::Result<(IVec, IVec)>| {
             let (key, value) = row?;
@@ -870,7 +866,8 @@ impl StoreIndex {
         self.bad_copies.iter().map(row).collect()
     }
 
-    /// Records when access times were lost, in seconds since 1970.
+    /// Records when the index was rebuilt, in seconds since 1970. Access times are not in the packs, and were lost
+    /// then.
     pub(crate) fn set_rebuilt_at(&self, at: u64) -> Result<()> {
         self.accessed.insert(REBUILT_AT_KEY, &at.to_be_bytes())?;
         Ok(())
@@ -980,7 +977,7 @@ const FLUSH_EVERY_MS: u64 = 5000;
 const COUNT_BATCH_LEN: usize = 256;
 /// Paths that are read in one step for the table of families. A search waits for one step at most.
 const SCAN_BATCH_LEN: usize = 8192;
-/// Log bytes per byte of rows, allowing for several trees and rewritten pages.
+/// Bytes that sled writes per byte of rows, allowing for several trees and rewritten pages.
 const LOG_FACTOR: u64 = 4;
 
 /// Marker key: `paths_by_nar` covers every path. Cannot collide with a cache's keys.
@@ -988,6 +985,7 @@ const COMPLETE_MARKER: [u8; 1] = [0];
 /// Key in `accessed` for the time since which access times are complete. Cannot collide with a path's key.
 const REBUILT_AT_KEY: [u8; 1] = [0];
 
+// These tags begin a key in `removed`, and tell which kind of thing was removed.
 const PATHS: u8 = b'p';
 const BLOBS: u8 = b'b';
 const PINS: u8 = b'i';

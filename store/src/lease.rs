@@ -1,17 +1,16 @@
-//! Leases protect chunks from garbage collection before anything refers to them.
+//! Leases protect data from garbage collection before anything refers to it. NARs are stored as shared *chunks* in
+//! *pack* files, and collection frees a pack by copying its live chunks elsewhere and deleting it.
 //!
-//! A chunk that an upload found or just wrote belongs to no path yet. The upload's [`Lease`] keeps
-//! it live: its pack may be rewritten, but the chunk is copied along.
+//! A chunk that an upload found or just wrote belongs to no path yet. The upload's [`Lease`] *retains* it: its pack may
+//! be rewritten, but the chunk is copied along. A lease also retains each NAR that is imported under it.
 //!
 //! Collection and uploads share one table and lock. An upload retains a chunk *and then* uses it; collection *condemns*
 //! a pack (marks it for deletion) *and then* reads the referenced and retained chunks. So one always sees the other: a
 //! chunk retained first is copied out of the condemned pack, and any other chunk in a condemned pack counts as absent,
 //! so the upload resends it.
 //!
-//! Readers use locations rather than chunk ids, so they pin whole packs, which prevents condemning them. Uploads also
+//! Readers use locations rather than chunk ids, so they *pin* whole packs, which prevents condemning them. Uploads also
 //! pin packs once too many chunks are retained ([`LEASED_CHUNKS_MAX`]).
-//!
-//! A lease also retains each NAR imported under it, until a path is published with that NAR.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -155,10 +154,8 @@ impl LeaseTable {
     /// Condemns the packs that no lease pins, and returns them.
     pub(crate) fn condemn(&self, packs: impl IntoIterator<Item = PackId>) -> BTreeSet<PackId> {
         let mut state = self.state.lock();
-        let free: BTreeSet<PackId> = packs
-            .into_iter()
-            .filter(|pack| !state.pins.contains_key(pack))
-            .collect();
+        let mut free: BTreeSet<PackId> = packs.into_iter().collect();
+        free.retain(|pack| !state.pins.contains_key(pack));
         state.condemned.extend(&free);
         free
     }

@@ -1,18 +1,16 @@
 //! The building blocks of a binary cache: store paths, hashes, narinfo, chunks and packs.
 //!
-//! The *core* is pure: it parses, prints, hashes and chunks without touching the disk, network,
-//! clock or environment. The *backends* (feature `backends`) store data on disk and access object
-//! stores (`bucket`). [`atomic_file`] needs no feature, as every crate writes files with it.
+//! The *core* is pure: it parses, prints, hashes and chunks without touching the disk, network, clock or environment.
+//! The *backends* (feature `backends`) store data on disk and access object stores (`bucket`). [`atomic_file`] needs no
+//! feature, as every crate writes files with it.
 //!
 //! Five words to know:
 //!
 //! - a **chunk** is a part of a NAR, cut by content ([`chunker`]) and named by its BLAKE3 ([`ChunkId`]);
 //! - a **frame** is a chunk compressed by itself ([`mod@frame`]); frames end to end are a `.nar.zst`;
 //! - a **manifest** lists the chunks of one NAR ([`manifest`]);
-//! - a **record** is a frame, a manifest or a change of metadata with a self-describing header
-//!   ([`record`]);
-//! - a **pack** is a file of records. Packs are the source of truth; everything else is rebuilt
-//!   from them.
+//! - a **record** is a frame, a manifest or a change of metadata with a self-describing header ([`record`]);
+//! - a **pack** is a file of records. Packs are the source of truth; everything else is rebuilt from them.
 //!
 //! ```
 //! use attic_store::{StoreDir, TrustedKeys};
@@ -53,75 +51,75 @@
 //! - *zstd 2*. Level 3 stores 2.7 % less for 60 % more CPU. Attic's default (level 8, 64 KiB chunks)
 //!   stores L1 in 669 MB.
 
-pub mod atomic_file;
-mod backoff;
-pub mod breaker;
+pub mod atomic_file; // Replaces files atomically.
+mod backoff; // Computes pauses that double.
+pub mod breaker; // Pauses requests to a failing server.
 #[cfg(feature = "backends")]
-pub mod bucket;
-pub mod cache_info;
-pub mod cache_name;
-pub mod chunker;
-pub mod clock_offset;
-pub mod delta;
-pub mod frame;
-pub mod hash;
+pub mod bucket; // Accesses S3 buckets.
+pub mod cache_info; // Parses `nix-cache-info`.
+pub mod cache_name; // Validates the names of caches.
+pub mod chunker; // Cuts NARs into chunks.
+pub mod clock_offset; // Prints the difference between two clocks.
+pub mod delta; // Compresses a part of a NAR against an older version.
+pub mod frame; // Compresses chunks.
+pub mod hash; // Defines the hash types.
 #[cfg(feature = "backends")]
-pub mod http_client;
-pub mod liveness;
+pub mod http_client; // Sends HTTP requests.
+pub mod liveness; // Decides which paths may be removed.
 #[cfg(feature = "sockets")]
-pub mod local_addresses;
-pub mod manifest;
-pub mod nar;
-pub mod narinfo;
-pub mod nix_wire;
-pub mod nixbase32;
-pub mod pack_id;
-pub mod pusher;
-pub mod record;
-pub mod references;
+pub mod local_addresses; // Detects the loss of a local IP address.
+pub mod manifest; // Encodes manifests.
+pub mod nar; // Parses and writes NARs.
+pub mod narinfo; // Parses and prints narinfos.
+pub mod nix_wire; // Encodes the values of Nix's daemon protocol.
+pub mod nixbase32; // Encodes Nix's base 32.
+pub mod pack_id; // Names packs.
+pub mod pusher; // Records who pushed a path first.
+pub mod record; // Encodes records.
+pub mod references; // Finds closures and referrers.
 #[cfg(feature = "testing")]
-pub mod seed;
-mod sha256;
-pub mod signature;
-pub mod split_mix;
-pub mod store_path;
-pub mod topological;
+pub mod seed; // Makes the random numbers of tests repeatable.
+mod sha256; // Computes SHA-256.
+pub mod signature; // Signs and verifies paths.
+pub mod split_mix; // Generates pseudo-random numbers.
+pub mod store_path; // Parses store paths.
+pub mod topological; // Sorts paths after their references.
 
-mod base64;
-mod cap_thresholds;
-mod fields;
-mod text_form;
+mod base64; // Decodes canonical base64.
+mod cap_thresholds; // Defines the fill levels of the size cap.
+mod fields; // Reads little-endian fields.
+mod text_form; // Has macros for types with a text form.
 
 #[cfg(feature = "backends")]
-mod collect;
+mod collect; // Collects garbage and evicts paths.
 #[cfg(feature = "backends")]
-mod error;
+mod error; // Defines the errors of the store.
 #[cfg(feature = "backends")]
-mod evicted;
+mod evicted; // Remembers recently evicted paths.
 #[cfg(feature = "backends")]
-mod guard;
+mod guard; // Lets the caller protect paths from eviction.
 #[cfg(feature = "backends")]
-mod import;
+mod import; // Stores NARs.
 #[cfg(feature = "backends")]
-mod index;
+mod index; // Indexes the metadata in a database.
 #[cfg(feature = "backends")]
-mod lease;
+mod lease; // Protects data in use from collection.
 #[cfg(feature = "backends")]
-mod locator;
+mod locator; // Maps chunks to their positions in packs.
 #[cfg(feature = "backends")]
-mod lock;
+mod lock; // Wraps the standard locks.
 #[cfg(feature = "backends")]
-mod pack;
+mod pack; // Reads and writes one pack.
 #[cfg(feature = "backends")]
-mod pack_set;
+mod pack_set; // Tracks the folder of packs.
 #[cfg(feature = "backends")]
-mod pool;
+mod pool; // Hashes and compresses on threads.
 #[cfg(feature = "backends")]
-mod reader;
+mod reader; // Reads stored NARs.
 #[cfg(feature = "backends")]
-mod store;
+mod store; // Opens the on-disk store, and has most of its API.
 #[cfg(feature = "backends")]
-mod verify;
+mod verify; // Checks a whole store.
 
 pub use backoff::Backoff;
 pub use cache_info::NixCacheInfo;

@@ -1,11 +1,10 @@
-//! Decides which paths of a cache may be removed, and in which order.
+//! Decides which paths of a cache may be removed, and in which order. It does no I/O. *Eviction* removes the least
+//! recently used paths when the store nears its size cap. *Expiry* removes those unused for a retention period.
 //!
-//! These rules do no I/O; the store gathers the data and acts on the result.
-//!
-//! - A path is kept while it is in a pin's closure.
-//! - Access times propagate from referrer to reference: a library is as recent as the most recent
-//!   program that needs it. LRU eviction therefore never removes the references of a remaining
-//!   path. Neither does retention ([`PathUseGraph`]), unless configured to ([`GcScope`]).
+//! - A path is kept while it is in the closure of a *pin*, a root that a user has named.
+//! - Access times propagate from referrer to reference: a library is as recent as the most recent program that needs
+//!   it. Eviction therefore never removes the references of a remaining path. Neither does expiry ([`PathUseGraph`]),
+//!   unless configured to ([`GcScope`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -26,7 +25,7 @@ pub struct EvictionCandidate {
 pub struct LastUse {
     /// In seconds since 1970.
     pub at: u64,
-    /// The sequence number of the path's row. Breaks ties within a second by publish order;
+    /// The store-wide number of the write that published the path. It breaks ties within a second by publish order;
     /// otherwise a path could be evicted before its publisher has read it.
     pub seq: u64,
 }
@@ -53,8 +52,7 @@ pub fn closure(
     reached
 }
 
-/// Every path that is not in the closure of `pinned`, least recently used first, referrers before
-/// their references.
+/// Every path that is not in the closure of `pinned`, least recently used first, referrers before their references.
 ///
 /// Each path comes with its effective last use, which includes uses of its referrers. On a tie the
 /// referrer comes first. In a cycle, which Nix never creates, the order is arbitrary but stable.
@@ -67,6 +65,7 @@ pub fn eviction_order(
         let references = candidates[&hash].references.iter().rev().copied();
         references.filter(|reference| candidates.contains_key(reference))
     });
+    // With referrers first, one pass carries each last use down to all transitive references.
     order.reverse();
     let mut last_uses: BTreeMap<StorePathHash, LastUse> = candidates
         .iter()
@@ -110,8 +109,8 @@ pub struct PathUseGraph {
 }
 
 impl PathUseGraph {
-    /// Adds a path last used at `used_at`, in seconds since 1970. Inserting a path again keeps the
-    /// latest use and merges the references.
+    /// Adds a path last used at `used_at`, in seconds since 1970. Inserting a path again keeps the latest use and
+    /// merges the references.
     pub fn insert(
         &mut self,
         path: StorePathHash,
@@ -156,7 +155,7 @@ impl PathUseGraph {
         unused
     }
 
-    /// The reference count and the uses of each path, in no order.
+    /// The number of referrers and the last uses of each inserted path, in no order.
     pub fn summaries(
         mut self,
         scope: GcScope,
@@ -201,9 +200,8 @@ impl PathUseGraph {
                 *used_at = time;
             }
             let from = self.references.partition_point(|(from, _)| *from < path);
-            let own = self.references[from..]
-                .iter()
-                .take_while(|(from, _)| *from == path);
+            let rest = self.references[from..].iter();
+            let own = rest.take_while(|(from, _)| *from == path);
             roots.extend(own.map(|(_, to)| (time, *to)));
         }
     }
@@ -225,7 +223,7 @@ pub struct UseSummary {
 pub struct UnusedPaths {
     /// The unused paths, ascending.
     pub paths: Vec<StorePathHash>,
-    /// For each other path that no pin keeps, the last use that protects it. In no order.
+    /// For each other unpinned path, the last use that protects it, in no order. It tells when that path will expire.
     pub later: Vec<u64>,
 }
 

@@ -15,7 +15,7 @@ use if_watch::IfEvent;
 use if_watch::tokio::IfWatcher;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// Tracks the local addresses that sockets use, each with port 0. Cheap to clone.
+/// Has a token for each local IP address in use (with port 0), which is cancelled when it is lost. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct LocalAddressMonitor(Arc<Mutex<BTreeMap<SocketAddr, CancellationToken>>>);
 
@@ -48,8 +48,9 @@ impl LocalAddressMonitor {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Fails the lost addresses. Each is tested by binding, since the event for a point-to-point link names its other
-    /// end. The address in the event is lost even if it is back: the next network may hand out the same one.
+    /// Cancels the tokens of lost addresses. Each is tested by binding to it, since the event for a point-to-point link
+    /// names the remote end. The address that the event names counts as lost even if it can be bound again, because the
+    /// next network may have handed out the same one.
     fn fail_lost(&self, event: Option<IfEvent>) {
         self.lock().retain(|address, token| {
             let is_named =

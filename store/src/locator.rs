@@ -1,14 +1,14 @@
-//! The chunk location table: `ChunkId → (pack, offset, lengths)`.
+//! The chunk location table: `ChunkId → (pack, offset, lengths)`. A *pack* is a file with many chunks of NARs.
 //!
-//! With 10⁷ chunks or more, one key per chunk is too much for a general database, and few database
-//! features are needed: ids are uniform, and entries are immutable, deleted a pack at a time and
-//! recoverable from pack footers. So the table is a small log-structured merge tree:
+//! With 10⁷ chunks or more, a general database is too costly, and little of one is needed: ids are uniform, and entries
+//! are immutable, deleted a pack at a time and recoverable from packs. So this is a small log-structured merge tree:
 //!
 //! - Recent entries, including all entries of open packs, are in memory ([`state`]).
 //! - [`ChunkLocator::maintain`] writes complete packs to a *run* ([`run`]): a file of sorted [pages](page). Its Bloom
 //!   [filter] and its *fence* (the first id of each page) stay in memory. A lookup reads one page of the run that has
 //!   the chunk, and a page of one in a hundred of the others.
 //! - Runs are merged so that they stay few ([`mod@merge`]).
+//! - A run's `tail` is its metadata. Its *span* is the range of flushes (writes from memory) whose entries it has.
 //! - A deleted pack's entries are skipped at once and left out of the next merge; there are no
 //!   tombstones. Copies of a chunk in several packs are all kept, so a live one is always found.
 //!
@@ -28,7 +28,7 @@ mod location;
 mod merge;
 mod page;
 #[cfg(feature = "testing")]
-pub(crate) mod probe;
+pub(crate) mod probe; // Exposes the table to benchmarks.
 mod run;
 mod run_writer;
 mod state;
@@ -121,13 +121,15 @@ impl ChunkLocator {
     /// succeed.
     pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<ChunkLocation>, LocatorError> {
         loop {
+            // `find` searches memory. On a miss, its `Err` has the runs, which are then read without the lock.
             let snapshot = match self.read().find(id) {
                 Ok(at) => return Ok(Some(at)),
                 Err(snapshot) => snapshot,
             };
             let mut outdated = false;
             let found = self.find_in_runs(&snapshot.runs, id, &mut outdated)?;
-            // Since the snapshot, a new copy may have been inserted and the old copy dropped.
+            // Since the snapshot, a new copy may have been inserted and the old one dropped. `removals` counts such
+            // drops.
             if found.is_some() || !outdated || self.read().removals() == snapshot.removals {
                 return Ok(found);
             }
@@ -194,7 +196,8 @@ impl ChunkLocator {
 
 impl ChunkLocator {
     /// Searches newest run first. An unreadable run is an error only if no other run has the chunk.
-    /// Sets `outdated` on meeting a retired copy or run.
+    /// Sets `outdated` on meeting a copy that is hidden or in a deleted pack, or a damaged run that is no longer
+    /// needed.
     fn find_in_runs(
         &self,
         runs: &[Arc<SortedRun>],
@@ -273,6 +276,7 @@ impl ChunkLocator {
             return Ok(());
         };
         let live = |pack| self.read().is_live(pack);
+        // A waiting `flush` aborts the merge, so that closing the store does not wait for it.
         let stop = || self.flushing.load(Ordering::Relaxed) > 0;
         let merged = match merge(&self.dir, &runs, live, stop) {
             Ok(MergeResult::Stopped) => return Ok(()),
@@ -338,7 +342,8 @@ fn open_runs(dir: &Path) -> Result<Vec<Arc<SortedRun>>, LocatorError> {
             }
         }
     }
-    // Longest span first, so that a merged run precedes those it replaced.
+    // A run's *span* is the range of flushes in it. The longest sorts first, so a merged run precedes those it
+    // replaced.
     runs.sort_by_key(|run| (run.tail.span.first, u64::MAX - run.tail.span.last));
     let mut current: Vec<Arc<SortedRun>> = Vec::new();
     for run in runs {

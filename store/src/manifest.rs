@@ -1,11 +1,10 @@
-//! Manifests: which chunks a NAR is made of.
+//! Manifests: which *chunks* a NAR is made of. Each chunk is stored by its hash, compressed into one zstd *frame*.
 //!
-//! A manifest lists every chunk in NAR order, with its length and its frame's length and checksum.
-//! This fixes the served bytes: the `.nar.zst` is the concatenation of exactly these frames, so its
-//! size and hash are known up front.
+//! A manifest lists every chunk in NAR order, with its length and its frame's length and checksum. This fixes the
+//! served bytes: the `.nar.zst` is the concatenation of exactly these frames, so its size and hash are known up front.
 //!
-//! **Shape** (little endian, version 1): a 128-byte head, `chunks` entries of 48 bytes for the NAR,
-//! then `listing_chunks` entries for its `.ls` listing.
+//! **Shape** (little endian, version 1): a 128-byte head, `chunks` entries of 48 bytes for the NAR, then
+//! `listing_chunks` entries for its *listing*, the JSON of its file tree that Nix reads as `.ls`.
 //!
 //! | head offset | bytes | field |
 //! |---|---|---|
@@ -145,7 +144,7 @@ impl Manifest {
         &self.listing
     }
 
-    /// Every chunk the manifest keeps alive.
+    /// The chunks of both NAR and listing, which garbage collection must keep.
     pub fn all_chunks(&self) -> impl Iterator<Item = &ManifestEntry> {
         self.chunks.iter().chain(&self.listing)
     }

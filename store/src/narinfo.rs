@@ -1,10 +1,9 @@
 //! Narinfo: a cache's metadata for a store path, parsed strictly and printed as Nix does.
 //!
-//! One malformed line makes some clients abort a whole build. Text from peers and uploaders is
-//! therefore always parsed and reprinted with [`NarInfo::print`]. Unknown lines are preserved if
-//! harmless ([`UnknownLines`]). The parser accepts Nix's output in any line order. It is stricter
-//! than Nix where clients disagree: it rejects duplicate fields, lines without `: `, carriage
-//! returns and invalid UTF-8.
+//! One malformed line makes some clients abort a whole build. Text from peers and uploaders is therefore always parsed
+//! and reprinted with [`NarInfo::print`]. Unknown lines are preserved if harmless ([`UnknownLines`]). The parser
+//! accepts Nix's output in any line order. It is stricter than Nix where clients disagree: it rejects duplicate fields,
+//! lines without `: `, carriage returns and invalid UTF-8.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -312,6 +311,7 @@ pub enum NarInfoError {
 /// Why the value of a known field is wrong.
 type FieldError = Box<dyn Error>;
 
+/// The fields read so far. In `deriver` and `ca`, `Some(None)` is a line without a value, so that a repeat is noticed.
 #[derive(Default)]
 struct PartialNarInfo {
     path: Option<StorePath>,

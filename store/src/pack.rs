@@ -1,17 +1,16 @@
-//! Pack files: the on-disk source of truth.
+//! Pack files: the on-disk source of truth, from which the store's indexes are derived.
 //!
-//! A pack is written front to back by one writer and never changed: a 32-byte head, records
-//! ([`crate::record`]), and, once it is sealed, a footer record listing them and a 32-byte tail that
-//! finds the footer. A pack without a footer (its writer died) is read by walking its records.
+//! A pack is written front to back by one writer and never changed: a 32-byte head, *records* ([`crate::record`]), and,
+//! once it is *sealed*, a footer record listing them and a 32-byte tail that finds the footer. A record is a header and
+//! a body: a compressed chunk of a NAR (a *frame*), a NAR's chunk list, or a metadata *row*. Headers are tagged with
+//! the pack's random *salt*, so that uploaded bytes cannot pass as one when a pack without a footer is walked.
 //!
-//! **Shape**: head = magic `ANPACK1\n`, pack id (16 bytes), salt (8). Tail = offset of the footer
-//! record (8 bytes, little endian), salt (8), XXH3 of those 16 bytes, magic `ANPACKE\n`. Footer body:
-//! 48 bytes a record = key (32), offset, raw length, body length (4 each), kind (1), 3 zero bytes.
-//!
-//! Names are random and never reused, so a name always refers to the same file.
+//! **Shape**: head = magic `ANPACK1\n`, pack id (16 bytes), salt (8). Tail = offset of the footer record (8 bytes,
+//! little endian), salt (8), XXH3 of those 16 bytes, magic `ANPACKE\n`. Footer body: 48 bytes a record = key (32),
+//! offset, raw length, body length (4 each), kind (1), 3 zero bytes. Ids are random and never reused.
 
-pub(crate) mod scan;
-pub(crate) mod writer;
+pub(crate) mod scan; // Lists a pack's records.
+pub(crate) mod writer; // Appends records and seals a pack.
 
 use std::fs::File;
 use std::io;
@@ -32,7 +31,7 @@ use crate::lock::Mutex;
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, MetadataRow, PackSalt, RecordHeader, RecordKind};
 
-/// A record's location in a pack, as listed in the footer.
+/// A record as the footer lists it. `key` is a chunk's id, a NAR's hash or zero, and `raw_len` the uncompressed length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterEntry {
     pub(crate) kind: RecordKind,
@@ -43,7 +42,6 @@ pub(crate) struct FooterEntry {
 }
 
 impl FooterEntry {
-    /// The entry of the record with this header at `offset`.
     pub(crate) fn new(header: &RecordHeader, offset: u32) -> Self {
         Self {
             kind: header.kind,
@@ -105,7 +103,6 @@ pub(crate) struct PackFile {
 }
 
 impl PackFile {
-    /// Opens an existing pack for reading.
     pub(crate) fn open(root: &Path, id: PackId) -> Result<Self> {
         let path = pack_path(root, id);
         let file = File::open(&path).context("open pack", &path)?;
@@ -192,7 +189,6 @@ impl PackFile {
         Ok((metadata.nlink() > 0).then_some(metadata.len()))
     }
 
-    /// Bytes of the file.
     pub(crate) fn len(&self) -> Result<u64> {
         Ok(self.file.metadata().context("stat pack", &self.path)?.len())
     }
@@ -248,7 +244,8 @@ fn read_salt(file: &File) -> io::Result<PackSalt> {
     Ok(PackSalt::from_bytes(array_at(&head, 24)))
 }
 
-/// Rewrites `part` in place. Both ends must be record boundaries or ends of the pack.
+/// Writes `part` again in place, from bytes that are read back and checked. Both ends must be record boundaries or ends
+/// of the pack.
 ///
 /// **Errors**: [`StoreError::NoSpace`], or [`StoreError::Io`] if the data is no longer intact,
 /// which only a restart recovers from.
@@ -262,6 +259,7 @@ fn write_again(pack: &PackFile, part: Range<u64>) -> Result<()> {
         StoreError::io("sync pack", &pack.path, error)
     };
     let mut at = part.start;
+    // The head and the tail are not records, so they are written separately.
     if at < HEAD_LEN {
         write(&encode_head(pack.id, pack.salt), 0)?;
         at = HEAD_LEN;

@@ -1,4 +1,7 @@
-//! Tracks a store's packs, their writers and their open file handles.
+//! Tracks a store's *packs*, the append-only files of its chunks and metadata rows, with their writers and handles.
+//!
+//! A pack is *open* while it has a writer, which is *idle* when nobody has checked it out. A full pack is *sealed* and
+//! never changes again. The chunks and row numbers of open packs are tracked here for garbage collection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -33,11 +36,10 @@ struct PackDirectoryState {
     idle: Vec<PackWriter>,
     /// Packs whose writers are checked out or idle.
     open: BTreeMap<PackId, OpenPack>,
-    /// Open sealed packs, the most recently used last.
+    /// Cached file handles of sealed packs, the most recently used last.
     handles: VecDeque<Arc<PackFile>>,
 }
 
-/// A pack that is being written.
 struct OpenPack {
     file: Arc<PackFile>,
     /// The sequence numbers of its rows so far.
@@ -79,17 +81,14 @@ impl PackDirectory {
         sealed
     }
 
-    /// Whether the pack is on disk.
     pub(crate) fn contains(&self, id: PackId) -> bool {
         self.state.lock().packs.contains_key(&id)
     }
 
-    /// Bytes of all packs.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.state.lock().packs.values().sum()
     }
 
-    /// Checks out a writer: an idle one, or a new pack.
     pub(crate) fn check_out_writer(&self) -> Result<PackWriter> {
         while let Some(writer) = self.pop_idle_writer() {
             if writer.file().len_if_linked()?.is_some() {
@@ -125,7 +124,6 @@ impl PackDirectory {
         self.state.lock().packs.insert(id, len);
     }
 
-    /// Whether a writer's pack has reached its target length.
     pub(crate) fn is_full(&self, writer: &PackWriter) -> bool {
         writer.len() >= self.len_target
     }
@@ -136,7 +134,7 @@ impl PackDirectory {
         self.state.lock().idle.push(writer);
     }
 
-    /// The idle packs that [`take_idle`](Self::take_idle) would take, with their records.
+    /// The idle packs with their records, for a dry run of garbage collection, which must not seal them.
     pub(crate) fn idle(&self) -> Vec<(Arc<PackFile>, Vec<FooterEntry>)> {
         let state = self.state.lock();
         let idle = state.idle.iter();
@@ -245,6 +243,7 @@ impl PackDirectory {
         sync_parent(&path).context("sync the folder of", &path)
     }
 
+    /// The handle of a pack that is being written or was read lately. The latter becomes the most recently used.
     fn cached_handle(&self, id: PackId) -> Option<Arc<PackFile>> {
         let mut state = self.state.lock();
         if let Some(open) = state.open.get(&id) {

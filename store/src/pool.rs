@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use crate::frame::{FrameDecoder, FrameEncoder};
 use crate::lock::Mutex;
 
-/// Per-thread state reused across tasks.
+/// A thread's zstd compressor and decompressor, which are reused across tasks.
 #[derive(Default)]
 pub(crate) struct WorkerCodecs {
     pub(crate) encoder: FrameEncoder,
@@ -18,8 +18,8 @@ type PoolTask = Box<dyn FnOnce(&mut WorkerCodecs) + Send>;
 
 /// Threads that run tasks in no particular order.
 ///
-/// The queue holds one task per thread and [`submit`](Self::submit) blocks when it is full, so memory in
-/// flight is bounded by the callers' windows plus two tasks per thread.
+/// The queue has space for one task per thread, and [`submit`](Self::submit) blocks when it is full. So the pool itself
+/// keeps at most two tasks per thread in memory.
 pub(crate) struct ThreadPool {
     tasks: Option<SyncSender<PoolTask>>,
     threads: Vec<JoinHandle<()>>,
@@ -63,11 +63,12 @@ impl ThreadPool {
 
 impl Drop for ThreadPool {
     fn drop(&mut self) {
+        // Dropping the sender closes the queue, which ends the threads.
         self.tasks = None;
         for thread in self.threads.drain(..) {
             // A task may drop the last handle to the pool's owner, so this may be a pool thread.
             if thread.thread().id() != thread::current().id() {
-                // Tasks' panics are caught, so a thread ends only when the queue closes.
+                // Tasks' panics are caught, so joining cannot fail.
                 let _ = thread.join();
             }
         }

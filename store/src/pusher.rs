@@ -1,4 +1,7 @@
-//! Records which members pushed a store path first. Stored paths and the cluster's records both carry this.
+//! Records which members (nodes of a cluster) pushed a store path first, to show what depends on trust in one member.
+//!
+//! Stored paths carry this, as do the signed records in which members announce paths. A member that reports another's
+//! push is only a *witness*: it could have made the push up, so the claim depends on trust in it too.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +14,7 @@ pub struct PathPusher {
     pub name: String,
     /// Whether it was the node of a CI job.
     pub is_job: bool,
-    /// The subject of the token with which a client pushed to it. Empty without a token.
+    /// The subject (the client's name) in the access token with which it was pushed. Empty without a token.
     pub subject: String,
     /// The time of the push, in seconds since 1970.
     pub at: u64,
@@ -65,7 +68,8 @@ impl FirstPushers {
         self.extend([pusher]);
     }
 
-    /// Marks these pushers as claimed by a record that `author` has signed: it becomes a witness for all others.
+    /// Notes that these pushers come from a record that `author` has signed. That proves the author's own push, and
+    /// makes it a witness of the others.
     pub fn stated_by(mut self, author: &[u8; 32]) -> Self {
         for pusher in &mut self.0 {
             if pusher.node == *author {
@@ -79,7 +83,7 @@ impl FirstPushers {
     }
 }
 
-/// Keeps the earliest push of each member, and of equal ones that with the fewest witnesses.
+/// Keeps the earliest push of each member, and of equally early ones the claim with the fewest witnesses.
 impl Extend<PathPusher> for FirstPushers {
     fn extend<I: IntoIterator<Item = PathPusher>>(&mut self, more: I) {
         let mut all = std::mem::take(&mut self.0);

@@ -1,12 +1,13 @@
-//! Reads stored NARs from the packs, as `.nar.zst` or uncompressed.
+//! Reads stored NARs, as `.nar.zst` or uncompressed. A NAR's *manifest* lists its chunks. Each chunk is a zstd *frame*
+//! in a record of a *pack* file, and may have several copies, which garbage collection moves between packs.
 //!
 //! A [`NarReader`] locates every chunk of its NAR up front. Its [`NarBlockReader`]s yield blocks of about [`BLOCK_LEN`]
 //! bytes, with one read for each *run* of adjacent chunks. Every frame is checked against the manifest, so corrupt
-//! bytes are never served: the block fails, the copy is quarantined and the NAR is hidden.
+//! bytes are never served: lookups skip that copy from then on, and without another the block fails and the NAR is
+//! hidden.
 //!
-//! Opening also checks that every required pack exists and is long enough. Bit rot is detected only
-//! when its block is read: the downloads in flight (or else the next one) are cut short, and later
-//! requests find the NAR missing.
+//! Opening also checks that every required pack exists and is long enough. Bit rot is detected only when its block is
+//! read: the downloads in flight (or else the next one) are cut short, and later requests find the NAR missing.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,9 +30,8 @@ use crate::store::located_nar::{LocatedNar, record_end};
 /// Target block size in bytes.
 pub const BLOCK_LEN: usize = 1 << 20;
 
-/// A NAR whose chunks have all been located.
-///
-/// Holds a lease, so its data is not collected while it is read.
+/// A NAR whose chunks have all been located. Its *lease* keeps garbage collection from deleting the packs that it
+/// reads.
 #[derive(Clone)]
 pub struct NarReader {
     store: Arc<StoreInner>,
@@ -40,7 +40,6 @@ pub struct NarReader {
     _lease: Lease,
 }
 
-/// The output format of a [`NarBlockReader`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OutputFormat {
     /// Concatenated frames: the `.nar.zst`.
@@ -58,10 +57,11 @@ impl Store {
             };
             let lease = self.lease();
             for pack in nar.packs.keys() {
-                // Pinning fails for a condemned pack. Its live chunks are being copied, and the
+                // Pinning fails for a pack that is about to be deleted. Its live chunks are being copied, and the
                 // reader looks them up again once the pack is gone.
                 lease.pin(*pack);
             }
+            // If copies were lost, the next round locates the chunks again and may find other copies.
             if !self.inner.hide_lost_copies(&nar)? {
                 return Ok(Some(NarReader {
                     store: Arc::clone(&self.inner),
@@ -74,10 +74,8 @@ impl Store {
         Ok(None)
     }
 
-    /// Reads a chunk's frame, verifying only its record's checksums. `None` if no intact copy is
-    /// stored. Blocks on disk I/O.
-    ///
-    /// A chunk may be collected unless a lease retains it.
+    /// Reads a chunk's frame, verifying only its record's checksums. `None` if no intact copy is stored. Blocks on disk
+    /// I/O. A chunk may be collected unless a lease retains it.
     pub fn frame(&self, id: &ChunkId) -> Result<Option<Bytes>> {
         for _ in 0..COPIES_MAX {
             let Some(at) = self.inner.lookup(id)? else {
@@ -171,12 +169,14 @@ impl NarBlockReader {
         };
         self.chunk = run.end;
         self.position = start + len;
+        // The first and the last chunk may reach beyond the requested range.
         let skip = self.range.start.saturating_sub(start) as usize;
         let end = (self.range.end - start).min(block.len() as u64) as usize;
         block.truncate(end);
         Ok(Some(Bytes::from(block).slice(skip..)))
     }
 
+    /// Advances to the chunk that contains the start of the range.
     fn seek(&mut self) {
         while let Some(entry) = self.entries().get(self.chunk) {
             let next = self.position + self.len_of(entry);
@@ -238,7 +238,7 @@ impl NarBlockReader {
         {
             return Ok(bytes);
         }
-        // Slow path: read each frame by itself, and put a blank header before it.
+        // The run is damaged or has moved. Each frame is read by itself, and a blank header keeps the layout the same.
         let mut bytes = Vec::new();
         for (entry, at) in entries.iter().zip(at) {
             bytes.extend([0; HEADER_LEN]);
@@ -263,7 +263,7 @@ impl NarBlockReader {
         Err(self.on_chunk_lost(entry.id)?)
     }
 
-    /// Hides the NAR after losing a chunk, unless the NAR was reimported meanwhile.
+    /// Hides the NAR after losing a chunk, unless it was imported again meanwhile, which changes its row's `seq`.
     fn on_chunk_lost(&self, id: ChunkId) -> Result<StoreError> {
         let hash = self.nar.nar.manifest.nar_hash();
         let row = self.nar.store.index()?.nar(hash)?;
@@ -344,8 +344,8 @@ impl StoreInner {
         Ok(None)
     }
 
-    /// Forgets the NAR's chunk copies that were lost to deleted or truncated packs, so lookups find
-    /// other copies. Returns whether any were lost.
+    /// Hides the NAR's chunk copies in deleted or truncated packs, so lookups find others. Returns whether there were
+    /// any.
     fn hide_lost_copies(&self, nar: &LocatedNar) -> Result<bool> {
         let mut lost = false;
         for (pack, end) in &nar.packs {
@@ -390,7 +390,7 @@ impl StoreInner {
         Ok(manifest.filter(|manifest| manifest.nar_hash() == hash))
     }
 
-    /// Locates all chunks of a NAR. `None` if any is missing.
+    /// Locates all chunks of a NAR, through the cache `self.nars`. `None` if any is missing.
     fn locate_nar(&self, hash: &NarHash, row: &NarRow) -> Result<Option<Arc<LocatedNar>>> {
         if let Some(nar) = self.nars.find(hash, row.seq) {
             return Ok(Some(nar));

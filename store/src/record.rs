@@ -1,7 +1,8 @@
-//! The records that packs are made of.
+//! The records of *packs*, the append-only files in which the store keeps everything: compressed chunks of NARs
+//! (*frames*), each NAR's list of chunks (its *manifest*), and changes of metadata (*rows*).
 //!
-//! A pack is a run of records, each a 64-byte header and a body, and, once sealed, a footer that
-//! lists them. Every record describes itself, so a pack without a footer is read by walking it.
+//! A record is a 64-byte header and a body. A finished (*sealed*) pack ends in a footer that lists its records. Every
+//! record describes itself, so a pack without a footer is read by walking it.
 //!
 //! **Shape** of the header (little endian):
 //!
@@ -102,14 +103,12 @@ pub struct RecordHeader {
 impl RecordHeader {
     /// The header of a body.
     pub fn new(kind: RecordKind, key: [u8; 32], raw_len: u32, body: &[u8]) -> Self {
-        let body_len = body.len() as u32;
-        let body_check = crate::frame::checksum(body);
         Self {
             kind,
             key,
             raw_len,
-            body_len,
-            body_check,
+            body_len: body.len() as u32,
+            body_check: crate::frame::checksum(body),
         }
     }
 
@@ -150,8 +149,7 @@ impl RecordHeader {
 
 /// The body of a [`RecordKind::Manifest`] record.
 ///
-/// **Shape**: sequence number (8 bytes, little endian), import time (8 bytes), encoded
-/// [`Manifest`].
+/// **Shape**: sequence number (8 bytes, little endian), import time (8 bytes), encoded [`Manifest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedManifest<'a> {
     /// Orders this import among all rows of the store.
@@ -186,7 +184,7 @@ impl<'a> ImportedManifest<'a> {
     }
 }
 
-/// A change to the store's metadata. The index is rebuilt from rows.
+/// A change to the store's metadata. The store's index is rebuilt by replaying the rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetadataRow {
     /// The store-wide sequence number. For rows with the same key, the higher number wins.
@@ -206,34 +204,30 @@ pub enum MetadataChange {
     Blob(BlobRow),
     /// A pin is set.
     Pin(Pin),
-    /// A generation of a pin is dropped.
+    /// A pin (cache, name) no longer protects this path.
     Unpin(CacheName, String, StorePath),
     /// A NAR was uploaded under a file name.
     UploadName(UploadName),
     /// All contents of a cache are dropped.
     PurgeCache(CacheName),
-    /// A small object is removed.
+    /// The small object with this key is removed.
     RemoveBlob(CacheName, String),
 }
 
 #[cfg(feature = "backends")]
 impl MetadataChange {
-    /// Approximate size in the index, in bytes.
+    /// A rough size in the index, in bytes, for reserving disk space before the change is applied.
     pub(crate) fn len_estimate(&self) -> u64 {
         const KEYS: u64 = 256;
         KEYS + match self {
-            MetadataChange::Path(row) => {
-                let references = &row.info.references;
-                let signatures = &row.info.signatures;
-                let lists = 64 * references.len() + 128 * signatures.len();
+            Self::Path(row) => {
+                let lists = 64 * row.info.references.len() + 128 * row.info.signatures.len();
                 256 + (lists + row.info.other_lines.len()) as u64
             }
-            MetadataChange::Blob(row) => row.key.len() as u64 + 40 * row.chunks.len() as u64,
-            MetadataChange::Pin(_) | MetadataChange::Unpin(..) | MetadataChange::RemovePath(..) => {
-                128
-            }
-            MetadataChange::UploadName(_) | MetadataChange::RemoveBlob(..) => 256,
-            MetadataChange::PurgeCache(_) => 64 << 10,
+            Self::Blob(row) => row.key.len() as u64 + 40 * row.chunks.len() as u64,
+            Self::Pin(_) | Self::Unpin(..) | Self::RemovePath(..) => 128,
+            Self::UploadName(_) | Self::RemoveBlob(..) => 256,
+            Self::PurgeCache(_) => 64 << 10,
         }
     }
 
@@ -250,8 +244,8 @@ impl MetadataChange {
 
 /// A path as a cache publishes it.
 ///
-/// **Shape**: the unknown lines of [`PathRow::info`], `pushed_at` and `pushers` come last, and only if they differ from
-/// their defaults. Rows of older versions end before them, and older versions read no further.
+/// **Shape**: the unknown narinfo lines of [`PathRow::info`], `pushed_at` and `pushers` come last. The encoding is by
+/// position, so each is written if it or a later one differs from its default. Older releases read none of them.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "StoredPath")]
 pub struct PathRow {
@@ -261,9 +255,9 @@ pub struct PathRow {
     pub info: PathInfo,
     /// When it was published, in seconds since 1970.
     pub published_at: u64,
-    /// When the path was pushed, here or to the member whose copy this is.
+    /// When a client pushed the path: here, or to the cluster member from which it was copied. In seconds since 1970.
     pub pushed_at: u64,
-    /// The members that pushed this path version first, as far as they were known when it was stored.
+    /// The members that first pushed this path with this NAR, as far as they were known when it was stored.
     pub pushers: FirstPushers,
 }
 
@@ -350,7 +344,7 @@ pub struct Pin {
     pub name: String,
     /// The path it protects.
     pub path: StorePath,
-    /// How many generations under this name are kept; at least 1.
+    /// How many *generations*, the paths that this name was last set to, stay protected; at least 1.
     pub keep: u32,
     /// When it was set, in seconds since 1970.
     pub created_at: u64,
@@ -362,7 +356,7 @@ pub struct Pin {
     pub published: bool,
 }
 
-/// The file name a NAR was uploaded under, for `HEAD` before a narinfo refers to it.
+/// The file name a NAR was uploaded under. Nix uploads a NAR before its narinfo, and checks for it by this name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadName {
     /// The cache.

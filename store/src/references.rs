@@ -53,11 +53,11 @@ impl ReferenceGraph {
 
 /// Finds the referrers of a path, without reading every path.
 ///
-/// It keeps four bytes for each reference and only grows, so it returns candidates, which the caller must check. A
-/// search through a million paths takes a few milliseconds.
+/// It keeps only the first four bytes of each reference's hash and never removes anything, so it returns candidates,
+/// which the caller must check. A search through a million paths takes a few milliseconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReferrerIndex<K> {
-    /// Each referrer with the number of its entries in `references`.
+    /// Each referrer with the number of its entries in `references`, where they follow each other in the same order.
     referrers: Vec<(K, u32)>,
     references: Vec<[u8; 4]>,
 }
@@ -96,12 +96,13 @@ impl<K> ReferrerIndex<K> {
             .map(|(referrer, _)| referrer)
     }
 
-    /// Removes from `paths` those that have a referrer. `look_up` returns a candidate, if it still exists and counts.
+    /// Removes from `paths` those that have a referrer. `look_up` reads a candidate, or returns `None` to ignore it.
     pub fn retain_unreferenced<E>(
         &self,
         paths: &mut BTreeSet<StorePathHash>,
         mut look_up: impl FnMut(&K) -> Result<Option<PathInfo>, E>,
     ) -> Result<(), E> {
+        // A path leaves the search once a referrer is confirmed, so that its other referrers need no lookup.
         let mut open = HashPrefixSet::from_paths(paths);
         for (referrer, references) in self.entries() {
             if open.has_any(references)
@@ -125,7 +126,7 @@ impl<K> ReferrerIndex<K> {
     }
 }
 
-/// The prefixes of the paths that are searched for.
+/// The hash prefixes of the paths that are searched for. They are counted, because two paths may share one.
 struct HashPrefixSet {
     counts: BTreeMap<[u8; 4], u32>,
     /// A bitmap by the first two bytes, which saves most references the lookup in `counts`.

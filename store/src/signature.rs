@@ -258,7 +258,7 @@ impl FromIterator<PublicKey> for TrustedKeys {
     }
 }
 
-/// The message that the signature of a store path, or of a build trace, covers.
+/// The message that a signature covers: of a store path, or of a *build trace*, which names a derivation's output.
 ///
 /// **Shape** for a path, `1;<full path>;sha256:<Nix base 32>;<NAR size>;<full references>`, references sorted
 /// and joined by commas.

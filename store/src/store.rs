@@ -1,10 +1,10 @@
-//! The store's entry point: a directory of packs with its index.
+//! The on-disk store of a node's binary caches. A NAR is stored as deduplicated *chunks* and a *manifest* that lists
+//! them. Those, and the *rows* of metadata, are appended to *pack* files. The *index* of metadata and the *locator*
+//! table of chunk positions are derived from the packs. Under a *size cap*, least recently used paths are *evicted*.
 //!
-//! All calls block; asynchronous callers run them on blocking threads. A [`Store`] is a cheap
-//! handle, safe to share.
-//!
-//! Write order: chunk durable → manifest → path row → return to the caller. A crash at any point
-//! leaves garbage for [`Store::collect`], never a path without its chunks.
+//! All calls block; asynchronous callers run them on blocking threads. A [`Store`] is a cheap handle, safe to share.
+//! Write order: chunk durable → manifest → path row → return to the caller. A crash at any point leaves garbage for
+//! [`Store::collect`], never a path without its chunks.
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
@@ -30,24 +30,24 @@ use crate::store::sequence::SequenceAllocator;
 use crate::store::size::DiskUsageCounters;
 use crate::store::timeline::ClockHistory;
 
-pub(crate) mod append;
-mod attachments;
-pub(crate) mod cap;
-mod commit;
-mod commit_queue;
-mod emergency_space;
-pub(crate) mod inner;
-pub(crate) mod located_nar;
-mod open_index;
-pub(crate) mod options;
-pub(crate) mod progress;
-mod recover;
-mod replay;
-mod rows;
-mod sequence;
-mod size;
-pub(crate) mod timeline;
-mod withheld;
+pub(crate) mod append; // Appends records to packs.
+mod attachments; // Ties build logs and the like to paths.
+pub(crate) mod cap; // Enforces the size cap.
+mod commit; // Writes rows, with one sync for concurrent callers.
+mod commit_queue; // Queues the rows of those callers.
+mod emergency_space; // Sets space aside for a full disk.
+pub(crate) mod inner; // Has the state that all handles share.
+pub(crate) mod located_nar; // Caches the chunk locations of NARs.
+mod open_index; // Reopens the index after a failed write.
+pub(crate) mod options; // Defines the settings.
+pub(crate) mod progress; // Reports on garbage collection.
+mod recover; // Recovers from a crash.
+mod replay; // Reads packs into the index and the locator.
+mod rows; // Reads and changes metadata.
+mod sequence; // Numbers the rows.
+mod size; // Counts the bytes on disk.
+pub(crate) mod timeline; // Measures ages across jumps of the clock.
+mod withheld; // Hides paths whose removal failed.
 
 /// A store of chunks, manifests and paths in one directory.
 #[derive(Clone)]
@@ -56,9 +56,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store in `dir`, creating it if it is absent, and recovers from a crash.
-    ///
-    /// An index that cannot be opened is rebuilt from the packs.
+    /// Opens the store in `dir`, creating it if it is absent. Recovers from a crash, and rebuilds a damaged index.
     ///
     /// **Errors**: [`StoreError::Locked`] if another process has it open, [`StoreError::Format`] if
     /// it is of another version, [`StoreError::Io`] if the directory or a pack cannot be read.
@@ -69,10 +67,8 @@ impl Store {
         let lock = lock_dir(dir)?;
         check_format(dir)?;
         let packs = PackDirectory::open(&dir.join("packs"), options.pack_len_target)?;
-        let reserve = match options.size_cap {
-            Some(cap) => INDEX_RESERVE.min(cap / 32),
-            None => INDEX_RESERVE,
-        };
+        // The index's reserve and the emergency space count towards the cap, so a small cap shrinks them.
+        let reserve = INDEX_RESERVE.min(options.size_cap.unwrap_or(u64::MAX) / 32);
         let emergency_space = EmergencySpaceFile::new(dir, reserve / 2);
         let index =
             emergency_space.with_release(|| ReopenableIndex::new(dir.join("index"), reserve))?;
@@ -103,10 +99,10 @@ impl Store {
             options,
             _lock: lock,
         };
-        // Recovery writes to the index, so reserve space first if possible.
+        // Recovery writes to the index, so its disk reserve is filled first. The 0 asks for nothing beyond the reserve.
         let _ = inner.index()?.reserve_space(0);
         inner.lost_packs = recover::run(&inner)?;
-        // Ignore a full disk; space may free up later.
+        // The reserve is topped up again. A full disk must not keep the store from opening.
         let _ = inner.index()?.reserve_space(0);
         inner.emergency_space.grow();
         inner.measure_size();
@@ -125,8 +121,8 @@ impl Store {
         remove_dir(&dir.join("locator"))
     }
 
-    /// Seals all packs and makes everything durable. The store stays usable.
-    /// After an error, nothing acknowledged is lost, the next open recovers.
+    /// Seals (finishes) all idle packs and makes everything durable. The store stays usable. After an error, nothing
+    /// acknowledged is lost, and the next open recovers.
     pub fn close(&self) -> Result<()> {
         self.inner.evicted.save(&self.inner.dir);
         self.inner.timeline.save();
@@ -136,7 +132,7 @@ impl Store {
         self.inner.index()?.flush()
     }
 
-    /// A counter that grows whenever paths disappear without a caller removing them: by eviction, expiry or damage.
+    /// A counter that grows whenever paths disappear by eviction, expiry or damage, so callers can drop cached results.
     pub fn generation(&self) -> u64 {
         self.evicted_paths() + self.inner.losses.load(Ordering::Acquire)
     }
@@ -165,8 +161,8 @@ impl Store {
 
     /// Runs one step of background work. Returns `true` if more work is ready.
     ///
-    /// Merges locator runs, writes out access times, measures the size.
-    /// After an error, the next step does the rest.
+    /// It checks for clock jumps, refills the disk reserves, writes out access times, measures the size, scans paths
+    /// for [`Store::family`], and repairs and merges the locator's files. After an error, the next step does the rest.
     pub fn maintain(&self) -> Result<bool> {
         self.inner.timeline.check();
         self.inner.writable_index()?.reserve_space(0)?;
@@ -197,12 +193,8 @@ fn lock_dir(dir: &Path) -> Result<File> {
     fs::create_dir_all(dir).context("create folder", dir)?;
     let path = dir.join("lock");
     let mut options = File::options();
-    let file = options
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path)
-        .context("open", &path)?;
+    options.create(true).truncate(false).write(true);
+    let file = options.open(&path).context("open", &path)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(StoreError::Locked(dir.to_owned())),
@@ -210,6 +202,7 @@ fn lock_dir(dir: &Path) -> Result<File> {
     }
 }
 
+/// Refuses a store of another format version. A missing or damaged `format` file is written anew.
 fn check_format(dir: &Path) -> Result<()> {
     let path = dir.join("format");
     let found = match fs::read(&path) {
@@ -235,7 +228,7 @@ fn check_format(dir: &Path) -> Result<()> {
 
 /// Minimum seconds between persisted access times of a path.
 const ACCESS_TIME_GRANULARITY: u64 = 600;
-/// Minimum number of packs that fit under a size cap.
+/// Minimum number of packs that fit under a size cap. Packs must be small, as freeing one first needs space for a copy.
 const PACKS_UNDER_CAP: u64 = 16;
 /// Bytes reserved so the index never hits a full disk; less under a small cap.
 const INDEX_RESERVE: u64 = 2 << 20;

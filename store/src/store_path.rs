@@ -19,7 +19,7 @@ use crate::text_form::{byte_accessors, debug_as_display, serde_as_text, serde_as
 pub struct StorePathHash([u8; 20]);
 
 impl StorePathHash {
-    /// The hash that sorts right before this one, if there is any.
+    /// The hash that sorts right before this one, if any. A listing that starts after it begins with this hash.
     pub fn predecessor(mut self) -> Option<Self> {
         let lowest = self.0.iter().position(|byte| *byte > 0)?;
         self.0[..lowest].fill(u8::MAX);

@@ -14,6 +14,7 @@ pub fn references_first<P: Copy + Ord, R: Iterator<Item = P>>(
         if !seen.insert(root) {
             continue;
         }
+        // This is a depth-first search. Its stack is explicit, so that a long chain cannot overflow the thread's.
         let mut open = vec![(root, references(root))];
         while let Some((at, rest)) = open.last_mut() {
             match rest.next() {

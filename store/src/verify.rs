@@ -1,8 +1,8 @@
-//! Verifies the integrity of a whole store.
+//! Verifies a whole store. Its *pack* files have records of three kinds: compressed chunks of NARs, *manifests* (a
+//! NAR's chunk list) and numbered metadata *rows*. The index is derived from them.
 //!
-//! Checks every record's header and checksum, every chunk's BLAKE3, and then every NAR's SHA-256.
-//! Damaged data is reported and taken out of use, as after a failed read, so a re-push heals it.
-//! [`VerifyOptions::repair`] also deletes the damaged records.
+//! Checks every record's header and checksum, every chunk's BLAKE3, and then every NAR's SHA-256. Damaged data is
+//! reported and *quarantined* (no longer used), so a re-push heals it. [`VerifyOptions::repair`] also deletes it.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -73,8 +73,7 @@ impl VerifyReport {
 }
 
 impl Store {
-    /// Re-hashes every pack and every NAR. Serving goes on meanwhile; collection waits.
-    /// Damage is a finding, not an error.
+    /// Re-hashes every pack and NAR. Serving goes on meanwhile; collection waits. Damage is a finding, not an error.
     pub fn verify(
         &self,
         options: &VerifyOptions,
@@ -82,15 +81,14 @@ impl Store {
     ) -> Result<VerifyReport> {
         let store = &self.inner;
         let _housekeeping = store.housekeeping.lock();
+        // Only sealed (finished) packs are checked, so the idle ones are sealed first.
         store.seal_idle()?;
         let packs = store.packs.sealed();
         let index = store.index()?;
         let nars: Vec<NarHash> = index.nars().map(|nar| Ok(nar?.0)).collect::<Result<_>>()?;
         drop(index);
-        let mut at = VerifyProgress {
-            done: 0,
-            total: (packs.len() + nars.len()) as u64,
-        };
+        let total = (packs.len() + nars.len()) as u64;
+        let mut at = VerifyProgress { done: 0, total };
         let mut report = VerifyReport::default();
         let mut scan = VerifyFindings::default();
         for pack in packs.keys() {
@@ -138,7 +136,8 @@ impl Store {
         Ok(false)
     }
 
-    /// Whether a NAR reads back with its hash.
+    /// Whether a NAR reads back with its hash. A wrong damage mark is corrected, but cleared only with `repair`, and
+    /// only if the NAR was not imported again during the check.
     fn verify_nar(
         &self,
         hash: &NarHash,
@@ -160,6 +159,7 @@ impl Store {
 }
 
 impl StoreInner {
+    /// Checks each record of a pack, and quarantines damaged chunks. Notes the intact rows and the damage in `scan`.
     fn verify_pack(
         &self,
         pack: &Arc<PackFile>,
@@ -208,18 +208,15 @@ impl StoreInner {
         Ok(())
     }
 
-    /// Rewrites the rows that only the index has, then rewrites the damaged packs without their bad
-    /// records. Skips packs pinned by a lease.
+    /// Commits the rows that only the index still has again, then rewrites the damaged packs without their bad records.
+    /// Skips packs that an upload or download is using.
     fn drop_damaged_records(&self, scan: &VerifyFindings) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());
         }
-        if scan
-            .damaged
-            .iter()
-            .any(|(_, entry)| entry.kind == RecordKind::MetadataRow)
-        {
-            // A path that was removed between the two steps would come back.
+        let mut kinds = scan.damaged.iter().map(|(_, entry)| entry.kind);
+        if kinds.any(|kind| kind == RecordKind::MetadataRow) {
+            // No other commit may run between reading and writing these rows, or a removed path would come back.
             self.commit_exclusively(|| self.index()?.rows_outside(&scan.rows))?;
         }
         let packs = scan.damaged.iter().map(|(pack, _)| pack.id).collect();
@@ -277,7 +274,6 @@ impl StoreInner {
     }
 }
 
-/// The results of scanning the packs.
 #[derive(Default)]
 struct VerifyFindings {
     damaged: Vec<(Arc<PackFile>, FooterEntry)>,

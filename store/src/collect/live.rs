@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use crate::fields::u64_at;
 use crate::pack_id::PackId;
 
-/// A compact set that keeps only the first eight bytes of each hash. It is filled, sealed, and then queried.
+/// A compact set that keeps only the first eight bytes of each hash. It is filled, sealed (sorted), and then queried.
 ///
 /// On a prefix collision a dead item may appear live, never the reverse. Ten million chunks take 80 MB.
 #[derive(Default)]
@@ -14,7 +14,7 @@ pub(crate) struct LiveHashSet {
     sealed: bool,
 }
 
-/// A record that a scan of the index has found in use.
+/// A live record that has no hash: a NAR's chunk list by its position in a pack file, or a metadata row by its number.
 #[derive(Clone, Copy, Hash)]
 pub(super) enum LiveRecord {
     Manifest { pack: PackId, offset: u32 },
@@ -38,7 +38,7 @@ impl LiveHashSet {
         self.prefixes.push(record.prefix());
     }
 
-    /// Ends insertion and prepares for lookups.
+    /// Ends insertion, and sorts the set for binary search.
     pub(super) fn seal(mut self) -> Self {
         self.prefixes.sort_unstable();
         self.prefixes.dedup();

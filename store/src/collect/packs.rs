@@ -1,5 +1,9 @@
 //! The part of garbage collection that frees disk space: it chooses packs with enough dead records, copies their live
-//! records, and deletes them. A *condemned* pack is one that no new lease may use.
+//! records, and deletes them.
+//!
+//! A *pack* is an append-only file of chunks, *manifests* (the chunk list of a NAR) and numbered metadata *rows*. It is
+//! *sealed* once finished. A *lease* protects what an upload or download uses, and no new lease may use a *condemned*
+//! pack. A *quarantined* copy of a chunk is damaged, and hidden from lookups.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +32,6 @@ struct PackUsage {
 }
 
 impl PackUsage {
-    /// A pack with no records counted.
     fn empty(pack: PackId, len: u64) -> Self {
         Self {
             pack,
@@ -38,7 +41,6 @@ impl PackUsage {
         }
     }
 
-    /// Bytes that rewriting it frees.
     fn garbage(&self) -> u64 {
         self.len.saturating_sub(self.live_bytes)
     }
@@ -59,16 +61,15 @@ impl CollectReport {
 /// How a chunk record's liveness is decided.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LivenessRule {
-    /// Live if its chunk is.
+    /// It is live if its chunk is in use. This is cheap, but counts duplicates as live.
     Chunk,
-    /// Live if its chunk is, and no other copy serves it.
+    /// It is live if its chunk is in use, and lookups find no intact copy elsewhere.
     Copy,
 }
 
 impl StoreInner {
-    /// Rewrites the packs with enough garbage; with `thresholds`, only until the target size is reached.
-    ///
-    /// Returns the garbage bytes that cannot be freed yet because their packs are in use.
+    /// Rewrites the packs with enough garbage; with `thresholds`, only until the target size is reached. Returns the
+    /// garbage bytes that cannot be freed yet, because their packs are leased or still being written.
     pub(super) fn rewrite_packs(
         &self,
         options: &CollectionOptions,
@@ -76,7 +77,7 @@ impl StoreInner {
         thresholds: Option<EvictLimits>,
         report: &mut CollectReport,
     ) -> Result<u64> {
-        // List these before reading the live set, so each is either leased by then or garbage.
+        // The chunks of unsealed packs are listed first, so that each is either in the live set or really garbage.
         let being_written = self.packs.open_chunks();
         let live = self.live_chunks(&scan.unreferenced)?;
         let victims = self.choose_victims(options, scan, &live)?;
@@ -105,6 +106,7 @@ impl StoreInner {
         self.rewrite_and_release(&victims, &condemned, None, &mut CollectReport::default())
     }
 
+    /// Rewrites the condemned packs, and lifts the condemnation even after an error, so that the rest is usable again.
     fn rewrite_and_release(
         &self,
         victims: &[PackUsage],
@@ -115,11 +117,12 @@ impl StoreInner {
         let outcome = self.rewrite_condemned(victims, condemned, thresholds, report);
         self.update_progress(report, 0);
         self.leases.release_condemned(condemned);
+        // The cache of NARs' chunk locations may point into deleted packs.
         self.nars.clear();
         outcome
     }
 
-    /// Whether a damaged chunk or manifest is referred to, and there is no other copy.
+    /// Whether a damaged chunk or manifest is in use and has no other copy. The last argument matters only for rows.
     pub(crate) fn is_needed(
         &self,
         pack: &PackFile,
@@ -148,6 +151,7 @@ impl StoreInner {
         Ok(deferred_garbage)
     }
 
+    /// Rewrites the `victims` that are `condemned`, in order. With `thresholds`, it stops at their target size.
     fn rewrite_condemned(
         &self,
         victims: &[PackUsage],
@@ -190,8 +194,9 @@ impl StoreInner {
 
     /// Whether there is space below the cap to copy a pack's live records.
     ///
-    /// An oversized pack or store predates the cap, and there may never be space below it. The pack is rewritten
-    /// anyway, even in the disk's reserve, since that frees more than it takes.
+    /// A pack or store that is larger than the cap permits was written before the cap was set, and there may never be
+    /// space below the cap. Such a pack is rewritten if the disk has any space for it, since that frees more than it
+    /// takes.
     fn may_copy_from(&self, victim: &PackUsage) -> bool {
         if victim.live_bytes == 0 {
             return true;
@@ -206,7 +211,7 @@ impl StoreInner {
             || (predates_cap && self.fits_into_reserve(victim.live_bytes))
     }
 
-    /// The sealed packs worth rewriting, those with the least to copy first.
+    /// The sealed packs that are mostly dead, have any garbage in a full run, or are small and many. Cheapest first.
     fn choose_victims(
         &self,
         options: &CollectionOptions,
@@ -262,7 +267,7 @@ impl StoreInner {
         let mut usage = PackUsage::empty(file.id, len);
         let oldest_elsewhere = self.oldest_seq_outside(file.id)?;
         for entry in entries {
-            // Most records were seen by the scans, and a random look-up in a large index is slow.
+            // The scans have seen most live manifests and rows, which saves a slow random lookup in the index.
             let was_seen = match entry.kind {
                 RecordKind::Manifest => live.contains_record(LiveRecord::Manifest {
                     pack: file.id,
@@ -282,6 +287,8 @@ impl StoreInner {
         Ok(usage)
     }
 
+    /// Whether a record must be kept. A removal row is needed only while another pack may have an older row that it
+    /// cancels; `oldest_elsewhere` is the lowest row number in those packs.
     fn is_live(
         &self,
         pack: &PackFile,
@@ -317,6 +324,7 @@ impl StoreInner {
             if self.read_frame(id, &served)?.is_some() {
                 return Ok(true);
             }
+            // The same copy came up twice, so another lookup would not get further.
             if last.replace(served) == Some(served) {
                 break;
             }
@@ -340,6 +348,7 @@ impl StoreInner {
         let mut throttle = RewriteThrottle::begin();
         for entry in read_contents(&file)?.entries {
             if !self.is_live(&file, &entry, live, LivenessRule::Copy, oldest_elsewhere)? {
+                // The row leaves the packs for good, so the index drops what it still knows of it.
                 if let Some(row) = file.read_row(&entry)? {
                     self.index()?.forget(&row)?;
                 }
@@ -348,8 +357,8 @@ impl StoreInner {
                 self.throttle_rewrite(&mut throttle, entry.record_len())?;
             }
         }
-        // Sync the copies, point the index at them, flush the index, and only then delete the
-        // originals. A crash in between leaves the originals intact.
+        // Sync the copies, point the index at them, flush it, and only then delete the originals, so a crash loses
+        // nothing.
         self.sync()?;
         let index = self.writable_index()?;
         index.reserve_space_for_removal(moved.len() as u64 * MANIFEST_MOVED_LEN)?;
@@ -365,7 +374,7 @@ impl StoreInner {
         Ok(copied)
     }
 
-    /// Copies a record; `false` if it turns out to be damaged.
+    /// Copies a record, and adds a manifest's new location to `moved`. Returns `false` if the record is damaged.
     fn copy_record(
         &self,
         pack: &PackFile,
@@ -400,7 +409,7 @@ impl StoreInner {
         Ok(true)
     }
 
-    /// The lowest sequence number in any other pack; 0 if any pack's range is unknown.
+    /// The lowest row number in any other pack. If a pack's range is unknown it is 0, which keeps all removal rows.
     fn oldest_seq_outside(&self, pack: PackId) -> Result<u64> {
         let mut known = self.packs.open_seqs();
         known.extend(self.index()?.applied()?);

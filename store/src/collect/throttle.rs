@@ -1,8 +1,8 @@
-//! Throttles pack rewriting to leave disk and CPU for clients.
+//! Slows garbage collection down while it copies live records out of pack files, to leave disk and CPU for clients.
 //!
-//! A push waits for its data to be durable, and so for all writes queued before it. Copies are
-//! therefore synced in small steps, each followed by a pause proportional to the step. Near the
-//! size cap there are no pauses, because pushes are waiting for the space.
+//! A client's upload waits for its data to be durable, and so for all writes queued before it. Copies are therefore
+//! synced in small steps, each followed by a pause proportional to the step. Above `limits.start`, just below the
+//! store's size cap, there are no pauses, because uploads are waiting for the space.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Connects to a server directly or through an HTTP proxy.
+//! Opens the HTTP client's TCP connections, directly or through a proxy, and fails them when their local IP is gone.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -47,7 +47,7 @@ pub(super) struct ProxyConnector {
     watcher: Option<Arc<AddressWatcher>>,
 }
 
-/// Watches the machine's addresses. Its task starts with the first connection that is not to the loopback.
+/// Notices that the machine loses an IP address. Its task starts with the first connection that is not to the loopback.
 #[derive(Debug, Default)]
 struct AddressWatcher {
     addresses: LocalAddressMonitor,
@@ -57,6 +57,7 @@ struct AddressWatcher {
 impl AddressWatcher {
     fn loss_of(&self, address: SocketAddr) -> AddressLossFuture {
         self.task.get_or_init(|| {
+            // The monitor detects losses only while its stream is polled.
             let changes = self.addresses.changes().for_each(|()| async {});
             AbortOnDropHandle::new(tokio::spawn(changes))
         });
@@ -81,16 +82,15 @@ impl ProxyConnector {
         }
     }
 
-    /// Adds the proxy's password to a request that the proxy will read.
+    /// Adds the proxy's password to an `http://` request. For `https://`, it is sent when the tunnel is opened.
     pub(super) fn authorize<B>(&self, request: &mut Request<B>) {
         if !is_plain_http(request.uri()) {
             return;
         }
         let proxy = self.matcher.intercept(request.uri());
         if let Some(password) = proxy.as_ref().and_then(|proxy| proxy.basic_auth()) {
-            request
-                .headers_mut()
-                .insert(PROXY_AUTHORIZATION, password.clone());
+            let headers = request.headers_mut();
+            headers.insert(PROXY_AUTHORIZATION, password.clone());
         }
     }
 
@@ -100,7 +100,7 @@ impl ProxyConnector {
             Some(proxy) if !is_plain_http(proxy.uri()) => {
                 return Err("the proxy's URL does not begin with http://".into());
             }
-            // Most proxies open tunnels to port 443 only.
+            // Plain requests go to the proxy itself, because most proxies open tunnels to port 443 only.
             Some(proxy) if is_plain_http(&server) => {
                 (self.tcp.oneshot(proxy.uri().clone()).await?, true)
             }
@@ -143,7 +143,7 @@ impl Service<Uri> for ProxyConnector {
     }
 }
 
-/// A connection that tells hyper whether its requests must name the whole URL.
+/// A connection that tells hyper if it leads to a proxy, which needs whole URLs. Reads fail once `loss` resolves.
 #[derive(Debug)]
 pub(super) struct ProxyAwareStream {
     tcp: TcpStream,
@@ -165,7 +165,7 @@ impl AsyncRead for ProxyAwareStream {
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.tcp).poll_read(context, buffer);
         match &mut self.loss {
-            // hyper also reads from an idle connection, and so takes it out of the pool.
+            // hyper also reads from idle connections, so this error takes them out of its pool too.
             Some(loss) if read.is_pending() => loss.poll_unpin(context).map(Err),
             Some(_) | None => read,
         }

@@ -1,5 +1,5 @@
-//! Imports a NAR whose manifest is known and whose contents the caller has verified, without
-//! decoding or compressing a chunk.
+//! Imports a NAR that was downloaded and verified, without decoding or compressing it again. Its *manifest* lists its
+//! chunks, and fixes each chunk's zstd *frame* by length and checksum, and all frames together by the *file hash*.
 
 use bytes::Bytes;
 
@@ -15,11 +15,11 @@ use crate::store::Store;
 use crate::store::append::{ChunkWrite, RecordAppender, SizeCap};
 
 impl Store {
-    /// Stores the NAR of `manifest`. The lease keeps its chunks alive.
+    /// Stores the NAR of `manifest` with its file `listing`. The lease protects its chunks from garbage collection.
     ///
     /// The caller has checked each chunk against its id, and all against the NAR's hash. `frame_at` returns the frame
-    /// at a position whose chunk is missing from the store. That frame is stored unchanged, and served for every NAR
-    /// with the chunk. So the manifest's author must be trusted for all caches.
+    /// at a position whose chunk is missing here. It is called twice, to hash and to store. That frame is stored
+    /// unchanged, and served for every NAR with the chunk. So the manifest's author must be trusted for all caches.
     ///
     /// **Errors**: [`ImportError::FrameMismatch`] if the frames do not have the manifest's file hash, and then none is
     /// stored. Any other error leaves only garbage.
@@ -29,7 +29,8 @@ impl Store {
         (manifest, listing): (&Manifest, &NarListing),
         frame_at: &mut dyn FnMut(usize) -> Result<Bytes, E>,
     ) -> Result<ImportedNar, E> {
-        let size_max = self.inner.options.nar_size_max;
+        let store = &self.inner;
+        let size_max = store.options.nar_size_max;
         if manifest.nar_size() > size_max {
             return Err(ImportError::TooLarge(size_max).into());
         }
@@ -37,14 +38,12 @@ impl Store {
         let mut file_hash = Sha256::default();
         let mut missing = Vec::new();
         for (position, entry) in entries.iter().enumerate() {
-            let at = self
-                .inner
-                .locate(lease, &entry.id)
-                .map_err(ImportError::from)?;
+            let at = store.locate(lease, &entry.id).map_err(ImportError::from)?;
             if let Some(frame) = self.stored_frame(lease, entry, at)? {
                 file_hash.update(&frame);
             } else {
                 let frame = frame_at(position)?;
+                // A frame with another header could make clients allocate a large decoding window.
                 if !frame::declares_len(&frame, entry.raw_len) {
                     return Err(ImportError::FrameMismatch.into());
                 }
@@ -62,12 +61,11 @@ impl Store {
                 .iter()
                 .map(|at| frame_at(*at))
                 .collect::<Result<_, _>>()?;
-            let mut appender = RecordAppender::new(&self.inner);
+            let mut appender = RecordAppender::new(store);
             for (position, frame) in positions.iter().zip(frames) {
                 let entry = &entries[*position];
-                if self.store_frame_unchanged(&mut appender, lease, entry, &frame)?
-                    == ChunkWrite::NewlyStored
-                {
+                let stored = self.store_frame_unchanged(&mut appender, lease, entry, &frame)?;
+                if stored == ChunkWrite::NewlyStored {
                     new.push(entry);
                 }
             }
@@ -76,12 +74,11 @@ impl Store {
         Ok(ImportedNar {
             new_raw_bytes: new.iter().map(|entry| u64::from(entry.raw_len)).sum(),
             new_bytes: new.iter().map(|entry| u64::from(entry.frame_len)).sum(),
-            ..self
-                .inner
-                .store_manifest(lease, hashes, entries.to_vec(), listing)?
+            ..store.store_manifest(lease, hashes, entries.to_vec(), listing)?
         })
     }
 
+    /// Stores a frame. If another import has stored the chunk meanwhile, its frame must have the same bytes.
     fn store_frame_unchanged(
         &self,
         appender: &mut RecordAppender<'_>,
@@ -116,5 +113,5 @@ impl Store {
     }
 }
 
-/// Frames that go into a pack one after the other, so that they are read together.
+/// The number of frames that are written next to each other in a pack file, so that one read gets them all later.
 const BATCH_LEN: usize = 32;

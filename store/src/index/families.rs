@@ -1,8 +1,8 @@
-//! Remembers the newest paths of each [family](crate::StorePath::family) (the versions of one package), in at most
-//! 20 MiB of memory. They are the candidate bases for deltas.
+//! Remembers the newest paths of each [family](crate::StorePath::family) (the versions of one package), in at most 20
+//! MiB of memory. They are candidate bases for *deltas*, which transfer a NAR as its difference from an older one.
 //!
-//! The table is filled on first use, a page at a time, and then follows every change. Its entries are hints: one may
-//! name a path that is gone, and old ones are dropped for newer.
+//! After its first use, the index fills the table with batches of its path rows, and reports every change to it. The
+//! entries are hints: one may name a path that is gone, and old ones are dropped for newer.
 
 use std::collections::HashMap;
 
@@ -21,7 +21,7 @@ pub(super) struct FamilyTable {
     pub(super) scan: FamilyScanState,
 }
 
-/// How far the stored paths have been read.
+/// How far the stored paths have been read. Before the first use, changes are ignored, as the scan will find them.
 #[derive(Clone, Default)]
 pub(super) enum FamilyScanState {
     #[default]
@@ -53,6 +53,7 @@ impl FamilyTable {
         let key = entry.key;
         let bucket = self.buckets.entry(bucket_of(key)).or_default();
         let index = bucket.partition_point(|other| other.published_at > entry.published_at);
+        // Doubling a bucket's capacity would waste memory.
         bucket.reserve_exact(1);
         bucket.insert(index, entry);
         let mut family = (0..bucket.len()).filter(|at| bucket[*at].key == key);
@@ -86,6 +87,7 @@ fn bucket_of(key: u64) -> u16 {
     (key % BUCKETS) as u16
 }
 
+// These limits allow 2¹⁹ entries of 32 bytes, and so bound the memory.
 const BUCKETS: u64 = 1 << 15;
 const BUCKET_LEN_MAX: usize = 16;
 const FAMILY_LEN_MAX: usize = 8;

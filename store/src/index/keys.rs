@@ -1,7 +1,6 @@
 //! Builds the byte keys of the store's sled index.
 //!
-//! A key of a cache's row starts with the cache's name and a zero byte, which no name contains, so
-//! a prefix scan finds exactly one cache's rows.
+//! A key of a cache's row starts with the cache's name and a zero byte, so a prefix scan finds only that cache's rows.
 
 use crate::cache_name::CacheName;
 use crate::hash::NarHash;
@@ -19,7 +18,7 @@ pub(super) fn after_cache(cache: &CacheName) -> Vec<u8> {
     [cache.as_str().as_bytes(), &[1]].concat()
 }
 
-/// A path's key. Sorts like the hash's text form: nix32 starts with the last byte.
+/// A path's key. The hash is reversed to sort like its text, because Nix's base 32 starts with the last byte.
 pub(super) fn path(name: &CacheName, hash: &StorePathHash) -> Vec<u8> {
     let mut key = cache(name);
     key.extend(hash.as_bytes().iter().rev());
@@ -43,12 +42,12 @@ pub(super) fn named(cache: &CacheName, name: &str) -> Vec<u8> {
     [cache.as_str().as_bytes(), &[0], name.as_bytes()].concat()
 }
 
-/// The key of one generation of a pin.
+/// The key of one generation of a pin. A *pin* is a named root, with a *generation* for each path that it was set to.
 pub(super) fn pin(cache: &CacheName, name: &str, path: &StorePath) -> Vec<u8> {
     [&named(cache, name)[..], &[0], path.hash().as_bytes()].concat()
 }
 
-/// A tombstone's key; `kind` identifies the tree.
+/// The key of the record that `key` was removed. `kind` tells what it was the key of, such as a path or a pin.
 pub(super) fn removal(kind: u8, key: &[u8]) -> Vec<u8> {
     [&[kind][..], key].concat()
 }

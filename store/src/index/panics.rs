@@ -14,6 +14,7 @@ thread_local! {
 
 /// Runs `work`, turning a panic into an error instead of logging it.
 pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
+    // The process-wide hook prints each panic before it is caught, so it is wrapped to skip those that are caught here.
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let report = panic::take_hook();

@@ -1,8 +1,8 @@
-//! Preallocates disk space for sled's log.
+//! Preallocates disk space for the *log*, the file in which sled, the database of the store's index, keeps its data.
 //!
-//! Once sled hits a full disk, it refuses all writes until reopened. Space is therefore
-//! preallocated past the end of the log, and writers check it first. If another program fills the
-//! disk, writes are refused but the index stays usable, and writes resume once there is space.
+//! Once sled hits a full disk, it refuses all writes until reopened. Space is therefore preallocated past the end of
+//! the log, and writers check it first. If another program fills the disk, writes are refused but the index stays
+//! usable, and writes resume once there is space.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -27,10 +27,8 @@ pub(super) struct LogSpaceReserve {
 impl LogSpaceReserve {
     /// A reserve of about `len` bytes for the existing log at `path`.
     pub(super) fn open(path: PathBuf, len: u64) -> Result<Self> {
-        let file = File::options()
-            .write(true)
-            .open(&path)
-            .context("open", &path)?;
+        let opened = File::options().write(true).open(&path);
+        let file = opened.context("open", &path)?;
         Ok(Self {
             path,
             file,
@@ -44,11 +42,13 @@ impl LogSpaceReserve {
         self.ensure_beyond(len, self.len / 2)
     }
 
-    /// Like [`ensure`](Self::ensure), for removals, which need leave only a quarter of the reserve.
+    /// Like [`ensure`](Self::ensure), but leaves only a quarter, so that removals still work when additions are
+    /// refused.
     pub(super) fn ensure_for_removal(&self, len: u64) -> Result<()> {
         self.ensure_beyond(len, self.len / 4)
     }
 
+    /// Makes sure that `len + beyond` bytes are allocated past the end. If they are not, refills the whole reserve.
     fn ensure_beyond(&self, len: u64, beyond: u64) -> Result<()> {
         if self.end_and_reserve()?.1 >= len + beyond {
             return Ok(());
@@ -59,8 +59,8 @@ impl LogSpaceReserve {
             Ok(()) => Ok(()),
             // The file system cannot preallocate, so check the free space instead.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.ensure_free(len + beyond),
+            // Another thread, or the part of the failed call that succeeded, may have allocated enough.
             Err(_) if self.end_and_reserve()?.1 >= len + beyond => Ok(()),
-            // Fall back to a smaller allocation.
             Err(_) if self.allocate_less(end, len + beyond) => Ok(()),
             failed => failed.context("reserve space for", &self.path),
         }

@@ -1,7 +1,7 @@
 //! The *seal*: a checksum over the files of the sled index, written when it is closed and verified when it is opened.
 //!
-//! sled mistakes corruption for a torn write, and may silently drop later rows, panic or hang.
-//! Files that changed since sled closed them are therefore never opened.
+//! The sled database mistakes corruption for a torn write, and may silently drop later rows, panic or hang. Files that
+//! changed since sled closed them are therefore never opened: the index is rebuilt instead.
 
 use std::fs::{self, File};
 use std::hash::Hasher;
@@ -17,7 +17,6 @@ pub(super) struct IndexSealGuard {
     dir: PathBuf,
 }
 
-/// The result of checking a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SealStatus {
     /// The files are unchanged since closing.
@@ -59,7 +58,7 @@ impl IndexSealGuard {
     fn write(&self) -> io::Result<()> {
         let database = File::open(self.dir.join("db"))?;
         let until = Instant::now() + CLOSE_TIMEOUT;
-        // A sled thread may still be writing to the file.
+        // A sled thread may still be writing, and keeps the file locked until it ends. On timeout, no seal is written.
         while database.try_lock().is_err() {
             if Instant::now() >= until {
                 return Ok(());
@@ -73,7 +72,7 @@ impl IndexSealGuard {
 impl Drop for IndexSealGuard {
     fn drop(&mut self) {
         if self.write().is_err() {
-            // Without a seal the next start reads every row.
+            // Without a seal, the next start checks the index by reading every row.
             let _ = fs::remove_file(self.dir.join(FILE));
         }
     }

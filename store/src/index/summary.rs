@@ -1,7 +1,8 @@
 //! Running totals and the referrers of each cache's paths, so that no request scans a cache.
 //!
-//! A summary is counted once and then follows every change. At a clean close, large ones are saved
-//! in the file `summaries`, under the [seal](super::seal) of the index that they describe.
+//! The index counts a summary once, in batches in the order of path hashes, and then reports every change to it. At a
+//! clean close, large ones are saved in the file `summaries` with the index's [seal](super::seal), the checksum of its
+//! files. They are loaded only for an index with the same seal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -45,10 +46,13 @@ pub(super) struct CacheSummary {
 pub(super) type PathWithFileSize<'a> = (&'a PathInfo, Option<u64>);
 
 impl CacheSummary {
+    /// Whether the count has passed this path. Only then must a change be applied, as the count finds later paths
+    /// itself.
     pub(super) fn covers(&self, hash: &StorePathHash) -> bool {
         self.is_complete || self.counted.is_some_and(|last| *hash <= last)
     }
 
+    /// Subtracts a path's `old` row and adds its `new` one. `referrers` only grows, so it keeps the old references.
     pub(super) fn replace(
         &mut self,
         old: Option<PathWithFileSize<'_>>,
@@ -72,7 +76,7 @@ impl CacheSummary {
         }
     }
 
-    /// Whether most referrers are gone, so that counting again saves memory.
+    /// Whether most entries of `referrers` are of removed paths, so that counting again saves memory.
     pub(super) fn is_bloated(&self) -> bool {
         self.referrers.added_count() > 2 * self.totals.paths + SAVED_PATHS_MIN
     }
@@ -86,7 +90,7 @@ pub(super) struct CacheSummaryTable {
 }
 
 impl CacheSummaryTable {
-    /// Loads the saved summaries, if they were saved under this `seal`, and removes their file.
+    /// Loads the summaries saved with this `seal`. Their file (seal, checksum, body) is removed, as it will be stale.
     pub(super) fn open(index_dir: &Path, seal: Option<[u8; 8]>) -> Self {
         let saved = fs::read(summaries_path(index_dir)).unwrap_or_default();
         let _ = fs::remove_file(summaries_path(index_dir));
@@ -117,7 +121,7 @@ impl Drop for CacheSummaryTable {
     }
 }
 
-/// The file lies next to the index, because earlier versions would treat an extra file inside it as damage.
+/// The file lies next to the index, because older releases would treat an extra file inside it as damage.
 fn summaries_path(index_dir: &Path) -> PathBuf {
     index_dir.with_file_name("summaries")
 }

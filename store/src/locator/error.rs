@@ -1,4 +1,5 @@
-//! Errors of the table that maps chunks to their locations in packs. It is stored in sorted files called *runs*.
+//! Errors of the table that maps chunks to their locations in the store's pack files. The table is derived from the
+//! packs, and stored in sorted files called *runs*.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,7 +9,7 @@ use thiserror::Error;
 /// The locator table failed. Packs are unaffected.
 #[derive(Debug, Error)]
 pub enum LocatorError {
-    /// A run is damaged. The caller must reinsert the packs that are no longer covered.
+    /// A run is damaged. The caller must insert the chunks of the packs that it listed again.
     #[error("locator run {path} is damaged in page {page}")]
     Damaged {
         /// The file of the run.

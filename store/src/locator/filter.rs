@@ -1,8 +1,8 @@
-//! A blocked Bloom filter over ids that are uniform already.
+//! A blocked Bloom filter over chunk ids. It lets a lookup skip the files of the location table that do not have a
+//! chunk.
 //!
-//! An id is the output of a cryptographic hash, so its own bits serve as the filter's hashes: bytes
-//! 8 to 15 choose a block of one cache line, bytes 16 to 23 the bits in it. A query costs one cache
-//! miss. About one id in a hundred that was never inserted passes.
+//! An id is the output of a cryptographic hash, so its own bits serve as the filter's hashes: bytes 8 to 15 choose a
+//! block of one cache line, bytes 16 to 23 the bits in it. About one id in a hundred that was never inserted passes.
 
 use crate::fields::array_at;
 use crate::hash::ChunkId;
@@ -45,7 +45,7 @@ impl BloomFilter {
         }
     }
 
-    /// Index of the first word of the id's block; 0 if the filter is empty.
+    /// Index of the first word of the id's block; 0 if the filter is empty. Multiplying and shifting replaces a modulo.
     fn block_start(&self, id: &ChunkId) -> usize {
         let scaled = u128::from(id_word(id, 1)) * (self.words.len() / BLOCK_WORDS) as u128;
         (scaled >> 64) as usize * BLOCK_WORDS
@@ -69,6 +69,7 @@ pub(super) fn id_word(id: &ChunkId, n: usize) -> u64 {
 /// Words of a block: 64 bytes, one cache line.
 pub(super) const BLOCK_WORDS: usize = 8;
 const BLOCK_BITS: u64 = 512;
+/// Ten bits per id and seven probes give about one false positive in a hundred.
 const BITS_PER_ID: u64 = 10;
 /// Seven probes of nine bits use 63 of the 64 bits at hand.
 const PROBES: u32 = 7;

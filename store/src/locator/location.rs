@@ -1,11 +1,10 @@
-//! The position of a stored chunk within a pack file.
+//! The position of a stored chunk (a part of a NAR) within a pack, which is a file of many chunks.
 
 use crate::pack_id::PackId;
 
 /// The location of one copy of a chunk.
 ///
-/// **Units** `offset` and lengths in bytes; `raw_len` is that of the plain chunk, `frame_len` that
-/// of its compressed frame.
+/// **Units** bytes. `offset` is that of its record in the pack, `raw_len` is uncompressed and `frame_len` compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ChunkLocation {
     pub(crate) pack: PackId,

@@ -1,7 +1,8 @@
 //! Plans and performs merges of *runs*, the sorted files of the chunk location table, so that they stay few.
 //!
-//! The runs are kept in the order of their flushes. Only neighbours are merged, so that the order
-//! stays meaningful: a copy in a later run is the younger one.
+//! An entry locates a chunk in a *pack* file, and is *dead* once that pack is deleted. It names the pack by its number
+//! in the run's `tail` (its metadata). Each flush from memory adds a run, and a run's *span* is the range of flushes in
+//! it. Only neighbours are merged, so that a copy in a later run is always the younger one.
 
 use std::collections::HashMap;
 use std::io;
@@ -32,10 +33,10 @@ impl RunEntryCounts {
 
 /// The adjacent runs to merge now, oldest first; `None` if no merge is due.
 ///
-/// A run is merged with all newer runs when they number at least [`FAN_IN`] in all and the newer
-/// runs together are at least its size. Every run but the last few is then larger than all newer
-/// runs combined, so the run count is logarithmic and each rewrite moves an entry into a run at
-/// least twice as long. A run that is over half dead is rewritten on its own.
+/// A run is merged with all newer runs when they number at least [`FAN_IN`] in all and the newer runs together are at
+/// least its size. Every run but the last few is then larger than all newer runs combined, so the run count is
+/// logarithmic and each rewrite moves an entry into a run at least twice as long. A run that is over half dead is
+/// rewritten on its own.
 pub(super) fn plan_merge(runs: &[RunEntryCounts]) -> Option<Range<usize>> {
     let due = |start: &usize| {
         let younger: u64 = runs[start + 1..].iter().map(RunEntryCounts::weight).sum();
@@ -68,8 +69,7 @@ pub(super) enum MergeError {
 
 /// Writes one run with the entries of these adjacent runs that belong to packs in `live`.
 ///
-/// Memory: [`BUFFER_LEN`] per input run, plus the new run's filter and fence. `stop` is polled
-/// periodically.
+/// It needs [`BUFFER_LEN`] of memory per input run, plus the new run's metadata. It gives up when `stop` returns true.
 pub(super) fn merge(
     dir: &Path,
     runs: &[Arc<SortedRun>],
@@ -159,24 +159,19 @@ struct RunCursor<'a> {
     buffered: usize,
     /// Number of the next page.
     page: usize,
-    /// The current page's live entries, renumbered, in reverse order.
+    /// The current page's live entries with their new pack numbers. They are reversed, so that `pop` yields the lowest.
     ready: Vec<PageEntry>,
 }
 
 impl<'a> RunCursor<'a> {
-    fn open(
-        run: &'a Arc<SortedRun>,
-        numbers: Vec<Option<u32>>,
-    ) -> Result<RunCursor<'a>, MergeError> {
-        let buffer = Vec::new();
-        let ready = Vec::with_capacity(ENTRIES_PER_PAGE);
-        let mut source = RunCursor {
+    fn open(run: &'a Arc<SortedRun>, numbers: Vec<Option<u32>>) -> Result<Self, MergeError> {
+        let mut source = Self {
             run,
             numbers,
-            buffer,
+            buffer: Vec::new(),
             buffered: 0,
             page: 0,
-            ready,
+            ready: Vec::with_capacity(ENTRIES_PER_PAGE),
         };
         source.fill()?;
         Ok(source)

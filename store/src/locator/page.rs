@@ -11,7 +11,7 @@ use twox_hash::XxHash3_64;
 use crate::fields::{array_at, u32_at};
 use crate::hash::ChunkId;
 
-/// One copy of a chunk, its pack named by its number within the run.
+/// One copy of a chunk. `pack` is the number of its file in the run's list, and `frame_len` its compressed length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PageEntry {
     pub(super) id: ChunkId,

@@ -6,7 +6,7 @@ use crate::hash::ChunkId;
 use crate::locator::{ChunkLocation, ChunkLocator, LocatorError};
 use crate::pack_id::PackId;
 
-/// A pack id, then the chunk's offset, raw length and frame length.
+/// The id of a pack file, then the chunk's offset in it, and its uncompressed and compressed length.
 type RawChunkLocation = ([u8; 16], [u32; 3]);
 
 /// A locator table for benchmarks only.
@@ -19,7 +19,7 @@ impl BenchmarkLocator {
         ChunkLocator::open(dir).map(Self)
     }
 
-    /// Inserts a pack's entries (id, offset, raw length, frame length) and runs one maintenance step.
+    /// Inserts a pack's chunks (id, offset, two lengths), and lets the table write or merge its files once.
     pub fn insert_pack(
         &self,
         pack: [u8; 16],

@@ -1,10 +1,11 @@
-//! Reads *runs*: the immutable sorted files that make up the chunk location table.
+//! Reads *runs*: the immutable files, sorted by chunk id, of the table that locates chunks in the store's *pack* files.
 //!
 //! A run has either all of a pack's entries or none. Losing the file therefore just leaves its packs unindexed, and
-//! needs no separate detection.
+//! needs no separate detection. A lookup asks the run's Bloom filter, and then the *fence* for the page to read. A
+//! *flush* writes the table's recent entries from memory to a new run, and runs are merged later.
 //!
-//! **Shape**, little endian: [pages](super::page) | fence: first 8 bytes of each page's first id (8
-//! a page, big-endian number) | filter (64 a block) | packs: id (16), entries (4) | trailer (64):
+//! **Shape**, little endian: [pages](super::page) | fence: the first 8 bytes of each page's first id, read as a
+//! big-endian number | filter: 64 bytes a block | packs: id (16), entries (4) | trailer (64):
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -35,7 +36,6 @@ use crate::locator::location::ChunkLocation;
 use crate::locator::page::{ENTRIES_PER_PAGE, PAGE_LEN, PageEntry, RunPage};
 use crate::pack_id::PackId;
 
-/// An open run.
 #[derive(Debug)]
 pub(super) struct SortedRun {
     pub(super) path: PathBuf,
@@ -78,10 +78,8 @@ impl SortedRun {
         }
     }
 
-    /// Opens a run; `None` if it is torn, damaged, unreadable or of another version.
-    ///
-    /// Reads and checks all but the pages.
-    /// Fails only if the file cannot be opened.
+    /// Opens a run, and reads and checks all but its pages. Returns `None` if it is torn, damaged, unreadable or of
+    /// another version, and fails only if the file cannot be opened.
     pub(super) fn open(path: &Path) -> io::Result<Option<Self>> {
         let file = File::open(path)?;
         Ok(read_tail(&file).map(|tail| Self::new(path.to_owned(), file, tail)))
@@ -98,7 +96,7 @@ impl SortedRun {
         }
         let key = id_word(id, 0);
         let fence = &self.tail.fence;
-        // Copies may begin on the page before the first that starts with the id's first bytes.
+        // The fence has only id prefixes, so copies may also end the page before the first one that starts with `key`.
         let first = fence
             .partition_point(|start| *start < key)
             .saturating_sub(1);
@@ -131,7 +129,7 @@ impl SortedRun {
         })
     }
 
-    /// Validates `bytes` as page `number`.
+    /// Validates `bytes` as page `number`: by its checksum, and by the fence, which detects a page at a wrong offset.
     pub(super) fn page<'a>(
         &self,
         number: usize,
@@ -236,7 +234,7 @@ impl RunTrailer {
         self.entries.div_ceil(ENTRIES_PER_PAGE as u64)
     }
 
-    /// The file length in bytes; `None` on overflow.
+    /// The file length in bytes; `None` on overflow. Each page adds 8 bytes to the fence.
     fn file_len(&self) -> Option<u64> {
         let pages = self.page_count().checked_mul(PAGE_LEN as u64 + 8)?;
         let filter = u64::from(self.filter_blocks) * (BLOCK_WORDS * 8) as u64;

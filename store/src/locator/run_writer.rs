@@ -1,5 +1,6 @@
-//! Writes a *run* (a sorted file of the chunk location table) entry by entry. Memory is bounded, except for the Bloom
-//! filter and the *fence*, which is the first id of each page.
+//! Writes a *run*, a sorted file of the table that locates chunks in pack files. A run is checksummed pages of entries,
+//! a *tail* and a fixed-size trailer. Only the tail grows in memory: it has the *fence* (the first 8 bytes of each
+//! page's first id), a Bloom filter and the list of packs.
 
 use std::hash::Hasher;
 use std::io::{self, BufWriter, Write};
@@ -23,7 +24,8 @@ pub(super) struct RunWriter {
 }
 
 impl RunWriter {
-    /// Starts a run of these packs with at most `entries_max` entries.
+    /// Starts a run of these packs. `span`, the range of flushes from memory in it, names the file and seeds its
+    /// checksums.
     pub(super) fn create(
         dir: &Path,
         span: FlushSpan,
@@ -32,20 +34,17 @@ impl RunWriter {
     ) -> io::Result<Self> {
         let path = dir.join(span.file_name());
         let file = AtomicFile::create(&path, DEFAULT_MODE)?;
+        let packs = packs.into_iter().map(|id| RunPackCount { id, entries: 0 });
         let tail = RunMetadata {
             entries: 0,
             span,
             fence: Vec::new(),
             filter: BloomFilter::with_capacity(entries_max),
-            packs: packs
-                .into_iter()
-                .map(|id| RunPackCount { id, entries: 0 })
-                .collect(),
+            packs: packs.collect(),
         };
-        let out = BufWriter::with_capacity(BUFFER_LEN, file);
         Ok(Self {
             path,
-            out,
+            out: BufWriter::with_capacity(BUFFER_LEN, file),
             tail,
             page: Vec::with_capacity(ENTRIES_PER_PAGE),
         })
@@ -68,9 +67,8 @@ impl RunWriter {
         Ok(())
     }
 
-    /// Completes the file, renames it into place and returns the open run.
-    ///
-    /// Syncs before renaming, so a crash cannot leave a run with latent damage.
+    /// Completes the file, renames it into place and returns the open run. The data is synced first, so that a crash
+    /// leaves no damaged run. The rename is not synced, because a lost run is rebuilt from the packs.
     pub(super) fn finish(mut self) -> io::Result<SortedRun> {
         if !self.page.is_empty() {
             self.end_page()?;

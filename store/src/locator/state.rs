@@ -1,7 +1,7 @@
-//! The in-memory state of the chunk location table: recent entries, the list of *runs* (sorted files on disk), each
-//! pack's status, and the copies that must not be served.
+//! The in-memory state of the table that locates chunks in *pack* files. It does no I/O, and is kept under one lock.
 //!
-//! It does no I/O; [`ChunkLocator`](super::ChunkLocator) keeps it under one lock.
+//! A pack's entries start in `filling`, and move to `complete` when all are inserted. A *flush* then freezes them and
+//! writes them to a *run*, a sorted file on disk whose `tail` lists its packs. A chunk may have several copies.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::take;
@@ -25,11 +25,12 @@ pub(super) struct LocatorState {
     runs: Arc<Vec<Arc<SortedRun>>>,
     /// Every pack seen since opening, 40 bytes each.
     packs: HashMap<PackId, PackStatus>,
+    /// Damaged copies that lookups skip, by chunk, pack and offset.
     hidden_copies: HashSet<(ChunkId, PackId, u32)>,
     next_age: u32,
     /// Sequence number of the next flush.
     next_flush: u64,
-    /// Counts changes that removed entries or runs.
+    /// Counts changes that removed entries or runs. A lookup that missed in an older snapshot of `runs` may then retry.
     removals: u64,
 }
 
@@ -39,12 +40,11 @@ type MemoryEntries = BTreeMap<MemoryEntryKey, ChunkLocation>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct MemoryEntryKey {
     id: ChunkId,
-    /// Packs are numbered as they begin to fill.
+    /// Packs are numbered as they begin to fill, so a higher number means a newer pack.
     age: u32,
     offset: u32,
 }
 
-/// A pack's indexing status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PackStatus {
     /// Some or all of its entries are missing.
@@ -70,18 +70,15 @@ pub(super) struct FlushBatch {
 /// The runs to search for a chunk that is not in memory.
 pub(super) struct RunsSnapshot {
     pub(super) runs: Arc<Vec<Arc<SortedRun>>>,
-    /// As of the snapshot; see [`LocatorState::removals`].
+    /// The value of [`LocatorState::removals`] when the snapshot was taken.
     pub(super) removals: u64,
 }
 
 impl LocatorState {
     /// The state after opening these runs, oldest first.
     pub(super) fn new(runs: Vec<Arc<SortedRun>>) -> Self {
-        let packs = runs
-            .iter()
-            .flat_map(|run| &run.tail.packs)
-            .map(|pack| (pack.id, PackStatus::Covered))
-            .collect();
+        let listed = runs.iter().flat_map(|run| &run.tail.packs);
+        let packs = listed.map(|pack| (pack.id, PackStatus::Covered)).collect();
         let last_flush = runs.iter().map(|run| run.tail.span.last).max();
         Self {
             packs,
@@ -106,6 +103,7 @@ impl LocatorState {
         self.filling.insert(MemoryEntryKey { id, age, offset }, at);
     }
 
+    /// Moves a pack's entries from `filling` to `complete`. A damaged run that also had them may then be dropped.
     pub(super) fn complete_pack(&mut self, pack: PackId) {
         let status = self.packs.entry(pack).or_insert(PackStatus::Absent);
         if matches!(status, PackStatus::Absent | PackStatus::Filling { .. }) {
@@ -134,6 +132,7 @@ impl LocatorState {
         self.remove_dead();
     }
 
+    /// Drops what is known of deleted packs. Their entries in `complete` and in runs are only skipped by lookups.
     fn remove_dead(&mut self) {
         let live = |pack: &PackId| self.packs.get(pack) != Some(&PackStatus::Dead);
         self.filling.retain(|_, at| live(&at.pack));
@@ -170,7 +169,7 @@ impl LocatorState {
         self.is_live(at.pack) && (self.hidden_copies.is_empty() || !is_hidden())
     }
 
-    /// Finds a copy in memory, or returns the runs to search.
+    /// Finds a copy in memory. `Err` is no failure: it has the runs that the caller must search, outside of the lock.
     pub(super) fn find(&self, id: &ChunkId) -> Result<ChunkLocation, RunsSnapshot> {
         let frozen = self.frozen.as_ref().map(|batch| &batch.entries);
         let maps = [Some(&self.filling), Some(&self.complete), frozen];
@@ -224,10 +223,8 @@ impl LocatorState {
         if packs.is_empty() {
             return None;
         }
-        let span = FlushSpan {
-            first: self.next_flush,
-            last: self.next_flush,
-        };
+        let first = self.next_flush;
+        let span = FlushSpan { first, last: first };
         let batch = Arc::new(FlushBatch {
             entries,
             packs,
@@ -293,16 +290,14 @@ impl LocatorState {
 
     /// Whether there are packs whose entries may be in this damaged run only.
     fn is_run_needed(&self, run: &SortedRun) -> bool {
+        use PackStatus::{Absent, Filling};
         run.tail.packs.iter().any(|pack| {
             let status = self.packs.get(&pack.id);
-            matches!(
-                status,
-                Some(PackStatus::Absent | PackStatus::Filling { .. })
-            )
+            matches!(status, Some(Absent | Filling { .. }))
         })
     }
 
-    /// Retires damaged runs that are no longer needed.
+    /// Removes the damaged runs whose packs have all been inserted again or deleted.
     fn release_damaged_runs(&mut self) {
         let spent = |run: &&Arc<SortedRun>| run.is_damaged() && !self.is_run_needed(run);
         let spent: Vec<Arc<SortedRun>> = self.runs.iter().filter(spent).cloned().collect();
@@ -319,13 +314,10 @@ impl LocatorState {
 }
 
 impl FlushBatch {
-    /// The packs, oldest first, and an upper bound on their entry count.
+    /// The packs, oldest first, and an upper bound on their entry count. Packs without entries come last.
     pub(super) fn packs(&self) -> (Vec<PackId>, u64) {
-        let by_age: BTreeMap<_, _> = self
-            .entries
-            .iter()
-            .map(|(key, at)| (key.age, at.pack))
-            .collect();
+        let ages = self.entries.iter().map(|(key, at)| (key.age, at.pack));
+        let by_age: BTreeMap<_, _> = ages.collect();
         let mut packs: Vec<PackId> = by_age.into_values().collect();
         packs.retain(|pack| self.packs.contains(pack));
         let filled: HashSet<PackId> = packs.iter().copied().collect();
@@ -333,7 +325,7 @@ impl FlushBatch {
         (packs, self.entries.len() as u64)
     }
 
-    /// The entries by id, with each pack given as its index in `packs`.
+    /// The entries by id, with each pack given as its index in `packs`. Entries of deleted packs are left out.
     pub(super) fn entries(&self, packs: &[PackId]) -> impl Iterator<Item = PageEntry> {
         let numbers: HashMap<PackId, u32> = packs.iter().copied().zip(0..).collect();
         self.entries.iter().filter_map(move |(key, at)| {

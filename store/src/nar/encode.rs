@@ -1,14 +1,14 @@
-//! Writes a NAR (Nix's archive format) as a stream, and checks that the calls form a valid tree.
+//! Writes a NAR (Nix's archive format) as a stream, and checks that the calls form a valid tree. A NAR is a sequence of
+//! *strings*, each a 64-bit length, the bytes, and zeros up to a multiple of 8.
 
 use crate::nar::grammar::{MAGIC, is_name, is_target, padding_len};
 
 /// Streams a NAR to `sink` as the caller walks a tree.
 ///
-/// A node is one call of [`symlink`](Self::symlink), or of [`regular`](Self::regular) followed by
-/// its [`contents`](Self::contents), or [`directory_begin`](Self::directory_begin), an
-/// [`entry`](Self::entry) before each node in it, and [`directory_end`](Self::directory_end). Calls
-/// in another order are errors, so the output is a NAR or unfinished. An error leaves
-/// the writer as it was.
+/// A node is one call of [`symlink`](Self::symlink), or of [`regular`](Self::regular) followed by its
+/// [`contents`](Self::contents), or [`directory_begin`](Self::directory_begin), an [`entry`](Self::entry) before each
+/// node in it, and [`directory_end`](Self::directory_end). Calls in another order are errors, so the output is a NAR or
+/// unfinished. An error leaves the writer as it was.
 #[derive(Debug)]
 pub struct NarWriter<S> {
     sink: S,
@@ -74,7 +74,8 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Closes the open file as if its remaining bytes had been written. The sink does not get them.
+    /// Closes the open file without passing its remaining bytes to the sink, for callers that need only the NAR's
+    /// layout.
     pub fn skip_contents(&mut self) -> Result<(), NarWriteError> {
         let WriterState::Contents { left } = self.expect else {
             return Err(OUT_OF_SEQUENCE);
@@ -143,6 +144,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         self.end_node();
     }
 
+    /// Ends the NAR after the root node, and otherwise closes the directory entry around the node.
     fn end_node(&mut self) {
         if self.open.is_empty() {
             self.expect = WriterState::End;

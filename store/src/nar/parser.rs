@@ -1,4 +1,5 @@
-//! A streaming parser that validates a NAR (Nix's archive format) and builds its file listing.
+//! A streaming parser that validates a NAR (Nix's archive format) and builds the JSON listing of its files. A NAR is a
+//! sequence of *strings*: a 64-bit length, the bytes, and zeros up to a multiple of 8. [`crate::nar`] has the grammar.
 
 use std::mem;
 
@@ -10,9 +11,9 @@ use crate::nar::listing::{ListingBuilder, NarListing};
 
 /// Reads a NAR in slices of any size, without any I/O of its own.
 ///
-/// Contents of files are skipped, not kept. Memory is bounded by [`NarLimits`]: the listing, and
-/// for each open directory its last name. How the bytes are split does not change the result. After
-/// an error every further call returns the same error.
+/// Contents of files are skipped, not kept. Memory is bounded by [`NarLimits`]: the listing, and for each open
+/// directory its last name. How the bytes are split does not change the result. After an error every further call
+/// returns the same error.
 ///
 /// ```
 /// use attic_store::nar::{NarLimits, NarParser, NarWriter};
@@ -39,7 +40,7 @@ pub struct NarParser {
     offset: u64,
     /// First bytes of a string whose rest has not arrived.
     carry: Vec<u8>,
-    /// For each open directory, where its last name begins in `names`.
+    /// For each open directory, where its last name begins in `names`. The name is kept to check the order of entries.
     open: Vec<usize>,
     names: Vec<u8>,
     entries: u64,
@@ -99,12 +100,11 @@ impl NarParser {
     /// **Errors** [`NarError::Truncated`] when more bytes should have come, or the error that an
     /// earlier push returned.
     pub fn finish(self) -> Result<NarListing, NarError> {
+        let offset = self.offset;
         match (self.failed, self.expect) {
             (Some(error), _) => Err(error),
             (None, ExpectedToken::End) => Ok(self.listing.finish()),
-            (None, _) => Err(NarError::Truncated {
-                offset: self.offset,
-            }),
+            (None, _) => Err(NarError::Truncated { offset }),
         }
     }
 
@@ -134,7 +134,8 @@ impl NarParser {
         }
     }
 
-    /// All strings before contents are padded, so offsets and lengths agree modulo 8.
+    /// Expects `left` zeros after a file's contents. Contents start at a multiple of 8, so the offset gives that
+    /// number.
     fn expect_padding(&mut self, left: u64) {
         self.expect = match left {
             0 => ExpectedToken::NodeClose,
@@ -151,6 +152,7 @@ impl NarParser {
             *input = rest;
             return self.on_string(string);
         }
+        // The string spans calls. Its length prefix is collected first, and then the rest.
         let mut carry = mem::take(&mut self.carry);
         let needed_len = self.string_len(&carry)?.unwrap_or(LEN_PREFIX_LEN);
         let (fragment, rest) = input.split_at((needed_len - carry.len()).min(input.len()));
@@ -164,8 +166,8 @@ impl NarParser {
         Ok(())
     }
 
-    /// The size of the first string in `bytes`, including length prefix and padding. `None` until
-    /// the prefix is complete.
+    /// The size of the first string in `bytes`, including length prefix and padding. `None` until the prefix is
+    /// complete. For a file's contents only the prefix counts, because they are skipped and never buffered.
     fn string_len(&self, bytes: &[u8]) -> Result<Option<usize>, NarError> {
         let Some(len) = bytes.first_chunk::<LEN_PREFIX_LEN>() else {
             return Ok(None);
@@ -199,6 +201,7 @@ impl NarParser {
 
     fn on_contents_len(&mut self, len: u64, executable: bool) -> Result<(), NarError> {
         let start = self.offset + LEN_PREFIX_LEN as u64;
+        // The offset after the contents and their padding must fit in 64 bits.
         if len.checked_add(start + 8).is_none() {
             return Err(self.unexpected());
         }
@@ -212,36 +215,33 @@ impl NarParser {
 
     /// Checks `string` against the grammar and returns the next state.
     fn on_value(&mut self, string: &[u8]) -> Result<ExpectedToken, NarError> {
+        use ExpectedToken as Token;
         match (self.expect, string) {
-            (ExpectedToken::Name, name) if is_name(name) => self.on_name(name),
-            (ExpectedToken::Target, target) if is_target(target) => {
+            (Token::Name, name) if is_name(name) => self.on_name(name),
+            (Token::Target, target) if is_target(target) => {
                 self.listing.symlink(target);
-                Ok(ExpectedToken::NodeClose)
+                Ok(Token::NodeClose)
             }
-            (ExpectedToken::Magic, b"nix-archive-1") => Ok(ExpectedToken::NodeOpen),
-            (ExpectedToken::NodeOpen, b"(") => self.on_node(),
-            (ExpectedToken::TypeTag, b"type") => Ok(ExpectedToken::Type),
-            (ExpectedToken::Type, b"regular") => Ok(ExpectedToken::ExecutableOrContents),
-            (ExpectedToken::Type, b"directory") => self.on_directory(),
-            (ExpectedToken::Type, b"symlink") => Ok(ExpectedToken::TargetTag),
-            (ExpectedToken::ExecutableOrContents, b"executable") => {
-                Ok(ExpectedToken::ExecutableValue)
+            (Token::Magic, b"nix-archive-1") => Ok(Token::NodeOpen),
+            (Token::NodeOpen, b"(") => self.on_node(),
+            (Token::TypeTag, b"type") => Ok(Token::Type),
+            (Token::Type, b"regular") => Ok(Token::ExecutableOrContents),
+            (Token::Type, b"directory") => self.on_directory(),
+            (Token::Type, b"symlink") => Ok(Token::TargetTag),
+            (Token::ExecutableOrContents, b"executable") => Ok(Token::ExecutableValue),
+            (Token::ExecutableOrContents, b"contents") => {
+                Ok(Token::ContentsLen { executable: false })
             }
-            (ExpectedToken::ExecutableOrContents, b"contents") => {
-                Ok(ExpectedToken::ContentsLen { executable: false })
-            }
-            (ExpectedToken::ExecutableValue, b"") => Ok(ExpectedToken::ContentsTag),
-            (ExpectedToken::ContentsTag, b"contents") => {
-                Ok(ExpectedToken::ContentsLen { executable: true })
-            }
-            (ExpectedToken::TargetTag, b"target") => Ok(ExpectedToken::Target),
-            (ExpectedToken::EntryOrClose, b"entry") => Ok(ExpectedToken::EntryOpen),
-            (ExpectedToken::EntryOrClose, b")") => Ok(self.on_directory_end()),
-            (ExpectedToken::EntryOpen, b"(") => Ok(ExpectedToken::NameTag),
-            (ExpectedToken::NameTag, b"name") => Ok(ExpectedToken::Name),
-            (ExpectedToken::NodeTag, b"node") => Ok(ExpectedToken::NodeOpen),
-            (ExpectedToken::NodeClose, b")") => Ok(self.after_node()),
-            (ExpectedToken::EntryClose, b")") => Ok(ExpectedToken::EntryOrClose),
+            (Token::ExecutableValue, b"") => Ok(Token::ContentsTag),
+            (Token::ContentsTag, b"contents") => Ok(Token::ContentsLen { executable: true }),
+            (Token::TargetTag, b"target") => Ok(Token::Target),
+            (Token::EntryOrClose, b"entry") => Ok(Token::EntryOpen),
+            (Token::EntryOrClose, b")") => Ok(self.on_directory_end()),
+            (Token::EntryOpen, b"(") => Ok(Token::NameTag),
+            (Token::NameTag, b"name") => Ok(Token::Name),
+            (Token::NodeTag, b"node") => Ok(Token::NodeOpen),
+            (Token::NodeClose, b")") => Ok(self.after_node()),
+            (Token::EntryClose, b")") => Ok(Token::EntryOrClose),
             _ => Err(self.unexpected()),
         }
     }
@@ -358,7 +358,7 @@ enum ExpectedToken {
 }
 
 impl ExpectedToken {
-    /// Maximum valid string length in this state.
+    /// Maximum valid string length in this state. The magic is the longest keyword.
     fn string_len_max(self) -> u64 {
         match self {
             Self::Name => NAME_LEN_MAX as u64,

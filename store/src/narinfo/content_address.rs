@@ -11,9 +11,8 @@ use crate::text_form::{ParseError, serde_as_text};
 
 /// A content address, well-formed but not checked against any contents.
 ///
-/// **Shape** `text:sha256:<hash>` or `fixed:[r:|git:]<algorithm>:<hash>`, algorithm one of md5,
-/// sha1, sha256, sha512, blake3. Reads hashes in Nix base 32, hex or base64, always prints Nix
-/// base 32. Serialised as this text.
+/// **Shape** `text:sha256:<hash>` or `fixed:[r:|git:]<algorithm>:<hash>`, algorithm one of md5, sha1, sha256, sha512,
+/// blake3. Reads hashes in Nix base 32, hex or base64, always prints Nix base 32. Serialised as this text.
 ///
 /// **Source** `src/libstore/content-address.cc` in Nix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,7 +51,7 @@ impl FromStr for ContentAddress {
 
 serde_as_text!(ContentAddress, "a content address");
 
-/// The method with its colons, and the rest.
+/// Splits off the method, which says what was hashed: a text, a NAR (`r:`), a Git object or a flat file.
 fn split_method(text: &str) -> Option<(&'static str, &str)> {
     let methods = ["text:", "fixed:r:", "fixed:git:", "fixed:"];
     methods

@@ -1,4 +1,4 @@
-//! Narinfo lines that are preserved without being interpreted.
+//! Lines of a narinfo (a cache's metadata for a store path) that are preserved without being interpreted.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,9 +11,9 @@ use crate::signature::Signature;
 /// Unrecognised narinfo lines: fields from other Nix versions, such as `NarProvenance`, and
 /// non-ed25519 signatures. They are kept as text and affect no decision.
 ///
-/// **Shape** `Name: value` lines, sorted and unique, at most [`Self::LEN_MAX`] bytes in
-/// total. Text formats serialise a list. Binary formats omit them, because older versions cannot
-/// skip fields; a record that contains a path appends them at its end.
+/// **Shape** `Name: value` lines, sorted and unique, at most [`Self::LEN_MAX`] bytes in total. Text formats serialise a
+/// list. Binary formats omit them, because older releases cannot skip a field in the middle of a record. A binary
+/// record that contains a path therefore appends the lines itself, at its end.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnknownLines(BTreeSet<Box<str>>);
 
@@ -115,8 +115,8 @@ impl<'de> Visitor<'de> for UnknownLinesVisitor {
     }
 }
 
-/// Nix reads everything before the first colon as the name, so allow only unknown names made of
-/// letters, digits, `-` and `_`.
+/// Whether a line cannot be mistaken for one that is interpreted. Nix reads everything before the first colon as the
+/// name, so only plain unknown names pass, and well-formed signatures that are not ed25519.
 fn is_safe_to_preserve(line: &str) -> bool {
     let Some((name, value)) = line.split_once(": ") else {
         return false;

@@ -1,4 +1,5 @@
-//! Lists the records of a pack file: from its footer, or by walking it if the footer is missing or damaged.
+//! Lists the records of a *pack*, an append-only data file of the store. A *sealed* pack ends in a footer that lists
+//! its records, and a fixed-size *tail* that points to the footer. Other packs are walked from header to header.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -27,9 +28,7 @@ impl PackRecordList {
     }
 }
 
-/// Lists a pack: by its footer if it has an undamaged one, else record by record.
-///
-/// A damaged record is skipped; later records are still found.
+/// Lists a pack: by its footer if that is intact, else record by record, skipping damaged ones.
 pub(crate) fn read_contents(pack: &PackFile) -> Result<PackRecordList> {
     match read_footer(pack)? {
         Some(contents) => Ok(contents),
@@ -37,8 +36,7 @@ pub(crate) fn read_contents(pack: &PackFile) -> Result<PackRecordList> {
     }
 }
 
-/// Lists a pack after a crash, truncates any torn write, and syncs the rest, since the writer may
-/// have died before syncing.
+/// Lists a pack after a crash, truncates any torn write, and syncs the rest, which its writer may not have done.
 pub(crate) fn recover(root: &Path, id: PackId) -> Result<PackRecordList> {
     let pack = PackFile::open(root, id)?;
     let contents = read_contents(&pack)?;
@@ -74,8 +72,7 @@ fn read_footer(pack: &PackFile) -> Result<Option<PackRecordList>> {
     }))
 }
 
-/// Parses the last bytes of a `len`-byte pack into the footer offset and the salt.
-/// `None` if they are not the end of a sealed pack.
+/// Parses the last bytes of a `len`-byte pack into the footer offset and the salt. `None` if the pack is not sealed.
 pub(crate) fn locate_footer(end: &[u8], len: u64) -> Option<(u64, PackSalt)> {
     let tail_at = len.checked_sub(TAIL_LEN as u64)?;
     read_tail(end.last_chunk()?).filter(|(footer_at, _)| (HEAD_LEN..tail_at).contains(footer_at))
@@ -96,10 +93,8 @@ pub(crate) fn decode_footer(
     };
     intact(record, &at, salt)?;
     let (entries, rest) = record[HEADER_LEN..].as_chunks::<FOOTER_ENTRY_LEN>();
-    let entries: Vec<FooterEntry> = entries
-        .iter()
-        .map(FooterEntry::decode)
-        .collect::<Option<_>>()?;
+    let decoded = entries.iter().map(FooterEntry::decode);
+    let entries: Vec<FooterEntry> = decoded.collect::<Option<_>>()?;
     let inside = |entry: &FooterEntry| {
         u64::from(entry.offset) >= HEAD_LEN
             && u64::from(entry.offset) + entry.record_len() <= footer_at
@@ -107,6 +102,7 @@ pub(crate) fn decode_footer(
     (rest.is_empty() && entries.iter().all(inside)).then_some(entries)
 }
 
+/// Lists a pack header by header. A record with a damaged body is left out, but still counts towards the length.
 fn walk(pack: &PackFile) -> Result<PackRecordList> {
     let file_len = pack.len()?;
     let mut contents = PackRecordList {
@@ -130,8 +126,8 @@ fn walk(pack: &PackFile) -> Result<PackRecordList> {
 
 /// The first record at or after `at` whose header is undamaged and which the file contains completely.
 ///
-/// The record normally starts at `at`. A damaged header hides its record's length, so the next
-/// header must be searched for. The salted tag keeps untrusted body bytes from passing as a header.
+/// The record normally starts at `at`. A damaged header hides its record's length, so the next one is searched for. A
+/// header has a tag keyed with the pack's secret *salt*, which keeps uploaded bytes in a body from passing as one.
 fn next_record(pack: &PackFile, at: u64, file_len: u64) -> Result<Option<FooterEntry>> {
     if let Some(entry) = header_at(pack, at, file_len)? {
         return Ok(Some(entry));

@@ -1,4 +1,5 @@
-//! Appends records to a pack file and seals it with a footer. Each pack has a single writer.
+//! Appends records to a *pack*, a data file of the store with a single writer, and *seals* it with a footer that lists
+//! them. The pack's random *salt* keys the checksums of the record headers, so that uploads cannot forge one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -19,8 +20,7 @@ use crate::record::{PackSalt, RecordHeader};
 
 /// Appends records to a new pack.
 ///
-/// A partially written record (disk full) is truncated, so the pack has only complete records and the writer stays
-/// usable.
+/// A partly written record (disk full) is truncated, so the pack has only complete records and the writer stays usable.
 pub(crate) struct PackWriter {
     file: Arc<PackFile>,
     len: u64,
@@ -48,11 +48,8 @@ impl PackWriter {
     /// Reopens a pack whose writer died, to seal it.
     pub(crate) fn resume(root: &Path, id: PackId, contents: PackRecordList) -> Result<Self> {
         let path = pack_path(root, id);
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(&path)
-            .context("open pack", &path)?;
+        let opened = OpenOptions::new().read(true).write(true).open(&path);
+        let file = opened.context("open pack", &path)?;
         let salt = read_salt(&file).context("read pack", &path)?;
         let file = PackFile::new(id, path, file, salt);
         Ok(Self::new(file, contents.len, contents.entries))
@@ -69,12 +66,10 @@ impl PackWriter {
         &self.file
     }
 
-    /// The records written so far.
     pub(crate) fn entries(&self) -> &[FooterEntry] {
         &self.entries
     }
 
-    /// Bytes written so far.
     pub(crate) fn len(&self) -> u64 {
         self.len
     }
@@ -92,8 +87,7 @@ impl PackWriter {
         Ok(entry)
     }
 
-    /// Writes the footer and makes the whole pack durable.
-    /// After an error, the pack is unsealed but intact, and may be sealed again.
+    /// Writes the footer and syncs the pack. After an error, it is unsealed but intact, and may be sealed again.
     pub(crate) fn seal(&mut self) -> Result<()> {
         let end = encode_footer(&self.entries, self.len, &self.file.salt);
         let unsealed_len = self.len;
@@ -122,6 +116,7 @@ impl PackWriter {
 }
 
 fn write_all_at(file: &File, mut parts: &mut [IoSlice<'_>], mut offset: u64) -> io::Result<()> {
+    // This drops leading empty slices, whose write of zero bytes would look like a failure.
     IoSlice::advance_slices(&mut parts, 0);
     while !parts.is_empty() {
         let len = retry_on_intr(|| pwritev(file, parts, offset))?;

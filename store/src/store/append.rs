@@ -1,4 +1,8 @@
-//! Appends records through a checked-out pack writer and updates the store's bookkeeping.
+//! Appends records to *packs*, the store's data files, and updates its size and its *locator* of chunks. A record is a
+//! *frame* (a compressed chunk of a NAR), a *manifest* (a NAR's chunk list) or a numbered metadata *row*.
+//!
+//! *Sealing* finishes a pack and marks it as *applied* to the index, so that recovery skips it. All its rows must be in
+//! the index by then, and an idle writer may be sealed at any time.
 
 use crate::error::Result;
 use crate::hash::ChunkId;
@@ -27,9 +31,8 @@ impl<'a> RecordAppender<'a> {
         }
     }
 
-    /// Stores a frame unless an undamaged copy exists, and returns its location.
-    ///
-    /// The lease retains the chunk. It is durable after [`StoreInner::sync`].
+    /// Stores a frame unless an undamaged copy exists, and returns its location. The lease protects the chunk from
+    /// garbage collection. It is durable after [`StoreInner::sync`].
     pub(crate) fn chunk(
         &mut self,
         lease: &Lease,
@@ -61,7 +64,7 @@ impl<'a> RecordAppender<'a> {
         let header = RecordHeader::new(RecordKind::Chunk, *id.as_bytes(), raw_len, frame);
         let (pack, entry) = self.record(&header, frame)?;
         if let Some(lease) = lease {
-            // A pack that is being written is never condemned.
+            // This cannot fail, because garbage collection never picks a pack that is being written.
             lease.retain_chunk(&id, pack, || true);
         }
         let at = entry.location(pack);
@@ -74,6 +77,7 @@ impl<'a> RecordAppender<'a> {
     /// Stores a manifest and records it in the index.
     pub(crate) fn manifest(&mut self, manifest: &Manifest) -> Result<()> {
         self.store.writable_index()?.reserve_space(NAR_ROW_LEN)?;
+        // The clock's history must know that a stored timestamp comes from its current setting.
         self.store.timeline.mark_used();
         let imported = ImportedManifest {
             seq: self.store.seq.next()?,
@@ -85,7 +89,7 @@ impl<'a> RecordAppender<'a> {
         self.seal_if_full()
     }
 
-    /// Stores an encoded manifest record. The caller indexes its location once it is durable.
+    /// Stores a manifest with a given number and time, as when it is moved. The caller puts the result in the index.
     pub(crate) fn manifest_copy(
         &mut self,
         manifest: &Manifest,
@@ -125,7 +129,7 @@ impl<'a> RecordAppender<'a> {
         Ok((pack, entry))
     }
 
-    /// Records the sequence number of a row about to be stored.
+    /// Records the number of a row about to be stored. Collection needs each pack's range to tell obsolete removals.
     fn record_seq(&mut self, seq: u64) -> Result<()> {
         let pack = self.writer()?.file().id;
         self.store.packs.record_seq(pack, seq);
@@ -156,14 +160,13 @@ impl Drop for RecordAppender<'_> {
 /// Bytes that a NAR's row in the index may take.
 const NAR_ROW_LEN: u64 = 256;
 
-/// Whether a write must fit under the size cap. Chunks that complete stored data need not.
+/// Whether a write must fit under the size cap. The file listing of a NAR whose chunks are stored need not.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SizeCap {
     Enforced,
     Ignored,
 }
 
-/// Whether a chunk was in the store already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChunkWrite {
     AlreadyStored,
@@ -177,9 +180,7 @@ impl StoreInner {
         packs.iter().try_for_each(|pack| pack.sync())
     }
 
-    /// Seals every idle pack.
-    ///
-    /// No writer may have unapplied rows, which is true between commits.
+    /// Seals every idle pack. No writer may have unapplied rows, which is true between commits.
     pub(crate) fn seal_idle(&self) -> Result<()> {
         let mut outcome = Ok(());
         for writer in self.packs.take_idle() {

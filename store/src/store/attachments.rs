@@ -1,7 +1,8 @@
-//! *Ties* small objects, such as build logs, to store paths. An object is deleted with the last of its paths.
+//! *Attachments* are small objects (*blobs*) of a cache, such as build logs, that are *tied* to store paths. An object
+//! is deleted with the last of its paths. Its *key* is its path below the cache's URL.
 //!
-//! **Shape**: a tie is two empty objects, `attached/<hash part>/<key>` and
-//! `attached-to/<key>/<hash part>`, so that a prefix finds it from either end.
+//! **Shape**: a tie is two empty objects, `attached/<hash part>/<key>` and `attached-to/<key>/<hash part>`, so that a
+//! prefix search finds it from either end. `blob_keys` returns the keys that it finds without the prefix.
 
 use std::collections::BTreeSet;
 
@@ -70,10 +71,8 @@ impl Store {
                 }
             }
         }
-        Ok(removed
-            .into_iter()
-            .map(|key| MetadataChange::RemoveBlob(cache.clone(), key))
-            .collect())
+        let removal = |key| MetadataChange::RemoveBlob(cache.clone(), key);
+        Ok(removed.into_iter().map(removal).collect())
     }
 
     /// The ties of new paths to build logs that are already stored, as for a derivation's second output.

@@ -1,4 +1,7 @@
 //! Measures the store's disk usage and enforces its size cap, by evicting paths or refusing writes.
+//!
+//! Usage is the *packs* (data files) plus *derived* bytes: the indexes and the *emergency space*, a placeholder file
+//! that is deleted on a full disk. Eviction begins at `thresholds.start`, a little below `thresholds.cap`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -19,7 +22,7 @@ pub struct StorageStats {
     pub pack_bytes: u64,
     /// Number of packs.
     pub packs: u64,
-    /// Bytes of index and locator table, as of the last maintenance.
+    /// Bytes of the index, the table of chunk locations and the emergency space, as last measured.
     pub derived_bytes: u64,
     /// Chunks, counting copies.
     pub chunks: u64,
@@ -52,8 +55,8 @@ impl Store {
         Err(StoreError::no_space(what, self.inner.options.size_cap))
     }
 
-    /// Bytes available under the cap after evicting everything evictable. An upper bound: pins are
-    /// scanned only for a large `len`.
+    /// Bytes available under the cap after evicting everything evictable. Finding the protected paths takes a scan of
+    /// all paths, which is skipped if `len` is at most an eighth of the space. The result is then an upper bound.
     pub fn capacity_for(&self, len: u64) -> Result<u64> {
         let Some(thresholds) = self.inner.eviction_thresholds() else {
             return Ok(u64::MAX);
@@ -76,7 +79,8 @@ impl Store {
         }
     }
 
-    /// Bytes of the NARs that pins and the eviction guard protect. Scans all paths.
+    /// Bytes of the NARs that pins or the caller's [guard](Store::set_eviction_guard) keep from eviction. Scans all
+    /// paths.
     pub fn protected_bytes(&self) -> Result<u64> {
         self.inner.protected_bytes()
     }
@@ -86,8 +90,8 @@ impl Store {
         self.inner.disk_space()
     }
 
-    /// Runs a small `write` to a file on the store's disk, which a removal needs. If the disk is
-    /// full, it runs again with the store's emergency space.
+    /// Runs a small `write` outside the store that removing data depends on. If the disk is full, the emergency space
+    /// is released and `write` runs again.
     pub fn with_emergency_space<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         self.inner.emergency_space.with_release_for_file(write)
     }
@@ -114,14 +118,12 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Remeasures the whole store.
     pub(crate) fn measure_size(&self) {
         let pack_bytes = self.packs.size_bytes();
         self.size.packs.store(pack_bytes, Ordering::Relaxed);
         self.measure_derived();
     }
 
-    /// Remeasures the index, the locator table and the emergency space.
     fn measure_derived(&self) {
         let derived = ["index", "locator"].map(|name| dir_bytes(&self.dir.join(name)));
         let derived = derived.iter().sum::<u64>() + self.emergency_space.bytes();
@@ -140,16 +142,16 @@ impl StoreInner {
             // Near the cap, index growth matters.
             self.measure_derived();
         }
+        // The limit is `start`, unless the last eviction freed too little and `make_space` has raised it.
         let retry_at = self.size.retry_at.load(Ordering::Relaxed);
         Ok(self.size.total() + len <= thresholds.start.max(retry_at.min(thresholds.cap)))
     }
 
     /// Makes sure that `len` more bytes fit under the cap, evicting if they do not.
     ///
-    /// Chunks never take disk usage past the cap: if garbage is stuck in packs in use, the chunk is
-    /// refused. Writes that must not be refused (rows, manifests, listings, footers) and index
-    /// growth can exceed it until the next measurement, by less than 1 % in total.
-    /// [`eviction_thresholds`](Self::eviction_thresholds) leaves a margin for them.
+    /// Chunks never take disk usage past the cap: if garbage is stuck in packs in use, the chunk is refused. Metadata
+    /// writes, which must not be refused, and index growth can exceed it until the next measurement, by less than 1 %
+    /// in total. [`eviction_thresholds`](Self::eviction_thresholds) leaves a margin for them.
     pub(crate) fn make_space(&self, len: u64) -> Result<()> {
         let Some(thresholds) = self.eviction_thresholds() else {
             return Ok(());
@@ -157,6 +159,7 @@ impl StoreInner {
         let cap = thresholds.cap;
         self.shrink(thresholds, len)?;
         let size = self.size.total() + len;
+        // If too little was freed, `has_space` allows some growth first, so that not every chunk starts a collection.
         let retry_at = if size <= thresholds.start {
             0
         } else {
@@ -170,7 +173,7 @@ impl StoreInner {
         Err(StoreError::no_space(what, self.options.size_cap))
     }
 
-    /// Refuses chunks before the disk is completely full, leaving space for rows and removals.
+    /// Refuses chunks before the disk is completely full. A *reserve* stays free for metadata and removals.
     pub(crate) fn check_free_space(&self, len: u64) -> Result<()> {
         let (disk, free) = self.disk_space()?;
         let reserve = RESERVE_MAX.min(disk / 8);

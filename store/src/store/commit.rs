@@ -1,4 +1,5 @@
-//! Writes metadata rows to the packs and the index by group commit: the rows of concurrent callers share one sync.
+//! Writes metadata *rows* (numbered changes) by group commit: the rows of concurrent callers share one sync. Rows are
+//! first made durable in the *packs*, the store's append-only files, and then applied to the index for queries.
 
 use std::sync::mpsc::sync_channel;
 
@@ -19,6 +20,7 @@ impl StoreInner {
         let batch = PendingCommit { changes, done };
         self.commits.waiting.lock().push(batch);
         let committing = self.commits.committing.lock();
+        // The previous holder of the lock may have committed this batch. Otherwise this caller commits all that wait.
         if let Ok(outcome) = outcome.try_recv() {
             return outcome;
         }
@@ -46,7 +48,7 @@ impl StoreInner {
     }
 
     fn commit_together(&self, batches: Vec<PendingCommit>) {
-        // Sync the chunks and manifests before the rows that depend on them.
+        // The chunks and chunk lists of NARs are synced before the rows that depend on them.
         let mut appender = RecordAppender::new(self);
         if let Err(error) = self.reserve_space_for(&batches).and_then(|()| self.sync()) {
             return fail_all(batches, error);
@@ -64,6 +66,7 @@ impl StoreInner {
             // This fails only if the caller is gone.
             let _ = batch.done.send(outcome);
         }
+        // A full pack is finished only now, because that marks all its rows as applied.
         if let Err(error) = appender.seal_if_full() {
             tracing::warn!(%error, "sealing a pack failed; it is tried again later");
         }
@@ -73,6 +76,7 @@ impl StoreInner {
         let changes = || batches.iter().flat_map(|batch| &batch.changes);
         let len = changes().map(MetadataChange::len_estimate).sum();
         let index = self.writable_index()?;
+        // Removals may use more of the index's disk reserve, so that they still work on a full disk.
         if changes().all(MetadataChange::is_removal) {
             index.reserve_space_for_removal(len)
         } else {
@@ -95,7 +99,7 @@ impl StoreInner {
     }
 }
 
-/// Sends every caller a copy of the error that failed the whole commit.
+/// Sends every caller a copy of the error. It cannot be cloned, so all but `NoSpace` become an I/O error with its text.
 fn fail_all(batches: Vec<PendingCommit>, error: StoreError) {
     let copy_error = |error: &StoreError| match error {
         StoreError::NoSpace { what, cap, .. } => StoreError::no_space(what.clone(), *cap),

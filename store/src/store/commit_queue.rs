@@ -6,10 +6,8 @@ use crate::error::Result;
 use crate::lock::Mutex;
 use crate::record::MetadataChange;
 
-/// Rows waiting for the next commit.
-///
-/// The caller that gets the lock commits everything queued so far; the others find their result
-/// when they get it. Concurrent callers thus share the cost of syncing, without a timer.
+/// The caller that gets the `committing` lock commits everything in `waiting`. The others find their result in their
+/// `done` channel when they get the lock. Concurrent callers thus share the cost of syncing, without a timer.
 #[derive(Default)]
 pub(super) struct CommitQueue {
     pub(super) waiting: Mutex<Vec<PendingCommit>>,

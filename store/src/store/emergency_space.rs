@@ -1,7 +1,7 @@
 //! Emergency disk space, released when the disk is full.
 //!
-//! Opening the index and removing data both need a little space. A preallocated file, named `ballast`, is deleted to
-//! provide it on a full disk, and recreated when there is space again.
+//! Opening the store's index and removing data both need a little space. A preallocated file, named `ballast`, is
+//! deleted to provide it on a full disk, and recreated when there is space again.
 
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
@@ -46,15 +46,12 @@ impl EmergencySpaceFile {
             return;
         }
         let mut options = fs::File::options();
-        let Ok(file) = options
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&self.path)
-        else {
+        options.create(true).truncate(false).write(true);
+        let Ok(file) = options.open(&self.path) else {
             return;
         };
-        // Other programs take what is left free, so small steps make the file last for more releases.
+        // The length is lowered in small steps, to take nearly all free space. Other programs would use up what is
+        // left, and the file would then shrink with each release.
         let step = LEN_MIN.max(self.len / 32);
         let mut len = self.len;
         while len >= LEN_MIN && fallocate(&file, FallocateFlags::empty(), 0, len).is_err() {

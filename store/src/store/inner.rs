@@ -1,4 +1,7 @@
 //! The components of an open store, and the chunk lookups and damage marks that its operations share.
+//!
+//! NARs are stored as chunks, each compressed into a *frame* in a *pack* file. The `locator` finds a chunk's copies,
+//! and the `index` has the metadata; both are derived from the packs. A *lease* protects data from garbage collection.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -43,9 +46,9 @@ pub(crate) struct StoreInner {
     pub(crate) nars: LocatedNarCache,
     /// In-memory copy of the index's set of damaged NARs.
     pub(crate) damaged: RwLock<HashSet<NarHash>>,
-    /// For each cache, the NAR of each path that is [withheld](super::Store::withhold).
+    /// For each cache, the paths that are hidden because their removal could not be written, with their NARs.
     pub(super) withheld: RwLock<BTreeMap<CacheName, BTreeMap<StorePathHash, NarHash>>>,
-    /// How often NARs were found damaged or paths have expired.
+    /// Counts events that may hide paths (damage, expiry, a reopened index), so that callers drop cached results.
     pub(super) losses: AtomicU64,
     /// Packs with needed data that had vanished when the store was opened.
     pub(super) lost_packs: u64,
@@ -54,9 +57,9 @@ pub(crate) struct StoreInner {
     pub(super) commits: CommitQueue,
     pub(crate) guard: OnceLock<EvictionGuard>,
     pub(super) touches: PendingAccessTimes,
-    /// Held shared while rows are published, exclusively while unreferenced NARs are dropped.
+    /// Held shared while paths are published or pinned, and exclusively by eviction, expiry and the dropping of NARs.
     pub(crate) publishing: RwLock<()>,
-    /// One collection or verification at a time.
+    /// Admits one garbage collection or verification at a time.
     pub(crate) housekeeping: Mutex<()>,
     pub(crate) collect_progress: Mutex<CollectionProgress>,
     pub(crate) size: DiskUsageCounters,
@@ -70,7 +73,7 @@ pub(crate) struct StoreInner {
 pub(super) type PendingAccessTimes = Mutex<HashMap<(CacheName, StorePathHash), u64>>;
 
 impl StoreInner {
-    /// The current index. Fails if it was closed after a failed write, and cannot be reopened.
+    /// The current index. After a failed write it may have been closed; it is then reopened, which can fail.
     pub(crate) fn index(&self) -> Result<Arc<StoreIndex>> {
         self.index.current().map_or_else(|| self.reopen_index(), Ok)
     }
@@ -102,7 +105,7 @@ impl StoreInner {
         Ok(self.lookup_many(std::slice::from_ref(id))?.pop().flatten())
     }
 
-    /// The chunks' locations, in input order.
+    /// The chunks' locations, in input order. If a file of the locator is damaged, its entries are rebuilt first.
     pub(crate) fn lookup_many(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkLocation>>> {
         match self.locator.lookup_many(ids) {
             Err(error @ (LocatorError::Damaged { .. } | LocatorError::Read { .. })) => {
@@ -119,14 +122,12 @@ impl StoreInner {
         Ok(self.lookup(id)?.filter(|at| self.retain(lease, id, at)))
     }
 
-    /// Retains the chunk found at `at`. Returns `false` if the caller must not rely on that copy.
+    /// Adds the chunk at `at` to the lease. Returns `false` if its pack is gone or about to be deleted.
     pub(crate) fn retain(&self, lease: &Lease, id: &ChunkId, at: &ChunkLocation) -> bool {
         lease.retain_chunk(id, at.pack, || self.packs.contains(at.pack))
     }
 
-    /// Reads a chunk's frame. `None` if this copy is missing or damaged.
-    ///
-    /// A damaged copy is quarantined.
+    /// Reads a chunk's frame and checksum. `None` if this copy is missing or damaged; later lookups then skip it.
     pub(crate) fn read_frame(
         &self,
         id: &ChunkId,
@@ -142,7 +143,7 @@ impl StoreInner {
         }
     }
 
-    /// Permanently retires a damaged copy of a chunk.
+    /// Hides a damaged copy of a chunk from lookups, and records that in the index so that it outlasts a restart.
     pub(crate) fn quarantine(&self, id: &ChunkId, at: &ChunkLocation) -> Result<()> {
         tracing::error!(chunk = %id, pack = %at.pack, offset = at.offset, "damaged chunk quarantined");
         self.locator.hide_copy(id, at);
@@ -151,10 +152,8 @@ impl StoreInner {
         Ok(())
     }
 
-    /// Persists damage marks, so damaged data is not offered again after a crash. Its replacement
-    /// may be gone by then, which would cut a download short.
-    ///
-    /// If the flush fails, that download detects the damage again.
+    /// Persists damage marks, so that damaged data is not offered again after a crash, which would cut a download
+    /// short. A failure is only logged, because such a download would detect the damage again.
     pub(crate) fn flush_damage_marks(&self) {
         let flushed = self.index().and_then(|index| index.flush());
         if let Err(error) = flushed {
@@ -187,7 +186,7 @@ impl StoreInner {
     }
 }
 
-/// The footer entry a chunk's record must have.
+/// What the header of the chunk's record must say, in the form that `read_record` checks.
 pub(crate) fn footer_entry(id: &ChunkId, at: &ChunkLocation) -> FooterEntry {
     FooterEntry {
         kind: RecordKind::Chunk,

@@ -1,4 +1,5 @@
-//! Caches the manifests and chunk locations of recently read NARs, so that repeated reads need no lookups.
+//! Caches the *manifests* (chunk lists) of recently read NARs and the chunks' locations in the store's *pack* files, so
+//! that repeated reads need no lookups.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,11 +11,10 @@ use crate::manifest::Manifest;
 use crate::pack_id::PackId;
 use crate::record::HEADER_LEN;
 
-/// A manifest and its chunks' locations.
 pub(crate) struct LocatedNar {
     pub(crate) manifest: Manifest,
     pub(crate) locations: Vec<ChunkLocation>,
-    /// The minimum required length of each pack.
+    /// The length that each pack must have to contain these chunks. Readers check it to detect truncated packs.
     pub(crate) packs: BTreeMap<PackId, u64>,
 }
 
@@ -36,7 +36,8 @@ impl LocatedNar {
 /// An LRU cache of located NARs, bounded by total chunk count.
 #[derive(Default)]
 pub(crate) struct LocatedNarCache {
-    /// Each with its sequence number and its number of chunks, the most recently used last.
+    /// Each with the sequence number of its import, which tells a re-import, and its chunk count. Most recently used
+    /// last.
     nars: Mutex<VecDeque<(u64, usize, Arc<LocatedNar>)>>,
 }
 
@@ -69,7 +70,7 @@ impl LocatedNarCache {
         nars.retain(|(.., nar)| nar.manifest.nar_hash() != hash);
     }
 
-    /// Drops everything, because packs were rewritten.
+    /// Drops everything. Garbage collection calls this after it has moved chunks.
     pub(crate) fn clear(&self) {
         self.nars.lock().clear();
     }

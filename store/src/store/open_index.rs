@@ -1,8 +1,7 @@
-//! The index of an open store, repaired without a restart.
+//! Repairs the store's *index* without a restart. It is a sled database of metadata, derived from the *pack* files.
 //!
-//! A damaged index is rebuilt from the packs. After a failed write the index must be reopened. This
-//! can happen on copy-on-write file systems, where preallocation does not protect against a full
-//! disk.
+//! A damaged index is deleted, and the caller refills it from the packs. After a failed write, sled must be reopened.
+//! This can happen on copy-on-write file systems, where preallocation does not protect against a full disk.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use crate::store::emergency_space::EmergencySpaceFile;
 
 pub(crate) struct ReopenableIndex {
     dir: PathBuf,
-    /// Size of the disk reserve in bytes.
+    /// Bytes that the index keeps preallocated for its writes.
     reserve: u64,
     /// `None` after reopening failed.
     current: RwLock<Option<Arc<StoreIndex>>>,
@@ -34,12 +33,11 @@ impl ReopenableIndex {
         })
     }
 
-    /// `None` after reopening failed.
     pub(super) fn current(&self) -> Option<Arc<StoreIndex>> {
         self.current.read().clone()
     }
 
-    /// Reopens the index, and has `catch_up` replay the rows that it lost.
+    /// Reopens the index, and has `catch_up` replay the rows that it lost. A full disk releases the `emergency_space`.
     pub(super) fn reopen(
         &self,
         emergency_space: &EmergencySpaceFile,
@@ -49,6 +47,7 @@ impl ReopenableIndex {
             let busy = ErrorKind::ResourceBusy.into();
             return Err(StoreError::io("open again", &self.dir, busy));
         };
+        // Another thread may have reopened it meanwhile.
         if let Some(index) = current.as_ref().filter(|index| index.is_writable()) {
             return Ok(Arc::clone(index));
         }

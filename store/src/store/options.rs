@@ -1,4 +1,5 @@
-//! The settings with which an on-disk store is opened.
+//! The settings of an on-disk store. It keeps its data in *packs*, append-only files that are *sealed* when full.
+//! Garbage collection frees a pack by *rewriting* it, which copies its live records to another pack.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ pub struct StoreOptions {
     pub pack_len_target: u64,
     /// Maximum bytes on disk, enforced by evicting the least recently used paths.
     pub size_cap: Option<u64>,
-    /// How long an uploaded NAR may wait for the narinfo that publishes it.
+    /// How long garbage collection spares an uploaded NAR whose narinfo has not arrived.
     pub upload_grace: Duration,
     /// Maximum NAR size in bytes.
     pub nar_size_max: u64,

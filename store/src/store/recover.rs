@@ -1,5 +1,8 @@
-//! Crash recovery when a store is opened: repairs torn packs, replays them into the index and the chunk locator, and
-//! marks incomplete NARs as damaged.
+//! Crash recovery when a store is opened: repairs torn *packs* (the append-only data files), replays them into the
+//! index of metadata and the locator of chunks, and marks incomplete NARs as damaged.
+//!
+//! A pack is *applied* if the index has all its rows, *covered* if the locator has all its chunks, and *sealed* once it
+//! is finished with a footer. A *manifest* is a NAR's list of chunks.
 
 use std::collections::BTreeSet;
 
@@ -15,18 +18,19 @@ use crate::store::inner::StoreInner;
 use crate::store::replay::{applied_on_disk, apply_rows, forget_unconfirmed, index_chunks};
 use crate::store::timeline::now;
 
-/// Applies every pack missing from the index or locator, and seals unsealed packs. Returns the
-/// number of packs that have vanished with needed data.
+/// Replays and seals the packs that need it. Returns the number of packs that have vanished with needed data.
 pub(super) fn run(store: &StoreInner) -> Result<u64> {
     let index = store.index()?;
     let on_disk = store.packs.ids();
     if index.is_new() && !on_disk.is_empty() {
+        // Access times are lost with the old index, so expiry must count from now.
         index.set_rebuilt_at(now())?;
     }
     let (applied, mut highest) = applied_on_disk(&index, &on_disk)?;
     let mut vanished: BTreeSet<PackId> =
         index.applied()?.into_iter().map(|(pack, _)| pack).collect();
     vanished.retain(|pack| !on_disk.contains(pack));
+    // Unless the index was closed cleanly, it may point to manifests that never reached the disk.
     let is_unchanged_since_close = index.was_sealed && applied == on_disk && vanished.is_empty();
     if !is_unchanged_since_close {
         vanished.extend(forget_unconfirmed(&index, &applied)?.difference(&on_disk));
@@ -40,7 +44,7 @@ pub(super) fn run(store: &StoreInner) -> Result<u64> {
             highest = highest.max(replay_pack(store, *pack, is_applied, &mut nars)?);
         }
     }
-
+    // New rows must outrank all replayed ones, and known damage must be hidden again.
     store.seq.raise_above(highest);
     for (id, at) in index.bad_copies()? {
         store.locator.hide_copy(&id, &at);
@@ -87,7 +91,7 @@ fn check_nars(store: &StoreInner, nars: BTreeSet<NarHash>) -> Result<u64> {
     for hash in nars {
         let is_needed = index.is_nar_referenced(&caches, &hash)?;
         if let Some(manifest) = store.manifest(&hash)? {
-            // A path is still of use without its listing.
+            // A path is still of use without its file listing (`.ls`), so those chunks are not required.
             let ids: Vec<ChunkId> = if is_needed {
                 manifest.chunks().iter().map(|entry| entry.id).collect()
             } else {
@@ -108,9 +112,7 @@ fn check_nars(store: &StoreInner, nars: BTreeSet<NarHash>) -> Result<u64> {
     Ok(damaged)
 }
 
-/// Reads a pack into locator and index; returns its highest sequence number.
-///
-/// Adds the NARs whose manifests it contains to `nars`.
+/// Reads a pack into locator and index, adds its manifests' NARs to `nars`, and returns its highest new row number.
 fn replay_pack(
     store: &StoreInner,
     pack: PackId,
@@ -134,6 +136,7 @@ fn replay_pack(
     Ok(range.max)
 }
 
+/// Marks a replayed pack as applied. If its writer died, the footer is written first.
 fn seal(store: &StoreInner, pack: PackId, contents: PackRecordList, range: SeqRange) -> Result<()> {
     if contents.sealed {
         return store.index()?.mark_applied(pack, range);

@@ -1,5 +1,6 @@
-//! Replays packs into the index and the chunk locator table, where their entries are missing. A pack is *applied* once
-//! the index has all its rows.
+//! Replays *packs*, the store's append-only files, into the index of metadata and the locator of chunks. The index gets
+//! their numbered *rows* and *manifests* (the chunk lists of NARs). A pack is *applied* once the index has all of
+//! those, and *covered* once the locator has all its chunks. A *sealed* pack never changes again.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -15,7 +16,7 @@ use crate::pack_set::PackDirectory;
 use crate::record::{ImportedManifest, MetadataRow, RecordKind};
 use crate::store::timeline::now;
 
-/// Replays lost rows into a reopened index while the store is in use.
+/// Replays lost rows into a reopened index while the store is in use, and restores the marks of `damaged` NARs.
 pub(super) fn catch_up(
     packs: &PackDirectory,
     damaged: &RwLock<HashSet<NarHash>>,
@@ -23,6 +24,7 @@ pub(super) fn catch_up(
 ) -> Result<()> {
     let on_disk = packs.ids();
     if index.is_new() {
+        // Access times are lost with the old index, so expiry must count from now.
         index.set_rebuilt_at(now())?;
     }
     let (applied, _) = applied_on_disk(index, &on_disk)?;
@@ -59,8 +61,8 @@ pub(super) fn applied_on_disk(
     Ok((applied, highest))
 }
 
-/// Forgets NARs whose manifests are in unapplied or deleted packs, since the index may have
-/// outlived unsynced records. Replay restores the surviving NARs. Returns those packs.
+/// Forgets NARs whose manifests are in unapplied or deleted packs, because a crash may have kept the index's entry but
+/// lost the record. Replay restores the NARs that survived. Returns the packs concerned.
 pub(super) fn forget_unconfirmed(
     index: &StoreIndex,
     applied: &BTreeSet<PackId>,
@@ -76,7 +78,7 @@ pub(super) fn forget_unconfirmed(
     Ok(packs)
 }
 
-/// Inserts the chunks of every sealed pack that the locator lost with a damaged run.
+/// Inserts the chunks of every sealed pack that is no longer covered, because a file of the locator was damaged.
 pub(super) fn reindex_lost_packs(packs: &PackDirectory, locator: &ChunkLocator) -> Result<()> {
     let covered = locator.covered_packs();
     for pack in packs.sealed().into_keys() {
@@ -100,14 +102,14 @@ pub(super) fn index_chunks(
         locator.insert(id, entry.location(pack));
     }
     locator.mark_pack_complete(pack);
-    // Bounds memory while many packs are read. A full disk must not keep the store from opening.
+    // This moves entries to disk, which bounds memory. A full disk must not keep the store from opening.
     if let Err(error) = locator.maintain() {
         tracing::warn!(%error, "chunk locator table not written; it is tried again");
     }
     Ok(())
 }
 
-/// Applies manifests and rows; damaged ones are skipped, as a re-push heals them.
+/// Applies manifests and rows, and returns the range of their numbers. Damaged ones are skipped; a re-push heals them.
 pub(super) fn apply_rows(
     index: &StoreIndex,
     pack: &PackFile,

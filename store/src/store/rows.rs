@@ -1,6 +1,10 @@
-//! The store's metadata API: paths, small objects, pins, upload names and access times.
+//! The store's metadata API. Every write here may be retried after an error.
 //!
-//! Every write here may be retried after an error.
+//! *Publishing* makes a path visible in a cache, once its NAR is stored. A *blob* is a small object, such as a build
+//! log; it may be *attached* to paths, and is removed with them. A *pin* is a named root that protects a closure, with
+//! one *generation* for each path that it was set to. A *lease* protects an upload's data from garbage collection. A
+//! *withheld* path is hidden because its removal could not be written. Paths are *evicted* to stay below the size cap,
+//! and *expire* when unused for too long. Both exclude publishing and pinning through the `publishing` lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,9 +31,7 @@ const RENAME_BATCH_LEN: usize = 512;
 const EXPIRE_BATCH_LEN: usize = 1024;
 
 impl Store {
-    /// Publishes paths: all are durable and visible when this returns.
-    ///
-    /// The lease that retains their NARs must live until then.
+    /// Publishes paths: all are durable and visible when this returns. The lease on their NARs must live until then.
     ///
     /// **Errors**: [`StoreError::NarAbsent`] if a row's NAR is not here, or has another size; then
     /// no row is published. Otherwise any [`StoreError`], and a retry is safe.
@@ -59,6 +61,7 @@ impl Store {
     }
 
     fn publish_locked(&self, rows: Vec<PathRow>) -> Result<()> {
+        // The clock's history must know that stored timestamps come from its current setting.
         self.inner.timeline.mark_used();
         for row in &rows {
             let nar = self.nar(&row.info.nar_hash)?;
@@ -101,10 +104,9 @@ impl Store {
         index.paths(cache, after.as_ref()).take(limit).collect()
     }
 
-    /// A few paths of a cache in the [family](StorePath::family) of `path`, from new to old.
+    /// A few paths of a cache that are [versions of the same package](StorePath::family) as `path`, from new to old.
     ///
-    /// Takes the same time in a store of any size. So in a large store, the first calls may miss
-    /// paths that [`Store::maintain`] has not read yet.
+    /// Takes constant time, so in a large store the first calls may miss paths that [`Store::maintain`] has not read.
     pub fn family(&self, cache: &CacheName, path: &StorePath) -> Result<Vec<PathRow>> {
         let mut rows = Vec::new();
         for hash in self.inner.index()?.family(cache, path)? {
@@ -148,9 +150,8 @@ impl Store {
         paths: &mut BTreeSet<StorePathHash>,
         ignored: &BTreeSet<StorePathHash>,
     ) -> Result<()> {
-        self.inner
-            .index()?
-            .retain_unreferenced(cache, paths, ignored)
+        let index = self.inner.index()?;
+        index.retain_unreferenced(cache, paths, ignored)
     }
 
     /// A path's contribution to [`Store::nar_bytes`]; 0 if the path is absent.
@@ -169,6 +170,7 @@ impl Store {
                 changes.push(MetadataChange::RemovePath(cache.clone(), *hash));
             }
         }
+        // A commit may have to reopen the index, which waits until all handles are dropped.
         drop(index);
         let count = changes.len();
         changes.extend(self.detach_changes(cache, hashes)?);
@@ -179,7 +181,7 @@ impl Store {
         Ok(count)
     }
 
-    /// Commits removals, using the emergency space if the disk is full.
+    /// Commits removals. If the disk is full, a placeholder file is deleted to provide the space for that.
     pub(super) fn commit_removals(&self, changes: &[MetadataChange]) -> Result<()> {
         let commit = || self.inner.commit(changes.to_vec());
         self.inner.emergency_space.with_release(commit)
@@ -254,12 +256,8 @@ impl Store {
 
     /// Records several upload names.
     pub fn set_upload_names(&self, uploads: Vec<UploadName>) -> Result<()> {
-        self.inner.commit(
-            uploads
-                .into_iter()
-                .map(MetadataChange::UploadName)
-                .collect(),
-        )
+        let changes = uploads.into_iter().map(MetadataChange::UploadName);
+        self.inner.commit(changes.collect())
     }
 
     /// The upload with this file name in a cache, if its NAR is still stored.
@@ -285,8 +283,8 @@ impl Store {
         let Some(nar) = self.nar(&upload.nar_hash)? else {
             return Ok(None);
         };
-        // An upload name is recorded after its NAR. If the NAR was imported later or has been
-        // published, it arrived another way or has since left this cache.
+        // The narinfo is still to come only if the NAR was never published and the name has a higher sequence number.
+        // Otherwise the NAR arrived another way or has left this cache, and the old name must not expose it.
         let upload_seq = self.inner.index()?.upload_seq(cache, file)?;
         let is_in_progress = !nar.published && upload_seq > Some(nar.seq);
         let is_visible = is_in_progress || self.shows_nar(cache, &upload.nar_hash)?;
@@ -379,7 +377,7 @@ impl Store {
     ) -> Result<UnusedPaths> {
         let mut uses = PathUseGraph::default();
         let index = self.inner.index()?;
-        // Access times before the rebuild are lost, so any path may have been used until then.
+        // Access times were lost when the index was last rebuilt, so any path may have been used until then.
         let used_until = index.rebuilt_at()?;
         for row in index.paths(cache, None) {
             let row = row?;
@@ -395,9 +393,8 @@ impl Store {
         Ok(uses.unused_since(time, scope, pins.iter().map(|pin| *pin.path.hash())))
     }
 
-    /// Removes the paths that [`Store::unused_since`] returns, sparing any that are published,
-    /// served or pinned meanwhile.
-    /// After an error, some paths may already be removed.
+    /// Removes the paths that [`Store::unused_since`] returns, sparing any that are published, served or pinned
+    /// meanwhile. After an error, some paths may already be removed.
     pub fn expire(&self, cache: &CacheName, time: u64, scope: GcScope) -> Result<UnusedPaths> {
         // Most runs find nothing, and need not block pushes for a scan.
         let unused = self.unused_since(cache, time, scope)?;
@@ -408,6 +405,7 @@ impl Store {
         let unused = self.unused_since(cache, time, scope)?;
         for hashes in unused.paths.chunks(EXPIRE_BATCH_LEN) {
             let removed = self.remove(cache, hashes);
+            // This tells callers to drop cached results, also after a partial failure.
             self.inner.count_loss();
             removed?;
         }
@@ -444,7 +442,7 @@ impl Store {
         index.paths_with_nar(cache, nar).take(limit).collect()
     }
 
-    /// Records that a path was served. Cheap; written out by [`Store::maintain`].
+    /// Records that a path was served at `at`, which delays its eviction and expiry. [`Store::maintain`] writes it out.
     pub fn touch(&self, cache: &CacheName, hash: &StorePathHash, at: u64) {
         let mut pending = self.inner.touches.lock();
         if pending.len() < PENDING_ACCESSES_MAX {
@@ -459,6 +457,7 @@ impl Store {
 }
 
 impl StoreInner {
+    /// Fails if `row` refers to a path that was evicted lately and is available neither here nor elsewhere.
     fn check_references(
         &self,
         row: &PathRow,
@@ -485,20 +484,22 @@ impl StoreInner {
         Ok(())
     }
 
-    /// Persists access times, at most once per path every `granularity` seconds.
+    /// Persists access times. One that is within `granularity` seconds of both the stored time and now stays pending.
     pub(crate) fn flush_access_times(&self, granularity: u64) -> Result<()> {
         // Defer access times when space is short.
         let index = self.index()?;
         if index.reserve_space(0).is_err() {
             return Ok(());
         }
-        // Leave the entries pending until written, so concurrent readers still see them.
+        // Entries stay pending until they are written, so that readers still see them. One that changed meanwhile
+        // stays.
         let pending = self.touches.lock().clone();
         let mut done = Vec::new();
         let now = now();
         for ((cache, hash), at) in pending {
             let known = match index.path(&cache, &hash)? {
                 Some(_) => index.accessed(&cache, &hash)?,
+                // The path is gone, so its access is dropped unwritten.
                 None => Some(u64::MAX),
             };
             if known.is_none_or(|known| known < at) {

@@ -1,4 +1,4 @@
-//! Allocates the store-wide sequence numbers that order metadata rows and manifests.
+//! Allocates the sequence numbers that order the store's changes of metadata. For one key, the highest number wins.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,12 +9,13 @@ use crate::lock::Mutex;
 
 /// Issues numbers that are never reused, even after a crash.
 ///
-/// A new number must exceed every number in the index and the packs, and either may have numbers
-/// that the other lost. Numbers are therefore reserved in blocks in a small durable file, and each
-/// start uses a new block.
+/// A new number must exceed every number in the store's index and data files (*packs*), and either may have numbers
+/// that the other lost. Numbers are therefore reserved in blocks in a small durable file, and each start uses a new
+/// block.
 pub(super) struct SequenceAllocator {
     path: PathBuf,
-    /// Numbers to skip after the highest known one, because more may have been issued.
+    /// Numbers to skip after the highest known one: [`GAP`] if the file was damaged, as more may have been issued, else
+    /// 0.
     gap: u64,
     state: Mutex<ReservedNumbers>,
 }

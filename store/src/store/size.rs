@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes on disk, kept current without querying the disk at every append.
+/// Bytes on disk, kept current without querying the disk at every append to the `packs`, the store's data files.
 #[derive(Default)]
 pub(crate) struct DiskUsageCounters {
     pub(super) packs: AtomicU64,
-    /// Index and locator, when last measured.
+    /// Bytes of the indexes and the space that is set aside for a full disk, when last measured.
     pub(super) derived: AtomicU64,
-    /// The size at which to retry after an eviction freed too little.
+    /// After an eviction freed too little, the total in bytes that must be exceeded before the next one. Otherwise 0.
     pub(super) retry_at: AtomicU64,
     /// Paths evicted since the store was opened.
     pub(crate) evicted_paths: AtomicU64,

@@ -1,9 +1,8 @@
-//! Measures ages reliably across changes of the system clock.
+//! Measures ages reliably across changes of the system clock, so that a jump does not make stored paths expire early.
 //!
-//! Rows carry wall-clock timestamps. A board without a battery reports 1970 until the network sets
-//! its clock, and a bad time server can report any year. The store therefore compares the clock
-//! with uptime, which cannot be set, and records jumps. Time spent powered off does not count,
-//! since only the wall clock could measure it.
+//! Stored data has wall-clock timestamps. A board without a battery reports 1970 until the network sets its clock, and
+//! a bad time server can report any year. The store therefore compares the clock with uptime, which cannot be set, and
+//! records each *span* between two jumps. Time spent powered off does not count, as only the clock could measure it.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -61,8 +60,7 @@ struct ClockSample {
 impl ClockHistory {
     /// Loads the history saved in the store directory `dir`.
     ///
-    /// If the file is missing, the clock is assumed to have been correct so far. If it is damaged,
-    /// all data counts as new.
+    /// If the file is missing, the clock is assumed to have been correct so far. If it is damaged, all data is new.
     pub(super) fn open(dir: &Path) -> Self {
         let file = dir.join("timeline");
         let state = match fs::read_to_string(&file) {
@@ -72,17 +70,16 @@ impl ClockHistory {
                 ClockHistoryState::unknown()
             }),
         };
-        let boot = boot_id().unwrap_or_default();
         let timeline = Self {
             file,
-            boot,
+            boot: boot_id().unwrap_or_default(),
             state: Mutex::new(state),
         };
         timeline.check();
         timeline
     }
 
-    /// Records that data is being stored with the current timestamp.
+    /// Records that data is being stored with the current timestamp, so that the current span must be remembered.
     pub(crate) fn mark_used(&self) {
         let (mut state, now) = self.observe_clock();
         if state.spans.mark_used() {
@@ -113,7 +110,7 @@ impl ClockHistory {
         self.write(&mut state, now);
     }
 
-    /// Compares the clock with the time that has passed.
+    /// Samples the clock and the elapsed time, and saves the history after a jump or when a save is due.
     fn observe_clock(&self) -> (MutexGuard<'_, ClockHistoryState>, ClockSample) {
         let mut state = self.state.lock();
         let now = ClockSample {
@@ -138,7 +135,7 @@ impl ClockHistory {
 }
 
 impl ClockHistoryState {
-    /// A state in which all stored data counts as new.
+    /// A state in which all stored data counts as new: its only span began in 1970, so any timestamp may be recent.
     fn unknown() -> Self {
         let begun = ClockSample {
             shown: 0,
@@ -151,7 +148,7 @@ impl ClockHistoryState {
         }
     }
 
-    /// Seconds known to have elapsed, given the current boot id and uptime.
+    /// Seconds known to have elapsed, given the current boot id and uptime. After a reboot, the whole uptime is added.
     fn passed_at(&self, boot: &str, uptime: u64) -> u64 {
         let since = if self.boot == boot {
             uptime.saturating_sub(self.uptime)
@@ -175,7 +172,7 @@ impl SteadyClockSpans {
         if self.0.last().is_some_and(is_steady) {
             return false;
         }
-        // No timestamp refers to an unused span.
+        // No timestamp refers to an unused span, so it is dropped. The clock may then be back on the span before it.
         self.0.pop_if(|span| !span.is_used);
         if self.0.last().is_some_and(is_steady) {
             return true;
@@ -196,13 +193,16 @@ impl SteadyClockSpans {
         current.is_some_and(|span| !std::mem::replace(&mut span.is_used, true))
     }
 
-    /// The latest wall-clock time before which no stored timestamp is younger than `period`.
+    /// The latest wall-clock time before which no stored timestamp is younger than `period`. That is the lowest time
+    /// that the clock has shown within the period.
     fn time_before(&self, now: ClockSample, period: Duration) -> u64 {
         let signed = |seconds: u64| i64::try_from(seconds).unwrap_or(i64::MAX);
         let period = signed(period.as_secs());
+        // `then` is the start of the period in elapsed time, and `steady` what the clock showed then if it never
+        // jumped.
         let then = signed(now.passed).saturating_sub(period);
         let steady = signed(now.shown).saturating_sub(period);
-        // For each span, the clock time at which its part within `period` began.
+        // For each ended span that reaches into the period, this is the clock's time when it entered the period.
         let ended = self.0.windows(2).enumerate().filter_map(|(number, pair)| {
             let since = then.saturating_sub(signed(pair[0].begun.passed));
             // Assume the clock was correct before the first span.
@@ -210,12 +210,9 @@ impl SteadyClockSpans {
             let is_young = signed(pair[1].begun.passed) > then;
             is_young.then(|| signed(pair[0].begun.shown).saturating_add(since))
         });
-        let current = self
-            .0
-            .last()
-            .map(|span| span.begun)
-            .filter(|begun| signed(begun.passed) > then)
-            .map(|begun| signed(begun.shown));
+        let begun = self.0.last().map(|span| span.begun);
+        let begun_within = begun.filter(|begun| signed(begun.passed) > then);
+        let current = begun_within.map(|begun| signed(begun.shown));
         let time = ended.chain(current).fold(steady, i64::min);
         u64::try_from(time).unwrap_or(0)
     }
@@ -226,7 +223,7 @@ impl SteadyClockSpans {
     }
 }
 
-/// Wall-clock seconds since 1970. For display and LRU only, never for safety.
+/// Wall-clock seconds since 1970. The clock may jump, so compare with `time_before` to decide that something is old.
 pub(crate) fn now() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)

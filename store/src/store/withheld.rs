@@ -1,5 +1,5 @@
-//! *Withholds* paths: hides those that must not be served when their removal cannot be written to disk. The list is
-//! kept in memory only.
+//! *Withholds* paths: hides those that must no longer be served, when their removal cannot be written, as on a full
+//! disk. The list is kept in memory only, by cache and path, with each path's NAR.
 
 use crate::cache_name::CacheName;
 use crate::hash::NarHash;
@@ -24,15 +24,13 @@ impl Store {
 
     pub(super) fn is_withheld(&self, cache: &CacheName, hash: &StorePathHash) -> bool {
         let withheld = self.inner.withheld.read();
-        withheld
-            .get(cache)
-            .is_some_and(|paths| paths.contains_key(hash))
+        let paths = withheld.get(cache);
+        paths.is_some_and(|paths| paths.contains_key(hash))
     }
 
     pub(super) fn is_nar_withheld(&self, cache: &CacheName, nar: &NarHash) -> bool {
         let withheld = self.inner.withheld.read();
-        withheld
-            .get(cache)
-            .is_some_and(|paths| paths.values().any(|other| other == nar))
+        let paths = withheld.get(cache);
+        paths.is_some_and(|paths| paths.values().any(|other| other == nar))
     }
 }

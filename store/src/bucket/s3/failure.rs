@@ -26,7 +26,7 @@ pub(super) struct S3Request<'a> {
 /// How an attempt failed.
 #[derive(Debug)]
 pub(super) enum AttemptFailure {
-    /// Nothing was sent: the circuit breaker is open.
+    /// Nothing was sent, because the circuit breaker, which blocks requests during an outage, is open.
     BreakerOpen(String),
     /// Nothing was sent: there was no connection.
     NotSent(String),
@@ -58,16 +58,13 @@ impl AttemptFailure {
         !matches!(self, Self::BreakerOpen(_) | Self::Permanent(_))
     }
 
-    /// Whether another access key may help. The response to a HEAD has no body, so an expired token
-    /// is a bare 400 there.
+    /// Whether a renewed access key may help. `Other` counts, because the response to a HEAD has no body, so an expired
+    /// token is a bare 400 there.
     pub(super) fn may_be_access_key_error(&self) -> bool {
+        use BucketError::{ClockSkew, Denied, Other};
         matches!(
             self,
-            Self::Permanent(
-                BucketError::Denied { .. }
-                    | BucketError::ClockSkew { .. }
-                    | BucketError::Other { .. }
-            )
+            Self::Permanent(Denied { .. } | ClockSkew { .. } | Other { .. })
         )
     }
 
@@ -84,7 +81,7 @@ impl AttemptFailure {
         }
     }
 
-    /// The reason, if this failure indicates an outage.
+    /// The reason, if this failure indicates an outage and so counts towards opening the circuit breaker.
     pub(super) fn outage_reason(&self) -> Option<&str> {
         match self {
             Self::NotSent(reason)
@@ -103,7 +100,8 @@ impl AttemptFailure {
         }
     }
 
-    /// Converts the last attempt's failure to the caller's error. `may_be_applied` covers all attempts.
+    /// Converts the last attempt's failure to the caller's error. If any attempt at a write `may_be_applied`, the error
+    /// is `Unclear`, which tells the caller that the write may have happened.
     pub(super) fn error(self, target: S3Request<'_>, may_be_applied: bool) -> BucketError {
         let is_unclear = target.operation.is_write() && may_be_applied;
         let bucket = target.bucket.to_owned();
@@ -128,7 +126,7 @@ impl AttemptFailure {
     }
 }
 
-/// Classifies an SDK error. `ahead` is the server's clock offset in seconds.
+/// Classifies an SDK error. `ahead` is the seconds by which the server's clock is ahead of this machine's, if known.
 pub(super) fn classify_sdk_error<E>(
     target: S3Request<'_>,
     ahead: Option<i64>,
@@ -142,9 +140,7 @@ where
         return missing_key_failure(target, cause);
     }
     match &error {
-        SdkError::ConstructionFailure(_) => {
-            AttemptFailure::Permanent(other(target, root_cause(&error)))
-        }
+        SdkError::ConstructionFailure(_) => other(target, root_cause(&error)).into(),
         SdkError::TimeoutError(_) => AttemptFailure::Timeout("timed out".to_owned()),
         SdkError::DispatchFailure(failure) if failure.is_timeout() => {
             // The connect timeout is the only one that the HTTP client has.
@@ -223,10 +219,12 @@ impl ErrorResponse {
 fn classify(target: S3Request<'_>, ahead: Option<i64>, response: &ErrorResponse) -> AttemptFailure {
     let bucket = target.bucket.to_owned();
     let key = target.key.to_owned();
+    // For a put or a listing, a 404 cannot mean that the object is missing.
     let is_object = !matches!(target.operation, BucketOp::Put | BucketOp::List);
     let is_one_of = |codes: &[&str]| codes.contains(&response.code.as_str());
     let pause = response.retry_after;
     let is_certain = response.status == 429 || is_one_of(&THROTTLING_CODES);
+    // A 503 with `Retry-After` asks for a pause too, but does not prove that the request had no effect.
     if is_certain || (response.status == 503 && pause.is_some()) {
         return AttemptFailure::Busy { pause, is_certain };
     }
@@ -256,7 +254,8 @@ fn classify(target: S3Request<'_>, ahead: Option<i64>, response: &ErrorResponse)
     })
 }
 
-/// The error for a range that starts past the end of the object. The caller fills in `wanted`.
+/// The error for a range that starts past the end of the object. `response::with_range` later sets `wanted` to the end
+/// of the requested range, and limits `len`, which is `u64::MAX` if the server did not state it.
 fn truncated(target: S3Request<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());
     BucketError::Truncated {
@@ -266,7 +265,6 @@ fn truncated(target: S3Request<'_>, content_range: Option<&str>) -> BucketError 
     }
 }
 
-/// Describes this machine's clock offset from the server.
 fn describe_skew(ahead: Option<i64>) -> String {
     match ahead {
         Some(0) | None => "too far from the server's".to_owned(),

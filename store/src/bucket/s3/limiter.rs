@@ -1,10 +1,9 @@
-//! An adaptive concurrency limit that grows on success and halves when the server is busy.
+//! Limits the S3 requests in flight. The limit, or *window*, grows on success and halves when the server throttles.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::lock::Mutex;
 
-/// Limits the number of requests in flight.
 #[derive(Debug)]
 pub(super) struct ConcurrencyLimiter {
     permits: Semaphore,
@@ -16,16 +15,16 @@ pub(super) struct ConcurrencyLimiter {
 pub(super) struct RequestPermit<'a> {
     limiter: &'a ConcurrencyLimiter,
     permit: Option<SemaphorePermit<'a>>,
-    /// How often the window had been halved when the request began.
+    /// How often the window had been halved when the request began. After a later halving, its result is ignored.
     halvings: u64,
 }
 
 #[derive(Debug, Default)]
 struct ConcurrencyWindow {
     len: usize,
-    /// Responses counted towards the next permit.
+    /// Successful responses since `len`, the current limit, last changed.
     responses: usize,
-    /// Permits to remove as soon as they are released.
+    /// Permits beyond `len` that requests still use after a halving. They are removed as they are released.
     debt: usize,
     halvings: u64,
 }
@@ -54,7 +53,7 @@ impl ConcurrencyLimiter {
 }
 
 impl RequestPermit<'_> {
-    /// Records a response that was not throttled. A full window of them adds one permit.
+    /// Records a response that was not throttled. As many of them as the window is long add one permit.
     pub(super) fn record_success(&self) {
         let mut window = self.limiter.window.lock();
         if self.halvings != window.halvings || window.len >= WINDOW_MAX {
@@ -71,8 +70,7 @@ impl RequestPermit<'_> {
         }
     }
 
-    /// Halves the window, unless it was halved since the request began. Concurrent requests are
-    /// throttled together and count once.
+    /// Halves the window, unless it was halved since the request began: a burst of throttled requests counts once.
     pub(super) fn record_throttled(&self) {
         let mut window = self.limiter.window.lock();
         if self.halvings == window.halvings {
@@ -82,6 +80,7 @@ impl RequestPermit<'_> {
             window.debt += window.len - len;
             window.len = len;
         }
+        // Free permits are removed at once. Those in use remain as debt.
         window.debt -= self.limiter.permits.forget_permits(window.debt);
     }
 }

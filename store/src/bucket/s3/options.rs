@@ -27,10 +27,9 @@ pub struct S3Options {
     pub region: Option<String>,
     /// Name of the bucket.
     pub bucket: String,
-    /// Prepended to every key, without adding a slash. May be empty; uses the key alphabet.
+    /// Prepended to every key, without adding a slash. May be empty. Allows letters, digits, `-`, `.`, `_` and `/`.
     pub prefix: String,
-    /// Whether URLs carry the bucket in the path instead of the host. Defaults to true for a custom
-    /// endpoint and false for AWS.
+    /// Whether URLs have the bucket in the path instead of the host. By default, only custom endpoints do.
     pub path_style: Option<bool>,
     /// The access key.
     pub credentials: S3Credentials,
@@ -94,10 +93,13 @@ fn is_endpoint(text: &str) -> bool {
     !rest.is_empty() && !rest.starts_with('/') && rest.bytes().all(is_plain)
 }
 
+/// Builds the SDK client. Its retries and timeouts are off, because `options.policy` is applied around it. So is its
+/// cache of keys, because `S3Credentials` renews them, and so are the checksums that other servers than AWS may not
+/// support. `clock` sees every response, to measure the server's clock.
 pub(super) fn build_client(options: &S3Options, clock: &ServerClock) -> Client {
     let region = options.region.clone().unwrap_or_else(|| REGION.to_owned());
     let http = connector::pooled_client(options.tls.clone(), options.policy.connect_time_max);
-    // The SDK cannot close a connection of our client, and would log that as an error after each 500.
+    // `ReuseAllConnections`: the SDK cannot close our client's connections, and would log an error after each 500.
     let retries = RetryConfig::disabled().with_reconnect_mode(ReconnectMode::ReuseAllConnections);
     let mut config = Builder::new()
         .behavior_version(BehaviorVersion::latest())

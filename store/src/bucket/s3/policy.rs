@@ -39,8 +39,8 @@ impl Default for S3RetryPolicy {
 }
 
 impl S3RetryPolicy {
-    /// The full-jitter backoff after `attempt` (1-based): `fraction` of its bound, plus any delay that the server
-    /// requested, which is capped at `pause_max`.
+    /// The pause after `attempt` (1-based): a random `fraction` of the backoff's bound ("full jitter"), plus any delay
+    /// that the server requested, which is capped at `pause_max`.
     pub(super) fn pause(
         &self,
         attempt: u32,
@@ -53,10 +53,8 @@ impl S3RetryPolicy {
         };
         let bound = backoff.pause(attempt.saturating_sub(1));
         let jitter = bound.mul_f64(fraction.clamp(0.0, 1.0));
-        // Add jitter so that throttled requests do not all retry at once.
-        retry_after.map_or(jitter, |retry_after| {
-            retry_after.min(self.pause_max) + jitter
-        })
+        // The jitter keeps throttled requests from all retrying at once.
+        retry_after.unwrap_or_default().min(self.pause_max) + jitter
     }
 
     /// Timeout for an attempt that transfers `bytes`. Allows for the link being much slower than
@@ -66,7 +64,7 @@ impl S3RetryPolicy {
         self.attempt_time_max + self.transfer_time(bytes, slowest)
     }
 
-    /// Timeout for an operation that transfers `bytes`.
+    /// Timeout for all attempts of an operation that transfers `bytes`. It assumes the slowest tolerated rate.
     pub(super) fn operation_time(&self, bytes: u64) -> Duration {
         self.operation_time_max + self.transfer_time(bytes, 0)
     }
@@ -76,7 +74,7 @@ impl S3RetryPolicy {
     }
 }
 
-/// Tolerated slowdown factor since the last measurement.
+/// The factor by which the link may have slowed down since it was measured, before an attempt times out.
 const SLOWDOWN_MAX: u64 = 16;
 
 #[cfg(test)]

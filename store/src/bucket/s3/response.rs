@@ -11,7 +11,8 @@ use tokio::time::timeout;
 use super::super::BucketError;
 use super::failure::{AttemptFailure, S3Request, invalid_response, root_cause, timed_out};
 
-/// Adds the requested range to the error for a read past the end of an object.
+/// Completes a `Truncated` error from a 416 response: `wanted` becomes the end of the requested range, and the object's
+/// `len` is at most its start.
 pub(super) fn with_range(failure: AttemptFailure, range: Option<&Range<u64>>) -> AttemptFailure {
     match (failure, range) {
         (AttemptFailure::Permanent(BucketError::Truncated { key, len, .. }), Some(range)) => {
@@ -36,6 +37,7 @@ pub(super) fn check_range(
         None => "it sends something else than the range asked for",
         Some(None) => "its Content-Range is invalid",
         Some(Some((sent, total))) if sent != *range => {
+            // A range that is cut short by the end of the object is a valid response: the object is too short.
             if sent.start == range.start && sent.end < range.end && total == Some(sent.end) {
                 let key = target.key.to_owned();
                 let len = sent.end;
@@ -85,7 +87,7 @@ pub(super) async fn read_body(
             if fragment.len() as u64 == len {
                 return Ok(fragment);
             }
-            // The caller requested this much in one buffer, so it fits.
+            // The body comes in several fragments. The length is only the server's claim, so the reservation is capped.
             read.reserve(usize::try_from(len).unwrap_or(0).min(RESERVE_MAX));
         }
         read.extend_from_slice(&fragment);
@@ -97,6 +99,7 @@ pub(super) async fn read_body(
     }
 }
 
+/// The `Content-Length` of a response, which the SDK reports as signed. A missing or negative one is an error.
 pub(super) fn declared_len(target: S3Request<'_>, len: Option<i64>) -> Result<u64, BucketError> {
     content_length(len)
         .ok_or_else(|| invalid_response(target, "the response has no content length"))

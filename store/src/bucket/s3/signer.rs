@@ -1,4 +1,4 @@
-//! Signs S3 requests that have no body, for a bucket that is read over plain HTTP instead of through the SDK.
+//! Signs S3 requests that have no body, for a private binary cache that is read by the HTTP client, not the S3 SDK.
 
 use std::error::Error;
 use std::time::{Instant, SystemTime};
@@ -36,6 +36,7 @@ impl S3RequestSigner {
         request: &mut Request<B>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let identity = self.source.key().await?.into();
+        // Unlike other AWS services, S3 needs the body's hash in a header, and signs the path exactly as it is sent.
         let mut settings = SigningSettings::default();
         settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
         settings.percent_encoding_mode = PercentEncodingMode::Single;

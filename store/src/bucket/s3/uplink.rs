@@ -28,6 +28,7 @@ impl UploadSpeedMeter {
     }
 }
 
+/// The smallest upload that is measured, in bytes.
 const MEASURED_LEN_MIN: usize = 128 << 10;
 
 #[cfg(test)]
