@@ -287,7 +287,7 @@ mod tests {
     fn a_link_that_is_slow_because_of_other_recipients_is_not_outrun() {
         let slow = SimulatedLink::new(Duration::ZERO).one_by_one(16);
         let now = slow.last_reply_at.unwrap();
-        assert!(!slow.is_outrun(8, || vec![LinkSpeed::default()], now));
+        assert!(!slow.is_outrun(16, || vec![LinkSpeed::default()], now));
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let web = WebClient::new(client_config(Vec::new()), Default::default());
 //! let url = "https://cache.nixos.org/nix-cache-info".parse()?;
-//! println!("{:?}", web.small(&url, 4096).await?);
+//! println!("{:?}", web.fetch(&url, 4096).await?);
 //! let mut whole = Vec::new();
 //! let mut file = web.open(&url);
 //! tokio::task::spawn_blocking(move || file.read_to_end(&mut whole)).await??;
