@@ -173,10 +173,11 @@ impl ClusterFiles {
 
     /// Writes a backup file next to the cluster key, with the saved addresses of the peers, unless it is up to date.
     pub(crate) fn write_backup(&self, key: ClusterKey, genesis: ClusterGenesis) -> Result<()> {
+        let peers = self.list(PEERS);
         let backup = ClusterBackup {
             key,
             genesis: Some(genesis),
-            addresses: self.peers(),
+            addresses: peers.lines().filter_map(|line| line.parse().ok()).collect(),
         };
         let text = Zeroizing::new(backup.to_text());
         let file = self.path(BACKUP);
