@@ -134,8 +134,10 @@ impl UpstreamConfig {
     pub(crate) fn root_and_login(&self) -> (Url, Option<ServerLogin>) {
         let (root, source) = if self.url.scheme() == "s3" {
             let (root, region) = bucket_location(&self.url).expect("the configuration was checked");
-            let id_file = self.access_key_id_file.clone();
-            let key_files = id_file.zip(self.secret_access_key_file.clone());
+            let key_files = match (&self.access_key_id_file, &self.secret_access_key_file) {
+                (Some(id), Some(secret)) => Some((id.clone(), secret.clone())),
+                _ => None,
+            };
             (root, Some(LoginSource::S3 { region, key_files }))
         } else {
             let netrc = self.netrc_file.clone().map(LoginSource::Netrc);
@@ -336,13 +338,17 @@ impl ConfigLayers {
 
         let http = &mut config.http;
         let nix = &mut config.nix_store;
-        let tls_files = http.tls_certificate.clone().zip(http.tls_key.clone());
-        let listen = http.tls_listen;
-        http.tls = tls_files.map(|(certificate, key)| TlsConfig {
-            listen,
-            certificate,
-            key,
-        });
+        http.tls = if let Some(certificate) = &http.tls_certificate
+            && let Some(key) = &http.tls_key
+        {
+            Some(TlsConfig {
+                listen: http.tls_listen,
+                certificate: certificate.clone(),
+                key: key.clone(),
+            })
+        } else {
+            None
+        };
 
         for pattern in nix.exclude.clone() {
             if let Some(found) = RegexLikePattern::detect(&pattern) {
@@ -495,8 +501,13 @@ fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> 
         return S3Config::read(&rest).map(|_| None);
     }
     let mut config = S3Config::read(table)?;
-    let id_file = config.access_key_id_file.clone();
-    config.key_files = id_file.zip(config.secret_access_key_file.clone());
+    config.key_files = if let Some(id) = &config.access_key_id_file
+        && let Some(secret) = &config.secret_access_key_file
+    {
+        Some((id.clone(), secret.clone()))
+    } else {
+        None
+    };
     // Only the form of the options is checked, so empty credentials suffice.
     let Err(error) = s3::options(&config, S3Credentials::new("", "")).check() else {
         return Ok(Some(config));

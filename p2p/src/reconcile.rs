@@ -226,7 +226,9 @@ impl SyncRequest {
             Self::Shards { first, .. } if first % SHARDS_PER_REQUEST != 0 => {
                 Err(SyncMessageError::Malformed)
             }
-            _ => Ok(request),
+            Self::Pull { .. } | Self::Hello { .. } | Self::Tips { .. } | Self::Shards { .. } => {
+                Ok(request)
+            }
         }
     }
 }

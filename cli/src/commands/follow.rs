@@ -67,7 +67,11 @@ fn is_activation_running() -> bool {
         let age = modified.elapsed().ok()?;
         let text = fs::read_to_string(ACTIVATION_PID).ok()?;
         let id = text.trim().parse().ok()?;
-        (age < ACTIVATION_MAX).then(|| Pid::from_raw(id))?
+        if age < ACTIVATION_MAX {
+            Pid::from_raw(id)
+        } else {
+            None
+        }
     };
     process().is_some_and(|process| test_kill_process(process).is_ok())
 }

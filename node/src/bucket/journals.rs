@@ -41,8 +41,10 @@ pub(crate) async fn find_journal_end(
                 last = Some(entry.key);
             }
             None if from == 0 => {
-                let last = None;
-                return Ok(JournalEnd { last, is_hint_gone });
+                return Ok(JournalEnd {
+                    last: None,
+                    is_hint_gone,
+                });
             }
             None => high = from,
         }

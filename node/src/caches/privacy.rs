@@ -152,8 +152,11 @@ impl PrivacyChecker {
     /// Whether this node has ever had a private cache. If not, no privacy check reads the disk.
     pub(crate) fn has_private_history(&self) -> bool {
         let caches = &self.publisher.caches;
-        let snapshot = caches.snapshot();
-        caches.private_history.len() > 0 || snapshot.values().any(|cache| !cache.settings.public)
+        caches.private_history.len() > 0
+            || caches
+                .snapshot()
+                .values()
+                .any(|cache| !cache.settings.public)
     }
 }
 

@@ -173,11 +173,13 @@ impl PrivateCacheHistory {
 
     /// The number of paths and keys. It only grows, so callers use it to detect changes.
     pub(crate) fn len(&self) -> usize {
-        let caches = self.caches.read();
-        let lens = caches
+        let of_caches: usize = self
+            .caches
+            .read()
             .values()
-            .map(|history| history.paths.len() + history.keys.len());
-        lens.sum::<usize>() + self.own_paths.read().len()
+            .map(|history| history.paths.len() + history.keys.len())
+            .sum();
+        of_caches + self.own_paths.read().len()
     }
 }
 

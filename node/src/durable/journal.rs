@@ -119,7 +119,6 @@ impl JournalWriter {
         let number = end.last.as_deref().max(last_saved).map_or(0, entry_number);
         // Probes of the bucket request this entry, to notice if the bucket is emptied.
         bucket.own_entry.lock().clone_from(&end.last);
-        let entry_count = saved_entries.filter(|_| !is_lost).unwrap_or(0);
         Ok(Self {
             local: Arc::clone(local),
             view: view.clone(),

@@ -124,7 +124,11 @@ async fn from_source(
     }
     let info = path.info.clone();
     let origin = path.origin;
-    let nix = NixRequest::from_head(head).filter(|_| head.method == Method::GET);
+    let nix = if head.method == Method::GET {
+        NixRequest::from_head(head)
+    } else {
+        None
+    };
     resolver.on_narinfo_served(cache, &path, own_paths(head));
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd =

@@ -288,7 +288,11 @@ impl Cluster {
 
     /// Returns the bucket's collector if this node is a keeper, a member that may write the bucket.
     pub(crate) fn keeper(&self) -> Option<&Arc<BucketCollector>> {
-        self.collector.as_ref().filter(|_| self.context.is_keeper())
+        let collector = self.collector.as_ref()?;
+        if !self.context.is_keeper() {
+            return None;
+        }
+        Some(collector)
     }
 
     pub(super) fn for_jobs(&self) -> JobsCluster {

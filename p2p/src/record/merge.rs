@@ -118,7 +118,11 @@ impl CacheConfig {
         // A full history has forgotten the oldest of its dropped keys, so an unknown key from before then is not added.
         let dropped = keys.values().filter(|(_, key)| key.is_none());
         let oldest = dropped.map(|(period, _)| period.since).min();
-        let remembered_from = oldest.filter(|_| self.history.len() >= HISTORY_MAX);
+        let remembered_from = if self.history.len() >= HISTORY_MAX {
+            oldest
+        } else {
+            None
+        };
         // Of two periods of one key, the later wins. If they began together, the earlier end and a drop win.
         for (tag, theirs) in other.keys_with_periods() {
             match keys.get_mut(&tag) {

@@ -84,8 +84,11 @@ impl InputReader {
             input.attributes.privacy = lookup.privacy;
             input.attributes.is_published = lookup.is_published || input.is_from(&self.upstream);
             if let Some(quarantine) = lookup.quarantine {
-                let entry = self.entries.get(&input.path);
-                let entry = entry.filter(|_| input.attributes.is_queued);
+                let entry = if input.attributes.is_queued {
+                    self.entries.get(&input.path)
+                } else {
+                    None
+                };
                 input.attributes.quarantined =
                     QuarantineMatch::compare(quarantine, input.valid.as_deref(), entry);
             }

@@ -108,9 +108,12 @@ impl InputGraph {
         let is_open =
             |input: &GatheredPath| input.valid.is_some() && !input.attributes.is_published;
         let is_followed_at_once = |input: &GatheredPath| {
-            let text = || input.derivation_text(store);
-            input.valid.is_none()
-                && (input.built_at.is_some() || text().is_some_and(|text| prefers_local(&text)))
+            let is_local = || {
+                input
+                    .derivation_text(store)
+                    .is_some_and(|text| prefers_local(&text))
+            };
+            input.valid.is_none() && (input.built_at.is_some() || is_local())
         };
         let mut indices: Vec<usize> = round.filter(|index| is_open(&self.paths[*index])).collect();
         while !indices.is_empty() {

@@ -52,8 +52,11 @@ pub(crate) fn search(
     let more = paths.len() > LISTED_MAX;
     paths.truncate(LISTED_MAX);
     // Pages are cut in hash order, and only then sorted by name for display.
-    let last = paths.last().filter(|_| more);
-    let next = last.map(|entry| *entry.path.hash());
+    let next = if more {
+        paths.last().map(|entry| *entry.path.hash())
+    } else {
+        None
+    };
     paths.sort_by(|a, b| a.path.name().cmp(b.path.name()));
     Ok(SearchResults { paths, more, next })
 }
@@ -81,7 +84,11 @@ fn search_cache(
         return Ok(found);
     };
     // If the local rows fill the page, the directory is searched only up to the last row that was read.
-    let end = after.filter(|_| found.len() > LISTED_MAX);
+    let end = if found.len() > LISTED_MAX {
+        after
+    } else {
+        None
+    };
     let mut after = start;
     let local_len = found.len();
     while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {

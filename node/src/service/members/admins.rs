@@ -104,11 +104,15 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
     let Certificate { node, .. } = find_member_to_change(cluster, node)?;
     let admins = cluster.view.admins();
     if !admins.contains(&node) {
-        let message = "that node is no administrator";
-        return Err(Failure::new(ErrorKind::Conflict, message));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            "that node is no administrator",
+        ));
     }
-    let is_pending = |admin: &NodeId| cluster.view.has_pending_rights(*admin);
-    if admins.iter().all(|id| *id == node || is_pending(id)) {
+    if admins
+        .iter()
+        .all(|admin| *admin == node || cluster.view.has_pending_rights(*admin))
+    {
         let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }

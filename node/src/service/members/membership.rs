@@ -215,9 +215,10 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         (was_entitled || cluster.view.has_grant(*id, node, CacheRight::Sign, 0))
             && orphaned.iter().all(|(other, _)| other != id)
     });
-    let shared = Arc::clone(&cluster);
-    let open_tickets = move || ticket_withdrawals::open_tickets_for(&shared, certified.as_ref());
-    let open_tickets = blocking(open_tickets).await;
+    let open_tickets = {
+        let cluster = Arc::clone(&cluster);
+        blocking(move || ticket_withdrawals::open_tickets_for(&cluster, certified.as_ref())).await
+    };
     // This is true if no other member has received the revocation yet.
     let unheard = cluster.is_log_undelivered().await;
     let promises = &cluster.parts.promises;

@@ -370,8 +370,11 @@ impl<'a> UnreplicatedCounter<'a> {
         let context = &self.cluster.context;
         let view = &context.view;
         // A *keeper* is a member that may write the bucket. While one is available, it copies the paths there.
-        let bucket = view.bucket.get().filter(|_| context.is_keeper());
-        let writes_bucket = bucket.is_some_and(|bucket| bucket.is_reachable());
+        let writes_bucket = context.is_keeper()
+            && view
+                .bucket
+                .get()
+                .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
         let stuck = self.cluster.parts.promises.shortage.missing().stuck;
         // Other members may be full while the server has accepted every request.

@@ -168,7 +168,11 @@ impl SavedBuilds {
 impl SavedBuild {
     /// Returns the build's derivation, or `None` while it could be any of several.
     pub(crate) fn deriver(&self) -> Option<&StorePathHash> {
-        self.derivers.first().filter(|_| self.derivers.len() == 1)
+        if self.derivers.len() == 1 {
+            self.derivers.first()
+        } else {
+            None
+        }
     }
 }
 

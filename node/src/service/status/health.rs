@@ -427,8 +427,12 @@ pub(crate) fn unapplied(cause: &String) -> Problem {
 fn check_nix_store(offer: &OwnStoreStatus) -> Option<Problem> {
     let admit =
         "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
-    let full_path = |path| format!("/nix/store/{path}");
-    let damaged = Vec::from_iter(offer.damaged.iter().map(full_path)).join(" ");
+    let damaged = offer
+        .damaged
+        .iter()
+        .map(|path| format!("/nix/store/{path}"))
+        .collect::<Vec<_>>()
+        .join(" ");
     Some(match &offer.unreadable {
         _ if !damaged.is_empty() => Warning.of(
             "This machine's Nix store has damaged paths",

@@ -82,7 +82,11 @@ impl UpstreamServer {
     /// Records a good response, and logs the end of an outage.
     pub(super) fn record_success(&self, update: impl FnOnce(&mut UpstreamHealth)) {
         let mut health = self.health();
-        let failing_since = health.failing_since.filter(|_| !health.is_healthy());
+        let failing_since = if health.is_healthy() {
+            None
+        } else {
+            health.failing_since
+        };
         update(&mut health);
         let is_healthy = health.is_healthy();
         drop(health);

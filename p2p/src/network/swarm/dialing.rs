@@ -142,7 +142,9 @@ impl SwarmTask<'_> {
         };
         let id = opts.connection_id();
         match self.swarm.dial(opts) {
-            Ok(()) => _ = self.attempts.insert(id, attempt),
+            Ok(()) => {
+                self.attempts.insert(id, attempt);
+            }
             Err(error) => self.on_dial_failed(attempt, &error),
         }
     }

@@ -128,7 +128,9 @@ impl NetworkState {
             NetworkCommand::SuggestAddresses(addresses) => self.suggest_addresses(&addresses),
             NetworkCommand::SetMembers(list) => self.dialer.set_members(list),
             NetworkCommand::SpareRelays(nodes) => self.last_resort_relays = nodes,
-            NetworkCommand::Ban(node, time, why) => _ = self.ban(node, time, why),
+            NetworkCommand::Ban(node, time, why) => {
+                self.ban(node, time, why);
+            }
             // The other commands are dropped with their reply channels, which refuses them.
             _ => {}
         }

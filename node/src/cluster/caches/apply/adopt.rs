@@ -139,8 +139,12 @@ impl DirectoryApplier {
         let is_new = self.local.caches.find_shared(&id).is_none();
         let founded = &config.genesis.name;
         let fallbacks = fallback_names(founded, id);
-        let authors = self.view.directory().last_config_authors(id);
-        let is_own_change = !is_new && authors.contains(&self.view.me);
+        let is_own_change = !is_new
+            && self
+                .view
+                .directory()
+                .last_config_authors(id)
+                .contains(&self.view.me);
         let follow = |here: &CacheName, settings: &mut CacheSettings| {
             // If this node has announced its default period, the local setting stays unset and so follows the default.
             let has_default_period = is_own_change && settings.retention_period.is_none();

@@ -239,11 +239,14 @@ impl LogFile {
         let offset = at + HEAD_LEN as u64;
         // The boundaries between several entries are unknown, so each gets the length 0.
         let single_seq = (seqs.end - seqs.start == 1).then_some(seqs.start);
-        let len = next
-            .checked_sub(offset)
-            .and_then(|len| u32::try_from(len).ok())
-            .filter(|len| single_seq.is_some() && *len <= SEGMENT_LEN_MAX)
-            .unwrap_or(0);
+        let len = if single_seq.is_some() {
+            next.checked_sub(offset)
+                .and_then(|len| u32::try_from(len).ok())
+                .filter(|len| *len <= SEGMENT_LEN_MAX)
+                .unwrap_or(0)
+        } else {
+            0
+        };
         self.entries
             .extend(seqs.map(|seq| (seq, SegmentSpan { offset, len })));
         if let Some(seq) = single_seq

@@ -127,8 +127,11 @@ impl PathRetention {
             let is_known = known
                 .iter()
                 .any(|(_, other)| other.name == pin.name && other.path == pin.path);
-            let directory = self.view.directory();
-            !is_known && !directory.was_unpinned(cache.id, &pin.name, pin.path.hash())
+            !is_known
+                && !self
+                    .view
+                    .directory()
+                    .was_unpinned(cache.id, &pin.name, pin.path.hash())
         });
         if unannounced.is_empty() || !self.writer.may_write(cache.id) {
             return Ok(());
