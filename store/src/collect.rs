@@ -21,7 +21,7 @@ use crate::cache_name::CacheName;
 use crate::cap_thresholds::EvictLimits;
 use crate::collect::live::LiveRecord;
 use crate::error::{Result, StoreError};
-use crate::guard::{CachePathList, EvictPermit, EvictionGuard};
+use crate::guard::{CachePathList, EvictDecision, EvictionGuard};
 use crate::hash::NarHash;
 use crate::index::{NarRow, StoreIndex};
 use crate::liveness::{EvictionCandidate, EvictionCandidates, LastUse, eviction_order};
@@ -104,7 +104,7 @@ impl Store {
     /// published meanwhile. Neither may publish, remove or pin anything.
     pub fn set_eviction_guard(
         &self,
-        clearance: impl Fn(&CacheName, &StorePathHash) -> EvictPermit + Send + Sync + 'static,
+        clearance: impl Fn(&CacheName, &StorePathHash) -> EvictDecision + Send + Sync + 'static,
         confirm: impl Fn(Vec<(CacheName, StorePathHash)>) + Send + Sync + 'static,
     ) {
         let _ = self.inner.guard.set(EvictionGuard {
@@ -126,7 +126,7 @@ impl Store {
     /// Evicts those of these paths that the guard allows, even pinned ones. Their build logs and other objects stay.
     pub fn evict_paths(&self, cache: &CacheName, mut hashes: Vec<StorePathHash>) -> Result<()> {
         let _exclusive = self.inner.publishing.write();
-        hashes.retain(|hash| self.inner.clearance(cache, hash) == EvictPermit::Granted);
+        hashes.retain(|hash| self.inner.clearance(cache, hash) == EvictDecision::Granted);
         self.inner.remove_evicted(cache, hashes)
     }
 
@@ -170,7 +170,7 @@ impl StoreInner {
         without: &CachePathSet,
     ) -> Result<CollectReport> {
         let bytes_before = self.packs.size_bytes();
-        let new_report = |scan: &PathScan| CollectReport {
+        let new_report = |scan: &PathScanResult| CollectReport {
             bytes_before,
             dropped_nars: scan.unreferenced.len() as u64,
             ..CollectReport::default()
@@ -235,7 +235,7 @@ impl StoreInner {
     fn collect_packs(
         &self,
         options: &CollectionOptions,
-        scan: &PathScan,
+        scan: &PathScanResult,
         report: &mut CollectReport,
     ) -> Result<()> {
         let rounds = if options.full { FULL_ROUNDS_MAX } else { 1 };
@@ -365,9 +365,9 @@ impl StoreInner {
         let mut unconfirmed = Vec::new();
         self.find_evictable(excess, |cache, hash, _| {
             match self.clearance(cache, hash) {
-                EvictPermit::Granted => granted.push((cache.clone(), *hash)),
-                EvictPermit::Unconfirmed => unconfirmed.push((cache.clone(), *hash)),
-                EvictPermit::Refused => return false,
+                EvictDecision::Granted => granted.push((cache.clone(), *hash)),
+                EvictDecision::Unconfirmed => unconfirmed.push((cache.clone(), *hash)),
+                EvictDecision::Refused => return false,
             }
             true
         })?;
@@ -402,10 +402,10 @@ impl StoreInner {
         Ok(order)
     }
 
-    fn clearance(&self, cache: &CacheName, hash: &StorePathHash) -> EvictPermit {
+    fn clearance(&self, cache: &CacheName, hash: &StorePathHash) -> EvictDecision {
         match self.guard.get() {
             Some(guard) => (guard.clearance)(cache, hash),
-            None => EvictPermit::Granted,
+            None => EvictDecision::Granted,
         }
     }
 
@@ -454,7 +454,7 @@ impl StoreInner {
         let evictable: CachePathSet = self
             .eviction_order(|_| false)?
             .into_iter()
-            .filter(|(cache, hash, _)| self.clearance(cache, hash) != EvictPermit::Refused)
+            .filter(|(cache, hash, _)| self.clearance(cache, hash) != EvictDecision::Refused)
             .map(|(cache, hash, _)| (cache, hash))
             .collect();
         let index = self.index()?;
@@ -466,7 +466,7 @@ impl StoreInner {
     }
 
     /// Finds the live metadata rows and the droppable NARs, as if the paths in `removed` were gone.
-    fn scan_paths(&self, removed: &CachePathSet) -> Result<PathScan> {
+    fn scan_paths(&self, removed: &CachePathSet) -> Result<PathScanResult> {
         let index = self.index()?;
         let mut referenced = LiveHashSet::default();
         let mut rows = LiveHashSet::default();
@@ -484,7 +484,7 @@ impl StoreInner {
             }
         }
         let rows = rows.seal();
-        Ok(PathScan { unreferenced, rows })
+        Ok(PathScanResult { unreferenced, rows })
     }
 
     /// Returns a test for NARs that no upload waits on: unleased, and once published or past the upload grace period.
@@ -496,8 +496,8 @@ impl StoreInner {
     }
 
     /// Drops unreferenced NARs. Publishing is blocked only while a few are checked again and dropped.
-    fn drop_nars(&self) -> Result<PathScan> {
-        let PathScan { unreferenced, rows } = self.scan_paths(&HashSet::new())?;
+    fn drop_nars(&self) -> Result<PathScanResult> {
+        let PathScanResult { unreferenced, rows } = self.scan_paths(&HashSet::new())?;
         let mut candidates = Vec::from_iter(unreferenced);
         // A NAR whose manifest has vanished is listed only in the set of damaged NARs.
         candidates.extend(self.damaged.read().iter());
@@ -522,7 +522,7 @@ impl StoreInner {
             }
         }
         let unreferenced = dropped;
-        Ok(PathScan { unreferenced, rows })
+        Ok(PathScanResult { unreferenced, rows })
     }
 
     /// Every chunk that a lease, a NAR or a blob (such as a log) needs, and all manifests. Skips the NARs in `without`.
@@ -570,7 +570,7 @@ fn for_each_referenced(
 }
 
 /// The findings of one pass over the paths in the index.
-struct PathScan {
+struct PathScanResult {
     /// Unleased NARs past their grace period that no path refers to.
     unreferenced: BTreeSet<NarHash>,
     /// The metadata rows of the live paths, by their store-wide sequence numbers.

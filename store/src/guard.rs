@@ -5,7 +5,7 @@ use crate::store_path::StorePathHash;
 
 /// The decision of the [eviction guard](crate::Store::set_eviction_guard) for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EvictPermit {
+pub enum EvictDecision {
     /// The path may be evicted.
     Granted,
     /// The path can be evicted if a slow check succeeds, such as a search for its copy in the cluster's S3 bucket.
@@ -21,4 +21,4 @@ pub(crate) struct EvictionGuard {
 }
 
 pub(crate) type CachePathList = Vec<(CacheName, StorePathHash)>;
-type ClearanceCallback = dyn Fn(&CacheName, &StorePathHash) -> EvictPermit + Send + Sync;
+type ClearanceCallback = dyn Fn(&CacheName, &StorePathHash) -> EvictDecision + Send + Sync;

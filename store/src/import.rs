@@ -27,7 +27,7 @@ use crate::nar::{NarLimits, NarListing, NarParser};
 use crate::pool::WorkerCodecs;
 use crate::sha256::Sha256;
 use crate::store::Store;
-use crate::store::append::{ChunkWrite, RecordAppender, SizeCap};
+use crate::store::append::{CapEnforcement, ChunkWriteOutcome, RecordAppender};
 use crate::store::inner::{COPIES_MAX, StoreInner};
 
 mod verified;
@@ -105,7 +105,7 @@ impl Store {
             };
             outcome = outcome.and(checked.and_then(|checked| {
                 if let Some(FramedChunk { entry, frame }) = checked {
-                    appender.chunk(lease, &entry, &frame, SizeCap::Enforced)?;
+                    appender.chunk(lease, &entry, &frame, CapEnforcement::Enforced)?;
                 }
                 Ok(())
             }));
@@ -148,7 +148,7 @@ impl Store {
             match decoded? {
                 Some((framed, chunk)) if missing.is_empty() => {
                     state.add_nar_bytes(&chunk)?;
-                    state.add(&framed, ChunkWrite::AlreadyStored)?;
+                    state.add(&framed, ChunkWriteOutcome::AlreadyStored)?;
                     on_chunk(&framed.entry.id, &chunk);
                 }
                 // Once a chunk is missing, only further missing positions matter.
@@ -200,13 +200,13 @@ impl NarAccumulator {
         Ok(())
     }
 
-    fn add(&mut self, framed: &FramedChunk, stored: ChunkWrite) -> Result<(), ImportError> {
+    fn add(&mut self, framed: &FramedChunk, stored: ChunkWriteOutcome) -> Result<(), ImportError> {
         let FramedChunk { entry, frame } = framed;
         if self.entries.len() == CHUNKS_MAX {
             return Err(ManifestError::Chunks(CHUNKS_MAX + 1).into());
         }
         self.file_hash.update(frame);
-        if stored == ChunkWrite::NewlyStored {
+        if stored == ChunkWriteOutcome::NewlyStored {
             self.new_raw_bytes += u64::from(entry.raw_len);
             self.new_bytes += u64::from(entry.frame_len);
         }
@@ -351,11 +351,14 @@ impl StreamingImport<'_> {
 
     fn write(&mut self, (mut framed, read_at): PreparedChunk) -> Result<(), ImportError> {
         let ManifestEntry { id, raw_len, .. } = framed.entry;
-        let (at, stored) =
-            self.appender
-                .chunk(self.lease, &framed.entry, &framed.frame, SizeCap::Enforced)?;
+        let (at, stored) = self.appender.chunk(
+            self.lease,
+            &framed.entry,
+            &framed.frame,
+            CapEnforcement::Enforced,
+        )?;
         // The manifest must describe the stored frame, and another import may have stored a different one meanwhile.
-        if stored == ChunkWrite::AlreadyStored
+        if stored == ChunkWriteOutcome::AlreadyStored
             && read_at != Some(at)
             && let Some(there) = self.store.read_leased_frame(self.lease, &id, at)?
         {
@@ -410,7 +413,7 @@ impl StoreInner {
     ) -> Result<ImportedNar, ImportError> {
         let listing = match listing.json() {
             // The listing ignores the size cap, so that an import whose chunks all fitted does not fail at its end.
-            Some(json) => self.store_small(lease, json.as_bytes(), SizeCap::Ignored)?,
+            Some(json) => self.store_small(lease, json.as_bytes(), CapEnforcement::Ignored)?,
             None => Vec::new(),
         };
         let manifest = Manifest::new(nar_hash, file_hash, entries, listing)?;
@@ -474,7 +477,7 @@ impl StoreInner {
         &self,
         lease: &Lease,
         bytes: &[u8],
-        cap: SizeCap,
+        cap: CapEnforcement,
     ) -> Result<Vec<ManifestEntry>> {
         let mut encoder = FrameEncoder::new();
         let mut appender = RecordAppender::new(self);

@@ -34,15 +34,15 @@ use crate::manifest::Manifest;
 use crate::pack::FooterEntry;
 use crate::pack_id::PackId;
 use crate::record::{
-    BlobRow, ImportedManifest, MetadataChange, MetadataRow, PathRow, Pin, UploadName,
+    BlobRow, ManifestRecordBody, MetadataChange, MetadataRow, PathRow, Pin, UploadName,
 };
 use crate::store_path::{StorePath, StorePathHash};
 
 pub use families::FAMILY_NAR_LEN_MIN;
-use families::{FamilyScanState, FamilyTable};
+use families::{DeltaBaseScanState, DeltaBaseTable};
 use panics::catch_panic;
 use reserve::LogSpaceReserve;
-use seal::{IndexSealGuard, SealStatus};
+use seal::{IndexChecksumGuard, IndexChecksumStatus};
 pub use summary::CacheTotals;
 use summary::{CacheSummary, CacheSummaryTable, PathWithFileSize};
 
@@ -70,7 +70,7 @@ pub struct NarRow {
 impl NarRow {
     pub(crate) fn new(
         manifest: &Manifest,
-        imported: &ImportedManifest<'_>,
+        imported: &ManifestRecordBody<'_>,
         pack: PackId,
         entry: &FooterEntry,
     ) -> Self {
@@ -141,9 +141,9 @@ pub(crate) struct StoreIndex {
     pub(crate) was_sealed: bool,
     reserve: LogSpaceReserve,
     /// Writes a checksum of the files when dropped. It must be declared after the database, which is then closed first.
-    _seal: IndexSealGuard,
+    _seal: IndexChecksumGuard,
     summaries: CacheSummaryTable,
-    families: Mutex<FamilyTable>,
+    families: Mutex<DeltaBaseTable>,
 }
 
 impl Drop for StoreIndex {
@@ -161,16 +161,16 @@ impl StoreIndex {
     /// **Errors**: [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`];
     /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
     pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Self> {
-        let seal = IndexSealGuard::read(dir);
-        let sealed = IndexSealGuard::check_and_remove(dir);
-        if sealed == SealStatus::Changed {
+        let seal = IndexChecksumGuard::read(dir);
+        let sealed = IndexChecksumGuard::check_and_remove(dir);
+        if sealed == IndexChecksumStatus::Changed {
             let why = "its files changed since they were closed";
             return Err(StoreError::IndexDamaged(why.to_owned()));
         }
         catch_panic(|| {
             let index = Self::open_files(dir, reserve, seal)?;
             // Without a seal, as after a crash, nothing vouches for the files.
-            if sealed == SealStatus::Absent {
+            if sealed == IndexChecksumStatus::Absent {
                 index.read_all()?;
             }
             index.rebuild_paths_by_nar()?;
@@ -197,7 +197,7 @@ impl StoreIndex {
             replacing_nar: Mutex::default(),
             was_sealed: seal.is_some(),
             reserve: LogSpaceReserve::open(dir.join("db"), reserve)?,
-            _seal: IndexSealGuard::new(dir),
+            _seal: IndexChecksumGuard::new(dir),
             summaries: CacheSummaryTable::open(dir, seal),
             families: Mutex::default(),
         })
@@ -421,8 +421,8 @@ impl StoreIndex {
     /// The newest paths of a cache that are versions of the same package as `path`, among those scanned so far.
     pub(crate) fn family(&self, cache: &CacheName, path: &StorePath) -> Result<Vec<StorePathHash>> {
         let mut families = self.families.lock();
-        if matches!(families.scan, FamilyScanState::NotBegun) {
-            families.scan = FamilyScanState::From(Vec::new());
+        if matches!(families.scan, DeltaBaseScanState::NotBegun) {
+            families.scan = DeltaBaseScanState::From(Vec::new());
         }
         self.scan_page(&mut families)?;
         Ok(families.members_of(cache, path))
@@ -433,19 +433,19 @@ impl StoreIndex {
         self.scan_page(&mut self.families.lock())
     }
 
-    fn scan_page(&self, families: &mut FamilyTable) -> Result<bool> {
-        let FamilyScanState::From(from) = families.scan.clone() else {
+    fn scan_page(&self, families: &mut DeltaBaseTable) -> Result<bool> {
+        let DeltaBaseScanState::From(from) = families.scan.clone() else {
             return Ok(false);
         };
         for (number, row) in self.paths.range(from..).enumerate() {
             let (key, row) = row?;
             if number == SCAN_BATCH_LEN {
-                families.scan = FamilyScanState::From(key.to_vec());
+                families.scan = DeltaBaseScanState::From(key.to_vec());
                 return Ok(true);
             }
             families.add(&decode_row(&row, "path")?);
         }
-        families.scan = FamilyScanState::Done;
+        families.scan = DeltaBaseScanState::Done;
         Ok(false)
     }
 

@@ -139,7 +139,7 @@ pub use crate::locator::probe::BenchmarkLocator;
 pub use crate::{
     collect::{CollectReport, CollectionOptions},
     error::{ImportError, StoreError},
-    guard::EvictPermit,
+    guard::EvictDecision,
     import::{AssembleResult, ImportedNar},
     index::{CacheTotals, FAMILY_NAR_LEN_MIN, NarRow},
     lease::Lease,

@@ -4,7 +4,7 @@
 //! - A path is kept while it is in the closure of a *pin*, a root that a user has named.
 //! - Access times propagate from referrer to reference: a library is as recent as the most recent program that needs
 //!   it. Eviction therefore never removes the references of a remaining path. Neither does expiry ([`PathUseGraph`]),
-//!   unless configured to ([`GcScope`]).
+//!   unless configured to ([`RetentionScope`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -91,7 +91,7 @@ pub fn eviction_order(
 
 /// The paths that a use protects from expiry. A pin always protects the whole closure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GcScope {
+pub enum RetentionScope {
     /// The path and its transitive references.
     Closure,
     /// The path alone.
@@ -139,7 +139,7 @@ impl PathUseGraph {
     pub fn unused_since(
         mut self,
         time: u64,
-        scope: GcScope,
+        scope: RetentionScope,
         pinned: impl IntoIterator<Item = StorePathHash>,
     ) -> UnusedPaths {
         self.propagate(scope, pinned);
@@ -158,7 +158,7 @@ impl PathUseGraph {
     /// The number of referrers and the last uses of each inserted path, in no order.
     pub fn summaries(
         mut self,
-        scope: GcScope,
+        scope: RetentionScope,
         pinned: impl IntoIterator<Item = StorePathHash>,
     ) -> impl Iterator<Item = (StorePathHash, UseSummary)> {
         let own_uses = self.used_at.clone();
@@ -178,14 +178,18 @@ impl PathUseGraph {
     }
 
     /// Gives each path the latest time among the pins and uses that protect it.
-    fn propagate(&mut self, scope: GcScope, pinned: impl IntoIterator<Item = StorePathHash>) {
+    fn propagate(
+        &mut self,
+        scope: RetentionScope,
+        pinned: impl IntoIterator<Item = StorePathHash>,
+    ) {
         self.references.sort_unstable();
         self.references.dedup();
         let pinned = pinned
             .into_iter()
             .filter_map(|path| self.numbers.get(&path));
         let mut roots: Vec<(u64, u32)> = pinned.map(|path| (PINNED_TIME, *path)).collect();
-        if scope == GcScope::Closure {
+        if scope == RetentionScope::Closure {
             let used = (0..).zip(&self.used_at);
             roots.extend(used.filter_map(|(path, used_at)| Some(((*used_at)?, path))));
         }
@@ -288,10 +292,10 @@ mod tests {
     }
 
     fn unused(rows: &[(u8, &[u8], u64)], pinned: &[u8]) -> Vec<u8> {
-        unused_beyond(GcScope::Closure, rows, pinned)
+        unused_beyond(RetentionScope::Closure, rows, pinned)
     }
 
-    fn unused_beyond(scope: GcScope, rows: &[(u8, &[u8], u64)], pinned: &[u8]) -> Vec<u8> {
+    fn unused_beyond(scope: RetentionScope, rows: &[(u8, &[u8], u64)], pinned: &[u8]) -> Vec<u8> {
         let mut uses = PathUseGraph::default();
         for (path, references, used_at) in rows {
             uses.insert(hash(*path), *used_at, references.iter().copied().map(hash));
@@ -307,7 +311,9 @@ mod tests {
         uses.insert(hash(2), 200, [hash(3)]);
         uses.insert(hash(3), 10, [hash(9)]);
         uses.insert(hash(4), 150, []);
-        let mut later = uses.unused_since(100, GcScope::Closure, [hash(4)]).later;
+        let mut later = uses
+            .unused_since(100, RetentionScope::Closure, [hash(4)])
+            .later;
         later.sort_unstable();
         assert_eq!(later, [200, 300, 300]);
     }
@@ -339,7 +345,7 @@ mod tests {
     fn protection_scope_limits_uses_but_not_pins() {
         let rows: [(u8, &[u8], u64); 4] =
             [(1, &[2], 100), (2, &[3], 99), (3, &[], 100), (4, &[2], 1)];
-        let unused = |pinned: &[u8]| unused_beyond(GcScope::Path, &rows, pinned);
+        let unused = |pinned: &[u8]| unused_beyond(RetentionScope::Path, &rows, pinned);
         assert_eq!(unused(&[]), [2, 4]);
         assert_eq!(unused(&[4]), [] as [u8; 0]);
     }

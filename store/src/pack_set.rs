@@ -35,12 +35,12 @@ struct PackDirectoryState {
     packs: BTreeMap<PackId, u64>,
     idle: Vec<PackWriter>,
     /// Packs whose writers are checked out or idle.
-    open: BTreeMap<PackId, OpenPack>,
+    open: BTreeMap<PackId, UnfinishedPack>,
     /// Cached file handles of sealed packs, the most recently used last.
     handles: VecDeque<Arc<PackFile>>,
 }
 
-struct OpenPack {
+struct UnfinishedPack {
     file: Arc<PackFile>,
     /// The sequence numbers of its rows so far.
     seqs: SeqRange,
@@ -104,7 +104,7 @@ impl PackDirectory {
         let id = PackId::from_bytes(random());
         let salt = PackSalt::from_bytes(random());
         let writer = PackWriter::create(&self.root, id, salt)?;
-        let open = OpenPack {
+        let open = UnfinishedPack {
             file: Arc::clone(writer.file()),
             seqs: SeqRange::EMPTY,
             chunks: Vec::new(),

@@ -46,7 +46,7 @@ pub const BODY_LEN_MAX: usize = 128 << 20;
 pub enum RecordKind {
     /// A frame; the key is its [`ChunkId`].
     Chunk = 1,
-    /// An [`ImportedManifest`]; the key is the NarHash.
+    /// An [`ManifestRecordBody`]; the key is the NarHash.
     Manifest = 2,
     /// A [`MetadataRow`]; the key is zero.
     MetadataRow = 3,
@@ -151,7 +151,7 @@ impl RecordHeader {
 ///
 /// **Shape**: sequence number (8 bytes, little endian), import time (8 bytes), encoded [`Manifest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ImportedManifest<'a> {
+pub struct ManifestRecordBody<'a> {
     /// Orders this import among all rows of the store.
     pub seq: u64,
     /// When the NAR was imported, in seconds since 1970.
@@ -160,7 +160,7 @@ pub struct ImportedManifest<'a> {
     pub manifest: &'a [u8],
 }
 
-impl<'a> ImportedManifest<'a> {
+impl<'a> ManifestRecordBody<'a> {
     /// The body's bytes.
     pub fn encode(&self) -> Vec<u8> {
         let numbers = [self.seq, self.imported_at].map(u64::to_le_bytes);
@@ -168,8 +168,8 @@ impl<'a> ImportedManifest<'a> {
     }
 
     /// Reads a body; `None` if it is too short.
-    pub fn decode(body: &'a [u8]) -> Option<ImportedManifest<'a>> {
-        body.get(16..).map(|manifest| ImportedManifest {
+    pub fn decode(body: &'a [u8]) -> Option<ManifestRecordBody<'a>> {
+        body.get(16..).map(|manifest| ManifestRecordBody {
             seq: u64_at(body, 0),
             imported_at: u64_at(body, 8),
             manifest,
@@ -177,8 +177,8 @@ impl<'a> ImportedManifest<'a> {
     }
 
     /// Reads a body and its manifest; `None` if either is invalid.
-    pub fn decode_full(body: &'a [u8]) -> Option<(ImportedManifest<'a>, Manifest)> {
-        let imported = ImportedManifest::decode(body)?;
+    pub fn decode_full(body: &'a [u8]) -> Option<(ManifestRecordBody<'a>, Manifest)> {
+        let imported = ManifestRecordBody::decode(body)?;
         let manifest = Manifest::decode(imported.manifest).ok()?;
         Some((imported, manifest))
     }
@@ -247,7 +247,7 @@ impl MetadataChange {
 /// **Shape**: the unknown narinfo lines of [`PathRow::info`], `pushed_at` and `pushers` come last. The encoding is by
 /// position, so each is written if it or a later one differs from its default. Older releases read none of them.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(from = "StoredPath")]
+#[serde(from = "RawPathRow")]
 pub struct PathRow {
     /// The cache.
     pub cache: CacheName,
@@ -262,7 +262,7 @@ pub struct PathRow {
 }
 
 #[derive(Deserialize)]
-struct StoredPath {
+struct RawPathRow {
     cache: CacheName,
     info: PathInfo,
     published_at: u64,
@@ -287,8 +287,8 @@ where
     Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
-impl From<StoredPath> for PathRow {
-    fn from(stored: StoredPath) -> Self {
+impl From<RawPathRow> for PathRow {
+    fn from(stored: RawPathRow) -> Self {
         let mut info = stored.info;
         info.other_lines = stored.other_lines.iter().collect();
         Self {
@@ -474,13 +474,13 @@ mod tests {
 
     #[test]
     fn imported_manifests_round_trip() {
-        let body = ImportedManifest {
+        let body = ManifestRecordBody {
             seq: 3,
             imported_at: 4,
             manifest: b"abc",
         };
-        assert_eq!(ImportedManifest::decode(&body.encode()), Some(body));
-        assert_eq!(ImportedManifest::decode(&[0; 15]), None);
+        assert_eq!(ManifestRecordBody::decode(&body.encode()), Some(body));
+        assert_eq!(ManifestRecordBody::decode(&[0; 15]), None);
     }
 
     proptest! {

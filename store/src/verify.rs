@@ -13,7 +13,7 @@ use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
 use crate::pack::scan::read_contents;
 use crate::pack::{FooterEntry, PackFile};
-use crate::record::{ImportedManifest, MetadataRow, PathRow, RecordKind};
+use crate::record::{ManifestRecordBody, MetadataRow, PathRow, RecordKind};
 use crate::sha256::Sha256;
 use crate::store::Store;
 use crate::store::inner::{StoreInner, footer_entry};
@@ -90,7 +90,7 @@ impl Store {
         let total = (packs.len() + nars.len()) as u64;
         let mut at = VerifyProgress { done: 0, total };
         let mut report = VerifyReport::default();
-        let mut scan = VerifyFindings::default();
+        let mut scan = PackScanResult::default();
         for pack in packs.keys() {
             if let Some(file) = store.packs.file(*pack)? {
                 store.verify_pack(&file, &mut scan, &mut report)?;
@@ -163,7 +163,7 @@ impl StoreInner {
     fn verify_pack(
         &self,
         pack: &Arc<PackFile>,
-        scan: &mut VerifyFindings,
+        scan: &mut PackScanResult,
         report: &mut VerifyReport,
     ) -> Result<()> {
         let mut decoder = FrameDecoder::new();
@@ -189,7 +189,7 @@ impl StoreInner {
     ///
     /// A damaged row cannot be identified, so all damaged rows count as needed while the index has a row that is in no
     /// pack.
-    fn assess_damage(&self, scan: &VerifyFindings, report: &mut VerifyReport) -> Result<()> {
+    fn assess_damage(&self, scan: &PackScanResult, report: &mut VerifyReport) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());
         }
@@ -210,7 +210,7 @@ impl StoreInner {
 
     /// Commits the rows that only the index still has again, then rewrites the damaged packs without their bad records.
     /// Skips packs that an upload or download is using.
-    fn drop_damaged_records(&self, scan: &VerifyFindings) -> Result<()> {
+    fn drop_damaged_records(&self, scan: &PackScanResult) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());
         }
@@ -275,7 +275,7 @@ impl StoreInner {
 }
 
 #[derive(Default)]
-struct VerifyFindings {
+struct PackScanResult {
     damaged: Vec<(Arc<PackFile>, FooterEntry)>,
     /// Sequence numbers of the intact rows.
     rows: HashSet<u64>,
@@ -290,7 +290,7 @@ fn is_intact(pack: &PackFile, entry: &FooterEntry, decoder: &mut FrameDecoder) -
         RecordKind::Chunk => decoder
             .decode(&body, entry.raw_len as usize)
             .is_ok_and(|chunk| ChunkId::of(&chunk).as_bytes() == &entry.key),
-        RecordKind::Manifest => ImportedManifest::decode_full(&body)
+        RecordKind::Manifest => ManifestRecordBody::decode_full(&body)
             .is_some_and(|(_, manifest)| manifest.nar_hash().as_bytes() == &entry.key),
         RecordKind::MetadataRow => MetadataRow::decode(&body).is_some(),
         RecordKind::Footer => false,

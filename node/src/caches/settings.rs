@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, ClusterId};
-use attic_store::liveness::GcScope;
+use attic_store::liveness::RetentionScope;
 use attic_store::{CacheName, PublicKey, StoreDir};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -181,11 +181,11 @@ impl CacheSettings {
     }
 
     /// Whether using a path retains its closure or only the path.
-    pub(crate) fn scope(&self) -> GcScope {
+    pub(crate) fn scope(&self) -> RetentionScope {
         if self.keep_references {
-            GcScope::Closure
+            RetentionScope::Closure
         } else {
-            GcScope::Path
+            RetentionScope::Path
         }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
-use attic_store::{CacheName, EvictPermit, StorePathHash};
+use attic_store::{CacheName, EvictDecision, StorePathHash};
 
 use crate::cluster::paths::eviction::eviction_clearance;
 use crate::jobs::state::JobContext;
@@ -20,12 +20,12 @@ pub(crate) fn install_eviction_guard(jobs: &Arc<JobContext>) {
     jobs.local.store.set_eviction_guard(
         move |cache, hash| {
             let Some(jobs) = jobs_for_clearance.upgrade() else {
-                return EvictPermit::Refused;
+                return EvictDecision::Refused;
             };
             let cluster = jobs.cluster.get();
             let announcer = cluster.as_ref().map(|cluster| &*cluster.parts.announcer);
             let clearance = eviction_clearance(&jobs.local, announcer, cache, hash);
-            if clearance == EvictPermit::Granted
+            if clearance == EvictDecision::Granted
                 && let Some(cluster) = cluster
             {
                 cluster.parts.retention.save_use(cache, hash);
@@ -40,7 +40,7 @@ pub(crate) fn install_eviction_guard(jobs: &Arc<JobContext>) {
     );
 }
 
-/// Looks for paths in the cluster's S3 bucket. Those found turn from [`EvictPermit::Unconfirmed`] to granted. Blocks.
+/// Looks for paths in the cluster's S3 bucket. Those found turn from [`EvictDecision::Unconfirmed`] to granted. Blocks.
 fn confirm_in_bucket(jobs: &JobContext, paths: Vec<(CacheName, StorePathHash)>) {
     let Some(cluster) = jobs.cluster.get() else {
         return;

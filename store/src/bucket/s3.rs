@@ -37,7 +37,7 @@ use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use bytes::Bytes;
 use clock::ServerClock;
-use failure::{AttemptFailure, S3Request, invalid_response};
+use failure::{AttemptFailure, S3ErrorContext, invalid_response};
 use limiter::{ConcurrencyLimiter, RequestPermit};
 use options::build_client;
 use response::{check_range, content_length, declared_len, read_body, with_range};
@@ -111,9 +111,9 @@ impl S3Bucket {
         &'a self,
         operation: BucketOp,
         key: &'a str,
-    ) -> Result<S3Request<'a>, BucketError> {
+    ) -> Result<S3ErrorContext<'a>, BucketError> {
         operation.check_key(key)?;
-        Ok(S3Request {
+        Ok(S3ErrorContext {
             operation,
             key,
             bucket: &self.name,
@@ -126,7 +126,7 @@ impl S3Bucket {
 
     fn classify_error<E>(
         &self,
-        target: S3Request<'_>,
+        target: S3ErrorContext<'_>,
         error: SdkError<E, HttpResponse>,
     ) -> AttemptFailure
     where
@@ -140,7 +140,7 @@ impl S3Bucket {
     /// put is repeated only after it was throttled or refused, since any other attempt may have written its key.
     async fn with_retries<T, F>(
         &self,
-        target: S3Request<'_>,
+        target: S3ErrorContext<'_>,
         bytes: u64,
         request: impl Fn() -> F,
     ) -> Result<T, BucketError>
@@ -264,7 +264,7 @@ impl S3Bucket {
     }
 
     /// Records the final error of an operation.
-    fn record_failure(&self, target: S3Request<'_>, error: BucketError) -> BucketError {
+    fn record_failure(&self, target: S3ErrorContext<'_>, error: BucketError) -> BucketError {
         let mut state = self.state.lock();
         let now = SystemTime::now();
         if state.health.record(target.operation, Some(&error), now) {
@@ -276,7 +276,7 @@ impl S3Bucket {
     /// Uploads an object in one attempt, and returns how long that took.
     async fn put_once(
         &self,
-        target: S3Request<'_>,
+        target: S3ErrorContext<'_>,
         body: Bytes,
     ) -> Result<Duration, AttemptFailure> {
         let began = Instant::now();
@@ -292,7 +292,7 @@ impl S3Bucket {
     /// Reads `range` of an object, or else all of it if it has at most `len_max` bytes.
     async fn read(
         &self,
-        target: S3Request<'_>,
+        target: S3ErrorContext<'_>,
         range: Option<&Range<u64>>,
         len_max: u64,
     ) -> Result<Bytes, AttemptFailure> {
@@ -318,7 +318,7 @@ impl S3Bucket {
         Ok(body)
     }
 
-    async fn read_len(&self, target: S3Request<'_>) -> Result<Option<u64>, AttemptFailure> {
+    async fn read_len(&self, target: S3ErrorContext<'_>) -> Result<Option<u64>, AttemptFailure> {
         let head = self.client.head_object().bucket(&self.options.bucket);
         let sent = head.key(self.full_key(target.key)).send().await;
         match sent.map_err(|error| self.classify_error(target, error)) {
@@ -331,7 +331,7 @@ impl S3Bucket {
     /// Reads the page after a key, or from the continuation token of an empty page.
     async fn read_page(
         &self,
-        target: S3Request<'_>,
+        target: S3ErrorContext<'_>,
         after: Option<&str>,
         continuation: Option<String>,
     ) -> Result<ListResponse, AttemptFailure> {
@@ -383,7 +383,7 @@ impl S3Bucket {
         }
     }
 
-    async fn delete_once(&self, target: S3Request<'_>) -> Result<(), AttemptFailure> {
+    async fn delete_once(&self, target: S3ErrorContext<'_>) -> Result<(), AttemptFailure> {
         let delete = self.client.delete_object().bucket(&self.options.bucket);
         let sent = delete.key(self.full_key(target.key)).send().await;
         match sent.map_err(|error| self.classify_error(target, error)) {

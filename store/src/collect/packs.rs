@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use crate::cap_thresholds::EvictLimits;
 use crate::collect::live::{LiveHashSet, LiveRecord};
 use crate::collect::throttle::RewriteThrottle;
-use crate::collect::{CollectReport, CollectionOptions, PathScan};
+use crate::collect::{CollectReport, CollectionOptions, PathScanResult};
 use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{NarRow, SeqRange};
@@ -18,7 +18,7 @@ use crate::locator::ChunkLocation;
 use crate::pack::scan::read_contents;
 use crate::pack::{FooterEntry, PackFile};
 use crate::pack_id::PackId;
-use crate::record::{ImportedManifest, MetadataRow, RecordKind};
+use crate::record::{ManifestRecordBody, MetadataRow, RecordKind};
 use crate::store::append::RecordAppender;
 use crate::store::inner::StoreInner;
 use crate::store::progress::CollectionProgress;
@@ -73,7 +73,7 @@ impl StoreInner {
     pub(super) fn rewrite_packs(
         &self,
         options: &CollectionOptions,
-        scan: &PathScan,
+        scan: &PathScanResult,
         thresholds: Option<EvictLimits>,
         report: &mut CollectReport,
     ) -> Result<u64> {
@@ -136,7 +136,7 @@ impl StoreInner {
     pub(super) fn dry_run_packs(
         &self,
         options: &CollectionOptions,
-        scan: &PathScan,
+        scan: &PathScanResult,
         report: &mut CollectReport,
     ) -> Result<u64> {
         let mut deferred_garbage = 0;
@@ -215,7 +215,7 @@ impl StoreInner {
     fn choose_victims(
         &self,
         options: &CollectionOptions,
-        scan: &PathScan,
+        scan: &PathScanResult,
         live: &LiveHashSet,
     ) -> Result<Vec<PackUsage>> {
         let rule = if options.full {
@@ -260,7 +260,7 @@ impl StoreInner {
         file: &PackFile,
         len: u64,
         entries: &[FooterEntry],
-        scan: &PathScan,
+        scan: &PathScanResult,
         live: &LiveHashSet,
         rule: LivenessRule,
     ) -> Result<PackUsage> {
@@ -394,7 +394,7 @@ impl StoreInner {
                 out.append_chunk_copy(None, id, header.raw_len, &body)?;
             }
             RecordKind::Manifest => {
-                let Some((imported, manifest)) = ImportedManifest::decode_full(&body) else {
+                let Some((imported, manifest)) = ManifestRecordBody::decode_full(&body) else {
                     return Ok(false);
                 };
                 let row = out.manifest_copy(&manifest, &imported)?;

@@ -12,7 +12,7 @@ use crate::manifest::{Manifest, ManifestEntry};
 use crate::nar::NarListing;
 use crate::sha256::Sha256;
 use crate::store::Store;
-use crate::store::append::{ChunkWrite, RecordAppender, SizeCap};
+use crate::store::append::{CapEnforcement, ChunkWriteOutcome, RecordAppender};
 
 impl Store {
     /// Stores the NAR of `manifest` with its file `listing`. The lease protects its chunks from garbage collection.
@@ -65,7 +65,7 @@ impl Store {
             for (position, frame) in positions.iter().zip(frames) {
                 let entry = &entries[*position];
                 let stored = self.store_frame_unchanged(&mut appender, lease, entry, &frame)?;
-                if stored == ChunkWrite::NewlyStored {
+                if stored == ChunkWriteOutcome::NewlyStored {
                     new.push(entry);
                 }
             }
@@ -85,9 +85,9 @@ impl Store {
         lease: &Lease,
         entry: &ManifestEntry,
         frame: &[u8],
-    ) -> Result<ChunkWrite, ImportError> {
-        let (at, stored) = appender.chunk(lease, entry, frame, SizeCap::Enforced)?;
-        if stored == ChunkWrite::AlreadyStored
+    ) -> Result<ChunkWriteOutcome, ImportError> {
+        let (at, stored) = appender.chunk(lease, entry, frame, CapEnforcement::Enforced)?;
+        if stored == ChunkWriteOutcome::AlreadyStored
             && self.stored_frame(lease, entry, Some(at))?.as_deref() != Some(frame)
         {
             return Err(ImportError::FrameMismatch);

@@ -15,15 +15,15 @@ use crate::store_path::{StorePath, StorePathHash};
 pub const FAMILY_NAR_LEN_MIN: u64 = 4 << 10;
 
 #[derive(Default)]
-pub(super) struct FamilyTable {
+pub(super) struct DeltaBaseTable {
     /// Each bucket is sorted from new to old. Families whose keys end in the same bits share a bucket.
-    buckets: HashMap<u16, Vec<FamilyEntry>>,
-    pub(super) scan: FamilyScanState,
+    buckets: HashMap<u16, Vec<DeltaBaseEntry>>,
+    pub(super) scan: DeltaBaseScanState,
 }
 
 /// How far the stored paths have been read. Before the first use, changes are ignored, as the scan will find them.
 #[derive(Clone, Default)]
-pub(super) enum FamilyScanState {
+pub(super) enum DeltaBaseScanState {
     #[default]
     NotBegun,
     /// The next page begins at this key of the index.
@@ -31,21 +31,22 @@ pub(super) enum FamilyScanState {
     Done,
 }
 
-struct FamilyEntry {
+struct DeltaBaseEntry {
     key: u64,
     /// The low 32 bits of the time, which are enough for ordering.
     published_at: u32,
     hash: StorePathHash,
 }
 
-impl FamilyTable {
+impl DeltaBaseTable {
     pub(super) fn add(&mut self, row: &PathRow) {
-        if matches!(self.scan, FamilyScanState::NotBegun) || row.info.nar_size < FAMILY_NAR_LEN_MIN
+        if matches!(self.scan, DeltaBaseScanState::NotBegun)
+            || row.info.nar_size < FAMILY_NAR_LEN_MIN
         {
             return;
         }
         self.remove(row);
-        let entry = FamilyEntry {
+        let entry = DeltaBaseEntry {
             key: family_key(&row.cache, &row.info.path),
             published_at: row.published_at as u32,
             hash: *row.info.path.hash(),

@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 use twox_hash::XxHash3_64;
 
 /// Seals an index on drop. Must be dropped after the last database handle.
-pub(super) struct IndexSealGuard {
+pub(super) struct IndexChecksumGuard {
     dir: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SealStatus {
+pub(super) enum IndexChecksumStatus {
     /// The files are unchanged since closing.
     Intact,
     /// The files changed since closing.
@@ -27,7 +27,7 @@ pub(super) enum SealStatus {
     Absent,
 }
 
-impl IndexSealGuard {
+impl IndexChecksumGuard {
     /// Creates the guard for the open index in `dir`, and removes any old seal.
     pub(super) fn new(dir: &Path) -> Self {
         let _ = fs::remove_file(dir.join(FILE));
@@ -37,16 +37,16 @@ impl IndexSealGuard {
     }
 
     /// Verifies and removes the seal of the index in `dir`. Reads all its files.
-    pub(super) fn check_and_remove(dir: &Path) -> SealStatus {
+    pub(super) fn check_and_remove(dir: &Path) -> IndexChecksumStatus {
         let written = Self::read(dir);
         let _ = fs::remove_file(dir.join(FILE));
         let Some(written) = written else {
-            return SealStatus::Absent;
+            return IndexChecksumStatus::Absent;
         };
         if digest(dir).is_ok_and(|digest| digest == written) {
-            SealStatus::Intact
+            IndexChecksumStatus::Intact
         } else {
-            SealStatus::Changed
+            IndexChecksumStatus::Changed
         }
     }
 
@@ -69,7 +69,7 @@ impl IndexSealGuard {
     }
 }
 
-impl Drop for IndexSealGuard {
+impl Drop for IndexChecksumGuard {
     fn drop(&mut self) {
         if self.write().is_err() {
             // Without a seal, the next start checks the index by reading every row.

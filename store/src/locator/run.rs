@@ -52,7 +52,7 @@ pub(super) struct RunMetadata {
     pub(super) span: FlushSpan,
     pub(super) fence: Vec<u64>,
     pub(super) filter: BloomFilter,
-    pub(super) packs: Vec<RunPackCount>,
+    pub(super) packs: Vec<PackEntryCount>,
 }
 
 /// The range of flushes whose entries a run contains, by sequence number, both ends included.
@@ -63,7 +63,7 @@ pub(super) struct FlushSpan {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RunPackCount {
+pub(super) struct PackEntryCount {
     pub(super) id: PackId,
     pub(super) entries: u32,
 }
@@ -278,8 +278,8 @@ impl RunMetadataReader<'_> {
         self.read_items(count, |bytes: &[u8; 8]| u64::from_le_bytes(*bytes))
     }
 
-    fn read_packs(&mut self, count: usize) -> Option<Vec<RunPackCount>> {
-        self.read_items(count, |bytes: &[u8; PACK_LEN]| RunPackCount {
+    fn read_packs(&mut self, count: usize) -> Option<Vec<PackEntryCount>> {
+        self.read_items(count, |bytes: &[u8; PACK_LEN]| PackEntryCount {
             id: PackId::from_bytes(array_at(bytes, 0)),
             entries: u32_at(bytes, 16),
         })

@@ -11,7 +11,7 @@ use twox_hash::XxHash3_64;
 use crate::atomic_file::{AtomicFile, DEFAULT_MODE};
 use crate::locator::filter::{BloomFilter, id_word};
 use crate::locator::page::{self, ENTRIES_PER_PAGE, PageEntry};
-use crate::locator::run::{FlushSpan, RunMetadata, RunPackCount, RunTrailer, SortedRun};
+use crate::locator::run::{FlushSpan, PackEntryCount, RunMetadata, RunTrailer, SortedRun};
 use crate::pack_id::PackId;
 
 /// Writes a run to a temporary file, which is removed on drop.
@@ -34,7 +34,9 @@ impl RunWriter {
     ) -> io::Result<Self> {
         let path = dir.join(span.file_name());
         let file = AtomicFile::create(&path, DEFAULT_MODE)?;
-        let packs = packs.into_iter().map(|id| RunPackCount { id, entries: 0 });
+        let packs = packs
+            .into_iter()
+            .map(|id| PackEntryCount { id, entries: 0 });
         let tail = RunMetadata {
             entries: 0,
             span,

@@ -13,7 +13,7 @@ use crate::manifest::{Manifest, ManifestEntry};
 use crate::pack::FooterEntry;
 use crate::pack::writer::PackWriter;
 use crate::pack_id::PackId;
-use crate::record::{HEADER_LEN, ImportedManifest, MetadataRow, RecordHeader, RecordKind};
+use crate::record::{HEADER_LEN, ManifestRecordBody, MetadataRow, RecordHeader, RecordKind};
 use crate::store::inner::StoreInner;
 use crate::store::timeline::now;
 
@@ -38,19 +38,19 @@ impl<'a> RecordAppender<'a> {
         lease: &Lease,
         entry: &ManifestEntry,
         frame: &[u8],
-        cap: SizeCap,
-    ) -> Result<(ChunkLocation, ChunkWrite)> {
+        cap: CapEnforcement,
+    ) -> Result<(ChunkLocation, ChunkWriteOutcome)> {
         if let Some(at) = self.store.locate(lease, &entry.id)? {
-            return Ok((at, ChunkWrite::AlreadyStored));
+            return Ok((at, ChunkWriteOutcome::AlreadyStored));
         }
         let len = (HEADER_LEN + frame.len()) as u64;
-        if cap == SizeCap::Enforced && !self.store.has_space(len)? {
+        if cap == CapEnforcement::Enforced && !self.store.has_space(len)? {
             // Return the writer first, so its pack's garbage can be collected too.
             self.check_in();
             self.store.make_space(len)?;
         }
         self.append_chunk_copy(Some(lease), entry.id, entry.raw_len, frame)
-            .map(|at| (at, ChunkWrite::NewlyStored))
+            .map(|at| (at, ChunkWriteOutcome::NewlyStored))
     }
 
     /// Stores a frame regardless of other copies and the size cap, because collection copies before it deletes.
@@ -79,7 +79,7 @@ impl<'a> RecordAppender<'a> {
         self.store.writable_index()?.reserve_space(NAR_ROW_LEN)?;
         // The clock's history must know that a stored timestamp comes from its current setting.
         self.store.timeline.mark_used();
-        let imported = ImportedManifest {
+        let imported = ManifestRecordBody {
             seq: self.store.seq.next()?,
             imported_at: now(),
             manifest: &manifest.encode(),
@@ -93,7 +93,7 @@ impl<'a> RecordAppender<'a> {
     pub(crate) fn manifest_copy(
         &mut self,
         manifest: &Manifest,
-        imported: &ImportedManifest<'_>,
+        imported: &ManifestRecordBody<'_>,
     ) -> Result<NarRow> {
         let key = *manifest.nar_hash().as_bytes();
         let body = imported.encode();
@@ -162,13 +162,13 @@ const NAR_ROW_LEN: u64 = 256;
 
 /// Whether a write must fit under the size cap. The file listing of a NAR whose chunks are stored need not.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SizeCap {
+pub(crate) enum CapEnforcement {
     Enforced,
     Ignored,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ChunkWrite {
+pub(crate) enum ChunkWriteOutcome {
     AlreadyStored,
     NewlyStored,
 }

@@ -15,10 +15,10 @@ use crate::cache_name::CacheName;
 use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
 use crate::index::{CacheTotals, NarRow, StoreIndex};
-use crate::liveness::{GcScope, PathUseGraph, UnusedPaths};
+use crate::liveness::{PathUseGraph, RetentionScope, UnusedPaths};
 use crate::record::{BlobRow, MetadataChange, PathRow, Pin, UploadName};
 use crate::store::Store;
-use crate::store::append::SizeCap;
+use crate::store::append::CapEnforcement;
 use crate::store::inner::StoreInner;
 use crate::store::timeline::now;
 use crate::store_path::{StorePath, StorePathHash};
@@ -294,7 +294,9 @@ impl Store {
     /// Stores a small object of a cache: a log, a build trace. Durable when this returns.
     pub fn put_blob(&self, cache: &CacheName, key: &str, bytes: &[u8]) -> Result<(), ImportError> {
         let lease = self.lease();
-        let entries = self.inner.store_small(&lease, bytes, SizeCap::Enforced)?;
+        let entries = self
+            .inner
+            .store_small(&lease, bytes, CapEnforcement::Enforced)?;
         let row = BlobRow {
             cache: cache.clone(),
             key: key.to_owned(),
@@ -373,7 +375,7 @@ impl Store {
         &self,
         cache: &CacheName,
         time: u64,
-        scope: GcScope,
+        scope: RetentionScope,
     ) -> Result<UnusedPaths> {
         let mut uses = PathUseGraph::default();
         let index = self.inner.index()?;
@@ -395,7 +397,12 @@ impl Store {
 
     /// Removes the paths that [`Store::unused_since`] returns, sparing any that are published, served or pinned
     /// meanwhile. After an error, some paths may already be removed.
-    pub fn expire(&self, cache: &CacheName, time: u64, scope: GcScope) -> Result<UnusedPaths> {
+    pub fn expire(
+        &self,
+        cache: &CacheName,
+        time: u64,
+        scope: RetentionScope,
+    ) -> Result<UnusedPaths> {
         // Most runs find nothing, and need not block pushes for a scan.
         let unused = self.unused_since(cache, time, scope)?;
         if unused.paths.is_empty() {

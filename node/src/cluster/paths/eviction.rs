@@ -6,7 +6,7 @@
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
-use attic_store::{CacheName, EvictPermit, PathInfo, StorePathHash};
+use attic_store::{CacheName, EvictDecision, PathInfo, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
@@ -23,18 +23,18 @@ enum CopyRole {
     /// The path's record and promise are not in the log yet.
     Unannounced,
     /// This node has promised the path, or nobody has. The value says whether the bucket's copy allows the eviction.
-    Needed(EvictPermit),
+    Needed(EvictDecision),
     /// Only other members have promised the path, or it has no live record, or this node [`is_standalone`].
     Spare,
 }
 
 /// Allows evicting a copy that is spare or exists elsewhere. `is_upstream` verifies a signature, so it is called last.
-fn may_evict(copy: CopyRole, is_upstream: impl FnOnce() -> bool) -> EvictPermit {
+fn may_evict(copy: CopyRole, is_upstream: impl FnOnce() -> bool) -> EvictDecision {
     match copy {
-        CopyRole::Spare | CopyRole::Needed(EvictPermit::Granted) => EvictPermit::Granted,
-        _ if is_upstream() => EvictPermit::Granted,
+        CopyRole::Spare | CopyRole::Needed(EvictDecision::Granted) => EvictDecision::Granted,
+        _ if is_upstream() => EvictDecision::Granted,
         CopyRole::Needed(by_bucket) => by_bucket,
-        CopyRole::Unknown | CopyRole::Unannounced => EvictPermit::Refused,
+        CopyRole::Unknown | CopyRole::Unannounced => EvictDecision::Refused,
     }
 }
 
@@ -44,17 +44,17 @@ pub(crate) fn eviction_clearance(
     announcer: Option<&PathAnnouncer>,
     cache: &CacheName,
     hash: &StorePathHash,
-) -> EvictPermit {
+) -> EvictDecision {
     let cache = local.caches.find(cache.as_str());
     // A cache that is not shared with the cluster has no copies to protect.
     let Some(cache) = cache.and_then(|cache| SharedCache::from_cache(&cache)) else {
-        return EvictPermit::Granted;
+        return EvictDecision::Granted;
     };
     let row = match local.store.path(&cache.name, hash) {
         Ok(Some(row)) => row,
         // A damaged path does not count as a copy.
-        Ok(None) => return EvictPermit::Granted,
-        Err(_) => return EvictPermit::Refused,
+        Ok(None) => return EvictDecision::Granted,
+        Err(_) => return EvictDecision::Refused,
     };
     let copy = match announcer {
         Some(announcer) if cache.settings.left.is_none() => copy_role(announcer, cache.id, &row),
@@ -91,7 +91,7 @@ pub(crate) fn is_safe_elsewhere(
 ) -> bool {
     let path = (cache.id, *info.path.hash());
     let copy = CopyRole::Needed(promises.bucket_copies.clearance(path));
-    may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != EvictPermit::Refused
+    may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != EvictDecision::Refused
 }
 
 /// Returns whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
@@ -101,7 +101,7 @@ pub(crate) fn is_standalone(context: &ClusterContext) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use attic_store::EvictPermit::{Granted, Refused, Unconfirmed};
+    use attic_store::EvictDecision::{Granted, Refused, Unconfirmed};
 
     use super::*;
 

@@ -15,7 +15,7 @@ use crate::clock_offset::ClockOffset;
 
 /// The operation, key and bucket of a request, which its errors name.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct S3Request<'a> {
+pub(super) struct S3ErrorContext<'a> {
     pub(super) operation: BucketOp,
     /// Without the bucket's prefix.
     pub(super) key: &'a str,
@@ -102,7 +102,7 @@ impl AttemptFailure {
 
     /// Converts the last attempt's failure to the caller's error. If any attempt at a write `may_be_applied`, the error
     /// is `Unclear`, which tells the caller that the write may have happened.
-    pub(super) fn error(self, target: S3Request<'_>, may_be_applied: bool) -> BucketError {
+    pub(super) fn error(self, target: S3ErrorContext<'_>, may_be_applied: bool) -> BucketError {
         let is_unclear = target.operation.is_write() && may_be_applied;
         let bucket = target.bucket.to_owned();
         let reason = match self {
@@ -128,7 +128,7 @@ impl AttemptFailure {
 
 /// Classifies an SDK error. `ahead` is the seconds by which the server's clock is ahead of this machine's, if known.
 pub(super) fn classify_sdk_error<E>(
-    target: S3Request<'_>,
+    target: S3ErrorContext<'_>,
     ahead: Option<i64>,
     credentials: &S3Credentials,
     error: SdkError<E, HttpResponse>,
@@ -164,7 +164,7 @@ where
 }
 
 /// Classifies a failure to get an access key. A key server may work on retry, but a wrong configuration will not.
-fn missing_key_failure(target: S3Request<'_>, error: &CredentialsError) -> AttemptFailure {
+fn missing_key_failure(target: S3ErrorContext<'_>, error: &CredentialsError) -> AttemptFailure {
     let reason = format!("no credentials for S3: {}", root_cause(error));
     if let CredentialsError::InvalidConfiguration(_) = error {
         let bucket = target.bucket.to_owned();
@@ -216,7 +216,11 @@ impl ErrorResponse {
     }
 }
 
-fn classify(target: S3Request<'_>, ahead: Option<i64>, response: &ErrorResponse) -> AttemptFailure {
+fn classify(
+    target: S3ErrorContext<'_>,
+    ahead: Option<i64>,
+    response: &ErrorResponse,
+) -> AttemptFailure {
     let bucket = target.bucket.to_owned();
     let key = target.key.to_owned();
     // For a put or a listing, a 404 cannot mean that the object is missing.
@@ -256,7 +260,7 @@ fn classify(target: S3Request<'_>, ahead: Option<i64>, response: &ErrorResponse)
 
 /// The error for a range that starts past the end of the object. `response::with_range` later sets `wanted` to the end
 /// of the requested range, and limits `len`, which is `u64::MAX` if the server did not state it.
-fn truncated(target: S3Request<'_>, content_range: Option<&str>) -> BucketError {
+fn truncated(target: S3ErrorContext<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());
     BucketError::Truncated {
         key: target.key.to_owned(),
@@ -276,7 +280,7 @@ pub(super) fn timed_out(time: Duration) -> AttemptFailure {
     AttemptFailure::Timeout(format!("no answer in {} ms", time.as_millis()))
 }
 
-pub(super) fn invalid_response(target: S3Request<'_>, reason: &str) -> BucketError {
+pub(super) fn invalid_response(target: S3ErrorContext<'_>, reason: &str) -> BucketError {
     BucketError::InvalidResponse {
         operation: target.operation,
         key: target.key.to_owned(),
@@ -284,7 +288,7 @@ pub(super) fn invalid_response(target: S3Request<'_>, reason: &str) -> BucketErr
     }
 }
 
-fn other(target: S3Request<'_>, reason: String) -> BucketError {
+fn other(target: S3ErrorContext<'_>, reason: String) -> BucketError {
     BucketError::Other {
         operation: target.operation,
         key: target.key.to_owned(),
@@ -346,8 +350,8 @@ const TEXT_LEN_MAX: usize = 300;
 mod tests {
     use super::*;
 
-    fn target(operation: BucketOp) -> S3Request<'static> {
-        S3Request {
+    fn target(operation: BucketOp) -> S3ErrorContext<'static> {
+        S3ErrorContext {
             operation,
             key: "pack/1",
             bucket: "attic at http://s3",

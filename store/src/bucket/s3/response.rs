@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::timeout;
 
 use super::super::BucketError;
-use super::failure::{AttemptFailure, S3Request, invalid_response, root_cause, timed_out};
+use super::failure::{AttemptFailure, S3ErrorContext, invalid_response, root_cause, timed_out};
 
 /// Completes a `Truncated` error from a 416 response: `wanted` becomes the end of the requested range, and the object's
 /// `len` is at most its start.
@@ -26,7 +26,7 @@ pub(super) fn with_range(failure: AttemptFailure, range: Option<&Range<u64>>) ->
 
 /// Checks that the response headers describe exactly `range`.
 pub(super) fn check_range(
-    target: S3Request<'_>,
+    target: S3ErrorContext<'_>,
     range: &Range<u64>,
     output: &GetObjectOutput,
 ) -> Result<(), BucketError> {
@@ -67,7 +67,7 @@ fn parse_content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
 
 /// Reads a body of exactly `len` bytes. Each fragment must arrive within `pause_max`.
 pub(super) async fn read_body(
-    target: S3Request<'_>,
+    target: S3ErrorContext<'_>,
     mut body: ByteStream,
     len: u64,
     pause_max: Duration,
@@ -100,7 +100,10 @@ pub(super) async fn read_body(
 }
 
 /// The `Content-Length` of a response, which the SDK reports as signed. A missing or negative one is an error.
-pub(super) fn declared_len(target: S3Request<'_>, len: Option<i64>) -> Result<u64, BucketError> {
+pub(super) fn declared_len(
+    target: S3ErrorContext<'_>,
+    len: Option<i64>,
+) -> Result<u64, BucketError> {
     content_length(len)
         .ok_or_else(|| invalid_response(target, "the response has no content length"))
 }

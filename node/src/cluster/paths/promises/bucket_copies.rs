@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
-use attic_store::{EvictPermit, PackId, StorePathHash};
+use attic_store::{EvictDecision, PackId, StorePathHash};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -45,16 +45,16 @@ impl BucketCopyChecker {
     }
 
     /// Returns whether the bucket's copy allows an eviction. After `Unconfirmed`, call `confirm`. This call blocks.
-    pub(crate) fn clearance(&self, path: PathKey) -> EvictPermit {
+    pub(crate) fn clearance(&self, path: PathKey) -> EvictDecision {
         let clearance = match self.cached_result(&path) {
-            Some(true) => EvictPermit::Granted,
-            None if self.is_bucket_reachable() => EvictPermit::Unconfirmed,
-            Some(false) | None => return EvictPermit::Refused,
+            Some(true) => EvictDecision::Granted,
+            None if self.is_bucket_reachable() => EvictDecision::Unconfirmed,
+            Some(false) | None => return EvictDecision::Refused,
         };
         if self.context.view.may_be_durable(path.0, path.1) {
             clearance
         } else {
-            EvictPermit::Refused
+            EvictDecision::Refused
         }
     }
 
