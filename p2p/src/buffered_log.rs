@@ -20,7 +20,7 @@ use crate::segment::Segment;
 ///
 /// **Memory**: up to 256 MiB. Beyond that, `append` fails as the disk does.
 #[derive(Clone, Debug)]
-pub struct BufferedLog<L> {
+pub struct MemoryFallbackLog<L> {
     /// The underlying storage. Only its segments survive a restart.
     pub disk: L,
     own_node: NodeId,
@@ -30,10 +30,10 @@ pub struct BufferedLog<L> {
     unwritten_bytes: usize,
 }
 
-impl<L: LogStore> BufferedLog<L> {
+impl<L: LogStore> MemoryFallbackLog<L> {
     /// Wraps `disk`. The segments of `own_node` are never buffered: they go straight to the disk.
-    pub fn new(disk: L, own_node: NodeId) -> BufferedLog<L> {
-        BufferedLog {
+    pub fn new(disk: L, own_node: NodeId) -> MemoryFallbackLog<L> {
+        MemoryFallbackLog {
             disk,
             own_node,
             unwritten: MemoryLog::default(),
@@ -117,7 +117,7 @@ impl<L: LogStore> BufferedLog<L> {
 
 type AppendFn<L> = fn(&mut L, NodeId, u64, Bytes) -> Result<(), LogError>;
 
-impl<L: LogStore> LogStore for BufferedLog<L> {
+impl<L: LogStore> LogStore for MemoryFallbackLog<L> {
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         if node == self.own_node {
             return self.disk.append(node, seq, bytes);

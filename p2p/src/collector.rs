@@ -6,7 +6,7 @@
 //! Does no I/O. Each state names the next bucket request, and only its response leads to the next state. This enforces
 //! the order that safety depends on:
 //!
-//! - a [`DurabilityWriter`] writes a reference *and then* checks the condemnations and that the packs exist;
+//! - a [`DurabilityStateMachine`] writes a reference *and then* checks the condemnations and that the packs exist;
 //! - a [`Collector`] condemns packs *and then* looks for references. It deletes unreferenced packs *and then* confirms
 //!   that they are gone before it stops listing them.
 //!
@@ -27,7 +27,7 @@
 //! was condemned later than A's. Its keeper then read the journals, found B (written before A's keeper read the
 //! condemnations), and relied on a third reference. Each condemnation in this chain is later than the previous one, so
 //! the chain has no cycle and must end at a reference that loses nothing. The guarantee for the reference with which a
-//! [`DurabilityWriter`] declared the record durable thus extends to the record. B itself need not have been declared
+//! [`DurabilityStateMachine`] declared the record durable thus extends to the record. B itself need not have been declared
 //! durable: its packs existed, and only a later condemnation can threaten them.
 //!
 //! Journals are read before condemnations so that a keeper that condemns B later is sure to find B.
@@ -49,7 +49,7 @@ use std::collections::BTreeSet;
 use attic_store::PackId;
 
 use crate::collector::condemnation_reader::CondemnationReader;
-use crate::collector::dependencies::PackDependencies;
+use crate::collector::dependencies::DependenciesOnPacks;
 use crate::ids::{NodeId, RecordId};
 use crate::journal::{Condemnations, condemnations_key, parse_condemnations_key};
 
@@ -61,8 +61,8 @@ pub use crate::collector::plan::{
 };
 pub use crate::collector::references::{ReferenceIndex, ReferenceOverflow};
 pub use crate::collector::writer::{
-    CheckPacksStep, DurabilityResult, DurabilityWriter, WriteReferencesStep, WriterListStep,
-    WriterReadStep,
+    CheckPacksStep, DurabilityResult, DurabilityStateMachine, ListCondemnationKeysStep,
+    WriteReferencesStep, WriterReadStep,
 };
 pub use crate::directory::RecordLiveness;
 
@@ -81,11 +81,11 @@ pub enum Collector {
     /// Nothing is condemned.
     Idle(IdleStep),
     /// Write the next version of this keeper's condemnations.
-    Write(WriteVersionStep),
+    Write(WriteCondemnationsStep),
     /// Read the journals for references to condemned packs.
     ReadJournals(ReadJournalsStep),
     /// List all condemnation keys: records that need condemned packs may have another reference.
-    List(ListKeysStep),
+    List(ListCondemnationsStep),
     /// Read the condemnations.
     Read(ReadCondemnationsStep),
     /// Check that the replacement packs exist.
@@ -102,7 +102,7 @@ pub struct IdleStep {
 
 /// The next step is writing a new version of this keeper's condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct WriteVersionStep {
+pub struct WriteCondemnationsStep {
     version: u64,
     sets: Condemnations,
     /// Whether the version records which packs are doomed. Otherwise it only condemns, or repeats the old state.
@@ -118,29 +118,29 @@ pub struct ReadJournalsStep {
 
 /// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct ListKeysStep {
-    review: CondemnationReview,
+pub struct ListCondemnationsStep {
+    review: PacksUnderReview,
 }
 
 /// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReadCondemnationsStep {
-    review: CondemnationReview,
+    review: PacksUnderReview,
     reader: CondemnationReader,
 }
 
 /// The next step is checking that the replacement packs exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckReplacementsStep {
-    review: CondemnationReview,
+    review: PacksUnderReview,
     packs: BTreeSet<PackId>,
 }
 
 /// The condemned packs under review, with the journal records that depend on them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct CondemnationReview {
+struct PacksUnderReview {
     step: ReadJournalsStep,
-    dependencies: PackDependencies,
+    dependencies: DependenciesOnPacks,
 }
 
 /// The next step is deleting packs, which can no longer be saved.
@@ -187,7 +187,7 @@ impl IdleStep {
     }
 }
 
-impl WriteVersionStep {
+impl WriteCondemnationsStep {
     /// The key for a single write attempt. `random` must differ each time.
     pub fn key(&self, keeper: &NodeId, random: u32) -> String {
         condemnations_key(keeper, self.version, random)
@@ -239,7 +239,7 @@ impl ReadJournalsStep {
     ) -> Collector {
         let dependencies = references.dependencies(&self.sets, liveness);
         let step = self;
-        CondemnationReview { step, dependencies }.check_alternatives()
+        PacksUnderReview { step, dependencies }.check_alternatives()
     }
 
     /// Saves all condemned packs, because an unreadable journal object may refer to them.
@@ -257,20 +257,20 @@ impl ReadJournalsStep {
 }
 
 fn write_next_version(version: u64, sets: Condemnations, is_decided: bool) -> Collector {
-    Collector::Write(WriteVersionStep {
+    Collector::Write(WriteCondemnationsStep {
         version: version + 1,
         sets,
         is_decided,
     })
 }
 
-impl CondemnationReview {
+impl PacksUnderReview {
     /// Dooms at once if no record has an *alternative*: a reference without this keeper's condemned packs.
     fn check_alternatives(self) -> Collector {
         if self.dependencies.alternative_packs().is_empty() {
             self.doom()
         } else {
-            Collector::List(ListKeysStep { review: self })
+            Collector::List(ListCondemnationsStep { review: self })
         }
     }
 
@@ -301,7 +301,7 @@ impl CondemnationReview {
     }
 }
 
-impl ListKeysStep {
+impl ListCondemnationsStep {
     /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a listing started after the
     /// journals were read. An unrecognised key saves all referenced packs.
     pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Collector {

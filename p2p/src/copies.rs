@@ -5,7 +5,7 @@
 //! Each member publishes its changes as records in a *log*, which all others read. A copy counts only while a member
 //! *promises* it by such a record. Announcements of stored NARs are only hints at where to download.
 //!
-//! - Every member that stores a path repairs its [`CopyShortfall`]. It requests copies from the members in rank order
+//! - Every member that stores a path repairs its [`ShortfallReasons`]. It requests copies from the members in rank order
 //!   until enough have promised ([`PromiseSearch`]). All use the same order, so nothing is copied twice.
 //! - A member promises only what it has verified and has [`StorageCapacity`] for. It refuses before any bytes are
 //!   transferred ([`EvaluatedKeepRequest::next_step`]).
@@ -14,15 +14,15 @@
 //! - The promises of a member that has sent no heartbeat for [`LAPSE_AFTER`] do not count.
 
 pub use crate::copies::cache_members::{
-    CacheMembers, CopyStatus, LAPSE_AFTER, LocalNodeState, PRESENCE_EVERY, PromisedCopies,
+    CacheMembers, LAPSE_AFTER, LocalNodeState, PRESENCE_EVERY, PromisedCopies, RemoteCopyStatus,
 };
 pub use crate::copies::capacity::StorageCapacity;
 pub use crate::copies::plan::{PathAction, plan, should_request_copies};
 pub use crate::copies::request::{EvaluatedKeepRequest, KeepStep, LocalCopyState};
-pub use crate::copies::search::{KeepReply, PromiseSearch, SearchGoal};
-pub use crate::copies::shortfall::CopyShortfall;
+pub use crate::copies::search::{KeepReply, PromiseSearch, SearchReason};
+pub use crate::copies::shortfall::ShortfallReasons;
 pub use crate::copies::state::{
-    LogSyncState, PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion,
+    LogSyncState, PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
     RivalAvailability, StoredPath, SweepDepth,
 };
 

@@ -112,7 +112,7 @@ impl DialTarget {
 
 /// A dial that the caller must make.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DialOrder {
+pub struct DialCommand {
     /// The node or address to dial.
     pub target: DialTarget,
     /// Its addresses, without a trailing `/p2p`. Never empty.
@@ -354,7 +354,7 @@ impl Dialer {
     }
 
     /// Returns up to `capacity` due dials and marks them as in flight.
-    pub fn take_due_dials(&mut self, now: Instant, capacity: usize) -> Vec<DialOrder> {
+    pub fn take_due_dials(&mut self, now: Instant, capacity: usize) -> Vec<DialCommand> {
         self.update_selection(now);
         let mut dials = Vec::new();
         // A client is waiting for these members, so their dials do not queue behind those to offline members.
@@ -378,7 +378,7 @@ impl Dialer {
         now: Instant,
         capacity: usize,
         is_among: fn(&DialEntry) -> bool,
-    ) -> Vec<DialOrder> {
+    ) -> Vec<DialCommand> {
         let is_busy = |entry: &&DialEntry| entry.state == DialState::Dialing && is_among(entry);
         let busy = self.targets.values().filter(is_busy).count();
         let mut due = Vec::new();
@@ -526,9 +526,9 @@ impl DialEntry {
         self.next_dial().is_some_and(|at| at <= now)
     }
 
-    fn dial(&mut self, target: &DialTarget) -> DialOrder {
+    fn dial(&mut self, target: &DialTarget) -> DialCommand {
         self.state = DialState::Dialing;
-        DialOrder {
+        DialCommand {
             target: target.clone(),
             addresses: self.addresses.clone(),
             is_requested: self.origin == AddressSource::Configured

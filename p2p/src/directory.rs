@@ -49,14 +49,14 @@ use crate::signed::Signed;
 
 pub use crate::directory::author::LogTip;
 pub(crate) use crate::directory::author::{NODES_MAX, log_dependencies};
-pub use crate::directory::changes::{FoldResult, ViewChange};
+pub use crate::directory::changes::{DirectoryEvent, FoldResult};
 pub use crate::directory::checkpoint::{LiveRecord, LiveRecords};
 pub use crate::directory::rejection::SegmentRejection;
 pub use crate::directory::repeats::RecordsToRepeat;
 
 pub use crate::directory::views::{
-    CacheView, PathStatus, PathUsage, PinView, PushInvolvement, RecordLiveness, StaleRenewal,
-    fallback_names,
+    CacheView, PathRetentionInfo, PathStatus, PinView, PushInvolvement, RecordLiveness,
+    RenewalOfRemovedPush, fallback_names,
 };
 
 mod attachments; // The build logs and realisations of paths.
@@ -121,7 +121,7 @@ pub struct Directory {
     tombstones: SortedSet<Tombstone>,
     /// The NARs that each *quarantine* (a removal as bad) names. Older programs omit them, as does the digest.
     quarantined_versions: BTreeMap<Tombstone, Vec<NarTag>>,
-    notes: SortedSet<NoteRow>,
+    notes: SortedSet<AddedSignaturesRow>,
     /// The names of retired signing keys, by cache and author. They come from notes, the records that re-sign paths.
     ended_keys: BTreeMap<(u16, u32), BTreeSet<String>>,
     attachments: SortedSet<AttachmentRow>,
@@ -439,7 +439,7 @@ struct Tombstone {
 
 /// Indexes the newest note (added signatures) of `author` for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct NoteRow {
+struct AddedSignaturesRow {
     cache: u16,
     hash: [u8; 20],
     author: u32,

@@ -303,7 +303,7 @@ impl FetchScheduler {
                 Some(chunk) => {
                     let section = self.layout.section_of(chunk);
                     self.sources.remove_section(node, section);
-                    if self.requests.settle(request, node, chunk).is_some() {
+                    if self.requests.remove_chunk(request, node, chunk).is_some() {
                         self.release_chunks(node, &[chunk], peers);
                     }
                 }
@@ -376,7 +376,7 @@ impl FetchScheduler {
         }
         let tier = self.sources.record_delivery(now, node);
         self.intents.record_delivery(&node);
-        if let Some(progress) = self.requests.settle(request, node, chunk) {
+        if let Some(progress) = self.requests.remove_chunk(request, node, chunk) {
             if let (RequestProgress::Finished { issued_at }, Some(tier)) = (progress, tier) {
                 self.requests
                     .record_latency(tier, now.saturating_sub(issued_at));
@@ -407,7 +407,7 @@ impl FetchScheduler {
             for (request, node) in self.requests.matching(|other| other.is_waiting_for(chunk)) {
                 self.release_chunks(node, &[chunk], peers);
                 if let Some(RequestProgress::Finished { .. }) =
-                    self.requests.settle(request, node, chunk)
+                    self.requests.remove_chunk(request, node, chunk)
                 {
                     self.actions.push(FetchAction::Cancel { node, request });
                 }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::ids::NodeId;
 use crate::link_speed::{LinkSpeed, TransferSample};
-use crate::peer_state::PeerState;
+use crate::peer_state::PeerHealth;
 use crate::progress::{LinkProgress, REQUEST_DEADLINE};
 use crate::request_queue::RequestQueue;
 
@@ -39,13 +39,13 @@ pub struct PeerLink {
 
 #[derive(Debug, Default)]
 struct LinkState {
-    peer: Mutex<PeerState>,
+    peer: Mutex<PeerHealth>,
     requests: RequestQueue,
 }
 
 /// A guard for an open request. Dropping it before [`Self::mark_arrived`] counts the request as failed.
 #[derive(Debug)]
-pub struct ExpectedReply {
+pub struct PendingReplyGuard {
     link: PeerLink,
     has_arrived: bool,
 }
@@ -104,7 +104,7 @@ impl LinkTable {
     ) -> Result<T, StallError> {
         let links: Vec<PeerLink> = nodes.iter().map(|node| self.link_to(*node)).collect();
         let all_stalled = join_all(links.iter().map(|link| link.wait_until_stalled(timeout)));
-        unless(all_stalled, reply).await
+        reply_unless_stalled(all_stalled, reply).await
     }
 }
 
@@ -117,13 +117,13 @@ impl PeerLink {
         timeout: Duration,
         reply: impl Future<Output = T>,
     ) -> Result<T, StallError> {
-        unless(self.wait_until_stalled(timeout), reply).await
+        reply_unless_stalled(self.wait_until_stalled(timeout), reply).await
     }
 
     /// Records a request to which a responsive peer replies at once.
-    pub fn expect_reply(&self) -> ExpectedReply {
+    pub fn expect_reply(&self) -> PendingReplyGuard {
         self.peer().expect_reply(self.links.now());
-        ExpectedReply {
+        PendingReplyGuard {
             link: self.clone(),
             has_arrived: false,
         }
@@ -234,7 +234,7 @@ impl PeerLink {
         &self.state.requests
     }
 
-    fn peer(&self) -> MutexGuard<'_, PeerState> {
+    fn peer(&self) -> MutexGuard<'_, PeerHealth> {
         self.state.peer.lock()
     }
 
@@ -260,21 +260,24 @@ impl PeerLink {
     }
 }
 
-impl ExpectedReply {
+impl PendingReplyGuard {
     /// Records that the peer has replied.
     pub fn mark_arrived(mut self) {
         self.has_arrived = true;
     }
 }
 
-impl Drop for ExpectedReply {
+impl Drop for PendingReplyGuard {
     fn drop(&mut self) {
         let now = self.link.links.now();
         self.link.peer().stop_expecting(now, self.has_arrived);
     }
 }
 
-async fn unless<T>(stalled: impl Future, reply: impl Future<Output = T>) -> Result<T, StallError> {
+async fn reply_unless_stalled<T>(
+    stalled: impl Future,
+    reply: impl Future<Output = T>,
+) -> Result<T, StallError> {
     tokio::select! {
         biased;
         reply = reply => Ok(reply),

@@ -26,7 +26,7 @@ use crate::member_list::MemberList;
 use crate::network::command::{NetworkCommand, OutboundControlRequest};
 use crate::network::supervisor::SwarmSupervisor;
 use crate::network::swarm::state::NetworkState;
-use crate::request_queue::SlotPolicy;
+use crate::request_queue::SlotWaitPolicy;
 use crate::transport::gate::AdmissionGate;
 
 pub use crate::network::error::{DialError, GossipPublishError, NetworkStartError, RequestError};
@@ -130,7 +130,7 @@ impl NetworkHandle {
     pub async fn request(
         &self,
         node: NodeId,
-        slot: SlotPolicy,
+        slot: SlotWaitPolicy,
         bytes: Bytes,
     ) -> Result<Bytes, RequestError> {
         if bytes.len() > REQUEST_LEN_MAX {

@@ -7,7 +7,7 @@ use crate::link_speed::LinkSpeed;
 use crate::progress::LinkProgress;
 
 #[derive(Debug, Default)]
-pub(crate) struct PeerState {
+pub(crate) struct PeerHealth {
     /// When data last arrived from the peer, which tells whether it is alive.
     pub(crate) progress: LinkProgress,
     pub(crate) speed: LinkSpeed,
@@ -21,7 +21,7 @@ pub(crate) struct PeerState {
     late_lookups: Option<(u8, Duration)>,
 }
 
-impl PeerState {
+impl PeerHealth {
     /// Records that bytes of any reply have arrived.
     pub(crate) fn record_reply_bytes(&mut self, now: Duration, bytes: u64) {
         self.progress.record_reply_bytes(now, bytes);
@@ -35,7 +35,7 @@ impl PeerState {
         self.open_requests += 1;
     }
 
-    /// Ends one [`PeerState::expect_reply`].
+    /// Ends one [`PeerHealth::expect_reply`].
     pub(crate) fn stop_expecting(&mut self, now: Duration, has_replied: bool) {
         self.open_requests -= 1;
         if has_replied {
@@ -86,8 +86,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn after_a_failed_request() -> PeerState {
-        let mut peer = PeerState::default();
+    fn after_a_failed_request() -> PeerHealth {
+        let mut peer = PeerHealth::default();
         peer.expect_reply(SECOND);
         peer.stop_expecting(6 * SECOND, false);
         peer
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_reply_restarts_the_wait_of_the_other_open_requests() {
-        let mut peer = PeerState::default();
+        let mut peer = PeerHealth::default();
         peer.expect_reply(SECOND);
         peer.expect_reply(SECOND);
         peer.stop_expecting(2 * SECOND, true);
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_peer_is_always_late_after_three_pauses_until_it_is_prompt() {
-        let mut peer = PeerState::default();
+        let mut peer = PeerHealth::default();
         for _ in 0..10 {
             peer.record_late_lookup(SECOND, SECOND);
         }

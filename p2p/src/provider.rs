@@ -31,7 +31,7 @@ use crate::fetch::WAIT_MAX;
 use crate::ids::NodeId;
 use crate::provider::requester::{PendingResponse, ResponsePart, ServedPeer};
 use crate::wire::{
-    BaseRegions, ChunkRange, Frame, NarObject, RequestErrorCode, RequestNumber, RequestPriority,
+    BaseRegions, ChunkRange, ChunkedNarId, Frame, RequestErrorCode, RequestNumber, RequestPriority,
     SectionAvailability,
 };
 
@@ -69,9 +69,9 @@ pub struct ProviderScheduler {
     turns: VecDeque<NodeId>,
     lookups: BTreeMap<ProviderTaskId, PendingLookup>,
     reads: BTreeMap<ProviderTaskId, PendingRead>,
-    watchers: BTreeMap<NarObject, BTreeSet<(NodeId, RequestNumber)>>,
+    watchers: BTreeMap<ChunkedNarId, BTreeSet<(NodeId, RequestNumber)>>,
     /// The last intent of each of this node's downloads and when it expires, for peers that subscribe later.
-    intents: BTreeMap<NarObject, (Vec<u32>, Duration)>,
+    intents: BTreeMap<ChunkedNarId, (Vec<u32>, Duration)>,
     next_task: u64,
     /// When a peer was last refused a slot.
     refused_at: Option<Duration>,
@@ -84,12 +84,17 @@ pub struct ProviderScheduler {
 struct PendingLookup {
     peer: NodeId,
     req: RequestNumber,
-    object: NarObject,
-    content: ServeTarget,
+    object: ChunkedNarId,
+    content: RequestedContent,
 }
 
 impl PendingLookup {
-    fn new(peer: NodeId, req: RequestNumber, object: NarObject, content: ServeTarget) -> Self {
+    fn new(
+        peer: NodeId,
+        req: RequestNumber,
+        object: ChunkedNarId,
+        content: RequestedContent,
+    ) -> Self {
         Self {
             peer,
             req,
@@ -100,7 +105,7 @@ impl PendingLookup {
 }
 
 #[derive(Debug)]
-enum ServeTarget {
+enum RequestedContent {
     /// The sections that this node has, for a watch.
     Have,
     Manifest,
@@ -170,7 +175,7 @@ impl ProviderScheduler {
     }
 
     /// Whether a request for the object is queued. The caller must be able to read it until then.
-    pub fn is_sending(&self, object: &NarObject) -> bool {
+    pub fn is_sending(&self, object: &ChunkedNarId) -> bool {
         let peers = self.requesters.values();
         let mut responses = peers.flat_map(|requester| &requester.responses);
         responses.any(|response| response.object == *object)
@@ -180,7 +185,7 @@ impl ProviderScheduler {
         match on_frame {
             Frame::HaveQuery { req, object } => self.watch(peer, req, object),
             Frame::ManifestQuery { req, object } => {
-                let lookup = PendingLookup::new(peer, req, object, ServeTarget::Manifest);
+                let lookup = PendingLookup::new(peer, req, object, RequestedContent::Manifest);
                 self.admit(now, lookup);
             }
             Frame::Get {
@@ -191,7 +196,7 @@ impl ProviderScheduler {
                 deadline,
                 base,
             } => {
-                let content = ServeTarget::Chunks {
+                let content = RequestedContent::Chunks {
                     ranges,
                     priority,
                     expires_at: now + deadline,
@@ -202,7 +207,8 @@ impl ProviderScheduler {
             Frame::GetMany { req, objects } => {
                 for (index, object) in (0..).zip(objects) {
                     let req = req.wrapping_add(index);
-                    let lookup = PendingLookup::new(peer, req, object, ServeTarget::CompleteNar);
+                    let lookup =
+                        PendingLookup::new(peer, req, object, RequestedContent::CompleteNar);
                     self.admit(now, lookup);
                 }
             }
@@ -236,7 +242,7 @@ impl ProviderScheduler {
     fn admit(&mut self, now: Duration, lookup: PendingLookup) {
         let PendingLookup { peer, req, .. } = lookup;
         let background = match &lookup.content {
-            ServeTarget::Chunks { priority, .. } => *priority == RequestPriority::Background,
+            RequestedContent::Chunks { priority, .. } => *priority == RequestPriority::Background,
             _ => false,
         };
         if !self.try_take_slot(now, peer, background) {
@@ -312,10 +318,12 @@ impl ProviderScheduler {
         let PendingLookup { peer, req, .. } = lookup;
         match lookup.content {
             // The watch stays, so the peer is told if this node begins to fetch the object.
-            ServeTarget::Have => self.respond_to_watch(peer, req, SectionAvailability::Nothing),
-            ServeTarget::Manifest | ServeTarget::CompleteNar | ServeTarget::Chunks { .. } => {
-                self.send_not_found(peer, req)
+            RequestedContent::Have => {
+                self.respond_to_watch(peer, req, SectionAvailability::Nothing)
             }
+            RequestedContent::Manifest
+            | RequestedContent::CompleteNar
+            | RequestedContent::Chunks { .. } => self.send_not_found(peer, req),
         }
     }
 
@@ -325,7 +333,7 @@ impl ProviderScheduler {
             return;
         };
         let PendingLookup { peer, req, .. } = lookup;
-        if let ServeTarget::Have = lookup.content {
+        if let RequestedContent::Have = lookup.content {
             self.requester(peer).watches.remove(&req);
             self.unwatch(peer, req, &lookup.object);
         }
@@ -335,7 +343,7 @@ impl ProviderScheduler {
     fn take_lookup(&mut self, task: ProviderTaskId) -> Option<PendingLookup> {
         let lookup = self.lookups.remove(&task)?;
         // Only lookups that lead to a transfer count as requests.
-        if !matches!(lookup.content, ServeTarget::Have) {
+        if !matches!(lookup.content, RequestedContent::Have) {
             self.requester(lookup.peer).pending_lookups -= 1;
         }
         Some(lookup)
@@ -365,13 +373,13 @@ impl ProviderScheduler {
             reading: 0,
         };
         match lookup.content {
-            ServeTarget::Have => return self.respond_to_watch(peer, req, copy.have),
-            ServeTarget::Manifest => response.manifest = copy.manifest,
-            ServeTarget::CompleteNar if response.layout.total_bytes() <= SMALL_LEN_MAX => {
+            RequestedContent::Have => return self.respond_to_watch(peer, req, copy.have),
+            RequestedContent::Manifest => response.manifest = copy.manifest,
+            RequestedContent::CompleteNar if response.layout.total_bytes() <= SMALL_LEN_MAX => {
                 response.manifest = copy.manifest;
                 response.ranges.push_back(ChunkRange { first: 0, count });
             }
-            ServeTarget::Chunks {
+            RequestedContent::Chunks {
                 ranges,
                 priority,
                 expires_at,
@@ -383,7 +391,7 @@ impl ProviderScheduler {
                 response.base = base.map(|base| (base.name, base.regions.into()));
             }
             // The NAR is too large to be sent in one go, or a range lies beyond its end.
-            ServeTarget::CompleteNar | ServeTarget::Chunks { .. } => {
+            RequestedContent::CompleteNar | RequestedContent::Chunks { .. } => {
                 let code = RequestErrorCode::Malformed;
                 return self.send(peer, Frame::Error { req, code });
             }

@@ -42,7 +42,7 @@ pub const RANGES_MAX: usize = 1024;
 pub enum SyncRequest {
     /// Compares summaries.
     Hello {
-        /// The hash of the requester's log tips, see [`TipSummary`].
+        /// The hash of the requester's log tips, see [`TipHashes`].
         summary: u64,
         /// Whether the responder may start a sync in return.
         sync_back: bool,
@@ -142,14 +142,14 @@ impl From<&LogTip> for AbbreviatedTip {
 
 /// Hashes of the tips of all logs, by group and in total.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TipSummary {
+pub struct TipHashes {
     /// The hash over all groups.
     pub all: u64,
     /// The hash of each group.
     pub groups: [u64; GROUPS],
 }
 
-impl TipSummary {
+impl TipHashes {
     /// Summarises `tips`, which must be sorted by node.
     pub fn from_tips(tips: &[LogTip]) -> Self {
         let mut hashers = vec![blake3::Hasher::new(); GROUPS];
@@ -405,13 +405,13 @@ mod tests {
     #[test]
     fn a_difference_shows_in_its_group_alone() {
         let mut tips: Vec<LogTip> = (0..1000).map(|node| tip(node * 64, 1)).collect();
-        let before = TipSummary::from_tips(&tips);
+        let before = TipHashes::from_tips(&tips);
         assert_eq!(
-            before.differing_groups(&TipSummary::from_tips(&tips).groups),
+            before.differing_groups(&TipHashes::from_tips(&tips).groups),
             0
         );
         tips[500].seq += 1;
-        let after = TipSummary::from_tips(&tips);
+        let after = TipHashes::from_tips(&tips);
         assert_ne!(before.all, after.all);
         let differing = before.differing_groups(&after.groups);
         assert_eq!(differing.count_ones(), 1);
@@ -425,8 +425,8 @@ mod tests {
         let tips: Vec<LogTip> = (0..200).map(|node| tip(node * 327, 1_000_000)).collect();
         let mut other = tips.clone();
         other[7].seq += 1;
-        let mine = TipSummary::from_tips(&tips);
-        let theirs = TipSummary::from_tips(&other);
+        let mine = TipHashes::from_tips(&tips);
+        let theirs = TipHashes::from_tips(&other);
         let hello = SyncRequest::Hello {
             summary: mine.all,
             sync_back: true,

@@ -29,7 +29,7 @@ pub use crate::record::cache::{
 };
 pub use crate::record::contact::{HubKind, MemberContact};
 pub use crate::record::key_history::KeyPeriod;
-pub use crate::record::path::{PathOrigin, PathRecord};
+pub use crate::record::path::{OriginalPush, PathRecord};
 pub use crate::record::presence::{CopyPolicy, MemberAbilities, MemberPresence};
 pub use crate::record::signature_notes::{SignatureNote, SignatureNotes};
 

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::directory::{Directory, FoldResult, RecordUnsealer, SegmentRejection, ViewChange};
+use crate::directory::{Directory, DirectoryEvent, FoldResult, RecordUnsealer, SegmentRejection};
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
@@ -63,7 +63,7 @@ mod write;
 
 /// Owns the logs, the directory folded from them, and the records and segments that wait to be added.
 ///
-/// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in `WritePhase::Running`,
+/// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in `LogWritability::Running`,
 /// one at a time. `actions` is empty between events. A segment goes to `waiting` if earlier ones of its own log are
 /// missing (`SegmentRejection::Gap`), or if it depends on a missing part of another log (`SegmentRejection::Waiting`).
 ///
@@ -79,7 +79,7 @@ pub struct Replica<L> {
     certificate: Signed<Certificate>,
     directory: Directory,
     log: L,
-    phase: WritePhase,
+    phase: LogWritability,
     /// Whether this node had never caught up with its cluster when it started.
     is_newcomer: bool,
     queue: RecordQueue,
@@ -197,7 +197,7 @@ pub enum ReplicaAction {
         bytes: Bytes,
     },
     /// The directory may have changed.
-    Changed(Vec<ViewChange>),
+    Changed(Vec<DirectoryEvent>),
     /// A peer violated the protocol.
     Misbehaved {
         /// The peer.
@@ -253,7 +253,7 @@ impl ReplicaBacklog {
 
 /// Whether this node may write its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WritePhase {
+enum LogWritability {
     /// Not yet: peers may have later segments of the log.
     Starting {
         /// When the wait began.
@@ -276,7 +276,7 @@ impl<L: LogStore> Replica<L> {
         let mut log = setup.log;
         let last = log.last_seq(me);
         let directory = Directory::load(setup.genesis, setup.unseal, &mut log)?;
-        let phase = WritePhase::Starting {
+        let phase = LogWritability::Starting {
             since: None,
             known_end: last,
             damaged: directory.seq(me) < last,
@@ -309,7 +309,7 @@ impl<L: LogStore> Replica<L> {
 
     /// Makes the log writable at once, in a cluster that was just founded: no peer can have segments of it.
     pub fn start_first_log(&mut self) {
-        self.phase = WritePhase::Running;
+        self.phase = LogWritability::Running;
     }
 
     /// Declares that this node is *joining*: it has never caught up with its cluster. Only syncs with peers that have
@@ -382,7 +382,7 @@ impl<L: LogStore> Replica<L> {
     /// Lasts until one peer has responded, or for three seconds without peers. There is no timeout
     /// if the disk is known to have lost part of the log, or while this node is joining.
     pub fn is_starting(&self) -> bool {
-        matches!(self.phase, WritePhase::Starting { .. })
+        matches!(self.phase, LogWritability::Starting { .. })
     }
 
     /// Whether this node has, at some point since the start, fetched all acceptable segments of a peer.
@@ -392,7 +392,7 @@ impl<L: LogStore> Replica<L> {
 
     /// Whether writing has stopped because this node's log was forked or dropped. The node needs a new identity.
     pub fn is_retired(&self) -> bool {
-        self.phase == WritePhase::Retired
+        self.phase == LogWritability::Retired
     }
 
     /// Whether a segment of `node` was refused because its log is too long.
@@ -420,14 +420,14 @@ impl<L: LogStore> Replica<L> {
     pub fn set_keys(
         &mut self,
         unseal: Arc<dyn RecordUnsealer>,
-    ) -> Result<Vec<ViewChange>, LogError> {
+    ) -> Result<Vec<DirectoryEvent>, LogError> {
         self.directory.set_unsealer(unseal, &mut self.log)
     }
 
     /// Does the writing, repairs and syncs that are due, and sets the timer to the earliest of their next deadlines.
     fn run_due_work(&mut self, now: UnixMillis) {
         self.update_phase(now);
-        if self.phase == WritePhase::Running {
+        if self.phase == LogWritability::Running {
             self.publish_uncarried(now);
             self.flush(now);
         } else {
@@ -437,11 +437,13 @@ impl<L: LogStore> Replica<L> {
         self.run_repair(now);
         self.start_sessions(now);
         let writing = match self.phase {
-            WritePhase::Starting { since, damaged, .. } if !damaged => {
+            LogWritability::Starting { since, damaged, .. } if !damaged => {
                 since.and_then(|since| Some(since.plus(self.start_timeout()?)))
             }
-            WritePhase::Running if self.staged.is_none() => self.queue.due_at(),
-            WritePhase::Starting { .. } | WritePhase::Running | WritePhase::Retired => None,
+            LogWritability::Running if self.staged.is_none() => self.queue.due_at(),
+            LogWritability::Starting { .. } | LogWritability::Running | LogWritability::Retired => {
+                None
+            }
         };
         let repair = self.repair.next_wake(self.sync.has_peers());
         let wakes = [writing, self.sync.next_wake(), repair];
@@ -456,19 +458,19 @@ impl<L: LogStore> Replica<L> {
     fn update_phase(&mut self, now: UnixMillis) {
         // A node whose log is forked or dropped is no member any more.
         if self.directory.has_forked(self.me) || self.directory.is_forgotten(self.me) {
-            self.phase = WritePhase::Retired;
+            self.phase = LogWritability::Retired;
         }
         let last = self.log.last_seq(self.me);
-        if self.phase == WritePhase::Running && last > self.directory.seq(self.me) {
+        if self.phase == LogWritability::Running && last > self.directory.seq(self.me) {
             // A refold stopped at a damaged segment, so the next number is already taken.
-            self.phase = WritePhase::Starting {
+            self.phase = LogWritability::Starting {
                 since: None,
                 known_end: last,
                 damaged: true,
             };
         }
         let timeout = self.start_timeout();
-        if let WritePhase::Starting {
+        if let LogWritability::Starting {
             since,
             known_end,
             damaged,
@@ -479,7 +481,7 @@ impl<L: LogStore> Replica<L> {
             let waited = timeout.is_some_and(|timeout| now >= since.plus(timeout));
             // Writing is safe once this node has all of its log that a peer knows. The timeout keeps a lone node going.
             if (complete && self.sync.knows_own_tip) || (waited && !*damaged) {
-                self.phase = WritePhase::Running;
+                self.phase = LogWritability::Running;
             }
         }
     }
@@ -494,11 +496,11 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Restarts the timeout of `WritePhase::Starting` after a segment of `author` has arrived, if that is this node, or
+    /// Restarts the timeout of `LogWritability::Starting` after a segment of `author` has arrived, if that is this node, or
     /// if this node's log is *blocked*: its next segment has arrived, but waits for another log.
     fn prolong_start(&mut self, now: UnixMillis, author: NodeId) {
         if (author == self.me || self.is_blocked(self.me))
-            && let WritePhase::Starting { since, .. } = &mut self.phase
+            && let LogWritability::Starting { since, .. } = &mut self.phase
         {
             *since = Some(now);
         }
@@ -508,15 +510,15 @@ impl<L: LogStore> Replica<L> {
     fn record_own_tip(&mut self, now: UnixMillis, seq: u64) {
         let is_ahead = seq > self.directory.seq(self.me);
         match &mut self.phase {
-            WritePhase::Starting { known_end, .. } => *known_end = seq.max(*known_end),
-            WritePhase::Running if is_ahead && !self.has_written => {
-                self.phase = WritePhase::Starting {
+            LogWritability::Starting { known_end, .. } => *known_end = seq.max(*known_end),
+            LogWritability::Running if is_ahead && !self.has_written => {
+                self.phase = LogWritability::Starting {
                     since: Some(now),
                     known_end: seq,
                     damaged: false,
                 };
             }
-            WritePhase::Running | WritePhase::Retired => {}
+            LogWritability::Running | LogWritability::Retired => {}
         }
     }
 
@@ -524,7 +526,8 @@ impl<L: LogStore> Replica<L> {
     fn publish(&mut self, now: UnixMillis, records: Vec<Record>) -> bool {
         let mut rejected = Vec::new();
         for record in records {
-            let has_capacity = self.phase != WritePhase::Retired && self.has_capacity_for(&record);
+            let has_capacity =
+                self.phase != LogWritability::Retired && self.has_capacity_for(&record);
             if !has_capacity || !self.directory.may_publish(self.me, &record) {
                 rejected.push(record);
                 continue;
@@ -654,7 +657,7 @@ impl<L: LogStore> Replica<L> {
         segment.verify()?;
         let author = segment.head().node;
         let is_fork = matches!(checked, Err(SegmentRejection::Fork(_)));
-        if author == self.me && self.phase == WritePhase::Running && !is_fork {
+        if author == self.me && self.phase == LogWritability::Running && !is_fork {
             // Once this node is writing, only it may append to its log.
             return Err(SegmentRejection::Duplicate);
         }

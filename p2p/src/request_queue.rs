@@ -16,7 +16,7 @@ pub const TRANSFERS_PER_PEER_MAX: usize = 12;
 
 /// How a request gets one of the peer's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SlotPolicy {
+pub enum SlotWaitPolicy {
     /// Takes a free slot, or fails at once.
     IfFree,
     /// Waits for any slot.
@@ -51,11 +51,11 @@ impl Default for RequestQueue {
 
 impl RequestQueue {
     /// Waits until requests of this kind are below their share of the slots. Cancel safe.
-    pub(crate) async fn acquire_share(&self, policy: SlotPolicy) -> Vec<SemaphorePermit<'_>> {
+    pub(crate) async fn acquire_share(&self, policy: SlotWaitPolicy) -> Vec<SemaphorePermit<'_>> {
         let limits = match policy {
-            SlotPolicy::IfFree | SlotPolicy::Any => &[][..],
-            SlotPolicy::Transfer => &[&self.transfers],
-            SlotPolicy::Poll => &[&self.polls, &self.transfers],
+            SlotWaitPolicy::IfFree | SlotWaitPolicy::Any => &[][..],
+            SlotWaitPolicy::Transfer => &[&self.transfers],
+            SlotWaitPolicy::Poll => &[&self.polls, &self.transfers],
         };
         let mut permits = Vec::new();
         for limit in limits {
@@ -66,8 +66,11 @@ impl RequestQueue {
 
     /// Waits for a turn, which the request keeps while its stream is open. `None` if the policy is `IfFree` and no turn
     /// is free. Cancel safe.
-    pub(crate) async fn acquire_turn(&self, policy: SlotPolicy) -> Option<OwnedSemaphorePermit> {
-        if policy == SlotPolicy::IfFree {
+    pub(crate) async fn acquire_turn(
+        &self,
+        policy: SlotWaitPolicy,
+    ) -> Option<OwnedSemaphorePermit> {
+        if policy == SlotWaitPolicy::IfFree {
             return self.try_acquire_turn();
         }
         let turn = Arc::clone(&self.slots).acquire_owned().await;
@@ -108,7 +111,7 @@ mod tests {
     use super::*;
 
     /// Sends as many requests of each kind as need not wait, and counts them.
-    fn admitted<const N: usize>(kinds: [SlotPolicy; N]) -> [usize; N] {
+    fn admitted<const N: usize>(kinds: [SlotWaitPolicy; N]) -> [usize; N] {
         let queue = RequestQueue::default();
         let mut open = Vec::new();
         kinds.map(|slot| {
@@ -124,7 +127,7 @@ mod tests {
 
     #[tokio::test]
     async fn transfers_of_all_kinds_leave_slots_to_look_ups() {
-        use SlotPolicy::{IfFree, Poll, Transfer};
+        use SlotWaitPolicy::{IfFree, Poll, Transfer};
         assert_eq!(admitted([Transfer, Poll, IfFree]), [12, 0, 4]);
         assert_eq!(admitted([Poll, Transfer, IfFree]), [8, 4, 4]);
         assert_eq!(admitted([IfFree]), [16]);

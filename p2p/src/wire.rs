@@ -49,8 +49,8 @@ pub use credit::{CREDIT_WINDOW, CreditMeter};
 pub use decoder::WireDecoder;
 pub use encode::EncodedFrame;
 pub use frame::{
-    BaseRegions, ChunkRange, DELTA_MAX, DeltaBaseId, Frame, FrameDecodeError, HEADER_LEN,
-    MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NarObject, OBJECTS_MAX, OTHERS_MAX, PAYLOAD_LEN_MAX,
+    BaseRegions, ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseId, Frame, FrameDecodeError,
+    HEADER_LEN, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, OBJECTS_MAX, OTHERS_MAX, PAYLOAD_LEN_MAX,
     PROTOCOL, RANGES_MAX, REGIONS_MAX, RequestErrorCode, RequestNumber, RequestPriority,
     SectionAvailability, StreamHello,
 };

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::LocalCopy;
 use attic_p2p::wire::{
-    ChunkRange, NarLayout, NarObject, RequestPriority, SectionAvailability, SectionSet,
+    ChunkRange, ChunkedNarId, NarLayout, RequestPriority, SectionAvailability, SectionSet,
 };
 use attic_store::bucket::pack::BucketLocation;
 use attic_store::manifest::{Manifest, ManifestEntry};
@@ -41,12 +41,12 @@ pub(crate) struct BucketChunks {
     memory: Arc<Semaphore>,
     /// Limits chunk requests in flight.
     reads: Semaphore,
-    located: Mutex<ExpiringMap<NarObject, Arc<LocatedNar>>>,
+    located: Mutex<ExpiringMap<ChunkedNarId, Arc<LocatedNar>>>,
 }
 
 /// A NAR with the locations of its chunks.
 struct LocatedNar {
-    object: NarObject,
+    object: ChunkedNarId,
     /// The manifest's bytes, as they are sent to a download.
     encoded: Bytes,
     manifest: Manifest,
@@ -86,7 +86,7 @@ impl BucketChunks {
     }
 
     /// Describes which parts of a NAR the bucket has. Returns `None` if the manifest is missing or cannot be read.
-    pub(crate) async fn describe_copy(&self, object: NarObject) -> Option<LocalCopy> {
+    pub(crate) async fn describe_copy(&self, object: ChunkedNarId) -> Option<LocalCopy> {
         let located = self.locate(object).await.ok()??;
         Some(LocalCopy {
             is_remote: true,
@@ -99,7 +99,7 @@ impl BucketChunks {
     /// Reads the frames of the chunks with these indexes, up to the first one that cannot be read.
     pub(crate) async fn frames(
         self: &Arc<Self>,
-        object: NarObject,
+        object: ChunkedNarId,
         chunks: Range<u32>,
     ) -> Vec<Bytes> {
         let request = DataRequest::Chunks {
@@ -225,7 +225,7 @@ impl BucketChunks {
     }
 
     /// Locates a NAR's chunks. `None` if its manifest is missing from the bucket.
-    async fn locate(&self, object: NarObject) -> Result<Option<Arc<LocatedNar>>, ReadError> {
+    async fn locate(&self, object: ChunkedNarId) -> Result<Option<Arc<LocatedNar>>, ReadError> {
         // A cached lookup of an incomplete NAR expires, since the missing chunks may appear.
         if let Some(known) = self.located.lock().find(&object, Instant::now())
             && (known.have == SectionAvailability::Complete || known.at.elapsed() < INCOMPLETE_TTL)

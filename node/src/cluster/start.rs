@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use attic_p2p::Multiaddr;
-use attic_p2p::buffered_log::BufferedLog;
+use attic_p2p::buffered_log::MemoryFallbackLog;
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::sealing::OpeningKey;
@@ -294,7 +294,7 @@ fn load(
         genesis: credentials.genesis.clone(),
         certificate: credentials.certificate.clone(),
         unseal: keyring.clone(),
-        log: BufferedLog::new(log, identity.node_id()),
+        log: MemoryFallbackLog::new(log, identity.node_id()),
         log_len_max: local.config.cluster.log_max,
         seed: u64::from_le_bytes(random()),
     });

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::peer_stats::DownloadUrgency;
-use attic_p2p::wire::NarObject;
+use attic_p2p::wire::ChunkedNarId;
 use attic_store::{FileHash, NarHash, StorePathHash};
 
 use crate::metrics::Origin;
@@ -69,7 +69,7 @@ impl DownloadKey {
     }
 
     /// Returns the key for a NAR that is fetched in chunks from the cluster. `object` is how peers name it in requests.
-    pub(crate) fn from_object(object: &NarObject) -> Self {
+    pub(crate) fn from_object(object: &ChunkedNarId) -> Self {
         Self {
             cache: object.cache,
             manifest: Some(object.manifest),

@@ -7,7 +7,7 @@
 //! startup and periodically. A keeper immediately handles its own records and its share by rendezvous hashing, and
 //! takes over the rest after a delay.
 //!
-//! A batch follows the steps of [`DurabilityWriter`]. Each starts only after the previous one is acknowledged:
+//! A batch follows the steps of [`DurabilityStateMachine`]. Each starts only after the previous one is acknowledged:
 //!
 //! 1. Write chunks not known to be in the bucket to new, uniquely named *packs* (bundles of chunks).
 //! 2. Append an entry to this keeper's *journal* in the bucket. It has *references*, the packs that each record needs,
@@ -25,7 +25,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::collector::{DurabilityResult, DurabilityWriter};
+use attic_p2p::collector::{DurabilityResult, DurabilityStateMachine};
 use attic_p2p::ids::{ManifestId, NodeId, RecordId};
 use attic_p2p::journal::{CONDEMNATIONS, Condemnations, PackReference};
 use attic_p2p::placement::rank;
@@ -383,28 +383,28 @@ impl BucketUploader {
         references: Vec<PackReference>,
     ) -> Result<DurabilityResult, WriteError> {
         let bucket = &self.bucket;
-        let mut writer = DurabilityWriter::new(references);
+        let mut writer = DurabilityStateMachine::new(references);
         loop {
             writer = match writer {
-                DurabilityWriter::WriteReferences(step) => {
+                DurabilityStateMachine::WriteReferences(step) => {
                     let references = step.references().to_vec();
                     journal.lock().await.write(bucket, references).await?;
                     step.written()
                 }
-                DurabilityWriter::List(list) => {
+                DurabilityStateMachine::List(list) => {
                     let keys = keys(&*bucket.remote, CONDEMNATIONS).await?;
                     list.listed(keys.iter().map(String::as_str))?
                 }
-                DurabilityWriter::Read(read) => {
+                DurabilityStateMachine::Read(read) => {
                     let (keeper, key) = read.next();
                     let condemnations = read_condemnations(bucket, keeper, key).await?;
                     read.read(&condemnations)
                 }
-                DurabilityWriter::CheckPacks(step) => {
+                DurabilityStateMachine::CheckPacks(step) => {
                     let existing = intact_packs(bucket, step.packs()).await?;
                     step.checked(&existing)
                 }
-                DurabilityWriter::Done(done) => return Ok(done),
+                DurabilityStateMachine::Done(done) => return Ok(done),
             };
         }
     }

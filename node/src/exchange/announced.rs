@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::record::PathRecord;
-use attic_p2p::wire::NarObject;
+use attic_p2p::wire::ChunkedNarId;
 use attic_store::{FileHash, NarHash};
 
 /// A NAR as a signed record announces it.
@@ -30,8 +30,8 @@ impl AnnouncedNar {
     }
 
     /// Returns the name by which a request to a peer refers to this NAR.
-    pub(crate) fn object(&self) -> NarObject {
-        NarObject {
+    pub(crate) fn object(&self) -> ChunkedNarId {
+        ChunkedNarId {
             nar: self.nar,
             manifest: self.manifest,
             cache: Some(self.cache),

@@ -19,8 +19,8 @@ use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::link_speed::TransferSample;
 use attic_p2p::network::NetworkHandle;
 use attic_p2p::wire::{
-    BaseRegions, CREDIT_WINDOW, ChunkRange, CreditMeter, EncodedFrame, Frame, MANIFEST_LEN_MAX,
-    NarObject, RequestNumber, RequestPriority, SectionAvailability,
+    BaseRegions, CREDIT_WINDOW, ChunkRange, ChunkedNarId, CreditMeter, EncodedFrame, Frame,
+    MANIFEST_LEN_MAX, RequestNumber, RequestPriority, SectionAvailability,
 };
 use attic_store::frame::checksum;
 use attic_store::manifest::ManifestEntry;
@@ -39,13 +39,13 @@ use crate::exchange::traffic::TrafficCounters;
 #[derive(Clone, Debug)]
 pub(crate) enum DataRequest {
     /// Requests the sections that the peer has, with later updates.
-    Have(NarObject),
+    Have(ChunkedNarId),
     /// Requests the encoded manifest.
-    Manifest(NarObject),
+    Manifest(ChunkedNarId),
     /// Requests the manifest of a small NAR, followed by all its chunks.
-    SmallNar(NarObject),
+    SmallNar(ChunkedNarId),
     Chunks {
-        object: NarObject,
+        object: ChunkedNarId,
         ranges: Vec<ChunkRange>,
         priority: RequestPriority,
         deadline: Duration,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::NarObject;
+use attic_p2p::wire::ChunkedNarId;
 use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
@@ -27,7 +27,7 @@ pub(crate) struct BucketProvider {
     chunks: Arc<BucketChunks>,
     finder: Arc<PathFinder>,
     provenance: Arc<NarProvenance>,
-    offered: Mutex<ExpiringMap<NarObject, ()>>,
+    offered: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
 impl BucketProvider {
@@ -63,7 +63,7 @@ impl BucketProvider {
     }
 
     /// Returns the reader for a NAR that is offered. Each use extends the offer.
-    pub(super) fn offered_source(&self, object: NarObject) -> Option<Arc<BucketChunks>> {
+    pub(super) fn offered_source(&self, object: ChunkedNarId) -> Option<Arc<BucketChunks>> {
         let now = Instant::now();
         let mut offered = self.offered.lock();
         offered.find(&object, now)?;
@@ -83,7 +83,7 @@ impl BucketProvider {
         if !view.may_read(peer, cache) || view.may_have_missed_removals() {
             return None;
         }
-        let object = NarObject {
+        let object = ChunkedNarId {
             cache: Some(cache),
             nar: request.nar,
             manifest: request.manifest,

@@ -19,7 +19,7 @@ use attic_p2p::ids::{CacheId, ClusterId, NodeId};
 use attic_p2p::provider::{
     DeltaOffer, ProviderAction, ProviderEvent, ProviderScheduler, ProviderStats, ProviderTaskId,
 };
-use attic_p2p::wire::{Frame, NarObject};
+use attic_p2p::wire::{ChunkedNarId, Frame};
 use attic_store::Store;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -115,7 +115,7 @@ struct ChunkServer {
     /// Limits the tasks running on blocking threads.
     threads: Arc<Semaphore>,
     /// The recently opened NARs, each with the time of its last use.
-    open_nars: BTreeMap<NarObject, (OpenNar, Instant)>,
+    open_nars: BTreeMap<ChunkedNarId, (OpenNar, Instant)>,
     /// The results of reads that the scheduler has not been given yet.
     ready: VecDeque<ProviderEvent>,
     read_ahead: ReadAheadCache,
@@ -220,7 +220,7 @@ impl ChunkServer {
     }
 
     /// Checks the peer's rights, and looks for the object in the store, the bucket and the downloads, in this order.
-    fn look_up(&mut self, task: ProviderTaskId, peer: NodeId, object: NarObject) {
+    fn look_up(&mut self, task: ProviderTaskId, peer: NodeId, object: ChunkedNarId) {
         let known = self.open_nars.get(&object).map(|(nar, _)| nar.clone());
         let store = self.parts.store.clone();
         let downloads = Arc::clone(&self.parts.downloads);
@@ -254,7 +254,7 @@ impl ChunkServer {
     }
 
     /// Reads a chunk, unless it has been read ahead or is being read already.
-    fn read(&mut self, task: ProviderTaskId, object: NarObject, chunk: u32) {
+    fn read(&mut self, task: ProviderTaskId, object: ChunkedNarId, chunk: u32) {
         let Some((nar, used)) = self.open_nars.get_mut(&object) else {
             return self.finish_read(task, None);
         };
@@ -287,7 +287,7 @@ impl ChunkServer {
     }
 
     /// Caches an open object for later reads. If too many are open, the idle ones are closed.
-    fn keep_open(&mut self, object: NarObject, nar: OpenNar) {
+    fn keep_open(&mut self, object: ChunkedNarId, nar: OpenNar) {
         let previous = self.open_nars.insert(object, (nar, Instant::now()));
         if previous.is_some() {
             return;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::fetch::NO_SOURCE_AFTER;
 use attic_p2p::provider::RETRY;
-use attic_p2p::wire::{Frame, NarObject, SectionAvailability, WireDecoder};
+use attic_p2p::wire::{ChunkedNarId, Frame, SectionAvailability, WireDecoder};
 use attic_store::Store;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -277,7 +277,7 @@ async fn serve(
     }
 }
 
-fn manifest(store: &Store, req: u32, object: &NarObject) -> Frame {
+fn manifest(store: &Store, req: u32, object: &ChunkedNarId) -> Frame {
     let manifest = store.manifest(&object.nar).unwrap().unwrap().encode();
     Frame::Manifest {
         req,
@@ -287,7 +287,7 @@ fn manifest(store: &Store, req: u32, object: &NarObject) -> Frame {
     }
 }
 
-fn frames(store: &Store, object: &NarObject) -> Vec<Bytes> {
+fn frames(store: &Store, object: &ChunkedNarId) -> Vec<Bytes> {
     let manifest = store.manifest(&object.nar).unwrap().unwrap();
     let frame = |id| store.frame(id).unwrap().unwrap();
     let entries = manifest.chunks().iter();

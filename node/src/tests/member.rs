@@ -7,7 +7,7 @@ use attic_p2p::copies::KeepReply;
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::Record;
-use attic_p2p::request_queue::SlotPolicy;
+use attic_p2p::request_queue::SlotWaitPolicy;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StorePathHash};
 use bytes::Bytes;
@@ -290,7 +290,7 @@ impl TestMember {
     /// The bytes of the reply to any query, also one that no honest member sends.
     pub(super) async fn try_send_query(&self, other: &Self, query: &PeerQuery) -> Option<Bytes> {
         let network = &self.cluster().context.network;
-        let reply = network.request(other.id(), SlotPolicy::Any, query.encode());
+        let reply = network.request(other.id(), SlotWaitPolicy::Any, query.encode());
         reply.await.ok()
     }
 

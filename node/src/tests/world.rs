@@ -14,7 +14,7 @@ use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::link_speed::TransferSample;
 use attic_p2p::network::{NetworkHandle, NetworkOptions};
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
-use attic_p2p::wire::{DeltaBaseId, NarObject};
+use attic_p2p::wire::{ChunkedNarId, DeltaBaseId};
 pub(super) use attic_store::seed::noise;
 use attic_store::{Lease, NarHash, PathInfo, Store, StoreOptions, StorePath, StorePathHash};
 use futures::future::BoxFuture;
@@ -420,7 +420,7 @@ pub(super) struct AccessSwitch {
 }
 
 impl PeerAccessControl for AccessSwitch {
-    fn access(&self, _: NodeId, _: &NarObject) -> ObjectAccess {
+    fn access(&self, _: NodeId, _: &ChunkedNarId) -> ObjectAccess {
         if self.closed.load(Ordering::Relaxed) {
             ObjectAccess::Denied
         } else {

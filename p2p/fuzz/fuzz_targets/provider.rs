@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::{LocalCopy, ProviderAction, ProviderEvent, ProviderScheduler};
-use attic_p2p::wire::{Frame, NarLayout, NarObject, SectionAvailability, WireDecoder};
+use attic_p2p::wire::{ChunkedNarId, Frame, NarLayout, SectionAvailability, WireDecoder};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
@@ -110,7 +110,7 @@ impl ProviderHarness {
     }
 
     /// Half of all objects exist.
-    fn local_copy(&self, object: &NarObject) -> Option<LocalCopy> {
+    fn local_copy(&self, object: &ChunkedNarId) -> Option<LocalCopy> {
         let manifest = Bytes::from_static(&[1; 3000]);
         let is_there = object.nar.as_bytes()[0].is_multiple_of(2);
         is_there.then(|| LocalCopy {

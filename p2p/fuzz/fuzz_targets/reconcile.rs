@@ -5,7 +5,7 @@
 #![no_main]
 
 use attic_p2p::reconcile::{
-    GROUPS, RANGES_MAX, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipSummary,
+    GROUPS, RANGES_MAX, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipHashes,
 };
 use attic_p2p::segment::SEGMENT_LEN_MAX;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ fuzz_target!(|bytes: &[u8]| {
             SyncResponse::Hello { groups, .. } => {
                 let groups = groups.as_deref().unwrap_or(&[0; GROUPS]);
                 assert_eq!(groups.len(), GROUPS);
-                let _ = TipSummary::from_tips(&[]).differing_groups(groups);
+                let _ = TipHashes::from_tips(&[]).differing_groups(groups);
             }
             SyncResponse::Tips { .. } => {}
             SyncResponse::Segments(segments) => {

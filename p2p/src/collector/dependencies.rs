@@ -10,7 +10,7 @@ use attic_store::PackId;
 ///
 /// **Memory**: 4 bytes per pack of each alternative. Resolved dependencies take no memory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct PackDependencies {
+pub(super) struct DependenciesOnPacks {
     /// Condemned packs needed by records without an alternative.
     pub(super) saved: BTreeSet<PackId>,
     open: Vec<RecordDependency>,
@@ -27,7 +27,7 @@ pub(super) struct RecordDependency {
     pub(super) alternatives: Vec<Vec<u32>>,
 }
 
-impl PackDependencies {
+impl DependenciesOnPacks {
     /// Starts with all dependencies unresolved. `pack` maps the packs' numbers, which save memory, to their ids.
     pub(super) fn new(open: Vec<RecordDependency>, pack: impl Fn(u32) -> PackId) -> Self {
         let numbers = open.iter().flat_map(RecordDependency::packs);

@@ -291,7 +291,7 @@ impl RepackReason {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct PackTally {
+struct PackReferenceSummary {
     live_len: u64,
     is_referenced: bool,
     is_live: bool,
@@ -310,8 +310,8 @@ struct PackListing {
 
 impl PackListing {
     /// One entry per listed pack, with only `is_referenced` set.
-    fn empty_tallies(&self) -> Vec<PackTally> {
-        let mut tallies = vec![PackTally::default(); self.listed.len()];
+    fn empty_tallies(&self) -> Vec<PackReferenceSummary> {
+        let mut tallies = vec![PackReferenceSummary::default(); self.listed.len()];
         for index in self.indexes.iter().flatten() {
             tallies[*index].is_referenced = true;
         }
@@ -333,7 +333,7 @@ impl PackListing {
     /// Adds the needs of one record. Each pack counts once, with its largest need.
     fn add_needs(
         &self,
-        tallies: &mut [PackTally],
+        tallies: &mut [PackReferenceSummary],
         mut needs: Vec<NeededPack>,
         liveness: RecordLiveness,
     ) {
@@ -356,7 +356,7 @@ impl PackListing {
     /// Orders references, best first: the fewest bytes in packs worth rewriting, then the newest pack, since the last
     /// write was meant to replace earlier writes. The order is independent of the keeper and of the order in which
     /// journals were read.
-    fn rank(&self, needs: &[NeededPack], usage: &[PackTally]) -> impl Ord + use<> {
+    fn rank(&self, needs: &[NeededPack], usage: &[PackReferenceSummary]) -> impl Ord + use<> {
         let mut wasteful_len = 0;
         let mut newest = UnixTime(0);
         let mut packs = Vec::new();
@@ -373,7 +373,11 @@ impl PackListing {
     }
 }
 
-fn pack_state(listed: &ListedPack, tally: &PackTally, input: &PlanInput<'_>) -> PackState {
+fn pack_state(
+    listed: &ListedPack,
+    tally: &PackReferenceSummary,
+    input: &PlanInput<'_>,
+) -> PackState {
     let age = input.now.server.since(listed.modified);
     match () {
         () if tally.is_live => PackState::Kept(KeepReason::Live {

@@ -8,7 +8,7 @@ use std::hash::Hash;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collector::dependencies::{PackDependencies, RecordDependency};
+use crate::collector::dependencies::{DependenciesOnPacks, RecordDependency};
 use crate::directory::RecordLiveness;
 use crate::ids::{NodeId, RecordId};
 use crate::journal::{Condemnations, PackReference};
@@ -89,7 +89,7 @@ impl ReferenceIndex {
         &self,
         sets: &Condemnations,
         mut liveness: impl FnMut(&RecordId) -> RecordLiveness,
-    ) -> PackDependencies {
+    ) -> DependenciesOnPacks {
         let condemned = self.pack_numbers(&sets.condemned);
         let doomed = self.pack_numbers(&sets.doomed);
         let mut records: BTreeMap<_, Vec<Vec<u32>>> = BTreeMap::new();
@@ -115,7 +115,7 @@ impl ReferenceIndex {
             }
         };
         let open = records.into_values().map(dependency).collect();
-        PackDependencies::new(open, |number| self.packs.values[number as usize])
+        DependenciesOnPacks::new(open, |number| self.packs.values[number as usize])
     }
 
     /// Returns the records, dead or live, that need any of `packs`. Once the packs are doomed, these records must not

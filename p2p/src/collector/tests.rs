@@ -282,12 +282,14 @@ fn reference<const N: usize>(seq: u64, packs: [u8; N]) -> PackReference {
 }
 
 /// A writer that has written `references`.
-fn listing(references: Vec<PackReference>) -> WriterListStep {
-    let DurabilityWriter::WriteReferences(refer) = DurabilityWriter::new(references.clone()) else {
+fn listing(references: Vec<PackReference>) -> ListCondemnationKeysStep {
+    let DurabilityStateMachine::WriteReferences(refer) =
+        DurabilityStateMachine::new(references.clone())
+    else {
         panic!("references come first");
     };
     assert_eq!(refer.references(), references);
-    let DurabilityWriter::List(list) = refer.written() else {
+    let DurabilityStateMachine::List(list) = refer.written() else {
         panic!("then condemnations are listed");
     };
     list
@@ -314,7 +316,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
     let mut reads = Vec::new();
     let seek = loop {
         writer = match writer {
-            DurabilityWriter::Read(read) => {
+            DurabilityStateMachine::Read(read) => {
                 let (keeper, key) = read.next();
                 reads.push((*keeper, key.to_owned()));
                 let sets = if key == keys[3] {
@@ -324,7 +326,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
                 };
                 read.read(&sets)
             }
-            DurabilityWriter::CheckPacks(seek) => break seek,
+            DurabilityStateMachine::CheckPacks(seek) => break seek,
             other => panic!("{other:?}"),
         };
     };
@@ -337,7 +339,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
     reads.sort();
     assert_eq!(reads, newest, "all of the highest number");
     assert_eq!(seek.packs(), &packs([1, 2, 4, 5]), "3 is doomed");
-    let DurabilityWriter::Done(done) = seek.checked(&packs([1, 2, 4])) else {
+    let DurabilityStateMachine::Done(done) = seek.checked(&packs([1, 2, 4])) else {
         panic!("nothing is left to do");
     };
     assert_eq!(done.durable, [dot(1), dot(3)]);

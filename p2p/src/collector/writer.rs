@@ -16,11 +16,11 @@ use crate::journal::{Condemnations, PackReference};
 /// After a failed request, drop the writer and start over, choosing packs again. Its references stay in the journal and
 /// may name packs that get deleted. That is harmless, since no record was declared durable through them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum DurabilityWriter {
+pub enum DurabilityStateMachine {
     /// Write the references.
     WriteReferences(WriteReferencesStep),
     /// List all condemnation keys.
-    List(WriterListStep),
+    List(ListCondemnationKeysStep),
     /// Read the condemnations.
     Read(WriterReadStep),
     /// Check that the packs exist.
@@ -37,7 +37,7 @@ pub struct WriteReferencesStep {
 
 /// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct WriterListStep {
+pub struct ListCondemnationKeysStep {
     references: Vec<PackReference>,
 }
 
@@ -65,7 +65,7 @@ pub struct DurabilityResult {
     pub unreliable: BTreeSet<PackId>,
 }
 
-impl DurabilityWriter {
+impl DurabilityStateMachine {
     /// Starts with the records' references. The bucket must have acknowledged all new packs.
     pub fn new(references: Vec<PackReference>) -> Self {
         Self::WriteReferences(WriteReferencesStep { references })
@@ -79,19 +79,19 @@ impl WriteReferencesStep {
     }
 
     /// Advances after the bucket acknowledged all references.
-    pub fn written(self) -> DurabilityWriter {
+    pub fn written(self) -> DurabilityStateMachine {
         let references = self.references;
-        DurabilityWriter::List(WriterListStep { references })
+        DurabilityStateMachine::List(ListCondemnationKeysStep { references })
     }
 }
 
-impl WriterListStep {
+impl ListCondemnationKeysStep {
     /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a
     /// listing started after the references were written.
     pub fn listed<'a>(
         self,
         keys: impl IntoIterator<Item = &'a str>,
-    ) -> Result<DurabilityWriter, BadCondemnation> {
+    ) -> Result<DurabilityStateMachine, BadCondemnation> {
         let reader = CondemnationReader::from_listing(keys.into_iter().collect())?;
         Ok(next_step(self.references, reader))
     }
@@ -104,19 +104,19 @@ impl WriterReadStep {
     }
 
     /// Continues with the object's content. If it is missing, a newer version replaced it: drop the writer.
-    pub fn read(mut self, condemnations: &Condemnations) -> DurabilityWriter {
+    pub fn read(mut self, condemnations: &Condemnations) -> DurabilityStateMachine {
         self.reader.read(condemnations, packs(&self.references));
         next_step(self.references, self.reader)
     }
 }
 
-fn next_step(references: Vec<PackReference>, reader: CondemnationReader) -> DurabilityWriter {
+fn next_step(references: Vec<PackReference>, reader: CondemnationReader) -> DurabilityStateMachine {
     if !reader.is_done() {
-        return DurabilityWriter::Read(WriterReadStep { references, reader });
+        return DurabilityStateMachine::Read(WriterReadStep { references, reader });
     }
     let condemned = reader.condemned;
     let unchecked = packs(&references).filter(|pack| !condemned.contains(pack));
-    DurabilityWriter::CheckPacks(CheckPacksStep {
+    DurabilityStateMachine::CheckPacks(CheckPacksStep {
         packs: unchecked.collect(),
         references,
         condemned,
@@ -130,7 +130,7 @@ impl CheckPacksStep {
     }
 
     /// Continues with the packs that exist. All checks must start after the condemnations were read.
-    pub fn checked(self, existing: &BTreeSet<PackId>) -> DurabilityWriter {
+    pub fn checked(self, existing: &BTreeSet<PackId>) -> DurabilityStateMachine {
         let mut unreliable = self.condemned;
         unreliable.extend(self.packs.difference(existing));
         let is_intact = |reference: &&PackReference| {
@@ -138,7 +138,7 @@ impl CheckPacksStep {
             packs.all(|(pack, _)| !unreliable.contains(pack))
         };
         let durable = self.references.iter().filter(is_intact);
-        DurabilityWriter::Done(DurabilityResult {
+        DurabilityStateMachine::Done(DurabilityResult {
             durable: durable.map(|reference| reference.dot).collect(),
             unreliable,
         })

@@ -75,7 +75,7 @@ pub struct PromisedCopies {
 
 /// How safe a path is without this node, according to the promises of members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CopyStatus {
+pub enum RemoteCopyStatus {
     /// No other member keeps it.
     OnlyHere,
     /// Another member keeps it, but none of the [servers](CacheMembers::servers) does.
@@ -242,15 +242,15 @@ impl CacheMembers {
     }
 
     /// Returns the status to report to users. No decision to copy, hand over or evict depends on it.
-    pub fn copy_status(&self, directory: &Directory, hash: StorePathHash) -> CopyStatus {
+    pub fn copy_status(&self, directory: &Directory, hash: StorePathHash) -> RemoteCopyStatus {
         if !self.servers.is_empty() && self.is_kept_by_server(directory, hash) {
-            CopyStatus::WithTeam
+            RemoteCopyStatus::WithTeam
         } else if !self.is_kept_by_another(directory, hash) {
-            CopyStatus::OnlyHere
+            RemoteCopyStatus::OnlyHere
         } else if self.servers.is_empty() {
-            CopyStatus::WithTeam
+            RemoteCopyStatus::WithTeam
         } else {
-            CopyStatus::NotOnServer
+            RemoteCopyStatus::NotOnServer
         }
     }
 

@@ -21,9 +21,10 @@
 
 use attic_store::PathInfo;
 
-use crate::copies::shortfall::CopyShortfall;
+use crate::copies::shortfall::ShortfallReasons;
 use crate::copies::state::{
-    LogSyncState, PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
+    LogSyncState, PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
+    StoredPath,
 };
 use crate::directory::PathStatus;
 use crate::ids::RecordId;
@@ -106,7 +107,7 @@ fn resolve_mismatch(
             vec![PathAction::Announce]
         }
         PathMismatch::Rejoined { origin, .. } => {
-            if stored.is_promised || origin == RejoinOrigin::PushedWhileAway {
+            if stored.is_promised || origin == RejoinedPathOrigin::PushedWhileAway {
                 vec![PathAction::Promise, PathAction::Wait]
             } else {
                 vec![]
@@ -204,7 +205,7 @@ fn plan_copies(path: &PathState) -> Vec<PathAction> {
 ///
 /// Every member that stores the version is. Another member is if it can fetch the version, and either has
 /// `copies = "all"` or knows that only members of an older release have it.
-pub fn should_request_copies(shortfall: &CopyShortfall, is_stored: bool) -> bool {
+pub fn should_request_copies(shortfall: &ShortfallReasons, is_stored: bool) -> bool {
     is_stored
         || (shortfall.is_in_reach && (shortfall.is_missed_here || shortfall.is_only_on_legacy))
 }

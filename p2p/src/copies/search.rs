@@ -24,11 +24,11 @@ impl CacheMembers {
         directory: &Directory,
         log: &impl LogStore,
         copies: &PromisedCopies,
-        goal: SearchGoal,
+        goal: SearchReason,
     ) -> PromiseSearch {
         let mut candidates = self.rank_candidates(directory, log, copies, goal);
         let mut relied_on = copies.promised_by.clone();
-        if goal == SearchGoal::Repair {
+        if goal == SearchReason::Repair {
             candidates.retain(|node| !relied_on.contains(node));
         } else {
             candidates.retain(|node| *node != self.me);
@@ -39,7 +39,7 @@ impl CacheMembers {
         let mut always_queried = candidates.clone();
         always_queried.retain(|node| {
             self.policy(*node) == CopyPolicy::All
-                && (goal != SearchGoal::Repair || *node == self.me)
+                && (goal != SearchReason::Repair || *node == self.me)
         });
         // A writer trusts only writers. A read-only member could otherwise make it drop the last copy.
         let mut trusted = candidates.clone();
@@ -48,9 +48,9 @@ impl CacheMembers {
         PromiseSearch {
             goal,
             target_copies: match goal {
-                SearchGoal::Repair | SearchGoal::Yield => self.target_copies(),
-                SearchGoal::Evict => self.replicas.min(others).max(1),
-                SearchGoal::Leave => 1,
+                SearchReason::Repair | SearchReason::Yield => self.target_copies(),
+                SearchReason::Evict => self.replicas.min(others).max(1),
+                SearchReason::Leave => 1,
             },
             relied_on: relied_on.len(),
             candidates,
@@ -68,10 +68,10 @@ impl CacheMembers {
         directory: &Directory,
         log: &impl LogStore,
         copies: &PromisedCopies,
-        goal: SearchGoal,
+        goal: SearchReason,
     ) -> Vec<NodeId> {
         let mut holders = directory.holders(copies.nar);
-        if goal == SearchGoal::Repair && directory.is_shared_nar(self.cache, copies.nar) {
+        if goal == SearchReason::Repair && directory.is_shared_nar(self.cache, copies.nar) {
             // Several paths have this NAR. Preferring the holder of another would separate this path from its closure.
             holders.retain(|node| *node == self.me || self.is_legacy(*node));
         }
@@ -81,7 +81,10 @@ impl CacheMembers {
             *node == self.me || (may_take && self.is_connected(*node))
         });
         let push = self.first_push(directory, log, copies);
-        let key = push.map_or_else(|| copies.hash.as_bytes().to_vec(), FirstPush::placement_key);
+        let key = push.map_or_else(
+            || copies.hash.as_bytes().to_vec(),
+            PlacementPush::placement_key,
+        );
         let prefers_near = push.is_some_and(|push| self.is_new_and_near(push));
         let mut order = rank(&key, willing);
         order.sort_by_key(|node| {
@@ -103,13 +106,13 @@ impl CacheMembers {
         directory: &Directory,
         log: &impl LogStore,
         copies: &PromisedCopies,
-    ) -> Option<FirstPush> {
+    ) -> Option<PlacementPush> {
         let dots = directory.dots_of_version(self.cache, copies.hash, copies.nar);
         let dot = dots.into_iter().min()?;
         let Ok(Some(Record::Path(record))) = directory.record(log, dot) else {
             return None;
         };
-        Some(FirstPush {
+        Some(PlacementPush {
             by: dot.node,
             at: record.pushed_at(),
         })
@@ -117,7 +120,7 @@ impl CacheMembers {
 
     /// Returns whether the push is recent and from a neighbour, so near members go first. The pusher's neighbours
     /// agree on which members are near. Later repairs may begin at any site, and need the ranking that all sites share.
-    fn is_new_and_near(&self, push: FirstPush) -> bool {
+    fn is_new_and_near(&self, push: PlacementPush) -> bool {
         self.now.0.abs_diff(push.at.0) < NEW_FOR_SECONDS
             && self.is_connected(push.by)
             && self.tier(push.by) == SourceTier::Lan
@@ -126,12 +129,12 @@ impl CacheMembers {
 
 /// The push that decides on which members a version is placed.
 #[derive(Clone, Copy)]
-struct FirstPush {
+struct PlacementPush {
     by: NodeId,
     at: UnixTime,
 }
 
-impl FirstPush {
+impl PlacementPush {
     /// The ranking key consists of the pusher and the day. Paths with the same key go to the same members, so a closure
     /// is spread over few of them.
     fn placement_key(self) -> Vec<u8> {
@@ -142,7 +145,7 @@ impl FirstPush {
 
 /// Why a member looks for others that keep a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SearchGoal {
+pub enum SearchReason {
     /// The path has too few copies.
     Repair,
     /// The member needs the space. If too few others have any, the path is left with fewer copies, so that pushes can
@@ -171,7 +174,7 @@ pub enum KeepReply {
 /// [`next_members`](Self::next_members) and record each reply, until no member is left. No member is queried twice.
 #[derive(Clone, Debug)]
 pub struct PromiseSearch {
-    goal: SearchGoal,
+    goal: SearchReason,
     target_copies: usize,
     /// The number of promises that count without being confirmed.
     relied_on: usize,
@@ -198,7 +201,7 @@ impl PromiseSearch {
             return vec![*node];
         }
         // A handover needs a successor, so the trusted members are queried one by one until one of them is willing.
-        if self.goal != SearchGoal::Repair
+        if self.goal != SearchReason::Repair
             && !self.trusted.iter().any(is_willing)
             && let Some(node) = self.trusted.iter().find(is_unqueried)
         {
@@ -207,7 +210,7 @@ impl PromiseSearch {
         let willing = self.candidates.iter().filter(|node| is_willing(node));
         let mut found = willing.count();
         // A leaving node does not rely on unconfirmed promises, because an offline member may never come back.
-        if self.goal != SearchGoal::Leave {
+        if self.goal != SearchReason::Leave {
             found += self.relied_on;
         }
         let missing = self.target_copies.saturating_sub(found);
@@ -248,7 +251,7 @@ impl PromiseSearch {
         let is_working = |node: &NodeId| self.reply_of(*node) == Some(KeepReply::Working);
         let trusted = self.trusted.iter().find(has_promised);
         // A leaving node takes its copy away in any case, so it settles for any member unless a trusted one is coming.
-        if self.goal == SearchGoal::Leave && !self.trusted.iter().any(is_working) {
+        if self.goal == SearchReason::Leave && !self.trusted.iter().any(is_working) {
             let untrusted = self.candidates.iter().find(has_promised);
             return trusted.or(untrusted).copied();
         }
@@ -257,7 +260,8 @@ impl PromiseSearch {
 
     /// Returns the [`successor`](Self::successor), if the requester may withdraw its promise now.
     pub fn successor_of_handover(&self) -> Option<NodeId> {
-        if self.has(KeepReply::Working) || (self.goal == SearchGoal::Yield && !self.is_complete()) {
+        if self.has(KeepReply::Working) || (self.goal == SearchReason::Yield && !self.is_complete())
+        {
             return None;
         }
         self.successor()

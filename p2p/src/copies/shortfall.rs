@@ -10,7 +10,7 @@ use crate::record::{CopyPolicy, NarTag};
 
 /// The reasons why a version needs another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyShortfall {
+pub struct ShortfallReasons {
     /// The NAR of the version.
     pub nar: NarTag,
     /// Whether the version has fewer copies than it should.
@@ -30,7 +30,7 @@ impl CacheMembers {
         directory: &Directory,
         log: &impl LogStore,
         copies: &PromisedCopies,
-    ) -> Option<CopyShortfall> {
+    ) -> Option<ShortfallReasons> {
         let PromisedCopies { hash, nar, .. } = *copies;
         let is_under_replicated = self.needs_copy(copies);
         let is_missed_here = self.policy(self.me) == CopyPolicy::All
@@ -42,7 +42,7 @@ impl CacheMembers {
         if !self.may_read || self.version_to_copy(directory, log, hash, nar) != nar {
             return None;
         }
-        Some(CopyShortfall {
+        Some(ShortfallReasons {
             nar,
             is_under_replicated,
             is_missed_here,

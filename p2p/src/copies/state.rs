@@ -9,12 +9,12 @@ use attic_store::pusher::PathPusher;
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::copies::cache_members::{CacheMembers, PromisedCopies};
-use crate::copies::shortfall::CopyShortfall;
+use crate::copies::shortfall::ShortfallReasons;
 use crate::directory::{Directory, PathStatus};
 use crate::ids::{NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{Attachment, CopyPolicy, NarTag, PathOrigin, PathRecord, Record, VersionTag};
+use crate::record::{Attachment, CopyPolicy, NarTag, OriginalPush, PathRecord, Record, VersionTag};
 
 /// Everything that one node knows about one path. The node's `PathInspector` and the simulator fill it in.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ pub struct PathState {
     /// The version in this node's store.
     pub stored: Option<StoredPath>,
     /// The announced versions that need another copy.
-    pub shortfalls: Vec<CopyShortfall>,
+    pub shortfalls: Vec<ShortfallReasons>,
     /// Whether this node stores a build log or a realisation of the path.
     pub has_attachments: bool,
     /// The announced attachments that this node does not store.
@@ -113,7 +113,7 @@ pub enum PathMismatch {
     /// No log mentions it, and this node has just joined again after less than a year.
     Rejoined {
         /// How the path came to this node.
-        origin: RejoinOrigin,
+        origin: RejoinedPathOrigin,
         /// Whether it has a valid signature of the cache, without which its record would not count.
         is_signed: bool,
     },
@@ -138,7 +138,7 @@ pub struct ReplacedVersion {
 
 /// How a path came to a node that has left its cluster and joined again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RejoinOrigin {
+pub enum RejoinedPathOrigin {
     /// The node had it when it left.
     StoredBefore,
     /// The path was pushed while the node was not a member.
@@ -244,7 +244,7 @@ impl CacheMembers {
         };
         let pushers = &record.pushers;
         let has_signed_for = |pusher: &PathPusher| has_needed_signer(pusher, &dots);
-        matches!(record.origin, PathOrigin::Push(_))
+        matches!(record.origin, OriginalPush::Push(_))
             && !pushers.contains(self.me.as_bytes())
             && (pushers.iter().count() == 1 || pushers.iter().any(has_signed_for))
     }

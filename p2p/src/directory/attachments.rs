@@ -4,7 +4,7 @@
 
 use attic_store::StorePathHash;
 
-use crate::directory::changes::ViewChange;
+use crate::directory::changes::DirectoryEvent;
 use crate::directory::position::RecordPosition;
 use crate::directory::{AttachmentRow, Directory};
 use crate::ids::{CacheId, RecordId};
@@ -89,7 +89,7 @@ impl Directory {
         }
         self.attachments.insert(row);
         self.attached_keys.insert((row.key, row.hash, author));
-        self.changes.add(ViewChange::Attachment {
+        self.changes.add(DirectoryEvent::Attachment {
             cache: attachment.cache,
             hash: attachment.path,
         });

@@ -187,7 +187,7 @@ pub(crate) struct DerivedState {
 }
 
 /// The private cache that a record was sealed (encrypted) for. `None` for an unsealed record.
-pub(crate) type CacheSeal = Option<CacheId>;
+pub(crate) type SealedForCache = Option<CacheId>;
 
 /// Counts open and sealed records separately, since not every node can read the sealed ones.
 #[derive(Clone, Debug, Default)]
@@ -195,7 +195,7 @@ pub(crate) struct RecordQuota([u32; 2]);
 
 impl RecordQuota {
     /// Counts a record. `None` if `max` is reached.
-    pub(crate) fn take(&mut self, seal: CacheSeal, max: u32) -> Option<()> {
+    pub(crate) fn take(&mut self, seal: SealedForCache, max: u32) -> Option<()> {
         let used = &mut self.0[usize::from(seal.is_some())];
         (*used < max).then(|| *used += 1)
     }
@@ -203,7 +203,7 @@ impl RecordQuota {
 
 /// What the directory must do after a log has advanced by one segment.
 #[derive(Debug)]
-pub(crate) enum FoldStep {
+pub(crate) enum SegmentFoldAction {
     /// Fold its records.
     Append,
     /// The segment is waiting or void.
@@ -278,19 +278,19 @@ impl AuthorLog {
     }
 
     /// Advances to `segment`, whose position was already checked.
-    pub(crate) fn advance(&mut self, segment: &Segment) -> FoldStep {
+    pub(crate) fn advance(&mut self, segment: &Segment) -> SegmentFoldAction {
         let head = segment.head();
         self.hlc = self.hlc.max(head.hlc);
         match head.kind {
             SegmentKind::Append if self.pending_checkpoint().is_some() => {
                 self.ahead = Some(LogTip::from_segment(segment));
-                FoldStep::Skip
+                SegmentFoldAction::Skip
             }
             SegmentKind::Append => {
                 self.run = None;
                 self.ahead = None;
                 self.head = LogTip::from_segment(segment);
-                FoldStep::Append
+                SegmentFoldAction::Append
             }
             SegmentKind::Checkpoint { part, parts } => self.advance_run(segment, part, parts),
         }
@@ -298,7 +298,7 @@ impl AuthorLog {
 
     /// Adds a part of a checkpoint. In a log without a gap, the head moves over an incomplete or void run. After a
     /// jump, and for a complete run, only `ahead` moves, since the checkpoint has yet to take effect.
-    fn advance_run(&mut self, segment: &Segment, part: u32, parts: u32) -> FoldStep {
+    fn advance_run(&mut self, segment: &Segment, part: u32, parts: u32) -> SegmentFoldAction {
         let seq = segment.head().seq;
         if part == 0 {
             let jumped = seq != self.head.seq + 1;
@@ -314,9 +314,9 @@ impl AuthorLog {
         let is_ahead = complete || (jumped && self.run.is_some());
         self.ahead = is_ahead.then(|| LogTip::from_segment(segment));
         if complete {
-            FoldStep::CheckpointComplete
+            SegmentFoldAction::CheckpointComplete
         } else {
-            FoldStep::Skip
+            SegmentFoldAction::Skip
         }
     }
 }

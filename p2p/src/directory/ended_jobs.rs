@@ -20,7 +20,7 @@ use crate::membership::gate::RENEWAL_GRACE;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::record::{
-    Attachment, MemberAbilities, PathOrigin, PathReads, PathRecord, Record, RemovalReason,
+    Attachment, MemberAbilities, OriginalPush, PathReads, PathRecord, Record, RemovalReason,
     RemovalRecord, TombstoneRecord,
 };
 
@@ -154,7 +154,7 @@ impl Directory {
         if self.removed_since(cache, hash, pushed_at).is_some() {
             return Ok(None);
         }
-        repeat.origin = PathOrigin::Repeat(pushed_at);
+        repeat.origin = OriginalPush::Repeat(pushed_at);
         repeat.renews.clear();
         self.fill_in_pushers(log, &mut repeat)?;
         Ok(Some(repeat))
@@ -182,12 +182,14 @@ impl<L: LogStore> JobLogReview<'_, L> {
             }
         }
         Ok(match record {
-            Record::Path(path) => self.path(position, &path)?,
-            Record::Attachment(attachment) => self.attachment(position, attachment)?,
+            Record::Path(path) => self.may_drop_path(position, &path)?,
+            Record::Attachment(attachment) => self.may_drop_attachment(position, attachment)?,
             Record::Touch(touch) => self.may_drop_touch(touch),
             Record::Tombstones(tombstones) => self.may_drop_tombstones(tombstones),
-            Record::Remove(RemovalRecord { dots, reason }) => self.removals(dots, reason)?,
-            Record::Unpin(dots) => self.removals(dots, RemovalReason::Removed)?,
+            Record::Remove(RemovalRecord { dots, reason }) => {
+                self.may_drop_removals(dots, reason)?
+            }
+            Record::Unpin(dots) => self.may_drop_removals(dots, RemovalReason::Removed)?,
             // A repeat would outlive a concurrent `unpin`.
             Record::Pin(pin) => {
                 let dot = directory.dot(self.job, position);
@@ -231,10 +233,14 @@ impl<L: LogStore> JobLogReview<'_, L> {
     }
 
     /// A path record may go if it is superseded or removed, or if the heir has one that says at least as much.
-    fn path(&mut self, position: RecordPosition, path: &PathRecord) -> Result<bool, LogError> {
+    fn may_drop_path(
+        &mut self,
+        position: RecordPosition,
+        may_drop_path: &PathRecord,
+    ) -> Result<bool, LogError> {
         let directory = self.directory;
-        let hash = *path.info.path.hash();
-        let Some((cache, config)) = directory.live_cache(path.cache) else {
+        let hash = *may_drop_path.info.path.hash();
+        let Some((cache, config)) = directory.live_cache(may_drop_path.cache) else {
             return Ok(true);
         };
         let row_of = |author| {
@@ -254,27 +260,31 @@ impl<L: LogStore> JobLogReview<'_, L> {
             return Ok(false);
         }
         let job = *directory.nodes.name(self.job).as_bytes();
-        let pushers = directory.pushers(self.log, (path.cache, hash), &path.info.nar_hash)?;
+        let pushers = directory.pushers(
+            self.log,
+            (may_drop_path.cache, hash),
+            &may_drop_path.info.nar_hash,
+        )?;
         let inherited = directory.first_trusted_record(
             self.log,
             config,
             row_of(self.heir).into_iter().collect(),
             |own| {
-                own.manifest == path.manifest
-                    && own.pushed_at() >= path.pushed_at()
-                    && own.used_at >= path.used_at
+                own.manifest == may_drop_path.manifest
+                    && own.pushed_at() >= may_drop_path.pushed_at()
+                    && own.used_at >= may_drop_path.used_at
                     && (own.pushers.contains(&job) || !pushers.contains(&job))
             },
         )?;
         let Some((own, _)) = inherited else {
-            self.repeats.paths.insert((path.cache, hash));
+            self.repeats.paths.insert((may_drop_path.cache, hash));
             return Ok(false);
         };
         // The bucket keeps data per record, so a *durable* record (its data is there) stays until its repeat is too.
         Ok(directory.is_durable(own) || !directory.is_durable(directory.dot(self.job, position)))
     }
 
-    fn attachment(
+    fn may_drop_attachment(
         &mut self,
         position: RecordPosition,
         attachment: Attachment,
@@ -322,7 +332,11 @@ impl<L: LogStore> JobLogReview<'_, L> {
     }
 
     /// A removal of another log's records must be repeated, or they would come back when the job's log is dropped.
-    fn removals(&mut self, dots: Vec<RecordId>, reason: RemovalReason) -> Result<bool, LogError> {
+    fn may_drop_removals(
+        &mut self,
+        dots: Vec<RecordId>,
+        reason: RemovalReason,
+    ) -> Result<bool, LogError> {
         let directory = self.directory;
         let mut missing = Vec::new();
         for dot in dots {

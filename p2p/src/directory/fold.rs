@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use attic_store::StorePathHash;
 
-use crate::directory::author::{AuthorLog, CacheSeal, DerivedState, FoldStep};
-use crate::directory::changes::{FoldResult, ViewChange};
+use crate::directory::author::{AuthorLog, DerivedState, SealedForCache, SegmentFoldAction};
+use crate::directory::changes::{DirectoryEvent, FoldResult};
 use crate::directory::position::RecordPosition;
 use crate::directory::{
     Directory, DurableRow, PathRow, RecordUnsealer, RemovalRow, SegmentRejection, reversed,
@@ -50,7 +50,7 @@ impl Directory {
         segment: &Segment,
         log: &mut L,
     ) -> Result<FoldResult, SegmentRejection> {
-        self.put(segment, log)?;
+        self.store_segment(segment, log)?;
         let Some(number) = self.nodes.intern(segment.head().node) else {
             return Err(SegmentRejection::TooManyAuthors);
         };
@@ -99,7 +99,7 @@ impl Directory {
         &mut self,
         unseal: Arc<dyn RecordUnsealer>,
         log: &mut L,
-    ) -> Result<Vec<ViewChange>, LogError> {
+    ) -> Result<Vec<DirectoryEvent>, LogError> {
         self.unseal = unseal;
         let authors = self.authors.iter();
         let undecrypted = authors.filter(|(_, author)| author.derived.has_undecrypted);
@@ -203,7 +203,7 @@ impl Directory {
     }
 
     /// Appends `segment` to its log. If a later one is stored but unfolded, this one may replace a damaged copy.
-    fn put(&self, segment: &Segment, log: &mut dyn LogStore) -> Result<(), LogError> {
+    fn store_segment(&self, segment: &Segment, log: &mut dyn LogStore) -> Result<(), LogError> {
         let node = segment.head().node;
         let seq = segment.head().seq;
         let head = self.seq(node);
@@ -232,13 +232,13 @@ impl Directory {
         let new_log = || AuthorLog::new(segment.head().node, &self.cluster);
         let author = self.authors.entry(number).or_insert_with(new_log);
         match author.advance(segment) {
-            FoldStep::Append => self.fold_segment(number, segment, log),
-            FoldStep::CheckpointComplete if self.may_apply_checkpoint(number, &[]) => {
-                self.enact(&[number], log)?
+            SegmentFoldAction::Append => self.fold_segment(number, segment, log),
+            SegmentFoldAction::CheckpointComplete if self.may_apply_checkpoint(number, &[]) => {
+                self.apply_checkpoints(&[number], log)?
             }
             // A blocked checkpoint is handled together with the other pending ones.
-            FoldStep::CheckpointComplete => _ = self.pending_checkpoints.insert(number),
-            FoldStep::Skip => {}
+            SegmentFoldAction::CheckpointComplete => _ = self.pending_checkpoints.insert(number),
+            SegmentFoldAction::Skip => {}
         }
         Ok(())
     }
@@ -309,7 +309,7 @@ impl Directory {
         &mut self,
         author: u32,
         position: RecordPosition,
-        seal: CacheSeal,
+        seal: SealedForCache,
         record: Record,
     ) -> Option<()> {
         match record {
@@ -323,7 +323,7 @@ impl Directory {
             Record::Contact(contact) => {
                 self.derived(author)?.contact = Some(Box::new(contact));
                 self.changes
-                    .add(ViewChange::Member(self.nodes.name(author)));
+                    .add(DirectoryEvent::Member(self.nodes.name(author)));
             }
             Record::Presence(presence) => self.fold_presence(author, presence)?,
             Record::Tombstones(tombstones) => self.fold_tombstones(author, &tombstones)?,
@@ -344,7 +344,7 @@ impl Directory {
                 let node = signed.check(&self.genesis)?.node;
                 self.charge_quota(author, None)?;
                 self.rights.insert(node, signed.rank(), signed, author);
-                self.changes.add(ViewChange::Member(node));
+                self.changes.add(DirectoryEvent::Member(node));
             }
             Record::Cache(signed) => {
                 let config = signed.verify_owner().ok()?;
@@ -352,7 +352,7 @@ impl Directory {
                 let cache = config.genesis.cache_id();
                 let rank = (config.version, hash(&signed.encode()));
                 self.caches.insert(cache, rank, signed, author);
-                self.changes.add(ViewChange::Cache(cache));
+                self.changes.add(DirectoryEvent::Cache(cache));
             }
             Record::Grant(signed) => self.fold_grant(author, position, signed)?,
             Record::Forget(signed) => {
@@ -361,7 +361,7 @@ impl Directory {
             }
             Record::Pin(pin) => {
                 self.charge_quota(author, seal)?;
-                self.changes.add(ViewChange::Pins(pin.cache));
+                self.changes.add(DirectoryEvent::Pins(pin.cache));
                 let named = self.pin_names.entry((pin.cache, pin.name.clone()));
                 named.or_default().insert((author, position));
                 self.pins.insert((author, position), pin);
@@ -393,7 +393,7 @@ impl Directory {
             let dot = self.dot(author, position);
             let subject = (grant.cache, grant.node, grant.right);
             let rank = (u64::from(grant.epoch), hash(&signed.encode()));
-            self.changes.add(ViewChange::Grant(grant.node));
+            self.changes.add(DirectoryEvent::Grant(grant.node));
             self.grants.insert(subject, rank, (signed, dot), author);
         }
         Some(())
@@ -468,14 +468,20 @@ impl Directory {
     }
 
     /// Notes that `author` now stores these NARs, or no longer does. Those of private caches are indexed separately.
-    fn fold_holders(&mut self, author: u32, seal: CacheSeal, tags: Vec<NarTag>, is_stored: bool) {
+    fn fold_holders(
+        &mut self,
+        author: u32,
+        seal: SealedForCache,
+        tags: Vec<NarTag>,
+        is_stored: bool,
+    ) {
         let holders = match seal {
             None => &mut self.holders,
             Some(cache) => self.sealed_holders.entry(cache).or_default(),
         };
         for tag in tags {
             if holders.set(tag, author, is_stored) {
-                self.changes.add(ViewChange::Holders(tag));
+                self.changes.add(DirectoryEvent::Holders(tag));
             }
         }
     }
@@ -518,7 +524,7 @@ impl Directory {
             };
             match opened.and_then(|opened| opened.record) {
                 Some(Record::Path(path)) => self.changes.add(path_change(&path)),
-                Some(Record::Pin(pin)) => self.changes.add(ViewChange::Pins(pin.cache)),
+                Some(Record::Pin(pin)) => self.changes.add(DirectoryEvent::Pins(pin.cache)),
                 Some(_) | None => {}
             }
         }
@@ -541,7 +547,8 @@ impl Directory {
                 _ => self.ignored_records += 1,
             }
         }
-        self.changes.add(ViewChange::Durable(self.nodes.name(by)));
+        self.changes
+            .add(DirectoryEvent::Durable(self.nodes.name(by)));
     }
 
     /// Indexes the author's own certificate, the newest first. Publishing one also undoes an earlier `Left` record.
@@ -554,7 +561,7 @@ impl Directory {
         self.charge_quota(author, None)?;
         let rank = (signed.value().issued_at.0, hash(&signed.encode()));
         self.members.insert(node, rank, signed, author);
-        self.changes.add(ViewChange::Member(node));
+        self.changes.add(DirectoryEvent::Member(node));
         Some(())
     }
 
@@ -565,7 +572,7 @@ impl Directory {
             None => self.staying.insert(node),
         };
         if std::mem::replace(&mut self.derived(author)?.left_at, left) != left {
-            self.changes.add(ViewChange::Member(node));
+            self.changes.add(DirectoryEvent::Member(node));
         }
         Some(())
     }
@@ -577,10 +584,10 @@ impl Directory {
         if self.revocations.insert(key, signed, carrier) {
             self.has_new_cut = true;
             match subject {
-                RevokeTarget::Node(node) => self.changes.add(ViewChange::Member(node)),
+                RevokeTarget::Node(node) => self.changes.add(DirectoryEvent::Member(node)),
                 // Any node that joined with this ticket may have lost its rights.
                 RevokeTarget::Invite(_) => self.changes.mark_everything(),
-                RevokeTarget::Cache(cache) => self.changes.add(ViewChange::Cache(cache)),
+                RevokeTarget::Cache(cache) => self.changes.add(DirectoryEvent::Cache(cache)),
             }
         }
     }
@@ -598,7 +605,7 @@ impl Directory {
     }
 
     /// Counts an in-memory record against its author's quota. `None` if the quota is used up.
-    fn charge_quota(&mut self, author: u32, seal: CacheSeal) -> Option<()> {
+    fn charge_quota(&mut self, author: u32, seal: SealedForCache) -> Option<()> {
         self.derived(author)?.statements.take(seal, STATEMENTS_MAX)
     }
 
@@ -633,7 +640,7 @@ impl Directory {
         });
         for row in removed {
             self.unlink_nar(&row);
-            self.changes.add(ViewChange::Path {
+            self.changes.add(DirectoryEvent::Path {
                 cache: self.cache_numbers.name(row.cache),
                 hash: row.store_path_hash(),
             });
@@ -641,12 +648,12 @@ impl Directory {
         let sealed = self.sealed_holders.values_mut();
         for holders in std::iter::once(&mut self.holders).chain(sealed) {
             let released = holders.remove_nodes(authors).into_iter();
-            released.for_each(|tag| self.changes.add(ViewChange::Holders(tag)));
+            released.for_each(|tag| self.changes.add(DirectoryEvent::Holders(tag)));
         }
         self.sealed_holders.retain(|_, holders| holders.len() > 0);
         for (cache, promises) in &mut self.promises {
             if !promises.remove_nodes(authors).is_empty() {
-                self.changes.add(ViewChange::PromiseWithdrawn(*cache));
+                self.changes.add(DirectoryEvent::PromiseWithdrawn(*cache));
             }
         }
         let stays = |author: u32| !authors.contains(&author);
@@ -667,17 +674,17 @@ impl Directory {
         }
         let rights = self.rights.remove_carriers(authors);
         for node in [self.members.remove_carriers(authors), rights].concat() {
-            self.changes.add(ViewChange::Member(node));
+            self.changes.add(DirectoryEvent::Member(node));
         }
         for cache in self.caches.remove_carriers(authors) {
-            self.changes.add(ViewChange::Cache(cache));
+            self.changes.add(DirectoryEvent::Cache(cache));
         }
         for (_, node, _) in self.grants.remove_carriers(authors) {
-            self.changes.add(ViewChange::Grant(node));
+            self.changes.add(DirectoryEvent::Grant(node));
         }
         self.pins.retain(|(by, _), pin| {
             if authors.contains(by) {
-                self.changes.add(ViewChange::Pins(pin.cache));
+                self.changes.add(DirectoryEvent::Pins(pin.cache));
             }
             !authors.contains(by)
         });
@@ -705,7 +712,7 @@ impl Directory {
             self.drop_void_removals();
             while let Some(number) = self.first_void_log() {
                 let node = self.nodes.name(number);
-                self.changes.add(ViewChange::Member(node));
+                self.changes.add(DirectoryEvent::Member(node));
                 self.clear_authors(&BTreeSet::from([number]));
                 self.authors.remove(&number);
                 if !self.forks.contains(&node) {
@@ -745,15 +752,15 @@ impl Directory {
 pub(super) struct DecodedRecord {
     /// `None` if it is of a newer version, damaged, undecrypted, or not valid inside its seal.
     pub(super) record: Option<Record>,
-    pub(super) seal: CacheSeal,
+    pub(super) seal: SealedForCache,
     /// Whether the key of the seal is missing.
     is_undecrypted: bool,
 }
 
-fn path_change(path: &PathRecord) -> ViewChange {
+fn path_change(path: &PathRecord) -> DirectoryEvent {
     let cache = path.cache;
     let hash = *path.info.path.hash();
-    ViewChange::Path { cache, hash }
+    DirectoryEvent::Path { cache, hash }
 }
 
 /// A sealed record must concern its own cache and must not be of a kind that all nodes need to read.

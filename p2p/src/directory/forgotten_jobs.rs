@@ -13,7 +13,7 @@ use crate::signed::Signed;
 #[derive(Default)]
 pub(super) struct ForgottenJobs {
     /// The lists, in the order in which they were applied to the directory.
-    lists: Vec<CiJobList>,
+    lists: Vec<EndedJobsEntry>,
     /// Each node with the index of its list.
     nodes: SortedSet<(NodeId, u32)>,
     /// The nodes of lists that were seen in a segment, but are not applied yet.
@@ -22,7 +22,7 @@ pub(super) struct ForgottenJobs {
     pub(super) to_drop: Vec<NodeId>,
 }
 
-pub(super) struct CiJobList {
+pub(super) struct EndedJobsEntry {
     signed: Signed<EndedJobs>,
     /// The list's position in the log of each author that carries it.
     pub(super) carriers: BTreeMap<u32, RecordPosition>,
@@ -45,11 +45,11 @@ impl ForgottenJobs {
             self.to_drop.push(*node);
         }
         let carriers = carrier.into_iter().collect();
-        self.lists.push(CiJobList { signed, carriers });
+        self.lists.push(EndedJobsEntry { signed, carriers });
     }
 
     /// The list that names `node`, and all later ones. Empty if none does.
-    pub(super) fn lists_from(&self, node: NodeId) -> &[CiJobList] {
+    pub(super) fn lists_from(&self, node: NodeId) -> &[EndedJobsEntry] {
         match self.nodes.range_from(&(node, 0)).next() {
             Some((found, index)) if *found == node => &self.lists[*index as usize..],
             Some(_) | None => &[],

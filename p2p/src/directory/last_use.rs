@@ -6,9 +6,9 @@
 
 use attic_store::{CacheName, StorePathHash};
 
-use crate::directory::author::CacheSeal;
+use crate::directory::author::SealedForCache;
 use crate::directory::position::RecordPosition;
-use crate::directory::views::PathUsage;
+use crate::directory::views::PathRetentionInfo;
 use crate::directory::{Directory, LastReadRow, RemovalRow};
 use crate::ids::CacheId;
 use crate::log::{LogError, LogStore};
@@ -25,7 +25,7 @@ impl Directory {
         cache: CacheId,
         after: Option<StorePathHash>,
         limit: usize,
-    ) -> Result<Vec<PathUsage>, LogError> {
+    ) -> Result<Vec<PathRetentionInfo>, LogError> {
         let hashes = self.paths(cache, after, limit).into_iter();
         let each = hashes.filter_map(|hash| self.path_usage(log, cache, hash).transpose());
         each.collect()
@@ -37,12 +37,12 @@ impl Directory {
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Result<Option<PathUsage>, LogError> {
+    ) -> Result<Option<PathRetentionInfo>, LogError> {
         let dots = self.live_dots(cache, hash);
         if dots.is_empty() {
             return Ok(None);
         }
-        let mut path = PathUsage {
+        let mut path = PathRetentionInfo {
             hash,
             dots,
             used_at: self.touched_at(cache, hash),
@@ -84,7 +84,7 @@ impl Directory {
     pub(super) fn fold_touch(
         &mut self,
         author: u32,
-        seal: CacheSeal,
+        seal: SealedForCache,
         touch: &PathReads,
     ) -> Option<()> {
         let cache = self.intern_cache(author, touch.cache)?;

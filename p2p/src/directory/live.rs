@@ -25,13 +25,13 @@ struct LiveRecordScan<'a> {
     /// The NARs that the author publicly announced as stored, and that are not restated yet.
     stored: BTreeSet<NarTag>,
     /// The NARs that it announced as stored to the readers of each private cache.
-    sealed: BTreeMap<CacheId, LiveTagSet>,
-    promised: BTreeMap<CacheId, LiveTagSet>,
+    sealed: BTreeMap<CacheId, LiveNarTags>,
+    promised: BTreeMap<CacheId, LiveNarTags>,
 }
 
 /// The stored or promised NARs of one cache, during a scan. A sealed record is restated unchanged or not at all.
 #[derive(Default)]
-struct LiveTagSet {
+struct LiveNarTags {
     /// The present members of the set, ascending.
     all: Vec<NarTag>,
     /// Members that are not restated yet.
@@ -40,7 +40,7 @@ struct LiveTagSet {
     restated: BTreeSet<NarTag>,
 }
 
-impl LiveTagSet {
+impl LiveNarTags {
     fn new(all: Vec<NarTag>) -> Self {
         Self {
             missing: all.iter().copied().collect(),
@@ -101,11 +101,11 @@ impl Directory {
         scan.live.certificates = self.certificates(node).cloned().collect();
         for cache in self.sealed_holders.keys() {
             let stored = self.stored_under(*cache, node);
-            scan.sealed.insert(*cache, LiveTagSet::new(stored));
+            scan.sealed.insert(*cache, LiveNarTags::new(stored));
         }
         for (cache, promises) in &self.promises {
             let promised = promises.stored_by(number);
-            scan.promised.insert(*cache, LiveTagSet::new(promised));
+            scan.promised.insert(*cache, LiveNarTags::new(promised));
         }
         for seq in self.first_needed_seq(node)..=self.seq(node) {
             let damaged = || LogError::damaged(node, seq);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
-use crate::directory::changes::ViewChange;
+use crate::directory::changes::DirectoryEvent;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::record::{
     LogFrontier, MemberAbilities, MemberContact, MemberPresence, NarTag, PromiseRecord, VersionTag,
@@ -171,7 +171,7 @@ impl Directory {
         for version in &promises.versions {
             if of_cache.set(version.0, author, is_promised) && !is_promised {
                 self.changes
-                    .add(ViewChange::PromiseWithdrawn(promises.cache));
+                    .add(DirectoryEvent::PromiseWithdrawn(promises.cache));
             }
         }
         Some(())
@@ -182,7 +182,7 @@ impl Directory {
         // A heartbeat that only advances the time is not reported as a change.
         if !last.is_some_and(|last| last.matches_except_time(&presence)) {
             self.changes
-                .add(ViewChange::Member(self.nodes.name(author)));
+                .add(DirectoryEvent::Member(self.nodes.name(author)));
         }
         Some(())
     }

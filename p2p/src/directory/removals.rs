@@ -18,14 +18,14 @@ use std::time::Duration;
 
 use attic_store::{CacheName, NarHash, StorePathHash};
 
-use crate::directory::changes::ViewChange;
-use crate::directory::views::{PathStatus, StaleRenewal};
+use crate::directory::changes::DirectoryEvent;
+use crate::directory::views::{PathStatus, RenewalOfRemovedPush};
 use crate::directory::{Directory, Tombstone};
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
 use crate::record::{
-    NarTag, PathOrigin, PathRecord, Record, RemovalReason, TombstoneRecord, VersionTag,
+    NarTag, OriginalPush, PathRecord, Record, RemovalReason, TombstoneRecord, VersionTag,
 };
 
 impl Directory {
@@ -202,7 +202,7 @@ impl Directory {
         if self.is_under_quarantine(record) {
             return false;
         }
-        if let PathOrigin::Repeat(at) = record.origin
+        if let OriginalPush::Repeat(at) = record.origin
             && self.removed_since(record.cache, hash, at).is_some()
         {
             return false;
@@ -212,7 +212,7 @@ impl Directory {
             return true;
         }
         // Unless both the push and the removal have a time, only the logs can show that the path was pushed again.
-        record.origin != PathOrigin::Unstated
+        record.origin != OriginalPush::Unstated
             && self.tombstone(record.cache, hash).is_some()
             && self
                 .removed_since(record.cache, hash, record.pushed_at())
@@ -277,7 +277,7 @@ impl Directory {
         };
         // The path has outlived the removals that are known here.
         let pushed_at = self.push_time(cache, hash, self.last_push(log, cache, hash)?);
-        record.origin = PathOrigin::Repeat(pushed_at);
+        record.origin = OriginalPush::Repeat(pushed_at);
         let seen = self.seen_quarantine(cache, hash);
         record.seen_quarantine = record.seen_quarantine.max(Some(seen));
         record.renews = self.renewed_pushes(log, cache, hash)?;
@@ -386,7 +386,7 @@ impl Directory {
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Result<Vec<StaleRenewal>, LogError> {
+    ) -> Result<Vec<RenewalOfRemovedPush>, LogError> {
         let mut stale = Vec::new();
         if self.removals.len() + self.tombstones.len() == 0 {
             return Ok(stale);
@@ -395,7 +395,7 @@ impl Directory {
             if let Some(Record::Path(path)) = self.record(log, dot)?
                 && let Some(reason) = self.stale_reason(log, dot, &path)?
             {
-                stale.push(StaleRenewal { dot, reason });
+                stale.push(RenewalOfRemovedPush { dot, reason });
             }
         }
         Ok(stale)
@@ -422,17 +422,17 @@ impl Directory {
         }
         let removed_since = self.removed_since(path.cache, hash, path.pushed_at());
         Ok(match path.origin {
-            PathOrigin::Push(_) => None,
-            PathOrigin::Repeat(_) => removed_since,
+            OriginalPush::Push(_) => None,
+            OriginalPush::Repeat(_) => removed_since,
             // An older program does not say whether this is a push, so the delay of the record has to tell.
-            PathOrigin::Unstated if path.renews.is_empty() => {
+            OriginalPush::Unstated if path.renews.is_empty() => {
                 if is_announced_long_after_use(log, dot, path)? {
                     removed_since
                 } else {
                     None
                 }
             }
-            PathOrigin::Unstated => {
+            OriginalPush::Unstated => {
                 // An older program's renewal stands while a push that it renews is live. If one was its author's own,
                 // the renewal replaced it, so the times decide. Otherwise those pushes have been removed.
                 let live = self.live_dots(path.cache, hash);
@@ -574,7 +574,7 @@ impl Directory {
                 self.quarantined_versions.insert(tombstone, versions);
             }
             // The change is reported even without a record, since the path may be stored from a peer's reply.
-            self.changes.add(ViewChange::Path {
+            self.changes.add(DirectoryEvent::Path {
                 cache: tombstones.cache,
                 hash: *hash,
             });

@@ -3,9 +3,9 @@
 
 use attic_store::{Signature, StorePathHash};
 
-use crate::directory::changes::ViewChange;
+use crate::directory::changes::DirectoryEvent;
 use crate::directory::position::RecordPosition;
-use crate::directory::{Directory, NoteRow};
+use crate::directory::{AddedSignaturesRow, Directory};
 use crate::ids::CacheId;
 use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
@@ -87,13 +87,13 @@ impl Directory {
                 self.notes.remove(&older);
             }
             let hash = *note.hash.as_bytes();
-            self.notes.insert(NoteRow {
+            self.notes.insert(AddedSignaturesRow {
                 cache,
                 hash,
                 author,
                 position,
             });
-            self.changes.add(ViewChange::Path {
+            self.changes.add(DirectoryEvent::Path {
                 cache: notes.cache,
                 hash: note.hash,
             });
@@ -121,7 +121,11 @@ impl Directory {
         !notes.paths.is_empty() || !notes.ended_keys.is_empty()
     }
 
-    fn note_rows(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &NoteRow> {
+    fn note_rows(
+        &self,
+        cache: u16,
+        hash: StorePathHash,
+    ) -> impl Iterator<Item = &AddedSignaturesRow> {
         let path = (cache, *hash.as_bytes());
         self.notes.with_prefix(path, |row| (row.cache, row.hash))
     }

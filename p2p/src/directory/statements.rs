@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Statements by subject, each kept while a log carries it. A subject may have several versions, ordered by rank.
 #[derive(Clone, Debug)]
-pub(crate) struct VersionedStatements<K, T>(BTreeMap<(K, StatementRank), CarriedRecord<T>>);
+pub(crate) struct VersionedStatements<K, T>(BTreeMap<(K, StatementRank), StatementWithLogs<T>>);
 
 /// A statement's version and then its hash, so that no two statements have equal rank.
 pub(crate) type StatementRank = (u64, [u8; 32]);
 
 /// A statement and the logs that carry it.
 #[derive(Clone, Debug)]
-pub(crate) struct CarriedRecord<T> {
+pub(crate) struct StatementWithLogs<T> {
     pub(crate) value: T,
     /// Numbers of the logs' authors.
     pub(crate) carriers: BTreeSet<u32>,
@@ -28,7 +28,7 @@ impl<K: Copy + Ord, T> VersionedStatements<K, T> {
     pub(crate) fn insert(&mut self, subject: K, rank: StatementRank, value: T, carrier: u32) {
         let carriers = BTreeSet::new();
         let entry = self.0.entry((subject, rank));
-        let carried = entry.or_insert(CarriedRecord { value, carriers });
+        let carried = entry.or_insert(StatementWithLogs { value, carriers });
         carried.carriers.insert(carrier);
     }
 
@@ -56,13 +56,13 @@ impl<K: Copy + Ord, T> VersionedStatements<K, T> {
     pub(crate) fn of(
         &self,
         subject: &K,
-    ) -> impl Iterator<Item = &CarriedRecord<T>> + use<'_, K, T> {
+    ) -> impl Iterator<Item = &StatementWithLogs<T>> + use<'_, K, T> {
         let ranks = (*subject, (0, [0; 32]))..=(*subject, (u64::MAX, [u8::MAX; 32]));
         self.0.range(ranks).rev().map(|(_, carried)| carried)
     }
 
     /// All statements, by subject and rising rank.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &StatementRank, &CarriedRecord<T>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &StatementRank, &StatementWithLogs<T>)> {
         self.0
             .iter()
             .map(|((subject, rank), carried)| (subject, rank, carried))
@@ -78,7 +78,7 @@ impl<K: Copy + Ord, T> VersionedStatements<K, T> {
 
 /// Statements that are never dropped, because forgetting one, such as a revocation, would let a node back in.
 #[derive(Clone, Debug)]
-pub(crate) struct PermanentStatements<K, T>(BTreeMap<K, CarriedRecord<T>>);
+pub(crate) struct PermanentStatements<K, T>(BTreeMap<K, StatementWithLogs<T>>);
 
 impl<K, T> Default for PermanentStatements<K, T> {
     fn default() -> PermanentStatements<K, T> {
@@ -92,7 +92,7 @@ impl<K: Copy + Ord, T> PermanentStatements<K, T> {
         let is_new = !self.contains(&key);
         let carriers = BTreeSet::new();
         let entry = self.0.entry(key);
-        let carried = entry.or_insert(CarriedRecord { value, carriers });
+        let carried = entry.or_insert(StatementWithLogs { value, carriers });
         carried.carriers.extend(carrier);
         is_new
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use attic_store::CacheName;
 
 use crate::directory::Directory;
-use crate::directory::statements::CarriedRecord;
+use crate::directory::statements::StatementWithLogs;
 use crate::ids::{CacheId, NodeId};
 use crate::membership::Role;
 use crate::membership::certificate::{CertIssuer, Certificate};
@@ -227,7 +227,10 @@ impl Directory {
     }
 
     /// The configurations that count, highest rank first.
-    fn configs(&self, cache: CacheId) -> impl Iterator<Item = &CarriedRecord<Signed<CacheConfig>>> {
+    fn configs(
+        &self,
+        cache: CacheId,
+    ) -> impl Iterator<Item = &StatementWithLogs<Signed<CacheConfig>>> {
         self.caches.of(&cache).filter(|carried| {
             let name = &carried.value.value().genesis.name;
             let may_sign = |number: &u32| {

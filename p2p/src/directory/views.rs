@@ -67,7 +67,7 @@ pub struct PinView<'a> {
 
 /// A path of a cache and the data that determines its retention.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PathUsage {
+pub struct PathRetentionInfo {
     /// Its hash part.
     pub hash: StorePathHash,
     /// The path's live records, trusted or not. A removal must name all of them.
@@ -80,7 +80,7 @@ pub struct PathUsage {
 
 /// A record that must be removed because the push that it repeats was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StaleRenewal {
+pub struct RenewalOfRemovedPush {
     /// The renewing record.
     pub dot: RecordId,
     /// Why the push was removed.

@@ -70,7 +70,7 @@ impl RequestTable {
     }
 
     /// Removes a chunk from a request. `None` if the request was not waiting for it.
-    pub(super) fn settle(
+    pub(super) fn remove_chunk(
         &mut self,
         id: RequestId,
         node: NodeId,
@@ -103,7 +103,7 @@ impl RequestTable {
     }
 
     /// The 90th percentile of a tier's request latency.
-    pub(super) fn usual(&self, tier: SourceTier) -> Duration {
+    pub(super) fn usual_latency(&self, tier: SourceTier) -> Duration {
         self.latencies[tier as usize].percentile_90
     }
 }

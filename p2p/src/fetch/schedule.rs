@@ -192,13 +192,15 @@ impl FetchScheduler {
         };
         window.clone().find(requestable).or_else(|| {
             let others = (0..window.start).chain(window.end..self.layout.sections());
-            others.filter(requestable).min_by_key(|at| self.rank(*at))
+            others
+                .filter(requestable)
+                .min_by_key(|at| self.section_priority(*at))
         })
     }
 
     /// Priority of a section beyond the window, lowest first. Started sections lead, since only
     /// complete ones can be shared; then the rarest, with random tie-breaking.
-    fn rank(&self, section: u32) -> (bool, u16, u64) {
+    fn section_priority(&self, section: u32) -> (bool, u16, u64) {
         let untouched = !self.chunks.is_started(section);
         let holders = self.sources.usable_source_count(section);
         (untouched, holders, self.random.tie_breaker(section))

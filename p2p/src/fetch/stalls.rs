@@ -80,7 +80,7 @@ impl FetchScheduler {
             return Vec::new();
         }
         let silent = |(node, source): &(&NodeId, &ChunkSource)| {
-            let usual = self.requests.usual(source.tier) * LATE_FACTOR;
+            let usual = self.requests.usual_latency(source.tier) * LATE_FACTOR;
             let chunk = chunk_time(peers.snapshot(now, node).goodput);
             // The bucket gets requests only for sections that no peer can send instead.
             source.tier != SourceTier::Origin
@@ -165,7 +165,10 @@ impl FetchScheduler {
         let Some(source) = self.sources.get(&request.node) else {
             return false;
         };
-        let usual = self.requests.usual(source.tier).max(HEDGE_AFTER_MIN);
+        let usual = self
+            .requests
+            .usual_latency(source.tier)
+            .max(HEDGE_AFTER_MIN);
         let age = now.saturating_sub(request.issued_at);
         let quiet = now.saturating_sub(source.active_at) >= HEDGE_AFTER_MIN;
         age > usual * if quiet { 1 } else { LATE_FACTOR }

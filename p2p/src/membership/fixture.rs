@@ -1,6 +1,8 @@
 //! Test fixtures: the keys, certificates and revocations of a small cluster.
 
-use super::certificate::{CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse};
+use super::certificate::{
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
+};
 use super::genesis::{ClusterGenesis, ClusterKey};
 use super::invite::{InviteKey, InviteTerms};
 use super::revocation::{Revocation, RevokeTarget};
@@ -52,7 +54,7 @@ pub(crate) fn certificate(number: u8) -> Certificate {
 }
 
 /// A delegation that allows reading everything and writing `team-*`, for ten days.
-pub(crate) fn delegation(key: NodeId, usage: DelegationUse) -> Delegation {
+pub(crate) fn delegation(key: NodeId, usage: DelegationPurpose) -> Delegation {
     Delegation {
         version: VERSION,
         cluster: genesis().cluster_id(),
@@ -102,7 +104,7 @@ pub(crate) fn widest_delegation(signer: &impl StatementSigner) -> Signed<Delegat
         role: Role::Keeper,
         scopes: widest_scopes(),
         not_after: UnixTime(u64::MAX),
-        ..delegation(signer.public(), DelegationUse::Issuer)
+        ..delegation(signer.public(), DelegationPurpose::Issuer)
     };
     Signed::new(widest, &cluster_key())
 }

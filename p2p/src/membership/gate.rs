@@ -27,7 +27,9 @@ use serde::de::DeserializeOwned;
 
 use crate::ids::NodeId;
 use crate::membership::address::NodeAddress;
-use crate::membership::certificate::{CertIssuer, Certificate, CertificateSubject, DelegationUse};
+use crate::membership::certificate::{
+    CertIssuer, Certificate, CertificateSubject, DelegationPurpose,
+};
 use crate::membership::genesis::ClusterGenesis;
 use crate::membership::hello::{
     Admission, Credential, Hello, HelloReply, JoinCredential, has_ability_mark, with_ability_mark,
@@ -288,7 +290,7 @@ fn check_granted_certificate<'a>(
     let granted = granted.check(&view.genesis, now)?;
     let by_issuer = match &granted.issuer {
         CertIssuer::Cluster => true,
-        CertIssuer::Delegate(delegation) => delegation.value().usage == DelegationUse::Issuer,
+        CertIssuer::Delegate(delegation) => delegation.value().usage == DelegationPurpose::Issuer,
     };
     if !by_issuer || granted.node != view.node || granted.sealing_key != view.sealing_key {
         return Err(AdmissionRefusal::Malformed);
@@ -297,7 +299,7 @@ fn check_granted_certificate<'a>(
 }
 
 /// The node state that a [`MemberGate`] uses. Called from many connections at once.
-pub trait GateState: Send + Sync + 'static {
+pub trait GateBackend: Send + Sync + 'static {
     /// The time. May be wrong; never waits.
     fn now(&self) -> UnixTime;
 
@@ -347,7 +349,7 @@ pub struct MemberGate<S> {
     pub(super) state: S,
 }
 
-impl<S: GateState> MemberGate<S> {
+impl<S: GateBackend> MemberGate<S> {
     /// The gate of the node with this state.
     pub fn new(state: S) -> MemberGate<S> {
         MemberGate { state }
@@ -432,7 +434,7 @@ impl<S: GateState> MemberGate<S> {
     }
 }
 
-impl<S: GateState> AdmissionGate for MemberGate<S> {
+impl<S: GateBackend> AdmissionGate for MemberGate<S> {
     fn hello(&self, remote: NodeId) -> Vec<u8> {
         let view = self.state.view();
         let credential = match &view.membership {

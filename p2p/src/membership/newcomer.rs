@@ -7,14 +7,14 @@
 use futures::future::{BoxFuture, ready};
 
 use crate::ids::NodeId;
-use crate::membership::gate::{GateState, MemberGate, check_hello};
+use crate::membership::gate::{GateBackend, MemberGate, check_hello};
 use crate::membership::hello::{AdmissionRefusal, Credential, Hello, HelloReply};
 use crate::transport::gate::{self, AdmissionGate, GateResponse};
 
 /// Requests admission, whichever side has dialed. Never admits another newcomer.
 pub struct NewcomerGate<S>(MemberGate<S>);
 
-impl<S: GateState> NewcomerGate<S> {
+impl<S: GateBackend> NewcomerGate<S> {
     /// The gate of the node with this state.
     pub fn new(state: S) -> NewcomerGate<S> {
         NewcomerGate(MemberGate::new(state))
@@ -30,7 +30,7 @@ impl<S: GateState> NewcomerGate<S> {
     }
 }
 
-impl<S: GateState> AdmissionGate for NewcomerGate<S> {
+impl<S: GateBackend> AdmissionGate for NewcomerGate<S> {
     fn hello(&self, remote: NodeId) -> Vec<u8> {
         self.0.hello(remote)
     }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::VERSION;
-use super::certificate::{CertIssuer, Certificate, DelegationUse};
+use super::certificate::{CertIssuer, Certificate, DelegationPurpose};
 use super::genesis::ClusterGenesis;
 use super::time::UnixTime;
 use crate::ids::{CacheId, ClusterId, NodeId};
@@ -153,8 +153,8 @@ impl RevocationSet {
             CertIssuer::Delegate(delegation) => {
                 let delegation = delegation.value();
                 self.signed(match delegation.usage {
-                    DelegationUse::Invite => RevokeTarget::Invite(delegation.key),
-                    DelegationUse::Issuer => RevokeTarget::Node(delegation.key),
+                    DelegationPurpose::Invite => RevokeTarget::Invite(delegation.key),
+                    DelegationPurpose::Issuer => RevokeTarget::Node(delegation.key),
                 })
             }
         })

@@ -75,8 +75,12 @@ async fn assert_serves(victim: &mut TestNode) {
     let address = victim.address.clone();
     assert_eq!(other.network.dial(address).await, Ok(id));
     let question = Bytes::from_static(b"well?");
-    let asked =
-        tokio::spawn(async move { other.network.request(id, SlotPolicy::Any, question).await });
+    let asked = tokio::spawn(async move {
+        other
+            .network
+            .request(id, SlotWaitPolicy::Any, question)
+            .await
+    });
     let reply = wait(victim, |event| match event {
         NetworkEvent::Request { reply, .. } => Some(reply),
         _ => None,

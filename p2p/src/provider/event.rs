@@ -8,7 +8,7 @@ use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
-use crate::wire::{DeltaBaseId, Frame, NarLayout, NarObject, SectionAvailability};
+use crate::wire::{ChunkedNarId, DeltaBaseId, Frame, NarLayout, SectionAvailability};
 
 /// Identifies one lookup or read, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -73,7 +73,7 @@ pub enum ProviderEvent {
     /// This node started fetching an object and has its layout, so peers that watch it get a fresh reply.
     FetchStarted {
         /// The object.
-        object: NarObject,
+        object: ChunkedNarId,
     },
     /// Result of [`ProviderAction::Read`].
     Read {
@@ -99,14 +99,14 @@ pub enum ProviderEvent {
     /// This node has stored more sections of an object.
     SectionsGained {
         /// The object.
-        object: NarObject,
+        object: ChunkedNarId,
         /// Its new sections.
         sections: Vec<u32>,
     },
     /// This node is fetching sections from a far source. Nearby peers are told, so that they need not do the same.
     Intent {
         /// The object.
-        object: NarObject,
+        object: ChunkedNarId,
         /// All such sections: at least one, and at most [`DELTA_MAX`](crate::wire::DELTA_MAX).
         sections: Vec<u32>,
     },
@@ -124,14 +124,14 @@ pub enum ProviderAction {
         /// The requesting peer.
         peer: NodeId,
         /// The object.
-        object: NarObject,
+        object: ChunkedNarId,
     },
     /// Read one chunk's frame. The caller must report a result.
     Read {
         /// The id to report the result with.
         task: ProviderTaskId,
         /// The object.
-        object: NarObject,
+        object: ChunkedNarId,
         /// The chunk's index.
         chunk: u32,
         /// Set if the result may be [`ProviderEvent::Delta`].

@@ -10,7 +10,7 @@ use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::wire::{
-    CREDIT_WINDOW, ChunkRange, DeltaBaseId, Frame, MANIFEST_PART_LEN_MAX, NarLayout, NarObject,
+    CREDIT_WINDOW, ChunkRange, ChunkedNarId, DeltaBaseId, Frame, MANIFEST_PART_LEN_MAX, NarLayout,
     RequestNumber, RequestPriority,
 };
 
@@ -35,7 +35,7 @@ pub(super) struct ServedPeer {
 /// A peer's subscription to the sections (runs of chunks) of an object that this node gains.
 #[derive(Debug)]
 pub(super) struct SectionWatch {
-    pub(super) object: NarObject,
+    pub(super) object: ChunkedNarId,
     /// The sections gained while the lookup runs; `None` once the reply is sent.
     pub(super) queued_sections: Option<Vec<u32>>,
     /// Whether the object changed during the lookup.
@@ -48,7 +48,7 @@ pub(super) struct SectionWatch {
 #[derive(Debug)]
 pub(super) struct PendingResponse {
     pub(super) req: RequestNumber,
-    pub(super) object: NarObject,
+    pub(super) object: ChunkedNarId,
     pub(super) layout: Arc<NarLayout>,
     pub(super) is_remote: bool,
     pub(super) priority: RequestPriority,
@@ -68,7 +68,7 @@ pub(super) enum ResponsePart {
     Manifest(Frame),
     Chunk {
         req: RequestNumber,
-        object: NarObject,
+        object: ChunkedNarId,
         chunk: u32,
         base: Option<(DeltaBaseId, BaseRegion)>,
         is_remote: bool,

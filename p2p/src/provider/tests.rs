@@ -21,8 +21,8 @@ fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
 }
 
-fn object() -> NarObject {
-    NarObject {
+fn object() -> ChunkedNarId {
+    ChunkedNarId {
         nar: NarHash::from_bytes([1; 32]),
         manifest: ManifestId::from_bytes([2; 32]),
         cache: None,

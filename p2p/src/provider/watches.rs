@@ -7,14 +7,14 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use super::requester::SectionWatch;
-use super::{PendingLookup, ProviderScheduler, ServeTarget, WATCHES_MAX};
+use super::{PendingLookup, ProviderScheduler, RequestedContent, WATCHES_MAX};
 use crate::fetch::INTENT_LIFETIME;
 use crate::ids::NodeId;
-use crate::wire::{DELTA_MAX, Frame, NarObject, OTHERS_MAX, RequestNumber, SectionAvailability};
+use crate::wire::{ChunkedNarId, DELTA_MAX, Frame, OTHERS_MAX, RequestNumber, SectionAvailability};
 
 impl ProviderScheduler {
     /// Replies to a query and subscribes the peer to the object's new sections.
-    pub(super) fn watch(&mut self, peer: NodeId, req: RequestNumber, object: NarObject) {
+    pub(super) fn watch(&mut self, peer: NodeId, req: RequestNumber, object: ChunkedNarId) {
         let watches = &mut self.requester(peer).watches;
         let has_replied = match watches.get(&req) {
             // The query was repeated before its reply was sent, so one reply serves both.
@@ -31,10 +31,15 @@ impl ProviderScheduler {
         };
         watches.insert(req, watch);
         self.watchers.entry(object).or_default().insert((peer, req));
-        self.look_up(PendingLookup::new(peer, req, object, ServeTarget::Have));
+        self.look_up(PendingLookup::new(
+            peer,
+            req,
+            object,
+            RequestedContent::Have,
+        ));
     }
 
-    pub(super) fn unwatch(&mut self, peer: NodeId, req: RequestNumber, object: &NarObject) {
+    pub(super) fn unwatch(&mut self, peer: NodeId, req: RequestNumber, object: &ChunkedNarId) {
         if let Some(watchers) = self.watchers.get_mut(object) {
             watchers.remove(&(peer, req));
             if watchers.is_empty() {
@@ -56,7 +61,12 @@ impl ProviderScheduler {
         let object = watch.object;
         // This node began to fetch the NAR during the lookup, so the result is out of date.
         if std::mem::take(&mut watch.is_stale) {
-            return self.look_up(PendingLookup::new(peer, req, object, ServeTarget::Have));
+            return self.look_up(PendingLookup::new(
+                peer,
+                req,
+                object,
+                RequestedContent::Have,
+            ));
         }
         watch.has_replied = true;
         let queued_sections = watch.queued_sections.take().unwrap_or_default();
@@ -73,13 +83,18 @@ impl ProviderScheduler {
     }
 
     /// Refreshes all watches of an object that this node started fetching.
-    pub(super) fn on_fetch_started(&mut self, object: &NarObject) {
+    pub(super) fn on_fetch_started(&mut self, object: &ChunkedNarId) {
         for (peer, req) in self.watchers.get(object).cloned().unwrap_or_default() {
             if let Some(watch) = self.requester(peer).watches.get_mut(&req) {
                 watch.is_stale = watch.queued_sections.is_some();
                 if !watch.is_stale {
                     watch.queued_sections = Some(Vec::new());
-                    self.look_up(PendingLookup::new(peer, req, *object, ServeTarget::Have));
+                    self.look_up(PendingLookup::new(
+                        peer,
+                        req,
+                        *object,
+                        RequestedContent::Have,
+                    ));
                 }
             }
         }
@@ -87,7 +102,7 @@ impl ProviderScheduler {
 
     /// The other authorised watchers of an object, with which `peer` can exchange chunks. The list starts after `peer`
     /// in the order of ids and wraps around, so that many peers do not all turn to the same few.
-    fn other_watchers(&self, peer: NodeId, object: &NarObject) -> Vec<NodeId> {
+    fn other_watchers(&self, peer: NodeId, object: &ChunkedNarId) -> Vec<NodeId> {
         let Some(watchers) = self.watchers.get(object) else {
             return Vec::new();
         };
@@ -104,7 +119,7 @@ impl ProviderScheduler {
     }
 
     /// Announces an object's new sections to its watchers.
-    pub(super) fn on_gain(&mut self, object: NarObject, sections: &[u32]) {
+    pub(super) fn on_gain(&mut self, object: ChunkedNarId, sections: &[u32]) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
             let watch = self.requester(peer).watches.get_mut(&req);
             match watch.and_then(|watch| watch.queued_sections.as_mut()) {
@@ -115,7 +130,7 @@ impl ProviderScheduler {
     }
 
     /// Tells the authorised watchers which sections this node is fetching from a far source.
-    pub(super) fn on_intent(&mut self, now: Duration, object: NarObject, sections: Vec<u32>) {
+    pub(super) fn on_intent(&mut self, now: Duration, object: ChunkedNarId, sections: Vec<u32>) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
             let watch = self.requester(peer).watches.get(&req);
             if watch.is_some_and(|watch| watch.has_replied) {

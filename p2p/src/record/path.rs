@@ -35,7 +35,7 @@ pub struct PathRecord {
     /// them are removed. At most [`RENEWS_MAX`](Self::RENEWS_MAX); empty for a push.
     pub renews: Vec<RecordId>,
     /// The push that the record stems from, which decides the removals that end it.
-    pub origin: PathOrigin,
+    pub origin: OriginalPush,
     /// The time of the path's latest quarantine that the author knew of, or 0. `None` if it does
     /// not say, as before version 0.3.0.
     pub seen_quarantine: Option<UnixTime>,
@@ -48,7 +48,7 @@ pub struct PathRecord {
 ///
 /// A push is identified by its time, which is later than every removal of the path that its node knew of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PathOrigin {
+pub enum OriginalPush {
     /// Older versions do not say.
     #[default]
     Unstated,
@@ -65,8 +65,8 @@ impl PathRecord {
     /// The time of the push, or for a record of an older version a time that is no earlier.
     pub fn pushed_at(&self) -> UnixTime {
         match self.origin {
-            PathOrigin::Push(at) | PathOrigin::Repeat(at) => at,
-            PathOrigin::Unstated => self.used_at,
+            OriginalPush::Push(at) | OriginalPush::Repeat(at) => at,
+            OriginalPush::Unstated => self.used_at,
         }
     }
 
@@ -74,7 +74,7 @@ impl PathRecord {
     /// record announces a push, then its author is the pusher.
     pub fn pushers_stated_by(&self, author: NodeId) -> FirstPushers {
         match self.origin {
-            PathOrigin::Push(at) if self.pushers.is_empty() => {
+            OriginalPush::Push(at) if self.pushers.is_empty() => {
                 FirstPushers::from(vec![PathPusher {
                     node: *author.as_bytes(),
                     at: at.0,
@@ -89,8 +89,8 @@ impl PathRecord {
     pub(crate) fn is_ended_by_quarantine(&self, quarantine: UnixTime) -> bool {
         match (self.seen_quarantine, self.origin) {
             (Some(seen), _) => seen < quarantine,
-            (None, PathOrigin::Push(at) | PathOrigin::Repeat(at)) => at <= quarantine,
-            (None, PathOrigin::Unstated) => false,
+            (None, OriginalPush::Push(at) | OriginalPush::Repeat(at)) => at <= quarantine,
+            (None, OriginalPush::Unstated) => false,
         }
     }
 
@@ -112,7 +112,7 @@ impl PathRecord {
         let mut encoded = postcard::to_stdvec(&wire).expect("plain data");
         let has_capacity = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
         // The trailing fields are optional but have no tags, so each one is written if it or any later one is needed.
-        let has_origin = self.origin != PathOrigin::Unstated || self.seen_quarantine.is_some();
+        let has_origin = self.origin != OriginalPush::Unstated || self.seen_quarantine.is_some();
         let has_lines = has_origin || (has_capacity && !info.other_lines.is_empty());
         let has_renews = has_lines || !self.renews.is_empty();
         if has_renews || self.used_at != UnixTime(0) {
@@ -270,7 +270,7 @@ mod tests {
             manifest: ManifestId::from_bytes([4; 32]),
             used_at: UnixTime(1_800_000_000),
             renews: Vec::new(),
-            origin: PathOrigin::Unstated,
+            origin: OriginalPush::Unstated,
             seen_quarantine: None,
             pushers: Default::default(),
         }

@@ -17,7 +17,7 @@ use crate::directory::NODES_MAX;
 use crate::ids::NodeId;
 use crate::log::LogStore;
 use crate::reconcile::{
-    RESPONSE_LEN_MAX, SegmentRange, SyncRequest, SyncResponse, TipSummary, tips_in_groups,
+    RESPONSE_LEN_MAX, SegmentRange, SyncRequest, SyncResponse, TipHashes, tips_in_groups,
 };
 use crate::replica::peers::{PeerTips, SyncSession, SyncStep};
 use crate::replica::{Replica, ReplicaAction};
@@ -35,8 +35,8 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    pub(super) fn summary(&self) -> TipSummary {
-        TipSummary::from_tips(&self.directory.tips())
+    pub(super) fn summary(&self) -> TipHashes {
+        TipHashes::from_tips(&self.directory.tips())
     }
 
     pub(super) fn send_request(

@@ -12,19 +12,19 @@ use crate::link::PeerLink;
 use crate::transport::tap::{StreamHook, WritePoll};
 
 #[derive(Clone, Default)]
-pub(crate) struct TrafficMeter {
+pub(crate) struct ActivityReporter {
     link: Arc<OnceLock<PeerLink>>,
     blocked_since: Option<Instant>,
 }
 
-impl TrafficMeter {
+impl ActivityReporter {
     /// Sets the link for all clones, once the peer is admitted.
     pub(crate) fn report_to(&self, link: PeerLink) {
         self.link.get_or_init(|| link);
     }
 }
 
-impl<T: AsyncWrite + Unpin> StreamHook<T> for TrafficMeter {
+impl<T: AsyncWrite + Unpin> StreamHook<T> for ActivityReporter {
     fn on_read(&mut self, len: usize) {
         if let Some(link) = self.link.get() {
             link.record_raw_bytes(len);

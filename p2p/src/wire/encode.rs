@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::ids::CacheId;
 use crate::wire::frame::{
-    BASE_NAME_LEN, BaseRegions, CACHE_LEN, FLAG_LAST, Frame, FrameHeader, HEADER_LEN, NarObject,
+    BASE_NAME_LEN, BaseRegions, CACHE_LEN, ChunkedNarId, FLAG_LAST, Frame, FrameHeader, HEADER_LEN,
     REGION_LEN, SectionAvailability, kind,
 };
 
@@ -211,7 +211,7 @@ fn put_base(out: &mut BytesMut, base: &BaseRegions) {
     }
 }
 
-fn put_object(out: &mut BytesMut, object: &NarObject) {
+fn put_object(out: &mut BytesMut, object: &ChunkedNarId) {
     out.put_slice(object.nar.as_bytes());
     out.put_slice(object.manifest.as_bytes());
 }

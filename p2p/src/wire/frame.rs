@@ -37,7 +37,7 @@ pub type RequestNumber = u32;
 
 /// The subject of a request: one NAR of a cache, with a specific chunking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NarObject {
+pub struct ChunkedNarId {
     /// The NAR.
     pub nar: NarHash,
     /// The NAR's chunking.
@@ -132,7 +132,7 @@ pub enum Frame {
         /// Number of the request.
         req: RequestNumber,
         /// The object.
-        object: NarObject,
+        object: ChunkedNarId,
     },
     /// Announces the stored sections, replacing earlier announcements.
     Have {
@@ -168,7 +168,7 @@ pub enum Frame {
         /// Number of the request.
         req: RequestNumber,
         /// The object.
-        object: NarObject,
+        object: ChunkedNarId,
         /// 1 to [`RANGES_MAX`].
         ranges: Vec<ChunkRange>,
         /// The request's priority.
@@ -184,7 +184,7 @@ pub enum Frame {
         /// The request number of the first object.
         req: RequestNumber,
         /// 1 to [`OBJECTS_MAX`], all of one cache.
-        objects: Vec<NarObject>,
+        objects: Vec<ChunkedNarId>,
     },
     /// One chunk, as its stored zstd frame. Untrusted until verified.
     Data {
@@ -244,7 +244,7 @@ pub enum Frame {
         /// Number of the request.
         req: RequestNumber,
         /// The object.
-        object: NarObject,
+        object: ChunkedNarId,
     },
     /// A part of an encoded manifest. Parts come in order.
     Manifest {

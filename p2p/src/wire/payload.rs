@@ -13,16 +13,17 @@ use bytes::{Buf, Bytes};
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use crate::wire::SectionSet;
 use crate::wire::frame::{
-    BASE_NAME_LEN, BaseRegions, CACHE_LEN, ChunkRange, DELTA_MAX, DeltaBaseId, FLAG_LAST, Frame,
-    FrameHeader, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX,
-    NODE_LEN, NarObject, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, RANGE_LEN, RANGES_MAX, REGION_LEN,
-    REGIONS_MAX, RequestErrorCode, RequestPriority, SectionAvailability, StreamHello, kind,
+    BASE_NAME_LEN, BaseRegions, CACHE_LEN, ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseId,
+    FLAG_LAST, Frame, FrameHeader, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, MANIFEST_LEN_MAX,
+    MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, RANGE_LEN, RANGES_MAX,
+    REGION_LEN, REGIONS_MAX, RequestErrorCode, RequestPriority, SectionAvailability, StreamHello,
+    kind,
 };
 use crate::wire::sections::bitmap_len;
 
 /// A request's cache and its *base* (an older NAR to make deltas against), which arrive in separate frames before it.
 #[derive(Debug, Default)]
-pub(super) struct RequestPrefixes {
+pub(super) struct RequestPreamble {
     pub(super) cache: Option<CacheId>,
     pub(super) base: Option<BaseRegions>,
 }
@@ -51,7 +52,7 @@ pub(super) fn len_max(kind: u8) -> Option<usize> {
 /// Decodes a frame of a known type. `None` unless the payload fits exactly.
 pub(super) fn read_frame(
     header: FrameHeader,
-    prefixes: RequestPrefixes,
+    prefixes: RequestPreamble,
     payload: &mut Bytes,
 ) -> Option<Frame> {
     let (kind, flags, req) = header;
@@ -190,8 +191,8 @@ fn read_range(payload: &mut Bytes) -> Option<ChunkRange> {
     (count > 0).then_some(ChunkRange { first, count })
 }
 
-fn read_object(payload: &mut Bytes, cache: Option<CacheId>) -> Option<NarObject> {
-    Some(NarObject {
+fn read_object(payload: &mut Bytes, cache: Option<CacheId>) -> Option<ChunkedNarId> {
+    Some(ChunkedNarId {
         nar: NarHash::from_bytes(read_array(payload)?),
         manifest: ManifestId::from_bytes(read_array(payload)?),
         cache,

@@ -11,8 +11,8 @@ use super::frame::{CACHE_LEN, kind};
 use super::*;
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 
-fn object(seed: u8) -> NarObject {
-    NarObject {
+fn object(seed: u8) -> ChunkedNarId {
+    ChunkedNarId {
         nar: NarHash::from_bytes([seed; 32]),
         manifest: ManifestId::from_bytes([!seed; 32]),
         cache: Some(CacheId::from_bytes([7; 16])),
@@ -177,7 +177,7 @@ fn unknown_types_are_skipped_by_length() {
 #[test]
 fn cache_frame_applies_only_to_the_next_request() {
     let [of_cache, of_none] = [object(1).cache, None].map(|cache| {
-        let object = NarObject { cache, ..object(1) };
+        let object = ChunkedNarId { cache, ..object(1) };
         Frame::ManifestQuery { req: 1, object }
     });
     let with = of_cache.encode().to_vec();

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use attic_p2p::buffered_log::BufferedLog;
+use attic_p2p::buffered_log::MemoryFallbackLog;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::{LogError, LogStore, MemoryLog};
 use bytes::Bytes;
@@ -61,9 +61,9 @@ const OWN: NodeId = NodeId::from_bytes([1; 32]);
 const ALICE: NodeId = NodeId::from_bytes([2; 32]);
 const BOB: NodeId = NodeId::from_bytes([3; 32]);
 
-fn with_capacity(capacity: usize) -> BufferedLog<LimitedLog> {
+fn with_capacity(capacity: usize) -> MemoryFallbackLog<LimitedLog> {
     let log = MemoryLog::default();
-    BufferedLog::new(LimitedLog { log, capacity }, OWN)
+    MemoryFallbackLog::new(LimitedLog { log, capacity }, OWN)
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::collector::RecordLiveness;
 use attic_p2p::directory::{
-    Directory, LiveRecord, SegmentRejection, StaleRenewal, ViewChange, fallback_names,
+    Directory, DirectoryEvent, LiveRecord, RenewalOfRemovedPush, SegmentRejection, fallback_names,
 };
 use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::log::{LogStore, MemoryLog};
@@ -41,7 +41,7 @@ struct DirectoryFixture {
 }
 
 impl DirectoryFixture {
-    fn apply(&mut self, segment: &Segment) -> Result<Vec<ViewChange>, SegmentRejection> {
+    fn apply(&mut self, segment: &Segment) -> Result<Vec<DirectoryEvent>, SegmentRejection> {
         let folded = self.directory.add_segment(segment, &mut self.log)?;
         for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
@@ -72,7 +72,7 @@ impl DirectoryFixture {
         }
     }
 
-    fn append(&mut self, writer: &mut TestLogWriter, record: Record) -> Vec<ViewChange> {
+    fn append(&mut self, writer: &mut TestLogWriter, record: Record) -> Vec<DirectoryEvent> {
         self.apply(&writer.append(&[record])).unwrap()
     }
 
@@ -234,7 +234,7 @@ fn renewals_of_removed_records_are_found() {
         "a second push is live"
     );
     other.append(&[del(pushed[1], RemovalReason::Removed)]);
-    let found = StaleRenewal {
+    let found = RenewalOfRemovedPush {
         dot: renewing,
         reason: RemovalReason::Removed,
     };
@@ -461,7 +461,7 @@ fn only_a_keeper_declares_a_record_durable() {
 
     let claim = Record::Durable(vec![first]);
     let changes = fold.append(&mut keeper, claim.clone());
-    assert_eq!(changes, [ViewChange::Durable(keeper.node())]);
+    assert_eq!(changes, [DirectoryEvent::Durable(keeper.node())]);
     let durable =
         |fold: &DirectoryFixture| [first, second].map(|dot| fold.directory.is_durable(dot));
     assert_eq!(durable(&fold), [true, false]);
@@ -746,7 +746,7 @@ fn node_has_left_until_its_next_certificate() {
     assert!(is_restated(&gone));
 
     let changes = gone.append(&mut goes, CLUSTER.member(1));
-    assert!(changes.contains(&ViewChange::Member(node)));
+    assert!(changes.contains(&DirectoryEvent::Member(node)));
     assert_eq!(gone.directory.left_at(node), None);
     assert_eq!(gone.directory.holders(tag(1)).len(), 2);
     assert!(!is_restated(&gone));

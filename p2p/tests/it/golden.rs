@@ -17,7 +17,7 @@ use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse,
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
 };
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
@@ -37,14 +37,14 @@ use attic_p2p::reconcile::{
 };
 use attic_p2p::record::{
     Attachment, CacheConfig, CacheGenesis, CacheRight, CopyPolicy, DepartureRecord, HubKind,
-    KeyGrant, LogFrontier, MemberAbilities, MemberContact, MemberPresence, NarTag, PathOrigin,
+    KeyGrant, LogFrontier, MemberAbilities, MemberContact, MemberPresence, NarTag, OriginalPush,
     PathReads, PathRecord, PathTag, Pin, PromiseRecord, Record, RemovalReason, SealedRecord,
     SignatureNote, SignatureNotes, TombstoneRecord, VersionTag,
 };
 use attic_p2p::segment::{ForkProof, Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::{
-    ChunkRange, Frame, NarObject, RequestErrorCode, RequestPriority, SectionAvailability,
+    ChunkRange, ChunkedNarId, Frame, RequestErrorCode, RequestPriority, SectionAvailability,
     SectionSet, StreamHello, WireDecoder,
 };
 use attic_store::{NarHash, SecretKey, StoreDir};
@@ -171,7 +171,7 @@ fn certificate(number: u8) -> Signed<Certificate> {
     Signed::new(certificate, &cluster_key())
 }
 
-fn delegation(usage: DelegationUse) -> Signed<Delegation> {
+fn delegation(usage: DelegationPurpose) -> Signed<Delegation> {
     let delegation = Delegation {
         version: attic_p2p::membership::VERSION,
         cluster: cluster_id(),
@@ -186,7 +186,7 @@ fn delegation(usage: DelegationUse) -> Signed<Delegation> {
 }
 
 fn delegated(number: u8) -> Signed<Certificate> {
-    let issuer = CertIssuer::Delegate(Box::new(delegation(DelegationUse::Invite)));
+    let issuer = CertIssuer::Delegate(Box::new(delegation(DelegationPurpose::Invite)));
     let certificate = Certificate::new(
         cluster_id(),
         certificate_subject(number),
@@ -231,8 +231,8 @@ fn golden_membership() {
         golden.check(name, certificate, Signed::encode, Signed::decode);
     }
     for (name, usage) in [
-        ("invite", DelegationUse::Invite),
-        ("issuer", DelegationUse::Issuer),
+        ("invite", DelegationPurpose::Invite),
+        ("issuer", DelegationPurpose::Issuer),
     ] {
         let name = format!("delegation-{name}");
         golden.check(&name, delegation(usage), Signed::encode, Signed::decode);
@@ -253,7 +253,7 @@ fn golden_membership() {
         assert!(revocation.check(&genesis()).is_ok());
         golden.check(name, revocation, Signed::encode, Signed::decode);
     }
-    let open = TicketKind::Open(Box::new(delegation(DelegationUse::Invite)));
+    let open = TicketKind::Open(Box::new(delegation(DelegationPurpose::Invite)));
     for (name, kind) in [
         ("ticket-counted", TicketKind::Counted(terms())),
         ("ticket-open", open),
@@ -503,8 +503,8 @@ fn golden_records_of_copies_and_removals() {
         is_wireless: false,
     };
     for (name, record) in [
-        ("path-pushed", with_origin(PathOrigin::Push(NOW))),
-        ("path-repeated", with_origin(PathOrigin::Repeat(NOW))),
+        ("path-pushed", with_origin(OriginalPush::Push(NOW))),
+        ("path-repeated", with_origin(OriginalPush::Repeat(NOW))),
         ("tombstones", Record::Tombstones(tombstones)),
         ("notes", Record::Notes(notes)),
         ("promise", Record::Promise(promises.clone())),
@@ -561,9 +561,12 @@ fn golden_records_of_policies_quarantines_and_attachments() {
         digest: [7; 32],
     };
     for (name, record) in [
-        ("path-seen-no-quarantine", path(PathOrigin::Push(NOW), 0)),
-        ("path-seen-quarantine", path(PathOrigin::Repeat(NOW), 900)),
-        ("path-seen-without-origin", path(PathOrigin::Unstated, 900)),
+        ("path-seen-no-quarantine", path(OriginalPush::Push(NOW), 0)),
+        ("path-seen-quarantine", path(OriginalPush::Repeat(NOW), 900)),
+        (
+            "path-seen-without-origin",
+            path(OriginalPush::Unstated, 900),
+        ),
         ("presence-some", presence(CopyPolicy::Some)),
         ("presence-all", presence(CopyPolicy::All)),
         ("presence-own", presence(CopyPolicy::Own)),
@@ -710,12 +713,12 @@ fn golden_logs() {
 #[test]
 fn golden_frames() {
     let mut golden = GoldenFile::read();
-    let object = NarObject {
+    let object = ChunkedNarId {
         nar: NarHash::from_bytes([1; 32]),
         manifest: ManifestId::from_bytes([2; 32]),
         cache: None,
     };
-    let of_cache = NarObject {
+    let of_cache = ChunkedNarId {
         cache: Some(CacheId::from_bytes([3; 16])),
         ..object
     };

@@ -1,9 +1,9 @@
 //! Tests the pure decisions on when a member takes a copy of a path, and when it deletes or hands over one.
 
 use attic_p2p::copies::{
-    CopyShortfall, EvaluatedKeepRequest, KeepReply, KeepStep, LocalCopyState, LogSyncState,
-    PathAction, PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion,
-    RivalAvailability, StoredPath, plan,
+    EvaluatedKeepRequest, KeepReply, KeepStep, LocalCopyState, LogSyncState, PathAction,
+    PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin, ReplacedVersion, RivalAvailability,
+    ShortfallReasons, StoredPath, plan,
 };
 use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{Attachment, NarTag};
@@ -182,8 +182,8 @@ fn a_losing_version_is_deleted_only_if_the_winner_has_its_copies() {
 
 #[test]
 fn a_member_that_rejoins_loses_no_push() {
-    let old = PathCondition::Rejoined(RejoinOrigin::StoredBefore);
-    let new = PathCondition::Rejoined(RejoinOrigin::PushedWhileAway);
+    let old = PathCondition::Rejoined(RejoinedPathOrigin::StoredBefore);
+    let new = PathCondition::Rejoined(RejoinedPathOrigin::PushedWhileAway);
     let keep = [&PathAction::Promise, &PathAction::Wait];
     check(
         Some(&PathStatus::Unrecorded),
@@ -376,7 +376,7 @@ enum PathCondition {
     Unsigned,
     AwaitsRecord,
     UnknownCache,
-    Rejoined(RejoinOrigin),
+    Rejoined(RejoinedPathOrigin),
     Pusher,
     Damaged,
     NotStored,
@@ -432,7 +432,7 @@ fn state(status: Option<&PathStatus>, conditions: &[PathCondition]) -> PathState
             PathCondition::NotStored => path.stored = None,
             PathCondition::LacksLog => path.missing_attachments.push(build_log()),
             PathCondition::LacksCopies | PathCondition::KeepsAll => {
-                path.shortfalls.push(CopyShortfall {
+                path.shortfalls.push(ShortfallReasons {
                     nar: own_nar(),
                     is_under_replicated: is(PathCondition::LacksCopies),
                     is_missed_here: is(PathCondition::KeepsAll),

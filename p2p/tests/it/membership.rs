@@ -6,10 +6,10 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse,
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
 };
 use attic_p2p::membership::gate::{
-    GateSnapshot, GateState, LocalMembership, MemberGate, RENEWAL_GRACE, RefusingSide,
+    GateBackend, GateSnapshot, LocalMembership, MemberGate, RENEWAL_GRACE, RefusingSide,
     check_renewal, check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
@@ -52,7 +52,7 @@ struct NodeState {
 #[derive(Clone)]
 struct SharedNode(Arc<Mutex<NodeState>>);
 
-impl GateState for SharedNode {
+impl GateBackend for SharedNode {
     fn now(&self) -> UnixTime {
         self.lock().now
     }
@@ -225,7 +225,7 @@ fn by_ticket(number: u8) -> Signed<Certificate> {
         version: VERSION,
         cluster: genesis().cluster_id(),
         key: invite_key().id(),
-        usage: DelegationUse::Invite,
+        usage: DelegationPurpose::Invite,
         role: Role::Member,
         scopes: Scopes::read_all(),
         serial: [0; 16],

@@ -15,7 +15,7 @@ use attic_p2p::network::{
     DialError, GOSSIP_LEN_MAX, GossipDecision, GossipPublishError, GossipToken, GossipTopic,
     NetworkEvent, NetworkHandle, NetworkOptions, NetworkStartError, RequestError,
 };
-use attic_p2p::request_queue::SlotPolicy;
+use attic_p2p::request_queue::SlotWaitPolicy;
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use attic_p2p::transport::upgrade::test_transport;
 use bytes::Bytes;
@@ -180,7 +180,7 @@ impl NetworkNode {
     ) -> Result<Bytes, RequestError> {
         let pending = self
             .network
-            .request(other.id, SlotPolicy::Any, "hello".into());
+            .request(other.id, SlotWaitPolicy::Any, "hello".into());
         let responder = async {
             let (from, bytes, reply) = other.request().await;
             assert_eq!((from, bytes), (self.id, "hello".into()));
@@ -542,7 +542,7 @@ async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
     // A request in flight on the closing connection fails and may be retried.
     let echoes = async || {
         a_network
-            .request(b_id, SlotPolicy::Any, question.clone())
+            .request(b_id, SlotWaitPolicy::Any, question.clone())
             .await
             == Ok(question.clone())
     };
@@ -664,13 +664,16 @@ async fn requests_get_a_reply_or_fail_in_time() {
     let mut b = NetworkNode::start(2).await;
     let nobody = a
         .network
-        .request(b.id, SlotPolicy::Any, "hello".into())
+        .request(b.id, SlotWaitPolicy::Any, "hello".into())
         .await;
     assert_eq!(nobody, Err(RequestError::NotConnected));
     a.meet(&mut b).await;
 
     let long = vec![0; REQUEST_LEN_MAX + 1];
-    let pending = a.network.request(b.id, SlotPolicy::Any, long.into()).await;
+    let pending = a
+        .network
+        .request(b.id, SlotWaitPolicy::Any, long.into())
+        .await;
     assert_eq!(pending, Err(RequestError::Length(REQUEST_LEN_MAX + 1)));
 
     let reply = Bytes::from(vec![9; RESPONSE_LEN_MAX]);
@@ -693,7 +696,7 @@ async fn requests_to_one_peer_are_bounded_and_time_out() {
     let (a, b) = pair().await;
     let requests = (0..20).map(|_| {
         a.network
-            .request(b.id, SlotPolicy::IfFree, Bytes::from_static(b"well?"))
+            .request(b.id, SlotWaitPolicy::IfFree, Bytes::from_static(b"well?"))
     });
     let outcomes = futures::future::join_all(requests).await;
     let count = |error| outcomes.iter().filter(|got| **got == Err(error)).count();
@@ -707,7 +710,7 @@ async fn requests_to_one_peer_are_bounded_and_time_out() {
 async fn requests_beyond_the_limits_of_a_peer_wait_for_their_turn() {
     let (a, b) = pair().await;
     let requests: Vec<_> = (0..5_000)
-        .map(|_| a.network.request(b.id, SlotPolicy::Any, "well?".into()))
+        .map(|_| a.network.request(b.id, SlotWaitPolicy::Any, "well?".into()))
         .collect();
     tokio::spawn(b.echo());
     for outcome in futures::future::join_all(requests).await {
@@ -750,8 +753,11 @@ async fn on_a_slow_line_a_long_reply_arrives_and_short_ones_overtake_it() {
         .await
         .unwrap();
     let network = a.network.clone();
-    let long =
-        tokio::spawn(async move { network.request(b.id, SlotPolicy::Any, "long".into()).await });
+    let long = tokio::spawn(async move {
+        network
+            .request(b.id, SlotWaitPolicy::Any, "long".into())
+            .await
+    });
     let reply = Bytes::from(vec![9; 800_000]);
     b.request().await.2.send(reply.clone()).unwrap();
     let mut overtaken = 0;

@@ -7,7 +7,7 @@ use attic_p2p::fetch::SourceTier;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{DialError, NetworkEvent, NetworkOptions, PeerInfo};
-use attic_p2p::request_queue::SlotPolicy;
+use attic_p2p::request_queue::SlotWaitPolicy;
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
@@ -171,7 +171,7 @@ async fn a_spared_relay_is_left_but_carries_a_request_on_when_the_other_ends() {
         let has_moved = |info: &PeerInfo| info.relay == Some(second.id) && info.connections == 1;
         eventually(async || node.network.status().peer(&peer).is_some_and(has_moved)).await;
     }
-    let request = b.network.request(a.id, SlotPolicy::Any, "hello".into());
+    let request = b.network.request(a.id, SlotWaitPolicy::Any, "hello".into());
     let responder = async {
         let _unanswered = a.request().await;
         second.network.shutdown().await;

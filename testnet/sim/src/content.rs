@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use attic_p2p::ids::RecordId;
 use attic_p2p::record::{NarTag, PathRecord};
-use attic_p2p::wire::{NarLayout, NarObject};
+use attic_p2p::wire::{ChunkedNarId, NarLayout};
 use attic_store::StorePathHash;
 
 use crate::credentials::ClusterCredentials;
@@ -18,7 +18,7 @@ pub(crate) type NarIndex = usize;
 #[derive(Clone, Debug)]
 pub(crate) struct SimulatedNar {
     pub(crate) path: PathRecord,
-    pub(crate) object: NarObject,
+    pub(crate) object: ChunkedNarId,
     pub(crate) layout: Arc<NarLayout>,
     pub(crate) hash: StorePathHash,
     pub(crate) tag: NarTag,
@@ -43,7 +43,7 @@ impl NarCatalog {
         let index = self.nars.len();
         let path = credentials.path(index, len);
         let layout = NarLayout::new(chunk_lens(random, len)).expect("chunks are not empty");
-        let object = NarObject {
+        let object = ChunkedNarId {
             nar: path.info.nar_hash,
             manifest: path.manifest,
             cache: Some(path.cache),
@@ -69,7 +69,7 @@ impl NarCatalog {
         self.by_tag.get(tag).copied()
     }
 
-    pub(crate) fn by_object(&self, object: &NarObject) -> Option<NarIndex> {
+    pub(crate) fn by_object(&self, object: &ChunkedNarId) -> Option<NarIndex> {
         let index = self.by_tag(&NarTag::of(&object.nar))?;
         (self.nars[index].object == *object).then_some(index)
     }

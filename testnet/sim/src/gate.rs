@@ -9,7 +9,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::{Certificate, CertificateSubject};
 use attic_p2p::membership::gate::{
-    GateSnapshot, GateState, LocalMembership, MemberGate, RefusingSide,
+    GateBackend, GateSnapshot, LocalMembership, MemberGate, RefusingSide,
 };
 use attic_p2p::membership::genesis::ClusterGenesis;
 use attic_p2p::membership::hello::AdmissionRefusal;
@@ -32,7 +32,7 @@ struct GateStorage {
     view: Mutex<Arc<GateSnapshot>>,
 }
 
-/// Implements `GateState`.
+/// Implements `GateBackend`.
 struct SharedGateState(Arc<GateStorage>);
 
 impl HostGate {
@@ -107,7 +107,7 @@ impl GateStorage {
     }
 }
 
-impl GateState for SharedGateState {
+impl GateBackend for SharedGateState {
     fn now(&self) -> UnixTime {
         UnixTime(self.0.now.load(Ordering::Relaxed))
     }

@@ -14,7 +14,7 @@ use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    CacheRight, DepartureRecord, KeyGrant, NarTag, PathOrigin, PathReads, PathTag, PromiseRecord,
+    CacheRight, DepartureRecord, KeyGrant, NarTag, OriginalPush, PathReads, PathTag, PromiseRecord,
     Record, RemovalReason, RemovalRecord, TombstoneRecord, VersionTag,
 };
 use attic_p2p::signed::Signed;
@@ -123,7 +123,7 @@ impl YearSimulation {
         for job in first..first + self.size.daily_jobs {
             let identity = self.credentials.identity(job);
             let mut path = self.credentials.path(job, 1 << 20);
-            path.origin = PathOrigin::Push(now);
+            path.origin = OriginalPush::Push(now);
             path.used_at = now;
             let nar = NarTag::of(&path.info.nar_hash);
             pushed.push((

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use attic_p2p::buffered_log::BufferedLog;
-use attic_p2p::directory::{Directory, KeylessUnsealer, ViewChange};
+use attic_p2p::buffered_log::MemoryFallbackLog;
+use attic_p2p::directory::{Directory, DirectoryEvent, KeylessUnsealer};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::{LogStore, MemoryLog};
@@ -24,12 +24,12 @@ pub(crate) struct MemberLogs {
     identity: Identity,
     pub(crate) certificate: Signed<Certificate>,
     pub(crate) directory: Directory,
-    pub(crate) log: BufferedLog<SimulatedDisk>,
+    pub(crate) log: MemoryFallbackLog<SimulatedDisk>,
     pub(crate) mutant: Option<LogMutant>,
     /// The time that new segments carry.
     pub(crate) now: UnixTime,
     /// What the directory has reported, until a caller takes it.
-    pub(crate) changes: Vec<ViewChange>,
+    pub(crate) changes: Vec<DirectoryEvent>,
 }
 
 /// A deliberate bug in the handling of logs.
@@ -53,7 +53,7 @@ impl MemberLogs {
             id,
             certificate: credentials.certificate(&identity, scopes),
             directory: Directory::new(credentials.genesis.clone(), Arc::new(KeylessUnsealer)),
-            log: BufferedLog::new(SimulatedDisk::new(id, MemoryLog::default()), id),
+            log: MemoryFallbackLog::new(SimulatedDisk::new(id, MemoryLog::default()), id),
             mutant: None,
             changes: Vec::new(),
             identity,
@@ -131,7 +131,7 @@ impl MemberLogs {
 
     /// Loses the segments that are only in memory.
     pub(crate) fn reload(&mut self, credentials: &ClusterCredentials) {
-        self.log = BufferedLog::new(self.log.disk.clone(), self.id);
+        self.log = MemoryFallbackLog::new(self.log.disk.clone(), self.id);
         self.changes.clear();
         self.directory = Directory::load(
             credentials.genesis.clone(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::{Certificate, CertificateSubject};
-use attic_p2p::membership::gate::{GateSnapshot, GateState, LocalMembership, RefusingSide};
+use attic_p2p::membership::gate::{GateBackend, GateSnapshot, LocalMembership, RefusingSide};
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::revocation::{Revocation, RevocationSet};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
@@ -51,7 +51,7 @@ impl AdversaryGateState {
     }
 }
 
-impl GateState for AdversaryGateState {
+impl GateBackend for AdversaryGateState {
     fn now(&self) -> UnixTime {
         UnixTime(unix_time().as_secs())
     }

@@ -8,7 +8,7 @@ use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::network::NetworkHandle;
 use attic_p2p::wire::{
-    CREDIT_WINDOW, ChunkRange, Frame, NarLayout, NarObject, PROTOCOL, SectionAvailability,
+    CREDIT_WINDOW, ChunkRange, ChunkedNarId, Frame, NarLayout, PROTOCOL, SectionAvailability,
     StreamHello, WireDecoder,
 };
 use attic_store::manifest::Manifest;
@@ -23,7 +23,7 @@ pub(super) struct MaliciousBulkServer {
     cluster: ClusterId,
     mode: AdversaryMode,
     /// Manifests from honest nodes. Peers need the manifest before they request chunks.
-    manifests: Mutex<BTreeMap<NarObject, Bytes>>,
+    manifests: Mutex<BTreeMap<ChunkedNarId, Bytes>>,
 }
 
 impl MaliciousBulkServer {
@@ -83,7 +83,7 @@ impl MaliciousBulkServer {
         &self,
         frames: &mut FrameStream,
         req: u32,
-        object: NarObject,
+        object: ChunkedNarId,
         ranges: &[ChunkRange],
     ) -> Result<(), BulkError> {
         match self.mode {
@@ -122,16 +122,16 @@ impl MaliciousBulkServer {
         Ok(())
     }
 
-    fn manifests(&self) -> MutexGuard<'_, BTreeMap<NarObject, Bytes>> {
+    fn manifests(&self) -> MutexGuard<'_, BTreeMap<ChunkedNarId, Bytes>> {
         self.manifests.lock().expect("no panic under this lock")
     }
 
-    fn layout(&self, object: &NarObject) -> Option<NarLayout> {
+    fn layout(&self, object: &ChunkedNarId) -> Option<NarLayout> {
         NarLayout::from_manifest(&Manifest::decode(self.manifests().get(object)?).ok()?).ok()
     }
 
     /// Gets an object's manifest from a peer other than `requester`.
-    async fn manifest(&self, object: NarObject, requester: NodeId) -> Option<Bytes> {
+    async fn manifest(&self, object: ChunkedNarId, requester: NodeId) -> Option<Bytes> {
         if let Some(manifest) = self.manifests().get(&object) {
             return Some(manifest.clone());
         }
@@ -147,7 +147,7 @@ impl MaliciousBulkServer {
         None
     }
 
-    async fn fetch(&self, from: NodeId, object: NarObject) -> Option<Bytes> {
+    async fn fetch(&self, from: NodeId, object: ChunkedNarId) -> Option<Bytes> {
         let mut frames = FrameStream::new(self.network.open_bulk(from).await.ok()?);
         frames.send(self.greeting()).await.ok()?;
         let req = 1;

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::{KeylessUnsealer, ViewChange};
+use attic_p2p::directory::{DirectoryEvent, KeylessUnsealer};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
@@ -14,7 +14,7 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{GossipDecision, GossipTopic, NetworkEvent, NetworkHandle, NetworkInbox};
 use attic_p2p::record::{NarTag, Record};
 use attic_p2p::replica::{Replica, ReplicaAction, ReplicaEvent, ReplicaSetup};
-use attic_p2p::request_queue::SlotPolicy;
+use attic_p2p::request_queue::SlotWaitPolicy;
 use attic_p2p::signed::Signed;
 use attic_p2p::time::UnixMillis;
 use bytes::Bytes;
@@ -217,9 +217,9 @@ impl AdversaryMember {
     }
 
     /// Claims to hold the NAR of every changed path.
-    fn claim_changed_nars(&self, changes: &[ViewChange]) -> Option<ReplicaEvent> {
+    fn claim_changed_nars(&self, changes: &[DirectoryEvent]) -> Option<ReplicaEvent> {
         let tags = changes.iter().filter_map(|change| {
-            let ViewChange::Path { cache, hash } = change else {
+            let DirectoryEvent::Path { cache, hash } = change else {
                 return None;
             };
             let directory = self.replica.directory();
@@ -236,7 +236,7 @@ impl AdversaryMember {
         let replies = self.replies.0.clone();
         let query = sync::wrap(bytes);
         tokio::spawn(async move {
-            let reply = network.request(to, SlotPolicy::Any, query).await.ok();
+            let reply = network.request(to, SlotWaitPolicy::Any, query).await.ok();
             let bytes = reply.and_then(|reply| sync::unwrap(&reply));
             let from = to;
             let _ = replies
@@ -257,7 +257,7 @@ impl AdversaryMember {
                     let changed = Bytes::from_static(&store::CHANGED);
                     let _ = self
                         .network
-                        .request(peer.node, SlotPolicy::Any, changed)
+                        .request(peer.node, SlotWaitPolicy::Any, changed)
                         .await;
                 }
             }
@@ -275,7 +275,7 @@ impl AdversaryMember {
                         tokio::spawn(async move {
                             for _ in 0..FLOOD {
                                 let _ = network
-                                    .request(peer.node, SlotPolicy::Any, query.clone())
+                                    .request(peer.node, SlotWaitPolicy::Any, query.clone())
                                     .await;
                             }
                         });
@@ -290,7 +290,7 @@ impl AdversaryMember {
                     let query = sync::wrap(&sync::hello());
                     let network = self.network.clone();
                     tokio::spawn(async move {
-                        drop(network.request(peer.node, SlotPolicy::Any, query).await)
+                        drop(network.request(peer.node, SlotWaitPolicy::Any, query).await)
                     });
                 }
             }

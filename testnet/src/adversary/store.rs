@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::NetworkHandle;
-use attic_p2p::request_queue::SlotPolicy;
+use attic_p2p::request_queue::SlotWaitPolicy;
 use bytes::Bytes;
 
 use super::mode::AdversaryMode;
@@ -23,7 +23,7 @@ pub(super) async fn relay(
     }
     let sharer = network.peers().into_iter().find(|peer| peer.node != from)?;
     let mut reply = network
-        .request(sharer.node, SlotPolicy::Any, query)
+        .request(sharer.node, SlotWaitPolicy::Any, query)
         .await
         .ok()?
         .to_vec();

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use attic_p2p::directory::ViewChange;
+use attic_p2p::directory::DirectoryEvent;
 use attic_p2p::ids::CacheId;
 
 /// One idempotent step that brings a part of this node in line with the directory. Steps run in variant order.
@@ -42,7 +42,7 @@ pub(crate) enum ApplyStep {
 pub(crate) type ApplySteps = BTreeSet<ApplyStep>;
 
 /// Returns the steps that a change needs. Changes of single paths and their copies are left to `PathPlanner`.
-pub(crate) fn steps_for(change: &ViewChange) -> ApplySteps {
+pub(crate) fn steps_for(change: &DirectoryEvent) -> ApplySteps {
     let settings = [
         ApplyStep::SyncLogs,
         ApplyStep::ReaderKeys,
@@ -53,24 +53,24 @@ pub(crate) fn steps_for(change: &ViewChange) -> ApplySteps {
     let grants = [ApplyStep::MergeConfigs, ApplyStep::Grants];
     let mut steps = ApplySteps::new();
     match change {
-        ViewChange::Path { .. }
-        | ViewChange::Attachment { .. }
-        | ViewChange::Holders(_)
-        | ViewChange::PromiseWithdrawn(_)
-        | ViewChange::Durable(_) => {}
-        ViewChange::Pins(cache) => steps.extend([ApplyStep::Pins(*cache)]),
-        ViewChange::Grant(_) => steps.extend(settings),
-        ViewChange::Member(_) => {
+        DirectoryEvent::Path { .. }
+        | DirectoryEvent::Attachment { .. }
+        | DirectoryEvent::Holders(_)
+        | DirectoryEvent::PromiseWithdrawn(_)
+        | DirectoryEvent::Durable(_) => {}
+        DirectoryEvent::Pins(cache) => steps.extend([ApplyStep::Pins(*cache)]),
+        DirectoryEvent::Grant(_) => steps.extend(settings),
+        DirectoryEvent::Member(_) => {
             steps.extend(settings);
             steps.extend(grants);
             steps.insert(ApplyStep::Members);
         }
-        ViewChange::Cache(cache) => {
+        DirectoryEvent::Cache(cache) => {
             steps.extend(settings);
             steps.extend(grants);
             steps.extend([ApplyStep::PrivateHistory, ApplyStep::Pins(*cache)]);
         }
-        ViewChange::Everything => {
+        DirectoryEvent::Everything => {
             steps.extend(settings);
             steps.extend(grants);
             steps.extend([
@@ -134,16 +134,16 @@ mod tests {
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         let node = NodeId::from_bytes([3; 32]);
-        let rows: [(ViewChange, &[ApplyStep]); 6] = [
-            (ViewChange::Path { cache, hash }, &[]),
-            (ViewChange::Durable(node), &[]),
-            (ViewChange::Pins(cache), &[Pins(cache)]),
+        let rows: [(DirectoryEvent, &[ApplyStep]); 6] = [
+            (DirectoryEvent::Path { cache, hash }, &[]),
+            (DirectoryEvent::Durable(node), &[]),
+            (DirectoryEvent::Pins(cache), &[Pins(cache)]),
             (
-                ViewChange::Grant(node),
+                DirectoryEvent::Grant(node),
                 &[SyncLogs, ReaderKeys, Caches, SigningKeys],
             ),
             (
-                ViewChange::Member(node),
+                DirectoryEvent::Member(node),
                 &[
                     SyncLogs,
                     Members,
@@ -155,7 +155,7 @@ mod tests {
                 ],
             ),
             (
-                ViewChange::Cache(cache),
+                DirectoryEvent::Cache(cache),
                 &[
                     SyncLogs,
                     ReaderKeys,
@@ -168,7 +168,7 @@ mod tests {
                 ],
             ),
         ];
-        let everything = steps_for(&ViewChange::Everything);
+        let everything = steps_for(&DirectoryEvent::Everything);
         for (change, expected) in rows {
             let steps: Vec<ApplyStep> = steps_for(&change).into_iter().collect();
             assert_eq!(steps, expected, "{change:?}");

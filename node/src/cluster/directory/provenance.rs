@@ -24,8 +24,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
-use attic_p2p::record::{NarTag, PathOrigin, PathRecord};
-use attic_p2p::wire::NarObject;
+use attic_p2p::record::{NarTag, OriginalPush, PathRecord};
+use attic_p2p::wire::ChunkedNarId;
 use attic_store::{PathInfo, TrustedKeys};
 use parking_lot::Mutex;
 
@@ -38,10 +38,10 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 /// Decides which chunks a peer may download from this node. `provider/chunks.rs` consults it.
 pub(crate) trait PeerAccessControl: Send + Sync + 'static {
     /// This is called for every request, on a blocking thread.
-    fn access(&self, peer: NodeId, object: &NarObject) -> ObjectAccess;
+    fn access(&self, peer: NodeId, object: &ChunkedNarId) -> ObjectAccess;
 }
 
-/// How much of a requested NAR (a [`NarObject`]) a peer may read.
+/// How much of a requested NAR (a [`ChunkedNarId`]) a peer may read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObjectAccess {
     /// The peer may not even learn whether the object exists.
@@ -58,7 +58,7 @@ pub(crate) struct NarProvenance {
     local: Arc<LocalNode>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
-    supplied: Mutex<ExpiringMap<NarObject, ()>>,
+    supplied: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
 impl NarProvenance {
@@ -72,12 +72,12 @@ impl NarProvenance {
     }
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
-    pub(crate) fn mark_supplied(&self, object: NarObject) {
+    pub(crate) fn mark_supplied(&self, object: ChunkedNarId) {
         // Each entry has the weight 1, so the map is bounded by their number.
         self.supplied.lock().keep(object, (), 1, Instant::now());
     }
 
-    pub(crate) fn was_supplied(&self, object: &NarObject) -> bool {
+    pub(crate) fn was_supplied(&self, object: &ChunkedNarId) -> bool {
         self.supplied.lock().find(object, Instant::now()).is_some()
     }
 
@@ -146,7 +146,7 @@ impl NarProvenance {
 
     /// Returns whether an announcer of the object may read all data available to this node, or no data is private, or a
     /// keeper has checked the object.
-    fn is_announcer_trusted(&self, cache: CacheId, object: &NarObject) -> bool {
+    fn is_announcer_trusted(&self, cache: CacheId, object: &ChunkedNarId) -> bool {
         if self.is_all_public() {
             return true;
         }
@@ -166,8 +166,8 @@ impl NarProvenance {
 
     /// Returns whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer can read it
     /// here through another cache. This call blocks.
-    fn belongs_to(&self, cache: CacheId, object: &NarObject) -> bool {
-        let object = &NarObject {
+    fn belongs_to(&self, cache: CacheId, object: &ChunkedNarId) -> bool {
+        let object = &ChunkedNarId {
             cache: Some(cache),
             ..*object
         };
@@ -194,7 +194,7 @@ impl NarProvenance {
 }
 
 impl PeerAccessControl for NarProvenance {
-    fn access(&self, peer: NodeId, object: &NarObject) -> ObjectAccess {
+    fn access(&self, peer: NodeId, object: &ChunkedNarId) -> ObjectAccess {
         let snapshot = self.local.caches.snapshot();
         let readable: Vec<CacheId> = snapshot
             .values()
@@ -226,7 +226,7 @@ pub(crate) fn is_upstream(local: &LocalNode, cache: &Cache, info: &PathInfo) -> 
 /// The record must say so, or else re-sign (`renews`) no other record and name its author as a direct pusher.
 fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
     let mut pushers = record.pushers.iter();
-    matches!(record.origin, PathOrigin::Push(_))
+    matches!(record.origin, OriginalPush::Push(_))
         || (record.renews.is_empty()
             && pushers
                 .any(|pusher| pusher.node == *author.as_bytes() && pusher.witnesses.is_empty()))
@@ -234,7 +234,7 @@ fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
 
 /// Returns whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary chunks, which
 /// would be served before the NAR hash is checked.
-fn has_manifest(local: &LocalNode, object: &NarObject) -> bool {
+fn has_manifest(local: &LocalNode, object: &ChunkedNarId) -> bool {
     let manifest = local.store.manifest(&object.nar).ok().flatten();
     manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)
 }

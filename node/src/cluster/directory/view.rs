@@ -7,7 +7,7 @@
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use attic_p2p::buffered_log::BufferedLog;
+use attic_p2p::buffered_log::MemoryFallbackLog;
 use attic_p2p::directory::Directory;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::log::LogError;
@@ -42,7 +42,7 @@ pub(crate) struct DirectoryView {
 }
 
 /// The log files, together with the segments that stay in memory because the disk is full.
-pub(crate) type LogStorage = BufferedLog<LogFiles>;
+pub(crate) type LogStorage = MemoryFallbackLog<LogFiles>;
 
 /// The locked directory. The lock is not reentrant, so do not call a [`DirectoryView`] while this guard lives.
 pub(crate) struct DirectoryGuard<'a>(MutexGuard<'a, Replica<LogStorage>>);

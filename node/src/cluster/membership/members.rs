@@ -14,10 +14,10 @@ use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse,
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
 };
 use attic_p2p::membership::gate::{
-    GateSnapshot, GateState, LocalMembership, RefusingSide, check_renewal, check_renewed,
+    GateBackend, GateSnapshot, LocalMembership, RefusingSide, check_renewal, check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::AdmissionRefusal;
@@ -541,7 +541,7 @@ impl MemberRegistry {
 /// Exposes the membership state to the transport's gate, which calls these methods during handshakes.
 pub(crate) struct MemberGateState(pub(crate) Arc<MemberRegistry>);
 
-impl GateState for MemberGateState {
+impl GateBackend for MemberGateState {
     fn now(&self) -> UnixTime {
         now()
     }
@@ -627,7 +627,7 @@ pub(crate) fn open_ticket(
         version: attic_p2p::membership::VERSION,
         cluster: genesis.cluster_id(),
         key: key.id(),
-        usage: DelegationUse::Invite,
+        usage: DelegationPurpose::Invite,
         role: terms.role,
         scopes: terms.scopes,
         serial: random(),

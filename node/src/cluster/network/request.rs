@@ -8,7 +8,7 @@ use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::record::PathRecord;
-use attic_p2p::request_queue::SlotPolicy;
+use attic_p2p::request_queue::SlotWaitPolicy;
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 
@@ -38,7 +38,7 @@ pub(crate) trait PeerRequest {
 pub(crate) struct SendPolicy {
     /// Whether the member is dialed first. This matters only in a large cluster, since a small one is fully connected.
     pub(super) dials: bool,
-    pub(super) slot: SlotPolicy,
+    pub(super) slot: SlotWaitPolicy,
     pub(super) retry: RetryRule,
 }
 
@@ -55,7 +55,7 @@ impl SendPolicy {
     /// This policy is for a command or a job that needs this particular member. It waits for any slot.
     const DIALING: SendPolicy = SendPolicy {
         dials: true,
-        slot: SlotPolicy::Any,
+        slot: SlotWaitPolicy::Any,
         retry: RetryRule::Never,
     };
     /// This policy is for a caller that has a deadline, or that queries only connected members.
@@ -65,7 +65,7 @@ impl SendPolicy {
     };
     /// This policy is for a path that probably does not exist. Nix requests many, so they fail if no slot is free.
     const LIKELY_MISS: SendPolicy = SendPolicy {
-        slot: SlotPolicy::IfFree,
+        slot: SlotWaitPolicy::IfFree,
         ..SendPolicy::CONNECTED_ONLY
     };
     /// This policy is for a path that a member probably has, where a failure would make Nix build it.
@@ -75,12 +75,12 @@ impl SendPolicy {
     };
     /// This policy is for a part of a NAR from a member's Nix store. Transfers may use only some of the slots.
     const PIECE: SendPolicy = SendPolicy {
-        slot: SlotPolicy::Transfer,
+        slot: SlotWaitPolicy::Transfer,
         ..SendPolicy::LIKELY_HIT
     };
     /// This policy is for a long poll, which the member keeps open until it has more chunks of a NAR.
     const PULL: SendPolicy = SendPolicy {
-        slot: SlotPolicy::Poll,
+        slot: SlotWaitPolicy::Poll,
         retry: RetryRule::Twice,
         ..SendPolicy::CONNECTED_ONLY
     };

@@ -23,7 +23,7 @@ use attic_p2p::copies::SweepDepth;
 use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{NarTag, PathOrigin, PathRecord, Record, VersionTag};
+use attic_p2p::record::{NarTag, OriginalPush, PathRecord, Record, VersionTag};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -193,9 +193,9 @@ impl PathAnnouncer {
             let is_of_unknown_member =
                 record.pushers.is_empty() && !is_upstream(&self.local, cache, &record.info);
             record.origin = if is_of_unknown_member {
-                PathOrigin::Repeat(at)
+                OriginalPush::Repeat(at)
             } else {
-                PathOrigin::Push(at)
+                OriginalPush::Push(at)
             };
             return Ok(Some(record));
         }
@@ -204,7 +204,7 @@ impl PathAnnouncer {
             return Ok(None);
         }
         let pushed_at = self.view.last_push(cache.id, hash).max(record.pushed_at());
-        record.origin = PathOrigin::Repeat(pushed_at);
+        record.origin = OriginalPush::Repeat(pushed_at);
         let key = (cache.id, *hash);
         match self.view.status(key, &record.info.nar_hash, pushed_at) {
             PathStatus::Expired | PathStatus::Unrecorded => return Ok(Some(record)),
@@ -291,7 +291,7 @@ impl PathAnnouncer {
             manifest: ManifestId::of(&manifest.encode()),
             used_at: UnixTime(self.local.store.accessed_at(&row)?),
             renews: Vec::new(),
-            origin: PathOrigin::Repeat(UnixTime(row.pushed_at)),
+            origin: OriginalPush::Repeat(UnixTime(row.pushed_at)),
             seen_quarantine: Some(self.seen_quarantine(cache.id, &row)),
             pushers: row.pushers,
             info: row.info,

@@ -4,7 +4,7 @@
 //! *Attachments* are build logs and realisations, and a *dot* is the id of a record.
 
 use attic_p2p::copies::{
-    PathMismatch, PathState, PlanTrigger, RejoinOrigin, ReplacedVersion, StoredPath,
+    PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin, ReplacedVersion, StoredPath,
 };
 use attic_p2p::directory::{Directory, PathStatus};
 use attic_p2p::membership::time::UnixTime;
@@ -135,13 +135,13 @@ impl PathInspector<'_> {
 
     /// Tells whether a path is from before or after this node left the cluster. Returns `None` unless the node is just
     /// rejoining, and for an old path whose removal the cluster may have forgotten.
-    fn rejoin_origin(&self, row: &PathRow) -> Option<RejoinOrigin> {
+    fn rejoin_origin(&self, row: &PathRow) -> Option<RejoinedPathOrigin> {
         if self.trigger != PlanTrigger::Rejoin || left_long_ago(self.cache) >= Some(row.pushed_at) {
             None
         } else if left_at(self.cache) <= Some(row.pushed_at) {
-            Some(RejoinOrigin::PushedWhileAway)
+            Some(RejoinedPathOrigin::PushedWhileAway)
         } else {
-            Some(RejoinOrigin::StoredBefore)
+            Some(RejoinedPathOrigin::StoredBefore)
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_p2p::copies::{CacheMembers, CopyStatus};
+use attic_p2p::copies::{CacheMembers, RemoteCopyStatus};
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::api::path_filter::UpstreamKeys;
@@ -44,18 +44,18 @@ impl SoleCopyFinder<'_> {
     }
 
     /// Returns where the other copies of a path are. A path in the S3 bucket is `WithTeam`: safe without this node.
-    pub(crate) fn copy_status(&self, hash: StorePathHash) -> CopyStatus {
+    pub(crate) fn copy_status(&self, hash: StorePathHash) -> RemoteCopyStatus {
         let view = &self.promises.context.view;
         let promised = view.with_directory(|directory| self.members.copy_status(directory, hash));
-        if promised != CopyStatus::WithTeam && view.is_durable(self.cache.id, hash) {
-            return CopyStatus::WithTeam;
+        if promised != RemoteCopyStatus::WithTeam && view.is_durable(self.cache.id, hash) {
+            return RemoteCopyStatus::WithTeam;
         }
         promised
     }
 
     /// Returns whether neither another member nor the bucket keeps a path.
     pub(crate) fn is_only_here(&self, hash: StorePathHash) -> bool {
-        self.copy_status(hash) == CopyStatus::OnlyHere
+        self.copy_status(hash) == RemoteCopyStatus::OnlyHere
     }
 
     /// Returns whether an upstream cache has signed the path, by the node's or the cache's settings, and so has a copy.
@@ -92,7 +92,7 @@ impl SoleCopyFinder<'_> {
 
     /// Returns the stored paths among these that are only here.
     pub(crate) fn sample_only_here(&self, hashes: &[StorePathHash]) -> PathSample {
-        self.sample(hashes, CopyStatus::OnlyHere, Self::stored_info)
+        self.sample(hashes, RemoteCopyStatus::OnlyHere, Self::stored_info)
     }
 
     /// Returns the paths among these that other members keep, but no server.
@@ -100,7 +100,7 @@ impl SoleCopyFinder<'_> {
         if self.members.servers().is_empty() {
             return PathSample::default();
         }
-        self.sample(hashes, CopyStatus::NotOnServer, Self::known_info)
+        self.sample(hashes, RemoteCopyStatus::NotOnServer, Self::known_info)
     }
 
     /// Samples the paths with this `status`, except those that an upstream has or `find` does not find. When the sample
@@ -108,7 +108,7 @@ impl SoleCopyFinder<'_> {
     fn sample(
         &self,
         hashes: &[StorePathHash],
-        status: CopyStatus,
+        status: RemoteCopyStatus,
         find: impl Fn(&Self, &StorePathHash) -> Option<PathInfo>,
     ) -> PathSample {
         let mut sample = PathSample::default();

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use attic_p2p::directory::ViewChange;
+use attic_p2p::directory::DirectoryEvent;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{GossipPublishError, GossipToken, GossipTopic, NetworkEvent};
 use attic_p2p::record::Record;
@@ -34,7 +34,7 @@ use crate::sys::task::{blocking, joined};
 /// An event for the reactor, the task that applies the cluster's changes to this node.
 #[derive(Debug)]
 pub(crate) enum ReactorEvent {
-    DirectoryChanged(Vec<ViewChange>),
+    DirectoryChanged(Vec<DirectoryEvent>),
     PeerUp(NodeId),
     PeerDown(NodeId),
     /// A node was reached at this address.
@@ -113,8 +113,8 @@ impl PendingEvents {
         match (self.0.back_mut(), event) {
             (Some(ReactorEvent::DirectoryChanged(last)), ReactorEvent::DirectoryChanged(next)) => {
                 if last.len() + next.len() > CHANGES_MAX {
-                    *last = vec![ViewChange::Everything];
-                } else if *last != [ViewChange::Everything] {
+                    *last = vec![DirectoryEvent::Everything];
+                } else if *last != [DirectoryEvent::Everything] {
                     last.extend(next);
                 }
             }
@@ -389,10 +389,12 @@ impl ReplicaDriver {
             }
             ReplicaAction::Changed(changes) => {
                 // Downloads learn here who has a NAR now, because the reactor may be waiting for the disk.
-                if changes
-                    .iter()
-                    .any(|change| matches!(change, ViewChange::Holders(_) | ViewChange::Everything))
-                {
+                if changes.iter().any(|change| {
+                    matches!(
+                        change,
+                        DirectoryEvent::Holders(_) | DirectoryEvent::Everything
+                    )
+                }) {
                     self.context.events.send(ClusterEvent::HoldersChanged);
                 }
                 self.pending.push(ReactorEvent::DirectoryChanged(changes));
@@ -459,7 +461,7 @@ fn must_wait_for_changes(query: &PeerQuery) -> bool {
     )
 }
 
-/// When more changes than this are queued, they collapse into `ViewChange::Everything`.
+/// When more changes than this are queued, they collapse into `DirectoryEvent::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
 /// Producers wait once this many bytes of records are queued. Any one batch fits into the rest of the replica's queue.
 pub(crate) const UNWRITTEN_MAX: usize = ReplicaBacklog::QUEUED_BYTES_MAX / 4;
@@ -481,7 +483,7 @@ mod tests {
 
     #[test]
     fn undelivered_changes_are_coalesced() {
-        let change = |number: u8| ViewChange::Path {
+        let change = |number: u8| DirectoryEvent::Path {
             cache: CacheId::from_bytes([1; 16]),
             hash: StorePathHash::from_bytes([number; 20]),
         };
@@ -503,6 +505,6 @@ mod tests {
             panic!("{queued:?}");
         };
         assert_eq!(first[..], [change(1), change(2)]);
-        assert_eq!(last[..], [ViewChange::Everything]);
+        assert_eq!(last[..], [DirectoryEvent::Everything]);
     }
 }

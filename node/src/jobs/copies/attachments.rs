@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{CacheMembers, KeepReply, SearchGoal};
+use attic_p2p::copies::{CacheMembers, KeepReply, SearchReason};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{Attachment, CopyPolicy};
 use attic_store::StorePathHash;
@@ -119,7 +119,7 @@ impl AttachmentCopier {
         mut hashes: Vec<StorePathHash>,
     ) -> Result<Vec<StorePathHash>, ShareError> {
         let paths: Vec<PathKey> = hashes.iter().map(|hash| (id, *hash)).collect();
-        let unmoved = self.hand_over(&paths, SearchGoal::Evict).await?;
+        let unmoved = self.hand_over(&paths, SearchReason::Evict).await?;
         hashes.retain(|hash| unmoved.iter().all(|unmoved| unmoved.path != (id, *hash)));
         if let Some(cache) = self.context.local.caches.find_shared(&id) {
             self.blocking(move |copier| copier.context.local.store.detach(&cache.name, &hashes))
@@ -191,7 +191,7 @@ impl AttachmentCopier {
     pub(crate) async fn hand_over(
         self: &Arc<Self>,
         paths: &[PathKey],
-        goal: SearchGoal,
+        goal: SearchReason,
     ) -> Result<Vec<UntransferredAttachment>, ShareError> {
         let paths = paths.to_vec();
         let offer = self.blocking(move |copier| copier.offer(&paths)).await?;
@@ -206,7 +206,7 @@ impl AttachmentCopier {
                     let request = AttachmentRequest {
                         cache: id,
                         attachments: attachments.collect(),
-                        is_parting: goal == SearchGoal::Leave,
+                        is_parting: goal == SearchReason::Leave,
                     };
                     self.request_takeover(&members, node, request)
                 });

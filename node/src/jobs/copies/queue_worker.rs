@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{KeepReply, PathAction, PlanTrigger, SearchGoal, SweepDepth};
+use attic_p2p::copies::{KeepReply, PathAction, PlanTrigger, SearchReason, SweepDepth};
 use attic_p2p::ids::CacheId;
 use attic_store::{Backoff, StorePathHash};
 use tokio::time::{Instant, sleep};
@@ -172,7 +172,7 @@ impl PathQueueWorker {
         let mut unfinished = Vec::new();
         if !batch.missing_copies.is_empty() {
             let requester =
-                PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair);
+                PromiseRequester::new(Arc::clone(&self.responder), id, SearchReason::Repair);
             for versions in batch.missing_copies.chunks(HASHES_MAX) {
                 requester.search(versions).await;
             }
@@ -204,7 +204,7 @@ impl PathQueueWorker {
             .map(|version| (version.hash, &SOON))
             .collect();
         let mut taken = Vec::new();
-        let searched = hand_over_batch(&self.responder, id, versions, SearchGoal::Yield).await;
+        let searched = hand_over_batch(&self.responder, id, versions, SearchReason::Yield).await;
         for (version, search) in searched {
             if search.successor_of_handover().is_some() {
                 taken.push(version.hash);

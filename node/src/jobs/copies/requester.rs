@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{CacheMembers, KeepReply, PromiseSearch, SearchGoal};
+use attic_p2p::copies::{CacheMembers, KeepReply, PromiseSearch, SearchReason};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use futures::future::join_all;
@@ -29,12 +29,16 @@ use crate::sys::task::blocking;
 pub(crate) struct PromiseRequester {
     responder: Arc<PromiseResponder>,
     cache: CacheId,
-    goal: SearchGoal,
+    goal: SearchReason,
     recent_refusals: Mutex<BTreeMap<NodeId, (KeepReply, Instant)>>,
 }
 
 impl PromiseRequester {
-    pub(crate) fn new(responder: Arc<PromiseResponder>, cache: CacheId, goal: SearchGoal) -> Self {
+    pub(crate) fn new(
+        responder: Arc<PromiseResponder>,
+        cache: CacheId,
+        goal: SearchReason,
+    ) -> Self {
         Self {
             responder,
             cache,
@@ -69,7 +73,7 @@ impl PromiseRequester {
         }
         let context = &self.responder.context;
         let cache = self.cache;
-        let is_handover = self.goal != SearchGoal::Repair;
+        let is_handover = self.goal != SearchReason::Repair;
         // The member that takes over must have read the members' logs up to these positions, to know these paths.
         let mut frontiers = Vec::new();
         if is_handover {
@@ -183,7 +187,7 @@ pub(super) async fn begin_searches(
     promises: &Arc<PromiseLedger>,
     cache: CacheId,
     versions: Vec<PathVersion>,
-    goal: SearchGoal,
+    goal: SearchReason,
 ) -> (CacheMembers, Vec<PromiseSearch>) {
     let started = promises.blocking(move |promises| {
         let counter = promises.copy_counter(cache);

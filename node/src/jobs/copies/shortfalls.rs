@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_p2p::copies::{CopyShortfall, CopyStatus, should_request_copies};
+use attic_p2p::copies::{RemoteCopyStatus, ShortfallReasons, should_request_copies};
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
@@ -80,7 +80,7 @@ fn sample_unreplicated_pushes(
     }
     pushes.dedup();
     // Copies are made in the order of this list, so it is filtered first: a sample of all pushes would be biased.
-    pushes.retain(|hash| copies.copy_status(*hash) == CopyStatus::NotOnServer);
+    pushes.retain(|hash| copies.copy_status(*hash) == RemoteCopyStatus::NotOnServer);
     let not_on_server = copies.sample_not_on_server(&pushes);
     let sampled = only_here.paths.iter().chain(&not_on_server.paths);
     UncopiedPushes {
@@ -114,7 +114,7 @@ pub(super) fn sole_paths(promises: &PromiseLedger) -> PathsByCache {
 struct FoundShortfall {
     cache: CacheId,
     version: PathVersion,
-    shortfall: CopyShortfall,
+    shortfall: ShortfallReasons,
     /// Whether this node stores the version.
     is_stored: bool,
     location: CopyLocation,

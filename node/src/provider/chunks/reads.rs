@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::ManifestId;
 use attic_p2p::provider::{LocalCopy, ProviderEvent, ProviderTaskId};
-use attic_p2p::wire::{NarLayout, NarObject, SectionAvailability};
+use attic_p2p::wire::{ChunkedNarId, NarLayout, SectionAvailability};
 use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
@@ -38,7 +38,7 @@ enum NarLocation {
 
 /// The result of a lookup, a read or a delta encoding that the chunk server has spawned.
 pub(super) enum ServerTaskResult {
-    LookUp(ProviderTaskId, NarObject, Option<OpenNar>),
+    LookUp(ProviderTaskId, ChunkedNarId, Option<OpenNar>),
     /// The peer may not read the object.
     Refused(ProviderTaskId),
     Run(ChunkRun),
@@ -56,7 +56,7 @@ pub(super) fn decompress_chunk(frame: &[u8]) -> Option<Bytes> {
 /// Opens a stored NAR if it is complete and has the object's manifest. `known` is an earlier result. This blocks.
 pub(super) fn look_up(
     store: &Store,
-    object: &NarObject,
+    object: &ChunkedNarId,
     known: Option<OpenNar>,
 ) -> Option<OpenNar> {
     if let Some(known) = known.filter(|known| matches!(known.location, NarLocation::Store(_))) {
@@ -93,7 +93,7 @@ impl OpenNar {
     /// Opens a NAR in the bucket. Returns `None` if the manifest is missing there, or the request fails.
     pub(super) async fn from_bucket(
         bucket: Arc<BucketChunks>,
-        object: NarObject,
+        object: ChunkedNarId,
         known: Option<Self>,
     ) -> Option<Self> {
         if let Some(known) = known
@@ -166,7 +166,7 @@ impl OpenNar {
 /// Consecutive chunks that are read together.
 #[derive(Clone)]
 pub(super) struct ChunkRun {
-    object: NarObject,
+    object: ChunkedNarId,
     chunks: Range<u32>,
     /// The frames that were read, up to the first unreadable chunk.
     frames: Vec<Bytes>,
@@ -195,7 +195,7 @@ impl ChunkRun {
         Ok(())
     }
 
-    fn has(&self, object: &NarObject, chunk: u32) -> bool {
+    fn has(&self, object: &ChunkedNarId, chunk: u32) -> bool {
         self.object == *object && self.chunks.contains(&chunk)
     }
 
@@ -216,7 +216,7 @@ pub(super) struct ReadAheadCache {
 
 impl ReadAheadCache {
     /// Returns the frame of a chunk if it was read already.
-    pub(super) fn find(&self, object: &NarObject, chunk: u32) -> Option<Bytes> {
+    pub(super) fn find(&self, object: &ChunkedNarId, chunk: u32) -> Option<Bytes> {
         let (run, _) = self.read.iter().rfind(|(run, _)| run.has(object, chunk))?;
         run.frame(chunk)
     }
@@ -225,7 +225,7 @@ impl ReadAheadCache {
     pub(super) fn request(
         &mut self,
         task: ProviderTaskId,
-        object: NarObject,
+        object: ChunkedNarId,
         chunk: u32,
         nar: &OpenNar,
     ) -> Option<ChunkRun> {

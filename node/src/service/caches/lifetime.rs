@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::directory::PathUsage;
+use attic_p2p::directory::PathRetentionInfo;
 use attic_p2p::ids::RecordId;
 use attic_store::liveness::{PathUseGraph, RetentionScope};
 use attic_store::record::Pin;
@@ -132,7 +132,8 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure>
         }
     }
     if let Some((shared, cluster)) = services.as_shared(cache) {
-        let insert = |path: PathUsage| uses.insert(path.hash, path.used_at.0, path.references);
+        let insert =
+            |path: PathRetentionInfo| uses.insert(path.hash, path.used_at.0, path.references);
         let inserted = cluster.view.for_each_use(shared.id, insert);
         inserted.map_err(Failure::internal)?;
     }

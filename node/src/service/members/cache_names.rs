@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use attic_p2p::directory::{ViewChange, fallback_names};
+use attic_p2p::directory::{DirectoryEvent, fallback_names};
 
 use crate::api::cluster::RenamedCache;
 use crate::api::failure::Failure;
@@ -29,7 +29,7 @@ pub(crate) async fn adopt_caches(
         applier.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys, ApplyStep::Rejoin])?;
         cluster.members.files.finish_joining()?;
         // The event loop has skipped the changes of caches that were not adopted yet, so all are applied again.
-        apply_changes(&cluster, vec![ViewChange::Everything]);
+        apply_changes(&cluster, vec![DirectoryEvent::Everything]);
         Ok(changes)
     });
     adopted.await

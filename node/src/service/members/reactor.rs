@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use attic_p2p::directory::ViewChange;
+use attic_p2p::directory::DirectoryEvent;
 use tokio::sync::mpsc;
 
 use crate::cluster::caches::apply::DirectoryApplier;
@@ -97,7 +97,7 @@ fn write_due_records(services: &Services, parts: &LogComponents) {
 }
 
 /// Applies directory changes locally. Caches and pins come first because they determine which paths are needed.
-pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
+pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
     let parts = &cluster.parts;
     let events = &cluster.context.events;
     let done = parts.applier.apply_changes(&changes);
@@ -107,7 +107,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for change in changes {
         match change {
-            ViewChange::Path { cache, hash } => {
+            DirectoryEvent::Path { cache, hash } => {
                 // The finder drops its cached result for the path. A keeper queues the path for the bucket.
                 cluster.finder.forget(cache, &hash);
                 paths.entry(cache).or_default().push(hash);
@@ -119,8 +119,10 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
                 }
             }
             // The path has a new build log or realisation, which may need copies.
-            ViewChange::Attachment { cache, hash } => parts.promises.queue.paths.add((cache, hash)),
-            ViewChange::Durable(node) => {
+            DirectoryEvent::Attachment { cache, hash } => {
+                parts.promises.queue.paths.add((cache, hash))
+            }
+            DirectoryEvent::Durable(node) => {
                 // If another keeper has written to the bucket, this node's index of the bucket is out of date.
                 events.send(ClusterEvent::DurableChanged);
                 if node != cluster.context.me
@@ -129,18 +131,18 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<ViewChange>) {
                     bucket.refresh_due.notify_one();
                 }
             }
-            ViewChange::Cache(_) => {
+            DirectoryEvent::Cache(_) => {
                 // The bucket's copy of the logs is updated now, so that a rebuild from it cannot restore a retired key.
                 if let Some(keeper) = cluster.keeper() {
                     keeper.writer.backlog.request_journal_write();
                 }
             }
-            ViewChange::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),
-            ViewChange::Grant(_)
-            | ViewChange::Member(_)
-            | ViewChange::Holders(_)
-            | ViewChange::Pins(_)
-            | ViewChange::Everything => {}
+            DirectoryEvent::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),
+            DirectoryEvent::Grant(_)
+            | DirectoryEvent::Member(_)
+            | DirectoryEvent::Holders(_)
+            | DirectoryEvent::Pins(_)
+            | DirectoryEvent::Everything => {}
         }
     }
     for (cache, hashes) in paths {
@@ -170,9 +172,9 @@ fn ban_revoked(cluster: &Cluster) {
 }
 
 /// Adds the changed paths to the list of recent pushes.
-fn record_pushes(services: &Services, changes: &[ViewChange]) {
+fn record_pushes(services: &Services, changes: &[DirectoryEvent]) {
     for change in changes {
-        if let ViewChange::Path { cache, hash } = change
+        if let DirectoryEvent::Path { cache, hash } = change
             && let Some(cache) = services.local.caches.find_shared(cache)
         {
             services.recent_pushes.record(&cache, *hash);

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_p2p::copies::{CopyStatus, SweepDepth};
+use attic_p2p::copies::{RemoteCopyStatus, SweepDepth};
 use attic_store::{StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
@@ -146,12 +146,14 @@ pub(crate) fn find_unreplicated(
     let has_server = !copies.members.servers().is_empty();
     for hash in hashes {
         match copies.copy_status(hash) {
-            CopyStatus::OnlyHere if is_signed_here => found.only_here.push(hash),
+            RemoteCopyStatus::OnlyHere if is_signed_here => found.only_here.push(hash),
             // A path that another member has signed is not only here, since that member got a copy first.
-            CopyStatus::OnlyHere | CopyStatus::NotOnServer if has_server => {
+            RemoteCopyStatus::OnlyHere | RemoteCopyStatus::NotOnServer if has_server => {
                 found.not_on_server.push(hash);
             }
-            CopyStatus::OnlyHere | CopyStatus::NotOnServer | CopyStatus::WithTeam => {}
+            RemoteCopyStatus::OnlyHere
+            | RemoteCopyStatus::NotOnServer
+            | RemoteCopyStatus::WithTeam => {}
         }
     }
     found

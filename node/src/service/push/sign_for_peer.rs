@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::{PathOrigin, PathRecord};
+use attic_p2p::record::{OriginalPush, PathRecord};
 use attic_store::{ImportError, Lease, PathInfo};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -162,7 +162,7 @@ fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<()
     let PathVersion { hash, nar } = PathVersion::of(&record.info);
     let (view, cache) = (&cluster.view, record.cache);
     let quarantine = view.directory().quarantine_of_version(cache, hash, nar);
-    if record.origin != PathOrigin::Unstated && quarantine > record.seen_quarantine {
+    if record.origin != OriginalPush::Unstated && quarantine > record.seen_quarantine {
         let why = "the path was quarantined meanwhile";
         return Err(SignReply::Failed(why.to_owned()));
     }

@@ -24,7 +24,7 @@ use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::placement::rank;
 use attic_p2p::progress::RATE_MIN;
-use attic_p2p::record::{CopyPolicy, PathOrigin, PathRecord};
+use attic_p2p::record::{CopyPolicy, OriginalPush, PathRecord};
 use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::{CacheName, Lease, PathInfo, StorePath};
 use bytes::Bytes;
@@ -522,7 +522,7 @@ fn build_record(
         used_at: UnixTime(0),
         renews: Vec::new(),
         // Older versions state no origin, and no quarantine that they have seen.
-        origin: PathOrigin::Push(UnixTime(0)),
+        origin: OriginalPush::Push(UnixTime(0)),
         seen_quarantine: Some(seen_quarantine),
         pushers: FirstPushers::default(),
     })

@@ -1,6 +1,6 @@
 //! Reports the disk usage of each cache, and why its paths are stored on this node. Blocks on the disk.
 
-use attic_p2p::record::PathOrigin;
+use attic_p2p::record::OriginalPush;
 use attic_store::StoreError;
 use attic_store::record::PathRow;
 
@@ -107,7 +107,7 @@ fn reason(
         && let Some(record) = cluster.view.own_record(shared.id, row.info.path.hash())
     {
         // This node has announced the path itself. A push time of 0 marks a path taken from a member's Nix store.
-        let is_from_nix_store = matches!(record.origin, PathOrigin::Repeat(at) if at.0 == 0);
+        let is_from_nix_store = matches!(record.origin, OriginalPush::Repeat(at) if at.0 == 0);
         return if is_from_nix_store {
             StorageReason::Fetched
         } else {

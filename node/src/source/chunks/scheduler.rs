@@ -10,7 +10,7 @@ use attic_p2p::fetch::{
     BanReason, FetchAction, FetchError, FetchEvent, FetchOptions, FetchScheduler, RequestId,
 };
 use attic_p2p::peer_stats::DownloadUrgency;
-use attic_p2p::wire::{NarObject, RequestPriority};
+use attic_p2p::wire::{ChunkedNarId, RequestPriority};
 
 use crate::download::active::Download;
 use crate::download::block::Block;
@@ -27,7 +27,7 @@ use crate::sys::random::random;
 /// Requests the chunks of one NAR. Its transfer feeds it events, and drains `arrivals`, `gained` and `intent`.
 pub(super) struct ChunkScheduler {
     download: Arc<Download>,
-    object: NarObject,
+    object: ChunkedNarId,
     pub(super) map: Arc<ChunkMap>,
     /// A similar local NAR. Peers on slow links send only their chunks' differences from it.
     pub(super) base: Option<Arc<ChunkDeltaBase>>,
@@ -54,7 +54,7 @@ pub(super) struct ChunkScheduler {
 impl ChunkScheduler {
     pub(super) fn new(
         download: Arc<Download>,
-        object: NarObject,
+        object: ChunkedNarId,
         map: Arc<ChunkMap>,
         context: Arc<ChunkTransferContext>,
         listener: ReplySender,

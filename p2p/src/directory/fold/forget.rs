@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 use crate::directory::Directory;
-use crate::directory::changes::{FoldResult, ViewChange};
+use crate::directory::changes::{DirectoryEvent, FoldResult};
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
 use crate::membership::legacy_nodes::LegacyNodePolicy;
@@ -44,7 +44,7 @@ impl Directory {
         if let Some(derived) = self.derived(remover) {
             derived.names_dropped_log = true;
             self.changes
-                .add(ViewChange::Member(self.nodes.name(remover)));
+                .add(DirectoryEvent::Member(self.nodes.name(remover)));
         }
     }
 
@@ -154,7 +154,7 @@ impl Directory {
         }
         self.grants.retain(|(_, node, _)| !nodes.contains(node));
         for node in nodes {
-            self.changes.add(ViewChange::Member(node));
+            self.changes.add(DirectoryEvent::Member(node));
             self.nodes.release(&node);
             log.forget(node)?;
         }

@@ -70,7 +70,7 @@ impl Directory {
             before.clone_from(&ready);
             ready.retain(|number| self.may_apply_checkpoint(*number, &before));
         }
-        self.enact(&ready, log)?;
+        self.apply_checkpoints(&ready, log)?;
         for number in &ready {
             self.resume(self.nodes.name(*number), log)?;
         }
@@ -78,7 +78,11 @@ impl Directory {
     }
 
     /// Replaces all that these authors (by node number) have added to the directory with their pending checkpoints.
-    pub(super) fn enact(&mut self, numbers: &[u32], log: &dyn LogStore) -> Result<(), LogError> {
+    pub(super) fn apply_checkpoints(
+        &mut self,
+        numbers: &[u32],
+        log: &dyn LogStore,
+    ) -> Result<(), LogError> {
         // All checkpoints are applied before any is folded, because they depend on each other.
         for number in numbers {
             if let Some(author) = self.authors.get_mut(number) {

@@ -79,8 +79,8 @@ fn revoking_a_delegate_revokes_its_certificates() {
     };
     let ticket = invite_key().id();
     let issuer = identity(20).node_id();
-    let by_ticket = delegated_by(ticket, DelegationUse::Invite);
-    let by_issuer = delegated_by(issuer, DelegationUse::Issuer);
+    let by_ticket = delegated_by(ticket, DelegationPurpose::Invite);
+    let by_issuer = delegated_by(issuer, DelegationPurpose::Issuer);
     for (subject, certificate, concerned) in [
         (RevokeTarget::Node(node(10)), &certificate(10), true),
         (RevokeTarget::Node(node(10)), &by_ticket, true),

@@ -2,7 +2,7 @@
 //! of each *shard* (256th). Nodes with the same logs (an equal `summary`) and rules (`FOLD_VERSION`) must agree. If
 //! not, this node verifies its logs and *refolds*: it derives the directory again, which shows who is wrong.
 
-use crate::directory::{FOLD_VERSION, ViewChange};
+use crate::directory::{DirectoryEvent, FOLD_VERSION};
 use crate::ids::NodeId;
 use crate::log::LogStore;
 use crate::reconcile::{SHARDS_PER_REQUEST, SyncRequest};
@@ -117,7 +117,7 @@ impl<L: LogStore> Replica<L> {
             self.repair.blame_peer(now, DigestMismatch { peer, shard });
         } else {
             self.repair.stats.corrected += 1;
-            let changes = vec![ViewChange::Everything];
+            let changes = vec![DirectoryEvent::Everything];
             self.actions.push(ReplicaAction::Changed(changes));
         }
     }

@@ -9,7 +9,7 @@ use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{
-    Attachment, DepartureRecord, PathOrigin, PathRecord, Pin, Record, RemovalReason,
+    Attachment, DepartureRecord, OriginalPush, PathRecord, Pin, Record, RemovalReason,
     TombstoneRecord,
 };
 use attic_p2p::signed::Signed;
@@ -55,7 +55,7 @@ fn live_records_outlast_their_job_with_their_times() {
     let (_, path) = directory.path(log, cache, path_hash(7)).unwrap().unwrap();
     assert_eq!(
         (path.origin, path.used_at),
-        (PathOrigin::Repeat(day(0)), day(0))
+        (OriginalPush::Repeat(day(0)), day(0))
     );
     let pushers = directory.pushers(log, (cache, path_hash(7)), &path.info.nar_hash);
     let first = pushers
@@ -314,7 +314,7 @@ fn first_of_job() -> RecordId {
 
 fn push(number: u32) -> Record {
     Record::Path(PathRecord {
-        origin: PathOrigin::Push(day(0)),
+        origin: OriginalPush::Push(day(0)),
         used_at: day(0),
         ..CLUSTER.path(number)
     })

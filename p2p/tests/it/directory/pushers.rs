@@ -2,7 +2,7 @@
 
 use attic_p2p::directory::PushInvolvement;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{PathOrigin, PathRecord, Record};
+use attic_p2p::record::{OriginalPush, PathRecord, Record};
 use attic_store::pusher::PathPusher;
 
 use super::{CLUSTER, fold};
@@ -10,11 +10,11 @@ use crate::cluster::path_hash;
 
 const THIEF: u8 = 2;
 const HONEST: u8 = 3;
-const PUSH: PathOrigin = PathOrigin::Push(UnixTime(100));
-const REPEAT: PathOrigin = PathOrigin::Repeat(UnixTime(100));
+const PUSH: OriginalPush = OriginalPush::Push(UnixTime(100));
+const REPEAT: OriginalPush = OriginalPush::Repeat(UnixTime(100));
 
 /// An author, the origin of its record, and the pushers that it names, each with its witnesses.
-type PusherStatement<'a> = (u8, PathOrigin, &'a [(u8, &'a [u8])]);
+type PusherStatement<'a> = (u8, OriginalPush, &'a [(u8, &'a [u8])]);
 
 #[test]
 fn only_the_records_of_others_clear_a_suspect_member() {
@@ -36,7 +36,7 @@ fn only_the_records_of_others_clear_a_suspect_member() {
         // A copy has taken the lie over.
         (&[(HONEST, REPEAT, &[(4, &[THIEF])])], Unconfirmed),
         (&[(HONEST, REPEAT, &[])], Unknown),
-        (&[(THIEF, PathOrigin::Unstated, &[])], Unknown),
+        (&[(THIEF, OriginalPush::Unstated, &[])], Unknown),
     ];
     for (statements, expected) in cases {
         assert_eq!(thief_involvement(statements), expected, "{statements:?}");

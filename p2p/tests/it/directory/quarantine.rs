@@ -3,7 +3,7 @@
 use attic_p2p::directory::PathStatus;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    NarTag, PathOrigin, PathRecord, RawRecord, Record, RemovalReason, TombstoneRecord,
+    NarTag, OriginalPush, PathRecord, RawRecord, Record, RemovalReason, TombstoneRecord,
 };
 
 use super::{CLUSTER, fold};
@@ -12,12 +12,12 @@ use crate::cluster::path_hash;
 #[test]
 fn only_a_push_that_has_seen_the_quarantine_lifts_it() {
     for (origin, seen, stays) in [
-        (PathOrigin::Push(BEFORE), NEVER, false),
-        (PathOrigin::Push(AFTER), NEVER, false),
-        (PathOrigin::Repeat(AFTER), NEVER, false),
-        (PathOrigin::Push(AFTER), BEFORE, false),
-        (PathOrigin::Push(AFTER), AT, true),
-        (PathOrigin::Repeat(AFTER), AT, true),
+        (OriginalPush::Push(BEFORE), NEVER, false),
+        (OriginalPush::Push(AFTER), NEVER, false),
+        (OriginalPush::Repeat(AFTER), NEVER, false),
+        (OriginalPush::Push(AFTER), BEFORE, false),
+        (OriginalPush::Push(AFTER), AT, true),
+        (OriginalPush::Repeat(AFTER), AT, true),
     ] {
         check(
             &[(RemovalReason::Quarantine, AT)],
@@ -31,12 +31,12 @@ fn only_a_push_that_has_seen_the_quarantine_lifts_it() {
 #[test]
 fn a_record_of_an_older_version_goes_by_the_time_of_its_push() {
     for (origin, stays) in [
-        (PathOrigin::Push(BEFORE), false),
-        (PathOrigin::Push(AT), false),
-        (PathOrigin::Repeat(BEFORE), false),
-        (PathOrigin::Push(AFTER), true),
-        (PathOrigin::Repeat(AFTER), true),
-        (PathOrigin::Unstated, true),
+        (OriginalPush::Push(BEFORE), false),
+        (OriginalPush::Push(AT), false),
+        (OriginalPush::Repeat(BEFORE), false),
+        (OriginalPush::Push(AFTER), true),
+        (OriginalPush::Repeat(AFTER), true),
+        (OriginalPush::Unstated, true),
     ] {
         check(&[(RemovalReason::Quarantine, AT)], origin, None, stays);
     }
@@ -46,8 +46,8 @@ fn a_record_of_an_older_version_goes_by_the_time_of_its_push() {
 fn rm_spares_a_push_that_it_does_not_name() {
     let removals = [(RemovalReason::Removed, AT)];
     for seen in [None, Some(NEVER)] {
-        check(&removals, PathOrigin::Push(BEFORE), seen, true);
-        check(&removals, PathOrigin::Repeat(BEFORE), seen, false);
+        check(&removals, OriginalPush::Push(BEFORE), seen, true);
+        check(&removals, OriginalPush::Repeat(BEFORE), seen, false);
     }
 }
 
@@ -57,15 +57,15 @@ fn a_later_rm_neither_ends_nor_renews_a_quarantine() {
         (RemovalReason::Quarantine, BEFORE),
         (RemovalReason::Removed, AFTER),
     ];
-    check(&removals, PathOrigin::Push(AT), Some(NEVER), false);
-    check(&removals, PathOrigin::Push(AT), Some(BEFORE), true);
+    check(&removals, OriginalPush::Push(AT), Some(NEVER), false);
+    check(&removals, OriginalPush::Push(AT), Some(BEFORE), true);
 }
 
 /// Folds a record and removals that do not name it, in both orders and after a checkpoint.
 #[track_caller]
 fn check(
     removals: &[(RemovalReason, UnixTime)],
-    origin: PathOrigin,
+    origin: OriginalPush,
     seen_quarantine: Option<UnixTime>,
     stays: bool,
 ) {

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::collector::{
-    Collector, DurabilityWriter, RecordLiveness, ReferenceIndex, outdated_keys,
+    Collector, DurabilityStateMachine, RecordLiveness, ReferenceIndex, outdated_keys,
 };
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{NodeId, RecordId};
@@ -131,7 +131,7 @@ enum BucketRequest {
 /// An active writer and its driver's state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct ModelledWriter {
-    machine: DurabilityWriter,
+    machine: DurabilityStateMachine,
     entry: (u8, BitSet),
     checked: BitSet,
     existing: BitSet,
@@ -334,17 +334,17 @@ impl BucketModel {
         let (record, packs) = writing.entry;
         let is_written = !state.late.contains(&BucketRequest::PutEntry(record, packs));
         let mut machine = match writing.machine {
-            DurabilityWriter::WriteReferences(_)
+            DurabilityStateMachine::WriteReferences(_)
                 if !is_written && !self.has_mutant(Mutant::NoAnswer) =>
             {
                 return None;
             }
-            DurabilityWriter::WriteReferences(_) if self.has_mutant(Mutant::NoLook) => {
+            DurabilityStateMachine::WriteReferences(_) if self.has_mutant(Mutant::NoLook) => {
                 state.mark_durable(record);
                 return Some(());
             }
-            DurabilityWriter::WriteReferences(refer) => refer.written(),
-            DurabilityWriter::List(list) => {
+            DurabilityStateMachine::WriteReferences(refer) => refer.written(),
+            DurabilityStateMachine::List(list) => {
                 let left = packs & !writing.checked;
                 let keys = self.keys(&state.versions);
                 if self.has_mutant(Mutant::SeekBeforeList) && left != 0 {
@@ -354,14 +354,14 @@ impl BucketModel {
                         &mut writing.existing,
                         left,
                     );
-                    DurabilityWriter::List(list)
+                    DurabilityStateMachine::List(list)
                 } else if self.has_mutant(Mutant::NoList) {
                     list.listed([]).unwrap()
                 } else {
                     list.listed(keys.keys().copied()).unwrap()
                 }
             }
-            DurabilityWriter::CheckPacks(seek) => {
+            DurabilityStateMachine::CheckPacks(seek) => {
                 let left = set(seek.packs()) & !writing.checked;
                 check_one_pack(
                     state.packs,
@@ -369,17 +369,17 @@ impl BucketModel {
                     &mut writing.existing,
                     left,
                 );
-                DurabilityWriter::CheckPacks(seek)
+                DurabilityStateMachine::CheckPacks(seek)
             }
-            DurabilityWriter::Read(_) | DurabilityWriter::Done(_) => {
+            DurabilityStateMachine::Read(_) | DurabilityStateMachine::Done(_) => {
                 unreachable!("it does not stay there")
             }
         };
-        while let DurabilityWriter::Read(read) = machine {
+        while let DurabilityStateMachine::Read(read) = machine {
             let key = self.keys(&state.versions)[read.next().1];
             machine = read.read(&state.versions[&key]);
         }
-        if let DurabilityWriter::CheckPacks(seek) = machine {
+        if let DurabilityStateMachine::CheckPacks(seek) = machine {
             let present = if self.has_mutant(Mutant::NoSeek) {
                 seek.packs().clone()
             } else {
@@ -389,10 +389,10 @@ impl BucketModel {
             machine = if is_sought {
                 seek.checked(&present)
             } else {
-                DurabilityWriter::CheckPacks(seek)
+                DurabilityStateMachine::CheckPacks(seek)
             };
         }
-        if let DurabilityWriter::Done(done) = machine {
+        if let DurabilityStateMachine::Done(done) = machine {
             if !done.durable.is_empty() {
                 state.mark_durable(record);
             }
@@ -609,7 +609,7 @@ impl Model for BucketModel {
                 Some(writing) => {
                     actions.push(ModelAction::Writer(number));
                     // Aborting later is equivalent, since the remaining steps only read.
-                    if matches!(writing.machine, DurabilityWriter::WriteReferences(_)) {
+                    if matches!(writing.machine, DurabilityStateMachine::WriteReferences(_)) {
                         actions.push(ModelAction::GiveUp(number));
                     }
                 }
@@ -700,7 +700,7 @@ impl Model for BucketModel {
                 let entry = (record, packs);
                 state.late.insert(BucketRequest::PutEntry(record, packs));
                 state.writers[writer] = Some(ModelledWriter {
-                    machine: DurabilityWriter::new(vec![reference(entry)]),
+                    machine: DurabilityStateMachine::new(vec![reference(entry)]),
                     entry,
                     checked: 0,
                     existing: 0,
@@ -782,7 +782,9 @@ impl Model for BucketModel {
             properties.push(Property::sometimes(REFUSED, |_, state: &ModelState| {
                 let mut writers = state.writers.iter().flatten();
                 writers.any(|writing| match &writing.machine {
-                    DurabilityWriter::CheckPacks(seek) => set(seek.packs()) != writing.entry.1,
+                    DurabilityStateMachine::CheckPacks(seek) => {
+                        set(seek.packs()) != writing.entry.1
+                    }
                     _ => false,
                 })
             }));
@@ -819,11 +821,11 @@ fn only_deaths(actions: &[ModelAction]) -> bool {
 /// A sort key for writers.
 fn key(writing: &ModelledWriter) -> (u8, BitSet, u8, BitSet, BitSet) {
     let step = match &writing.machine {
-        DurabilityWriter::WriteReferences(_) => 0,
-        DurabilityWriter::List(_) => 1,
-        DurabilityWriter::Read(_) => 2,
-        DurabilityWriter::CheckPacks(_) => 3,
-        DurabilityWriter::Done(_) => 4,
+        DurabilityStateMachine::WriteReferences(_) => 0,
+        DurabilityStateMachine::List(_) => 1,
+        DurabilityStateMachine::Read(_) => 2,
+        DurabilityStateMachine::CheckPacks(_) => 3,
+        DurabilityStateMachine::Done(_) => 4,
     };
     let (record, packs) = writing.entry;
     (record, packs, step, writing.checked, writing.existing)

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::collector::{Collector, DurabilityWriter, ReadJournalsStep};
+use attic_p2p::collector::{Collector, DurabilityStateMachine, ReadJournalsStep};
 use attic_p2p::ids::RecordId;
 use attic_store::PackId;
 
@@ -15,7 +15,7 @@ pub(super) enum BatchWritePhase {
     /// Write the journal entry.
     WriteEntry(WriteBatch),
     /// Run the remaining steps of the writer state machine.
-    Machine(DurabilityWriter),
+    Machine(DurabilityStateMachine),
 }
 
 /// Records, and the pack of each chunk that they need.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::collector::DurabilityWriter;
+use attic_p2p::collector::DurabilityStateMachine;
 use attic_p2p::ids::RecordId;
 use attic_p2p::journal::{CONDEMNATIONS, JournalEntry, PackReference, entry_key};
 use attic_p2p::record::Record;
@@ -149,8 +149,8 @@ impl CollectionSimulation {
                     self.declare_durable(who, dots.collect());
                     return None;
                 }
-                match DurabilityWriter::new(references) {
-                    DurabilityWriter::WriteReferences(refer) => {
+                match DurabilityStateMachine::new(references) {
+                    DurabilityStateMachine::WriteReferences(refer) => {
                         Some(BatchWritePhase::Machine(refer.written()))
                     }
                     _ => None,
@@ -214,24 +214,24 @@ impl CollectionSimulation {
         &mut self,
         who: MemberIndex,
         keeper: &mut KeeperDriver,
-        machine: DurabilityWriter,
-    ) -> Option<DurabilityWriter> {
+        machine: DurabilityStateMachine,
+    ) -> Option<DurabilityStateMachine> {
         self.reach_bucket()?;
         match machine {
-            DurabilityWriter::WriteReferences(refer) => Some(refer.written()),
-            DurabilityWriter::List(list) => {
+            DurabilityStateMachine::WriteReferences(refer) => Some(refer.written()),
+            DurabilityStateMachine::List(list) => {
                 let keys = self.bucket.keys(CONDEMNATIONS);
                 list.listed(keys.iter().map(String::as_str)).ok()
             }
-            DurabilityWriter::Read(read) => {
+            DurabilityStateMachine::Read(read) => {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 Some(read.read(&sets))
             }
-            DurabilityWriter::CheckPacks(check) => {
+            DurabilityStateMachine::CheckPacks(check) => {
                 let there = self.bucket.existing_packs(check.packs());
                 Some(check.checked(&there))
             }
-            DurabilityWriter::Done(done) => {
+            DurabilityStateMachine::Done(done) => {
                 let unreliable = &done.unreliable;
                 keeper.index.retain(|_, pack| !unreliable.contains(pack));
                 self.declare_durable(who, done.durable);

@@ -3,7 +3,7 @@
 use attic_p2p::directory::PathStatus;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    NarTag, PathOrigin, PathRecord, Record, RemovalReason, RemovalRecord, TombstoneRecord,
+    NarTag, OriginalPush, PathRecord, Record, RemovalReason, RemovalRecord, TombstoneRecord,
 };
 use attic_store::NarHash;
 use attic_store::pusher::PathPusher;
@@ -127,7 +127,8 @@ impl CopySimulation {
         let member = &self.members[at];
         if !member.is_older {
             let directory = member.directory();
-            record.origin = PathOrigin::Push(directory.push_time(path.cache, path.hash, self.now));
+            record.origin =
+                OriginalPush::Push(directory.push_time(path.cache, path.hash, self.now));
             record.seen_quarantine = Some(if self.has_mutant(Mutant::PushLiftsUnseen) {
                 self.now
             } else {
@@ -246,11 +247,11 @@ impl SimulatedMember {
         let mut record = row.record.clone();
         record.renews.clear();
         if self.is_older {
-            record.origin = PathOrigin::Unstated;
+            record.origin = OriginalPush::Unstated;
             record.seen_quarantine = None;
         } else {
             let quarantine = self.directory().quarantined_at(path.cache, path.hash);
-            record.origin = PathOrigin::Repeat(row.pushed_at);
+            record.origin = OriginalPush::Repeat(row.pushed_at);
             record.seen_quarantine = Some(match quarantine {
                 Some(at) if self.status(path) != PathStatus::Removed => at,
                 Some(_) | None => UnixTime(0),

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use attic_p2p::copies::{LogSyncState, PlanTrigger, SweepDepth};
-use attic_p2p::directory::{PathStatus, ViewChange};
-use attic_p2p::record::{PathOrigin, Record, RemovalRecord};
+use attic_p2p::directory::{DirectoryEvent, PathStatus};
+use attic_p2p::record::{OriginalPush, Record, RemovalRecord};
 
 use crate::copies::member::{IN_MEMORY, MemberRunState, SimulatedMember};
 use crate::copies::path::SimulatedPath;
@@ -46,20 +46,22 @@ impl CopySimulation {
             for change in std::mem::take(&mut self.members[at].logs.changes) {
                 if matches!(
                     change,
-                    ViewChange::Member(_) | ViewChange::Cache(_) | ViewChange::Everything
+                    DirectoryEvent::Member(_)
+                        | DirectoryEvent::Cache(_)
+                        | DirectoryEvent::Everything
                 ) {
                     self.members[at].logs.sync();
                 }
                 match change {
-                    ViewChange::Path { cache, hash } => {
+                    DirectoryEvent::Path { cache, hash } => {
                         paths.extend(
                             self.paths
                                 .iter()
                                 .find(|path| path.cache == cache && path.hash == hash),
                         );
                     }
-                    ViewChange::Cache(cache) => _ = caches.insert(cache),
-                    ViewChange::Everything => {
+                    DirectoryEvent::Cache(cache) => _ = caches.insert(cache),
+                    DirectoryEvent::Everything => {
                         is_everything = true;
                         caches.extend(self.caches.iter().copied());
                     }
@@ -103,7 +105,7 @@ impl CopySimulation {
                         && member.is_signed(path, &record) =>
                 {
                     if !member.is_older {
-                        record.origin = PathOrigin::Push(self.now);
+                        record.origin = OriginalPush::Push(self.now);
                     }
                     member.announce(path, record);
                 }

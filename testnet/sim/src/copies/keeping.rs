@@ -7,8 +7,8 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use attic_p2p::copies::{
-    CacheMembers, CopyShortfall, KeepReply, LAPSE_AFTER, LocalNodeState, PromisedCopies,
-    SearchGoal, StorageCapacity,
+    CacheMembers, KeepReply, LAPSE_AFTER, LocalNodeState, PromisedCopies, SearchReason,
+    ShortfallReasons, StorageCapacity,
 };
 use attic_p2p::handover::PathHandover;
 use attic_p2p::ids::NodeId;
@@ -20,7 +20,7 @@ use crate::copies::path::{SimulatedPath, SimulatedVersion};
 use crate::copies::{CopySimulation, LEN, Mutant, PendingSearch, REPLICAS};
 
 impl CopySimulation {
-    pub(super) fn shortfalls(&self, at: usize, path: SimulatedPath) -> Vec<CopyShortfall> {
+    pub(super) fn shortfalls(&self, at: usize, path: SimulatedPath) -> Vec<ShortfallReasons> {
         let member = &self.members[at];
         member
             .announced(path)
@@ -44,11 +44,16 @@ impl CopySimulation {
                 return;
             }
             let build = builds.swap_remove(self.random.below(builds.len() as u64) as usize);
-            self.begin_handover(at, build, SearchGoal::Evict);
+            self.begin_handover(at, build, SearchReason::Evict);
         }
     }
 
-    pub(super) fn begin_handover(&mut self, at: usize, build: SimulatedVersion, goal: SearchGoal) {
+    pub(super) fn begin_handover(
+        &mut self,
+        at: usize,
+        build: SimulatedVersion,
+        goal: SearchReason,
+    ) {
         if let Entry::Vacant(entry) = self.members[at].handovers.entry(build.path) {
             entry.insert(PathHandover::restored(true)).begin_request();
             self.begin_search(at, build, goal);
@@ -82,7 +87,7 @@ impl CopySimulation {
                 }
             } else if is_sole || self.must_keep(at, stored) {
                 duties.insert(path);
-                self.begin_search(at, build, SearchGoal::Leave);
+                self.begin_search(at, build, SearchReason::Leave);
             }
         }
         self.members[at].paths_to_hand_over = Some(duties);
@@ -127,7 +132,7 @@ impl CopySimulation {
         true
     }
 
-    pub(super) fn begin_search(&mut self, at: usize, build: SimulatedVersion, goal: SearchGoal) {
+    pub(super) fn begin_search(&mut self, at: usize, build: SimulatedVersion, goal: SearchReason) {
         if self
             .searches
             .iter()
@@ -162,23 +167,23 @@ impl CopySimulation {
         let successor = pending.search.successor();
         let is_moving = pending.search.has(KeepReply::Working);
         match pending.goal {
-            SearchGoal::Repair => {}
-            SearchGoal::Evict | SearchGoal::Yield => {
+            SearchReason::Repair => {}
+            SearchReason::Evict | SearchReason::Yield => {
                 self.end_handover(at, build, pending.search.successor_of_handover());
                 if is_moving && self.has_mutant(Mutant::EvictsUnconfirmed) {
                     self.members[at].delete(path);
                 }
             }
-            SearchGoal::Leave if successor.is_some() => {
+            SearchReason::Leave if successor.is_some() => {
                 if let Some(duties) = &mut self.members[at].paths_to_hand_over {
                     duties.remove(&path);
                 }
             }
             // A leaving member retries, but gives up eventually.
-            SearchGoal::Leave if is_moving && self.random.chance(0.95) => {
-                self.begin_search(at, build, SearchGoal::Leave)
+            SearchReason::Leave if is_moving && self.random.chance(0.95) => {
+                self.begin_search(at, build, SearchReason::Leave)
             }
-            SearchGoal::Leave => {}
+            SearchReason::Leave => {}
         }
     }
 

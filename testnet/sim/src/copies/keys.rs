@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::{
-    CacheConfig, PathOrigin, PathRecord, Record, SignatureNote, SignatureNotes,
+    CacheConfig, OriginalPush, PathRecord, Record, SignatureNote, SignatureNotes,
 };
 use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
@@ -107,7 +107,7 @@ impl CopySimulation {
         let mut record = renewal.expect(IN_MEMORY)?;
         self.keys.sign(next, &mut record);
         if self.has_mutant(Mutant::RenewalPushes) {
-            record.origin = PathOrigin::Push(self.now);
+            record.origin = OriginalPush::Push(self.now);
             record.renews.clear();
         }
         Some(record)

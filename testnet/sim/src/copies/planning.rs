@@ -1,11 +1,11 @@
 //! Runs the node's [`plan`] for changed, queued and swept paths of a simulated member, and applies its actions.
 
 use attic_p2p::copies::{
-    KeepReply, LogSyncState, PathAction, PathMismatch, PathState, PlanTrigger, RejoinOrigin,
-    ReplacedVersion, SearchGoal, StoredPath, SweepDepth, plan,
+    KeepReply, LogSyncState, PathAction, PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin,
+    ReplacedVersion, SearchReason, StoredPath, SweepDepth, plan,
 };
 use attic_p2p::directory::PathStatus;
-use attic_p2p::record::{PathOrigin, Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{OriginalPush, Record, RemovalReason, RemovalRecord};
 
 use crate::copies::member::{IN_MEMORY, StoredPathRow};
 use crate::copies::path::{SimulatedPath, SimulatedVersion};
@@ -29,14 +29,14 @@ impl CopySimulation {
             for action in self.plan_and_apply(at, path, PlanTrigger::Queue) {
                 match action {
                     PathAction::RequestCopies(nar) => {
-                        self.begin_search(at, SimulatedVersion { path, nar }, SearchGoal::Repair);
+                        self.begin_search(at, SimulatedVersion { path, nar }, SearchReason::Repair);
                         continue;
                     }
                     PathAction::FetchRival(nar) => {
                         self.fetch_rival(at, SimulatedVersion { path, nar })
                     }
                     PathAction::HandOver(nar) => {
-                        self.begin_handover(at, SimulatedVersion { path, nar }, SearchGoal::Yield)
+                        self.begin_handover(at, SimulatedVersion { path, nar }, SearchReason::Yield)
                     }
                     PathAction::Wait | PathAction::ReportUnrecorded => {}
                     PathAction::TakeSignatures(_)
@@ -79,7 +79,7 @@ impl CopySimulation {
             }
             for action in self.plan_and_apply(at, path, PlanTrigger::Sweep) {
                 if let PathAction::RequestCopies(nar) = action {
-                    self.begin_search(at, SimulatedVersion { path, nar }, SearchGoal::Repair);
+                    self.begin_search(at, SimulatedVersion { path, nar }, SearchReason::Repair);
                 }
             }
         }
@@ -167,7 +167,7 @@ impl CopySimulation {
         let last_push = member
             .directory()
             .last_push(&member.logs.log, path.cache, path.hash);
-        record.origin = PathOrigin::Repeat(last_push.expect(IN_MEMORY).max(record.pushed_at()));
+        record.origin = OriginalPush::Repeat(last_push.expect(IN_MEMORY).max(record.pushed_at()));
         member.announce(path, record);
         self.log_step(format!("{at} announces {build} again"));
         None
@@ -238,7 +238,7 @@ impl CopySimulation {
             PathStatus::Unverified => PathMismatch::Unverified,
             // Nobody takes pushes while away.
             PathStatus::Unrecorded if trigger == PlanTrigger::Rejoin => PathMismatch::Rejoined {
-                origin: RejoinOrigin::StoredBefore,
+                origin: RejoinedPathOrigin::StoredBefore,
                 is_signed,
             },
             _ if member.expected.contains(&path) => PathMismatch::AwaitsRecord,

@@ -2,7 +2,7 @@
 
 use attic_p2p::identity::Identity;
 use attic_p2p::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationUse,
+    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
 };
 use attic_p2p::membership::invite::InviteKey;
 use attic_p2p::membership::scopes::Scopes;
@@ -69,7 +69,7 @@ fn certificate(
         version: VERSION,
         cluster,
         key: key.id(),
-        usage: DelegationUse::Invite,
+        usage: DelegationPurpose::Invite,
         role: Role::Member,
         scopes: Scopes::all(),
         serial: [0; 16],

@@ -7,7 +7,7 @@ use attic_p2p::log::LogStore;
 use attic_p2p::record::{NarTag, Record, RemovalReason, RemovalRecord};
 use attic_p2p::replica::ReplicaEvent;
 use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
-use attic_p2p::wire::{Frame, NarObject};
+use attic_p2p::wire::{ChunkedNarId, Frame};
 use bytes::Bytes;
 
 use crate::content::ChunkIdentity;
@@ -166,7 +166,7 @@ impl SimulatedWorld {
                 let old = self.random_segment(at);
                 let id = message_id(&self.random.bytes(16));
                 self.send_gossip(at, to, HostMessage::Gossip { id, bytes: old });
-                let object = NarObject {
+                let object = ChunkedNarId {
                     nar: attic_store::NarHash::of(&self.random.bytes(8)),
                     manifest: attic_p2p::ids::ManifestId::of(&[]),
                     cache: Some(self.credentials.cache()),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::directory::ViewChange;
+use attic_p2p::directory::DirectoryEvent;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::LogStore;
 use attic_p2p::record::{NarTag, Record, RemovalReason, RemovalRecord};
@@ -158,21 +158,21 @@ impl SimulatedWorld {
     }
 
     /// Applies directory changes to the host's served paths, downloads and gate.
-    fn apply_changes(&mut self, at: HostIndex, changes: &[ViewChange]) {
+    fn apply_changes(&mut self, at: HostIndex, changes: &[DirectoryEvent]) {
         self.check_logs_never_shrink(at);
         let mut everything = false;
         let mut members = false;
         for change in changes {
             match change {
-                ViewChange::Path { hash, .. } => self.refresh_path(at, *hash),
-                ViewChange::Holders(tag) => self.holders_changed(at, *tag),
-                ViewChange::Member(_) => members = true,
-                ViewChange::Cache(_) | ViewChange::Everything => everything = true,
-                ViewChange::Attachment { .. }
-                | ViewChange::Grant(_)
-                | ViewChange::Pins(_)
-                | ViewChange::PromiseWithdrawn(_)
-                | ViewChange::Durable(_) => {}
+                DirectoryEvent::Path { hash, .. } => self.refresh_path(at, *hash),
+                DirectoryEvent::Holders(tag) => self.holders_changed(at, *tag),
+                DirectoryEvent::Member(_) => members = true,
+                DirectoryEvent::Cache(_) | DirectoryEvent::Everything => everything = true,
+                DirectoryEvent::Attachment { .. }
+                | DirectoryEvent::Grant(_)
+                | DirectoryEvent::Pins(_)
+                | DirectoryEvent::PromiseWithdrawn(_)
+                | DirectoryEvent::Durable(_) => {}
             }
         }
         if members || everything {

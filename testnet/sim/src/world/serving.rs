@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::{self, LocalCopy, ProviderTaskId};
-use attic_p2p::wire::{Frame, NarObject, SectionAvailability};
+use attic_p2p::wire::{ChunkedNarId, Frame, SectionAvailability};
 use bytes::Bytes;
 
 use crate::content::ChunkIdentity;
@@ -55,7 +55,7 @@ impl SimulatedWorld {
         at: HostIndex,
         task: ProviderTaskId,
         peer: NodeId,
-        object: NarObject,
+        object: ChunkedNarId,
     ) -> provider::ProviderEvent {
         let host = &self.hosts[at];
         let may_read = self.has_mutant(Mutant::AdmitsAnybody) || !host.gate.is_revoked(peer);
@@ -81,7 +81,7 @@ impl SimulatedWorld {
         provider::ProviderEvent::Found { task, copy }
     }
 
-    fn read(&self, at: HostIndex, object: NarObject, chunk: u32) -> Option<Bytes> {
+    fn read(&self, at: HostIndex, object: ChunkedNarId, chunk: u32) -> Option<Bytes> {
         let host = &self.hosts[at];
         self.content.by_object(&object).and_then(|nar| {
             let download = host.downloads.get(&nar);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_p2p::directory::ViewChange;
+use attic_p2p::directory::DirectoryEvent;
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
@@ -19,10 +19,13 @@ impl DirectoryApplier {
         self.remember_private(|id| self.view.directory().all_known_paths(id))
     }
 
-    pub(super) fn remember_private_paths(&self, changes: &[ViewChange]) -> Result<(), CacheError> {
+    pub(super) fn remember_private_paths(
+        &self,
+        changes: &[DirectoryEvent],
+    ) -> Result<(), CacheError> {
         let mut changed = BTreeMap::<CacheId, Vec<StorePathHash>>::new();
         for change in changes {
-            if let ViewChange::Path { cache, hash } = change {
+            if let DirectoryEvent::Path { cache, hash } = change {
                 changed.entry(*cache).or_default().push(*hash);
             }
         }

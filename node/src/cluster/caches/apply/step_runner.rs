@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::SweepDepth;
-use attic_p2p::directory::ViewChange;
+use attic_p2p::directory::DirectoryEvent;
 use thiserror::Error;
 
 use crate::cluster::caches::apply::DirectoryApplier;
@@ -74,7 +74,7 @@ impl DirectoryApplier {
     }
 
     /// Runs the steps that `changes` make due, in the same way as [`run_or_retry`](Self::run_or_retry).
-    pub(crate) fn apply_changes(&self, changes: &[ViewChange]) -> ApplySteps {
+    pub(crate) fn apply_changes(&self, changes: &[DirectoryEvent]) -> ApplySteps {
         let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
         // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
         if self.view.replica().log().has_unwritten() {
@@ -141,7 +141,7 @@ impl DirectoryApplier {
                 // A new read key has decrypted records of a private cache, so all later steps must run again.
                 if self.writer.keys.install_granted()? {
                     pass.remaining
-                        .extend(steps_for(&ViewChange::Everything).range(ApplyStep::Caches..));
+                        .extend(steps_for(&DirectoryEvent::Everything).range(ApplyStep::Caches..));
                 }
                 self.writer.keys.save()?;
             }

@@ -9,7 +9,7 @@ use attic_p2p::ids::{CacheId, NodeId, RecordId};
 use attic_p2p::log::LogError;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{NarTag, PathRecord, Record};
-use attic_p2p::wire::NarObject;
+use attic_p2p::wire::ChunkedNarId;
 use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, StorePathHash};
 
@@ -82,7 +82,7 @@ impl DirectoryView {
     }
 
     /// Returns the live records that announce this NAR with this list of chunks, for the path that `nar_path` finds.
-    pub(crate) fn dots_of_object(&self, cache: CacheId, object: &NarObject) -> Vec<RecordId> {
+    pub(crate) fn dots_of_object(&self, cache: CacheId, object: &ChunkedNarId) -> Vec<RecordId> {
         let Some(path) = self.nar_path(cache, &object.nar) else {
             return Vec::new();
         };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_p2p::directory::{PathUsage, StaleRenewal};
+use attic_p2p::directory::{PathRetentionInfo, RenewalOfRemovedPush};
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::log::LogError;
 use attic_p2p::membership::time::UnixTime;
@@ -43,7 +43,11 @@ impl DirectoryView {
 
     /// Returns a path's records that only repeat a removed push, or that a *quarantine* (a ban on the path) covers.
     /// They are not served, but older releases do not know that, so they should be removed.
-    pub(crate) fn stale_renewals(&self, cache: CacheId, hash: &StorePathHash) -> Vec<StaleRenewal> {
+    pub(crate) fn stale_renewals(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Vec<RenewalOfRemovedPush> {
         let found = self.read(|directory, log| directory.stale_renewals(log, cache, *hash));
         found.unwrap_or_else(|error| {
             tracing::error!(cause = chain(&error), "the directory cannot be read");
@@ -65,7 +69,7 @@ impl DirectoryView {
     pub(crate) fn for_each_use(
         &self,
         cache: CacheId,
-        mut visit: impl FnMut(PathUsage),
+        mut visit: impl FnMut(PathRetentionInfo),
     ) -> Result<(), LogError> {
         let mut after = None;
         loop {
@@ -86,7 +90,7 @@ impl DirectoryView {
         &self,
         cache: CacheId,
         hash: &StorePathHash,
-    ) -> Result<Option<PathUsage>, LogError> {
+    ) -> Result<Option<PathRetentionInfo>, LogError> {
         self.read(|directory, log| directory.path_usage(log, cache, *hash))
     }
 
