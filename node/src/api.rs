@@ -17,7 +17,7 @@
 //! POST   caches/{name}/pushed-by  PushedByRequest -> PushedByReply
 //! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed
 //! GET    caches/{name}/pushed-by/{node}?since=<time> -> MemberPushes
-//! POST   caches/{name}/attic-nars  AtticNarKinds -> 204
+//! POST   caches/{name}/attic-nars  AtticNarCompressions -> 204
 //! GET    caches/{name}/pins           -> [PinView]
 //! PUT    caches/{name}/pins/{pin}   PinPut   -> PinView
 //! POST   caches/{name}/pins/{pin}/rollback   -> PinView
@@ -65,8 +65,9 @@ pub use self::gc::{
     GcReply, GcRequest, GcRun, GcStatus, SuspendedExpiry,
 };
 pub use self::paths::{
-    AtticNarKinds, PATHS_PAGE_MAX, PageField, PathCopies, PathPage, PathView, PinnedPath,
-    PushedByReply, PushedByRequest, REMOVE_MAX, RemotePathMode, RemoveReply, RemoveRequest,
+    AtticNarCompressions, PATHS_PAGE_MAX, PageProjection, PathCopies, PathPage, PathView,
+    PinnedPath, PushedByReply, PushedByRequest, REMOVE_MAX, RemotePathMode, RemoveReply,
+    RemoveRequest,
 };
 pub use self::pins::{PinPut, PinView};
 pub use self::push::{

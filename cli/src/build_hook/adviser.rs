@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::builds::{
-    BuildAdvice, BuildAdviceRequest, BuildEvent, BuildHookReport, BuildOffer, BuildOutputs,
-    BuildingMember, NixCommand, main_output,
+    BuildAdvice, BuildAdviceRequest, BuildEndEvent, BuildHookReport, BuildOutputs, BuildingMember,
+    CallingNixProcess, OfferedOutputs, main_output,
 };
 use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
 use tokio::runtime::{self, Runtime};
@@ -61,7 +61,7 @@ pub(super) struct BuildAdviser {
     runtime: Runtime,
     client: Client,
     /// Describes this Nix process to the node. Set after the node's first response.
-    command: Option<NixCommand>,
+    command: Option<CallingNixProcess>,
     last_response_at: Instant,
     running: RunningBuilds,
     fetches: OutputFetches,
@@ -69,7 +69,7 @@ pub(super) struct BuildAdviser {
     waiting: BTreeMap<BuildOutputs, (String, Instant)>,
     slots: BuildSlots,
     /// Events that have not been reported to the node yet.
-    events: Vec<(BuildOutputs, BuildEvent)>,
+    events: Vec<(BuildOutputs, BuildEndEvent)>,
 }
 
 impl BuildAdviser {
@@ -230,7 +230,7 @@ impl BuildAdviser {
     }
 
     /// Starts to fetch the offered outputs. Returns whether the fetch is running or will start later.
-    fn start_fetch(&mut self, offer: &BuildOffer) -> bool {
+    fn start_fetch(&mut self, offer: &OfferedOutputs) -> bool {
         let Some(url) = url_in_use(&self.settings, self.client.endpoint(), &offer.cache) else {
             return false;
         };
@@ -249,12 +249,12 @@ impl BuildAdviser {
     fn collect_ended_builds(&mut self, requested: Option<&str>) {
         let ended = self.running.take_ended(requested).into_iter();
         self.events
-            .extend(ended.map(|outputs| (outputs, BuildEvent::Ended)));
+            .extend(ended.map(|outputs| (outputs, BuildEndEvent::Ended)));
     }
 
     /// Reports to the node, and returns its offers. Lost events are not resent: the claims then expire by themselves,
     /// and `fetches` still keeps a build from being fetched twice.
-    fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<BuildOffer>> {
+    fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<OfferedOutputs>> {
         let report = BuildHookReport {
             events: std::mem::take(&mut self.events),
             command: self.command()?,
@@ -265,7 +265,7 @@ impl BuildAdviser {
     }
 
     /// Tells which caches this Nix trusts and pushes to, so that the node knows whose builds it can use and share.
-    fn command(&mut self) -> Option<NixCommand> {
+    fn command(&mut self) -> Option<CallingNixProcess> {
         if self.command.is_none() {
             let caches = self.call(async |client| client.caches().await.ok())?;
             let is_used = |cache: &CacheView| {
@@ -279,7 +279,7 @@ impl BuildAdviser {
                 pushes_to = None;
             }
             let used = caches.into_iter().filter(is_used);
-            self.command = Some(NixCommand {
+            self.command = Some(CallingNixProcess {
                 id: self.id,
                 caches: used.map(|cache| cache.name).collect(),
                 pushes_to,

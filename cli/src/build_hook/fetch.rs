@@ -1,11 +1,11 @@
 //! Lets Nix's build hook fetch the outputs that another cluster member has built, by running a second Nix, which checks
-//! their signatures. The local node names the available outputs and their cache in a [`BuildOffer`].
+//! their signatures. The local node names the available outputs and their cache in a [`OfferedOutputs`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::builds::{BuildEvent, BuildOffer, BuildOutputs};
+use attic_node_core::api::builds::{BuildEndEvent, BuildOutputs, OfferedOutputs};
 
 use crate::nix::program::nix_command;
 use crate::nix::settings::NixSettings;
@@ -38,7 +38,12 @@ impl OutputFetches {
     }
 
     /// Starts a fetch. Does nothing while [`RUNNING_MAX`] fetches are running: the node will repeat its offer.
-    pub(super) fn start(&mut self, offer: &BuildOffer, substituter: &str, settings: &NixSettings) {
+    pub(super) fn start(
+        &mut self,
+        offer: &OfferedOutputs,
+        substituter: &str,
+        settings: &NixSettings,
+    ) {
         if self.running.len() >= RUNNING_MAX || !self.tried.insert(offer.outputs.clone()) {
             return;
         }
@@ -70,7 +75,7 @@ impl OutputFetches {
 
     /// Removes and returns the fetches that have ended. A running fetch holds locks that Nix waits for, so it is killed
     /// when it exceeds its time limit, or if `is_node_gone`.
-    pub(super) fn take_ended(&mut self, is_node_gone: bool) -> Vec<(BuildOutputs, BuildEvent)> {
+    pub(super) fn take_ended(&mut self, is_node_gone: bool) -> Vec<(BuildOutputs, BuildEndEvent)> {
         let mut ended = Vec::new();
         self.running.retain(|outputs, fetch| {
             let event = fetch.poll_result(is_node_gone);
@@ -82,16 +87,16 @@ impl OutputFetches {
 }
 
 impl FetchProcess {
-    fn poll_result(&mut self, is_node_gone: bool) -> Option<BuildEvent> {
+    fn poll_result(&mut self, is_node_gone: bool) -> Option<BuildEndEvent> {
         let Some(child) = &mut self.child else {
-            return Some(BuildEvent::NotFetched);
+            return Some(BuildEndEvent::NotFetched);
         };
         if is_node_gone || self.started.elapsed() >= self.time_limit {
             let _ = child.kill();
         }
         match child.try_wait().transpose()? {
-            Ok(status) if status.success() => Some(BuildEvent::Fetched),
-            Ok(_) | Err(_) => Some(BuildEvent::NotFetched),
+            Ok(status) if status.success() => Some(BuildEndEvent::Fetched),
+            Ok(_) | Err(_) => Some(BuildEndEvent::NotFetched),
         }
     }
 }

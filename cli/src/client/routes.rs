@@ -7,19 +7,24 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use attic_node_core::api::admins::{
-    BackupText, RedeemReply, RefoundReply, RefoundRequest, RestoreReply, RightsChange, RightsReply,
+    BackupText, MemberRightsChange, MemberRightsReply, RedeemReply, RefoundReply, RefoundRequest,
+    RestoreReply,
 };
 use attic_node_core::api::bucket::{
     BucketCheckReport, BucketGcReply, BucketGcRequest, BucketView, DurableReply, DurableRequest,
 };
-use attic_node_core::api::builds::{BuildAdvice, BuildAdviceRequest, BuildHookReport, BuildOffer};
+use attic_node_core::api::builds::{
+    BuildAdvice, BuildAdviceRequest, BuildHookReport, OfferedOutputs,
+};
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::diagnosis::PathDiagnosis;
-use attic_node_core::api::inspect::{Lifetimes, NodeSummary, OperationProgress, PathDetails};
+use attic_node_core::api::inspect::{
+    Lifetimes, NodeSummary, OperationProgress, PathStorageDetails,
+};
 use attic_node_core::api::own_builds::{ReplicationQuery, UnreplicatedBuilds};
 use attic_node_core::api::pushers::{KnownNode, MemberPushes, SameNamePath};
 use attic_node_core::api::sharing::{
-    BuildReservations, MissingReference, ShareChange, SharingStatus,
+    PrivateBuildReservation, ShareChange, SharingStatus, UnofferedReference,
 };
 use attic_node_core::api::tickets::{TicketRevoke, TicketRevokeReply, TicketView};
 use attic_node_core::api::token::{
@@ -28,7 +33,7 @@ use attic_node_core::api::token::{
 };
 use attic_node_core::api::wire::{CHUNK_PROOF_LEN, encode_commit, encode_ids, parse_bitmap};
 use attic_node_core::api::{
-    AtticNarKinds, CacheCreateRequest, CachePatch, CacheView, ChunksReply, ClusterInitReply,
+    AtticNarCompressions, CacheCreateRequest, CachePatch, CacheView, ChunksReply, ClusterInitReply,
     ClusterInitRequest, ClusterView, CommitOutcome, CommitReply, CommitRequest, EmptyBody, GcReply,
     GcRequest, GcStatus, InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire,
     KeyRotate, LeaveReply, LeaveRequest, NodeId, NodeStatus, PathPage, PathView, PeerView, PinPut,
@@ -105,7 +110,10 @@ impl Client {
         self.post("builds/advice", request).await?.json()
     }
 
-    pub(crate) async fn report_builds(&self, report: &BuildHookReport) -> Result<Vec<BuildOffer>> {
+    pub(crate) async fn report_builds(
+        &self,
+        report: &BuildHookReport,
+    ) -> Result<Vec<OfferedOutputs>> {
         self.post("builds/report", report).await?.json()
     }
 
@@ -122,7 +130,7 @@ impl Client {
         self.get(&format!("nix-store/paths{query}")).await?.json()
     }
 
-    pub(crate) async fn missing_references(&self) -> Result<Vec<MissingReference>> {
+    pub(crate) async fn missing_references(&self) -> Result<Vec<UnofferedReference>> {
         self.get("nix-store/missing").await?.json()
     }
 
@@ -300,7 +308,7 @@ impl Client {
         &self,
         name: &CacheName,
         hash: &StorePathHash,
-    ) -> Result<Option<PathDetails>> {
+    ) -> Result<Option<PathStorageDetails>> {
         let report: Value = match self.get(&format!("caches/{name}/paths/{hash}")).await {
             Err(error) if error.status() == Some(404) => return Ok(None),
             reply => reply?.json()?,
@@ -338,7 +346,7 @@ impl Client {
     }
 
     /// Tells the node which builds belong to an `exec`, so that the machine's automatic pusher leaves them out.
-    pub(crate) async fn reserve(&self, reservations: &BuildReservations) -> Result<()> {
+    pub(crate) async fn reserve(&self, reservations: &PrivateBuildReservation) -> Result<()> {
         let call = ApiRequest::post("queue/reservations", reservations).fail_fast();
         self.call(call).await.map(drop)
     }
@@ -391,7 +399,7 @@ impl Client {
     pub(crate) async fn record_attic_nars(
         &self,
         name: &CacheName,
-        nars: &AtticNarKinds,
+        nars: &AtticNarCompressions,
     ) -> Result<()> {
         let path = format!("caches/{name}/attic-nars");
         self.post(&path, nars).await.map(drop)
@@ -481,12 +489,12 @@ impl Client {
         self.get("peers?all=true&verdicts=true").await?.json()
     }
 
-    pub(crate) async fn add_admin(&self, node: &NodeId) -> Result<RightsReply> {
+    pub(crate) async fn add_admin(&self, node: &NodeId) -> Result<MemberRightsReply> {
         let call = ApiRequest::new(Method::PUT, &format!("peers/{node}/admin"));
         self.call(call.without_timeout()).await?.json()
     }
 
-    pub(crate) async fn remove_admin(&self, node: &NodeId) -> Result<RightsReply> {
+    pub(crate) async fn remove_admin(&self, node: &NodeId) -> Result<MemberRightsReply> {
         let call = ApiRequest::new(Method::DELETE, &format!("peers/{node}/admin")).once();
         self.call(call).await?.json()
     }
@@ -494,8 +502,8 @@ impl Client {
     pub(crate) async fn set_rights(
         &self,
         node: &NodeId,
-        change: &RightsChange,
-    ) -> Result<RightsReply> {
+        change: &MemberRightsChange,
+    ) -> Result<MemberRightsReply> {
         let call = ApiRequest::new(Method::PATCH, &format!("peers/{node}/rights")).json(change);
         self.call(call.without_timeout()).await?.json()
     }

@@ -1,7 +1,7 @@
 //! `admin add`, `admin remove` and `member set`: change the rights of a cluster member.
 //! An *administrator* has the cluster key. A change is `pending` until the member connects and applies it.
 
-use attic_node_core::api::admins::{RightsChange, RightsReply};
+use attic_node_core::api::admins::{MemberRightsChange, MemberRightsReply};
 use attic_node_core::api::cluster::is_first_version;
 use attic_node_core::api::{PeerState, PeerView};
 
@@ -70,7 +70,7 @@ pub(super) async fn run_member(
     let given = |texts: Vec<String>| {
         (!texts.is_empty()).then(|| texts.into_iter().filter(|text| !text.is_empty()).collect())
     };
-    let change = RightsChange {
+    let change = MemberRightsChange {
         role: args.role.map(Into::into),
         read: given(args.read),
         write: given(args.write),
@@ -91,7 +91,7 @@ pub(super) async fn run_member(
     Ok(())
 }
 
-fn print_rights(ui: &Ui, name: &str, reply: &RightsReply) {
+fn print_rights(ui: &Ui, name: &str, reply: &MemberRightsReply) {
     let role = reply.role;
     let read = patterns_text(&reply.read);
     let write = patterns_text(&reply.write) + no_key_suffix(reply.no_key);

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use self::database::{AtticDatabase, CacheRow, ObjectRow};
 use self::storage::StoredChunk;
-use attic_node_core::api::{AtticNarKinds, CachePatch, RetentionPeriod};
+use attic_node_core::api::{AtticNarCompressions, CachePatch, RetentionPeriod};
 use attic_node_core::sys::decode::Decoder;
 use attic_store::cache_name::CacheName;
 use attic_store::hash::NarHash;
@@ -105,9 +105,9 @@ impl AtticSource {
         &self,
         cache: &AtticCache,
         objects: &[i64],
-    ) -> Result<(SourcePaths, AtticNarKinds)> {
+    ) -> Result<(SourcePaths, AtticNarCompressions)> {
         let mut found = SourcePaths::default();
-        let mut nars = AtticNarKinds::default();
+        let mut nars = AtticNarCompressions::default();
         for row in self.database.paths(objects)? {
             match parse_object(cache, &row) {
                 Ok(path) => {

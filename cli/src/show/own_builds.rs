@@ -1,7 +1,7 @@
 //! Formats the status line that says whether a machine's pushed builds are safe without it ("with the team"). A server
 //! is a member that stays on and keeps every path.
 
-use attic_node_core::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
+use attic_node_core::api::own_builds::{ServerLagReason, UnreplicatedBuilds};
 
 use crate::format::{bytes, count, suffix};
 
@@ -49,12 +49,12 @@ fn line_for(builds: &UnreplicatedBuilds, location: &str) -> String {
     parts.join("; ")
 }
 
-fn state_text(state: ServerCopyState) -> &'static str {
+fn state_text(state: ServerLagReason) -> &'static str {
     match state {
-        ServerCopyState::Copying => "copying",
-        ServerCopyState::Full => "full",
-        ServerCopyState::Off => "off or paused",
-        ServerCopyState::Other => "not copying",
+        ServerLagReason::Copying => "copying",
+        ServerLagReason::Full => "full",
+        ServerLagReason::Off => "off or paused",
+        ServerLagReason::Other => "not copying",
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
         builds.not_on_server_paths = 2;
         builds
             .servers
-            .insert("attic".to_owned(), ServerCopyState::Full);
+            .insert("attic".to_owned(), ServerLagReason::Full);
         assert_eq!(line(&builds), "2 paths not on a server yet: attic is full");
         builds.add(OnlyHereReason::Queued, 1, 0);
         assert_eq!(

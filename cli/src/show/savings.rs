@@ -1,11 +1,11 @@
 //! Formats the build time and the downloads that the cache has saved, for `status` and `peers`.
 
-use attic_node_core::api::health::FetchSavings;
+use attic_node_core::api::health::SubstitutionSavings;
 
 use crate::format::{bytes, count, date, elapsed};
 
 /// Returns the text after the label "Saved". The build time is a lower bound if that of some builds is unknown.
-pub(crate) fn line(savings: &FetchSavings) -> String {
+pub(crate) fn line(savings: &SubstitutionSavings) -> String {
     let since = date(savings.since);
     let mut parts = Vec::new();
     if savings.builds > 0 {
@@ -38,10 +38,10 @@ mod tests {
 
     #[test]
     fn the_time_is_a_lower_bound_if_a_build_has_none() {
-        let mut savings = FetchSavings {
+        let mut savings = SubstitutionSavings {
             builds: 2,
             build_seconds: 90,
-            ..FetchSavings::default()
+            ..SubstitutionSavings::default()
         };
         assert!(line(&savings).starts_with("2 builds (1 min 30 s of build time), since 1970"));
         savings.untimed_builds = 1;

@@ -2,9 +2,9 @@
 //! An *administrator* is a member that has the cluster key. A *ticket* is the password with which a machine joins.
 //!
 //! ```text
-//! PUT    peers/{node}/admin                   -> RightsReply
-//! DELETE peers/{node}/admin                   -> RightsReply
-//! PATCH  peers/{node}/rights   RightsChange   -> RightsReply
+//! PUT    peers/{node}/admin                   -> MemberRightsReply
+//! DELETE peers/{node}/admin                   -> MemberRightsReply
+//! PATCH  peers/{node}/rights   MemberRightsChange   -> MemberRightsReply
 //! POST   cluster/redeem        JoinRequest    -> RedeemReply
 //! GET    cluster/backup                       -> BackupText
 //! POST   cluster/backup        EmptyBody      -> EmptyBody     the backup was saved
@@ -23,7 +23,7 @@ use super::text;
 /// Replaces rights of a member. Absent fields stay as they are.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct RightsChange {
+pub struct MemberRightsChange {
     /// Its role.
     pub role: Option<Role>,
     /// Caches that it may read, as name patterns with `*`.
@@ -37,7 +37,7 @@ pub struct RightsChange {
 
 /// The rights of a member after a change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct RightsReply {
+pub struct MemberRightsReply {
     /// Its role.
     pub role: Role,
     /// Caches that it may read.

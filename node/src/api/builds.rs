@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! POST builds/advice    BuildAdviceRequest -> BuildAdvice
-//! POST builds/report    BuildHookReport    -> [BuildOffer]  the awaited builds that have finished
+//! POST builds/report    BuildHookReport    -> [OfferedOutputs]  the awaited builds that have finished
 //! ```
 
 use attic_store::{CacheName, StorePath};
@@ -23,7 +23,7 @@ pub fn main_output(outputs: &[StorePath]) -> Option<&StorePath> {
 
 /// The Nix process that has started the hook.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NixCommand {
+pub struct CallingNixProcess {
     /// Its process id, which identifies it across hooks: Nix starts another hook after each remote build.
     pub id: u32,
     /// The node's caches that it substitutes from and trusts.
@@ -37,7 +37,7 @@ pub struct NixCommand {
     pub push_size_max: Option<u64>,
 }
 
-impl NixCommand {
+impl CallingNixProcess {
     pub(crate) fn push_filter(&self) -> PathFilter {
         PathFilter {
             exclude: self.push_exclude.clone(),
@@ -50,14 +50,14 @@ impl NixCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildAdviceRequest {
     /// The Nix process that wants to build.
-    pub command: NixCommand,
+    pub command: CallingNixProcess,
     /// The build.
     pub outputs: BuildOutputs,
     /// Whether the build starts at once if the advice is to build. Only then does the node claim it.
     pub would_start: bool,
     /// The events since the last [`BuildHookReport`]. A separate report would delay Nix's next request.
     #[serde(default)]
-    pub events: Vec<(BuildOutputs, BuildEvent)>,
+    pub events: Vec<(BuildOutputs, BuildEndEvent)>,
 }
 
 /// The response to a [`BuildAdviceRequest`].
@@ -69,7 +69,7 @@ pub enum BuildAdvice {
     /// A member is building it.
     Wait(BuildingMember),
     /// A member has built it.
-    Fetch(BuildOffer),
+    Fetch(OfferedOutputs),
 }
 
 /// The member that builds a derivation.
@@ -83,7 +83,7 @@ pub struct BuildingMember {
 
 /// Outputs that a member has built.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BuildOffer {
+pub struct OfferedOutputs {
     /// The build.
     pub outputs: BuildOutputs,
     /// The member that has built them.
@@ -98,19 +98,19 @@ pub struct BuildOffer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildHookReport {
     /// The Nix process whose hook reports.
-    pub command: NixCommand,
+    pub command: CallingNixProcess,
     /// Its builds, each with the milliseconds that it has run.
     pub running: Vec<(BuildOutputs, u64)>,
     /// The builds that the hook has postponed, because it waits for another member's outputs.
     pub waiting: Vec<BuildOutputs>,
     /// What has happened since the last report.
-    pub events: Vec<(BuildOutputs, BuildEvent)>,
+    pub events: Vec<(BuildOutputs, BuildEndEvent)>,
 }
 
 /// The end of a build or of its fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum BuildEvent {
+pub enum BuildEndEvent {
     /// Nix no longer builds it, for whatever reason.
     Ended,
     /// The outputs are in the store.

@@ -49,7 +49,7 @@ impl Severity {
 /// The builds and downloads that Nix has avoided by fetching from a node. Each complete fetch counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct FetchSavings {
+pub struct SubstitutionSavings {
     /// When counting began: midnight UTC six days ago, or later on a new node.
     pub since: u64,
     /// Derivations whose outputs Nix fetched, and that no upstream (an external binary cache) has signed.
@@ -62,7 +62,7 @@ pub struct FetchSavings {
     pub bytes: u64,
 }
 
-impl FetchSavings {
+impl SubstitutionSavings {
     /// Adds the figures of another node or day. The sum counts from the earlier beginning.
     pub fn add(&mut self, more: &Self) {
         self.since = self.since.min(more.since);
@@ -80,7 +80,7 @@ pub struct HealthReport {
     /// Its errors and warnings, without their details. Empty if it is healthy.
     pub problems: Vec<Problem>,
     /// The work that it has saved.
-    pub savings: FetchSavings,
+    pub savings: SubstitutionSavings,
     /// The builds that would be lost with its machine, because they have no safe copy elsewhere yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_builds: Option<UnreplicatedBuilds>,

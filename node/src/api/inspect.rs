@@ -154,12 +154,12 @@ pub(crate) struct PathReport {
     pub(crate) closure_missing: usize,
     pub(crate) pushed_by: Option<PusherView>,
     #[serde(flatten)]
-    pub(crate) details: PathDetails,
+    pub(crate) details: PathStorageDetails,
 }
 
 /// The part of a path's report that says who stores it, why it is kept, and when it expires.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PathDetails {
+pub struct PathStorageDetails {
     /// Who has it.
     #[serde(flatten)]
     pub copies: PathCopies,

@@ -15,7 +15,7 @@ use crate::api::pushers;
 /// `nar/<hash part>.nar` and its compression for a month, so the node keeps serving that.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct AtticNarKinds {
+pub struct AtticNarCompressions {
     /// Keyed by the path's hash part.
     pub compressions: BTreeMap<StorePathHash, Compression>,
 }
@@ -25,7 +25,7 @@ pub struct AtticNarKinds {
 pub struct PathPage {
     /// At most the requested number, and at most [`PATHS_PAGE_MAX`].
     pub paths: Vec<PathView>,
-    /// Set instead of `paths` if the request has [`PageField::Names`], which older nodes ignore.
+    /// Set instead of `paths` if the request has [`PageProjection::Names`], which older nodes ignore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<StorePath>,
     /// The `after=` value for the next page; absent on the last page.
@@ -50,7 +50,7 @@ pub enum RemotePathMode {
 /// The part of each path to which a [`PathPage`] is limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum PageField {
+pub enum PageProjection {
     /// Its store path.
     Names,
 }

@@ -5,9 +5,9 @@
 //! GET  nix-store                             -> SharingStatus
 //! POST nix-store        ShareChange          -> SharingStatus
 //! GET  nix-store/paths                       -> [StorePath]         those that are offered, or would be (?builds=BOOL)
-//! GET  nix-store/missing                     -> [MissingReference]
+//! GET  nix-store/missing                     -> [UnofferedReference]
 //! POST nix-store/private  [hash]             -> 204                 paths that go to a private cache; also for guests
-//! POST queue/reservations  BuildReservations -> 204                 also for guests
+//! POST queue/reservations  PrivateBuildReservation -> 204                 also for guests
 //! ```
 
 use attic_store::StorePath;
@@ -67,7 +67,7 @@ impl OwnStoreStatus {
 
 /// Reserves the builds of one `attic-node exec` for its private cache, so that automatic pushes skip them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BuildReservations {
+pub struct PrivateBuildReservation {
     /// A number that this `exec` has chosen to identify itself.
     pub exec: u64,
     /// The derivations that have begun since its last request.
@@ -78,7 +78,7 @@ pub struct BuildReservations {
 
 /// A reference of an offered build that is not offered itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MissingReference {
+pub struct UnofferedReference {
     /// The newest build that needs it.
     pub build: StorePath,
     /// The reference.

@@ -72,7 +72,7 @@ pub struct NodeStatus {
     pub now: Option<u64>,
     /// The work that this node has spared its clients lately; `None` from an older node.
     #[serde(default)]
-    pub savings: Option<health::FetchSavings>,
+    pub savings: Option<health::SubstitutionSavings>,
     /// The builds that would be lost with this machine; `None` if the node pushes none, or needs no copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_builds: Option<own_builds::UnreplicatedBuilds>,

@@ -23,7 +23,7 @@ use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
     CacheCreateRequest, CachePatch, CacheView, GcReply, GcStatus, KeyImport, KeyRotate, NodeStatus,
-    ONLY_ADMIN, PATHS_PAGE_MAX, PageField, PathPage, PinView, PushedByReply, PushedByRequest,
+    ONLY_ADMIN, PATHS_PAGE_MAX, PageProjection, PathPage, PinView, PushedByReply, PushedByRequest,
     REMOVE_MAX, RemotePathMode, RemoveReply, RemoveRequest, UsageReply, VerifyReply, VerifyRequest,
 };
 use crate::auth::Caller;
@@ -336,7 +336,7 @@ struct PageQuery {
     limit: Option<usize>,
     /// Whether the paths that only other members store are counted or listed.
     elsewhere: Option<RemotePathMode>,
-    only: Option<PageField>,
+    only: Option<PageProjection>,
 }
 
 async fn paths(

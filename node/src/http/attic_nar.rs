@@ -12,7 +12,7 @@ use axum::extract::{Path, Request};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 
-use crate::api::AtticNarKinds;
+use crate::api::AtticNarCompressions;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
@@ -91,7 +91,7 @@ pub(super) async fn record_attic_nars(
     name: Path<String>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
-    let nars: AtticNarKinds = server.read_json_within(request, NARS_LEN_MAX).await?;
+    let nars: AtticNarCompressions = server.read_json_within(request, NARS_LEN_MAX).await?;
     let cache = server.cache(&name)?;
     let record = move || -> Result<(), Failure> {
         let mut names = Vec::new();

@@ -9,7 +9,7 @@ use axum::routing::{get, patch, post, put};
 use axum::{Json, Router};
 
 use crate::api::EmptyBody;
-use crate::api::admins::{BackupText, RedeemReply, RefoundReply, RestoreReply, RightsReply};
+use crate::api::admins::{BackupText, MemberRightsReply, RedeemReply, RefoundReply, RestoreReply};
 use crate::api::cluster::JoinRequest;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
@@ -26,12 +26,12 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
         .route("/cluster/refound", post(refound))
 }
 
-async fn add_admin(server: AppState, Path(node): Path<String>) -> ApiResult<RightsReply> {
+async fn add_admin(server: AppState, Path(node): Path<String>) -> ApiResult<MemberRightsReply> {
     let cluster = server.services.require_cluster()?;
     Ok(Json(admins::add_admin(&cluster, &node).await?))
 }
 
-async fn remove(server: AppState, Path(node): Path<String>) -> ApiResult<RightsReply> {
+async fn remove(server: AppState, Path(node): Path<String>) -> ApiResult<MemberRightsReply> {
     let cluster = server.services.require_cluster()?;
     Ok(Json(admins::remove(&cluster, &node).await?))
 }
@@ -40,7 +40,7 @@ async fn set_rights(
     server: AppState,
     Path(node): Path<String>,
     request: Request,
-) -> ApiResult<RightsReply> {
+) -> ApiResult<MemberRightsReply> {
     let change = server.read_json(request).await?;
     let cluster = server.services.require_cluster()?;
     Ok(Json(admins::set_rights(&cluster, &node, change).await?))

@@ -14,7 +14,9 @@ use hyper::StatusCode;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::sharing::{BuildReservations, MissingReference, ShareChange, SharingStatus};
+use crate::api::sharing::{
+    PrivateBuildReservation, ShareChange, SharingStatus, UnofferedReference,
+};
 use crate::auth::Caller;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::http::request::{ApiResult, AppState};
@@ -34,7 +36,7 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
 
 /// Reserves builds for an `attic-node exec`, so that no other automatic pusher sends them to a different cache.
 async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failure> {
-    let request: BuildReservations = server.read_json(request).await?;
+    let request: PrivateBuildReservation = server.read_json(request).await?;
     let files = ExecReservations::of_queue(&server.local.data.queue());
     let renewed =
         blocking(move || files.renew(request.exec, &request.derivations, request.is_over));
@@ -105,7 +107,7 @@ async fn offered_paths(
     paths.await.map(Json).map_err(conflict)
 }
 
-async fn missing_references(server: AppState) -> ApiResult<Vec<MissingReference>> {
+async fn missing_references(server: AppState) -> ApiResult<Vec<UnofferedReference>> {
     let local = Arc::clone(&server.local);
     let missing = blocking(move || {
         let nix_store = &local.nix_store;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::api::health::FetchSavings;
+use crate::api::health::SubstitutionSavings;
 use crate::api::inspect::{HourlyTraffic, SentBytes};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
@@ -45,7 +45,7 @@ struct TrafficHistory {
     hours: BTreeMap<u64, SentBytes>,
     /// The builds and downloads that Nix avoided on each day. The key is the number of days since 1970.
     #[serde(default)]
-    days: BTreeMap<u64, FetchSavings>,
+    days: BTreeMap<u64, SubstitutionSavings>,
     /// When counting by days began. It is `None` in the file of an older version, which had no `days`.
     #[serde(default)]
     days_since: Option<u64>,
@@ -108,7 +108,7 @@ impl TrafficFile {
             .collect()
     }
 
-    pub(crate) fn add_savings(&self, more: &FetchSavings, now: u64) {
+    pub(crate) fn add_savings(&self, more: &SubstitutionSavings, now: u64) {
         let days = &mut self.history.lock().days;
         days.retain(|day, _| last_7_days(now).contains(day));
         days.entry(now / DAY_SECONDS).or_default().add(more);
@@ -123,10 +123,10 @@ impl TrafficFile {
     }
 
     /// The sum of the day that `now` is in, and the six before it.
-    pub(crate) fn savings(&self, now: u64) -> FetchSavings {
+    pub(crate) fn savings(&self, now: u64) -> SubstitutionSavings {
         let history = self.history.lock();
         let week = last_7_days(now);
-        let mut sum = FetchSavings::default();
+        let mut sum = SubstitutionSavings::default();
         for (_, day) in history.days.range(week.clone()) {
             sum.add(day);
         }
@@ -224,10 +224,10 @@ mod tests {
         for day in 0..10 {
             let now = first + day * DAY_SECONDS;
             let traffic = TrafficFile::open(file.clone());
-            let fetch = FetchSavings {
+            let fetch = SubstitutionSavings {
                 builds: 1,
                 build_seconds: day,
-                ..FetchSavings::default()
+                ..SubstitutionSavings::default()
             };
             traffic.add_savings(&fetch, now);
             traffic.save(&Metrics::new(), now).unwrap();

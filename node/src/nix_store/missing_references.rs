@@ -8,7 +8,7 @@ use std::io;
 use attic_store::{Store, StorePath};
 
 use crate::api::diagnosis::PathOfferStatus;
-use crate::api::sharing::MissingReference;
+use crate::api::sharing::UnofferedReference;
 use crate::caches::CacheRegistry;
 use crate::nix_store::LocalNixStore;
 use crate::nix_store::catalog::VisitResult;
@@ -19,7 +19,7 @@ impl LocalNixStore {
         &self,
         caches: &CacheRegistry,
         store: &Store,
-    ) -> io::Result<Vec<MissingReference>> {
+    ) -> io::Result<Vec<UnofferedReference>> {
         let rules = self.rules(caches);
         let Some(cache) = caches.find(self.config.local_builds_cache.as_str()) else {
             return Ok(Vec::new());
@@ -56,7 +56,7 @@ impl LocalNixStore {
             let is_cached = matches!(store.path(&cache.name, reference.hash()), Ok(Some(_)));
             match self.explain_offer(caches, &cache, reference.hash()) {
                 PathOfferStatus::Offered(_) => None,
-                offer => (!is_cached).then_some(MissingReference {
+                offer => (!is_cached).then_some(UnofferedReference {
                     build,
                     reference,
                     offer,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use attic_p2p::ids::BuildId;
 use attic_store::{NarHash, PathInfo, StoreError, StorePath, StorePathHash, TrustedKeys};
 
-use crate::api::health::FetchSavings;
+use crate::api::health::SubstitutionSavings;
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;
@@ -60,7 +60,7 @@ impl TrackedFetch {
         let Some(fetched) = fetched else {
             return Ok(());
         };
-        let mut savings = FetchSavings::default();
+        let mut savings = SubstitutionSavings::default();
         if self.external_origin.is_none() {
             savings.bytes = fetched.nar_size;
         }

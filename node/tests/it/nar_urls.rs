@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use attic_node_core::api::AtticNarKinds;
+use attic_node_core::api::AtticNarCompressions;
 use attic_node_core::sys::decode::{CompressionFormat, Decoder};
 use attic_node_core::testing::TestResponse;
 use attic_store::narinfo::Compression;
@@ -53,7 +53,7 @@ async fn a_nar_of_attic_is_read_as_attic_compressed_it() {
         Compression::Zstd,
     ];
     let samples = forms.map(|form| (form, SamplePath::noise(form.as_str(), 700_000)));
-    let mut nars = AtticNarKinds::default();
+    let mut nars = AtticNarCompressions::default();
     for (compression, sample) in &samples {
         node.publish("main", sample).await;
         nars.compressions.insert(sample.hash(), *compression);

@@ -1,6 +1,6 @@
 //! Tests that `ls`, `doctor` and `rm` report why and until when a path is kept, and that inspecting changes nothing.
 
-use attic_node_core::api::inspect::{Lifetimes, PathDetails};
+use attic_node_core::api::inspect::{Lifetimes, PathStorageDetails};
 use serde_json::Value;
 use testnet::cluster::ProcessCluster;
 use testnet::nix::NixClient;
@@ -50,7 +50,7 @@ fn the_figures_of_a_listing_are_those_of_each_path() {
         let all: Lifetimes = cluster[0].api_get("caches/main/lifetimes");
         assert_eq!(all.len(), 2);
         for (path, count) in [(&library, 1), (&app, u64::from(is_pinned))] {
-            let one: PathDetails =
+            let one: PathStorageDetails =
                 cluster[0].api_get(&format!("caches/main/paths/{}", hash_of(path)));
             assert_eq!(all[&hash_of(path).parse().unwrap()], one.lifetime.summary());
             assert_eq!(one.lifetime.reference_count, count);

@@ -6,7 +6,7 @@
 
 use std::mem;
 
-use attic_node_core::api::sharing::BuildReservations;
+use attic_node_core::api::sharing::PrivateBuildReservation;
 use attic_node_core::push_queue::reservations::RENEW_EVERY;
 use attic_store::{CacheName, StorePath};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -32,9 +32,9 @@ impl BuildReserver {
     pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Self> {
         warn_of_shared_builds(context, cache).await;
         let other = OtherCachePusher::find(&NixSettings::of_user().unwrap_or_default(), cache)?;
-        let mut reservations = BuildReservations {
+        let mut reservations = PrivateBuildReservation {
             exec: std::process::id().into(),
-            ..BuildReservations::default()
+            ..PrivateBuildReservation::default()
         };
         if let Err(cause) = send(context, &mut reservations).await {
             let reason = format!("its node cannot be told to leave them out: {cause}");
@@ -60,7 +60,7 @@ impl BuildReserver {
 /// Sends new derivations as they come, renews the reservation in between, and finally tells the node that it is over.
 async fn send_all(
     context: Context,
-    mut reservations: BuildReservations,
+    mut reservations: PrivateBuildReservation,
     mut derivations: UnboundedReceiver<String>,
     mut stopped: oneshot::Receiver<()>,
 ) {
@@ -94,7 +94,7 @@ async fn send_all(
 }
 
 /// Sends the reservations to the node. Derivations that it has not accepted stay in `reservations`.
-async fn send(context: &Context, reservations: &mut BuildReservations) -> Result<(), String> {
+async fn send(context: &Context, reservations: &mut PrivateBuildReservation) -> Result<(), String> {
     // The client is made anew each time, since the node may have restarted with another address or token.
     let node = context.own_node_client().map_err(|error| chain(&error))?;
     loop {

@@ -12,7 +12,7 @@ use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::inspect::{PathDetails, PathReport, RecentPush, SearchResults, SizedPath};
+use crate::api::inspect::{PathReport, PathStorageDetails, RecentPush, SearchResults, SizedPath};
 use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
 use crate::caches::Cache;
@@ -173,7 +173,7 @@ pub(crate) fn describe_path(
     }
     closure.sort_by_key(|path| Reverse(path.nar_size));
     let here = services.local.store.path(&cache.name, &hash)?.is_some();
-    let details = PathDetails {
+    let details = PathStorageDetails {
         copies: PathLister::new(services, cache).copies(&root, here),
         has_bucket: services
             .as_shared(cache)

@@ -9,7 +9,7 @@ use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError, StorePathHash};
 
-use crate::api::{PageField, PathCopies, PathPage, PathView, RemotePathMode};
+use crate::api::{PageProjection, PathCopies, PathPage, PathView, RemotePathMode};
 use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -40,7 +40,7 @@ impl<'a> PathLister<'a> {
         after: Option<StorePathHash>,
         limit: usize,
         remote_mode: Option<RemotePathMode>,
-        only: Option<PageField>,
+        only: Option<PageProjection>,
     ) -> Result<PathPage, StoreError> {
         let mut rows = BTreeMap::new();
         if remote_mode.is_some()
@@ -61,7 +61,7 @@ impl<'a> PathLister<'a> {
         for (hash, row) in rows.into_iter().take(limit) {
             let here = row.is_some();
             not_here += u64::from(!here);
-            if only == Some(PageField::Names) {
+            if only == Some(PageProjection::Names) {
                 names.extend(match row {
                     Some(row) => Some(row.info.path),
                     None if lists_all => self.record(&hash).map(|record| record.info.path),

@@ -18,7 +18,7 @@ use attic_p2p::record::Record;
 use tokio::time::{Instant, timeout};
 
 use crate::api::ErrorKind;
-use crate::api::admins::{RightsChange, RightsReply};
+use crate::api::admins::{MemberRightsChange, MemberRightsReply};
 use crate::api::failure::Failure;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::membership::members::now;
@@ -34,8 +34,8 @@ use crate::service::status::peers::patterns;
 pub(crate) async fn set_rights(
     cluster: &Arc<Cluster>,
     node: &str,
-    change: RightsChange,
-) -> Result<RightsReply, Failure> {
+    change: MemberRightsChange,
+) -> Result<MemberRightsReply, Failure> {
     let member = find_member_to_change(cluster, node)?;
     if cluster.view.admins().contains(&member.node) {
         let message = "an administrator has all rights: run `attic-node admin remove` first";
@@ -71,7 +71,7 @@ pub(crate) async fn set_rights(
     } else {
         !has_arrived().await
     };
-    Ok(RightsReply {
+    Ok(MemberRightsReply {
         unknown_caches: unknown_caches(cluster, &scopes),
         keys_to_rotate,
         ..rights_reply(role, &scopes, pending)
@@ -79,7 +79,10 @@ pub(crate) async fn set_rights(
 }
 
 /// Makes a member an administrator, and waits for it to fetch the key if it is connected.
-pub(crate) async fn add_admin(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
+pub(crate) async fn add_admin(
+    cluster: &Arc<Cluster>,
+    node: &str,
+) -> Result<MemberRightsReply, Failure> {
     let Certificate { node, .. } = find_member_to_change(cluster, node)?;
     if is_of_older_version(cluster, node) {
         let message =
@@ -100,7 +103,10 @@ pub(crate) async fn add_admin(cluster: &Arc<Cluster>, node: &str) -> Result<Righ
 }
 
 /// Demotes an administrator to a keeper with all scopes. It deletes the cluster key when it learns of that.
-pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
+pub(crate) async fn remove(
+    cluster: &Arc<Cluster>,
+    node: &str,
+) -> Result<MemberRightsReply, Failure> {
     let Certificate { node, .. } = find_member_to_change(cluster, node)?;
     let admins = cluster.view.admins();
     if !admins.contains(&node) {
@@ -287,8 +293,8 @@ fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {
     cluster.label_of(node).runs_first_version()
 }
 
-fn rights_reply(role: Role, scopes: &Scopes, pending: bool) -> RightsReply {
-    RightsReply {
+fn rights_reply(role: Role, scopes: &Scopes, pending: bool) -> MemberRightsReply {
+    MemberRightsReply {
         role: role.into(),
         read: patterns(scopes.read()),
         write: patterns(scopes.write()),

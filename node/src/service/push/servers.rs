@@ -11,7 +11,7 @@ use attic_p2p::ids::NodeId;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
+use crate::api::own_builds::{ServerLagReason, UnreplicatedBuilds};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepRequest;
@@ -69,7 +69,7 @@ impl CopyFindings {
                     request: request.clone(),
                 });
             } else {
-                self.builds.add_server(name, ServerCopyState::Off);
+                self.builds.add_server(name, ServerLagReason::Off);
             }
         }
     }
@@ -86,12 +86,12 @@ impl CopyFindings {
 }
 
 impl ServerQuery {
-    async fn send(self, wait: Duration) -> (String, ServerCopyState) {
+    async fn send(self, wait: Duration) -> (String, ServerLagReason) {
         let round_trip = self.context.round_trip(&self.server);
         let limit = wait + (2 * round_trip).min(DELAY_MAX);
         let state = match timeout(limit, self.context.call(self.server, self.request)).await {
-            Ok(Ok(replies)) if is_refusal(&replies) => ServerCopyState::Full,
-            _ => ServerCopyState::Copying,
+            Ok(Ok(replies)) if is_refusal(&replies) => ServerLagReason::Full,
+            _ => ServerLagReason::Copying,
         };
         (self.name, state)
     }
