@@ -23,7 +23,7 @@ use crate::sys::file::{FileMode, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// The log segments in consecutive entries of a journal.
-pub(crate) struct JournalSpan {
+pub(crate) struct JournaledSegments {
     pub(crate) keeper: NodeId,
     /// The key of the entry before this span; `None` at the start of the journal.
     pub(crate) after: Option<String>,
@@ -146,7 +146,7 @@ impl SharedBucket {
     pub(crate) async fn index_new_packs(
         self: &Arc<Self>,
         keepers: &[NodeId],
-        mut on_read: impl FnMut(JournalSpan),
+        mut on_read: impl FnMut(JournaledSegments),
     ) -> Result<(), ReadError> {
         if self.read.lock().is_empty() && (keepers.is_empty() || self.own_entry.lock().is_some()) {
             // With no other journal to read, only this probe can detect an outage or a loss.
@@ -193,7 +193,7 @@ impl SharedBucket {
         self: &Arc<Self>,
         keeper: NodeId,
         after: Option<String>,
-    ) -> Result<Option<JournalSpan>, BucketError> {
+    ) -> Result<Option<JournaledSegments>, BucketError> {
         let end = self.journal_end(&keeper);
         let from = after.clone().unwrap_or_else(|| before_entry(&keeper, 0));
         let page = list_entries_after(&*self.remote, &keeper, &from, 1).await?;
@@ -213,7 +213,7 @@ impl SharedBucket {
         keeper: NodeId,
         after: Option<String>,
         entries: &[ListedObject],
-    ) -> Result<(JournalSpan, BTreeSet<PackId>), BucketError> {
+    ) -> Result<(JournaledSegments, BTreeSet<PackId>), BucketError> {
         let keys: Vec<_> = entries
             .iter()
             .map(|entry| (keeper, entry.key.clone()))
@@ -232,7 +232,7 @@ impl SharedBucket {
                 }
             }
         }
-        let span = JournalSpan {
+        let span = JournaledSegments {
             keeper,
             after,
             last,

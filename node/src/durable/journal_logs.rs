@@ -16,7 +16,7 @@ use attic_p2p::segment::Segment;
 use attic_store::bucket::BucketError;
 use tokio::time::{Instant, timeout_at};
 
-use crate::bucket::refresh::JournalSpan;
+use crate::bucket::refresh::JournaledSegments;
 use crate::cluster::network::context::ClusterContext;
 use crate::durable::missing_segments::MissingSegments;
 use crate::durable::write_behind::BucketUploader;
@@ -91,7 +91,7 @@ impl JournalLogReader {
     }
 
     /// Queues the segments of consecutive entries, and advances the position unless there is a gap before them.
-    pub(super) fn add(&mut self, span: JournalSpan) {
+    pub(super) fn add(&mut self, span: JournaledSegments) {
         for bytes in span.segments {
             if let Ok(segment) = Segment::decode(bytes.into()) {
                 self.missing.add(&self.writer.context.view, &segment);
