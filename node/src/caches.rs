@@ -23,7 +23,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use crate::api::{CachePatch, CacheView};
 use crate::caches::cache::{SigningSecrets, successor};
 use crate::caches::ended_keys::{EndedKey, EndedKeys};
-use crate::caches::private_history::PrivateCacheHistory;
+use crate::caches::private_history::PrivatePathHistory;
 use crate::caches::settings::{CacheSettings, KEYS_MAX, KeyRetirement};
 use crate::data_dir::DataDir;
 use crate::sys::clock::unix_now;
@@ -64,7 +64,7 @@ pub(crate) struct CacheRegistry {
     dir: DataDir,
     snapshot: RwLock<Arc<CachesByName>>,
     pub(crate) ended_keys: EndedKeys,
-    pub(crate) private_history: PrivateCacheHistory,
+    pub(crate) private_history: PrivatePathHistory,
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
     /// The shared caches whose settings have changed in memory, and are not written to their files yet.
@@ -77,7 +77,7 @@ pub(crate) struct CacheRegistry {
 /// The caches at one moment, by name.
 pub(crate) type CachesByName = BTreeMap<Box<str>, Arc<Cache>>;
 
-type SettingsEdit<'a> = (MutexGuard<'a, ()>, Arc<Cache>, CacheSettings);
+type LockedSettingsDraft<'a> = (MutexGuard<'a, ()>, Arc<Cache>, CacheSettings);
 type ChangeResult = Result<Arc<Cache>, CacheError>;
 
 impl CacheRegistry {
@@ -89,7 +89,7 @@ impl CacheRegistry {
         let caches = Self {
             snapshot: RwLock::default(),
             ended_keys: EndedKeys::load(&dir)?,
-            private_history: PrivateCacheHistory::load(&dir)?,
+            private_history: PrivatePathHistory::load(&dir)?,
             writer: Mutex::default(),
             unsaved: Mutex::default(),
             next_serial: AtomicU32::new(0),
@@ -401,7 +401,7 @@ impl CacheRegistry {
     }
 
     /// Takes the writer lock, and returns it with the cache and a copy of its settings to edit.
-    fn begin_edit(&self, name: &CacheName) -> Result<SettingsEdit<'_>, CacheError> {
+    fn begin_edit(&self, name: &CacheName) -> Result<LockedSettingsDraft<'_>, CacheError> {
         let writer = self.writer.lock();
         let old = self
             .find(name.as_str())
@@ -649,13 +649,13 @@ mod tests {
         };
         let expected = [first.public_key().unwrap(), keys[0].public()];
         assert_eq!(keys_of(&fixture.caches()).unwrap(), expected);
-        caches.finish(&main(), &keys[0].public()).unwrap();
+        caches.finish_resigning(&main(), &keys[0].public()).unwrap();
         assert_eq!(
             keys_of(&caches).unwrap(),
             expected,
             "another key came meanwhile"
         );
-        caches.finish(&main(), &keys[1].public()).unwrap();
+        caches.finish_resigning(&main(), &keys[1].public()).unwrap();
         assert_eq!(keys_of(&fixture.caches()), None);
     }
 

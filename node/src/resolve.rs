@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::instrument;
 
 use crate::caches::Cache;
-use crate::caches::samples::SamplePaths;
+use crate::caches::samples::SubstitutionProbes;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::slot::ClusterSlot;
 use crate::download::Downloads;
@@ -49,7 +49,7 @@ pub(crate) mod delivery;
 pub(crate) struct PathResolver {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) downloads: Arc<Downloads>,
-    pub(crate) samples: Arc<SamplePaths>,
+    pub(crate) samples: Arc<SubstitutionProbes>,
     pub(crate) upstreams: Arc<UpstreamSource>,
     pub(crate) cluster: ClusterSlot<Arc<ClusterSources>>,
 }

@@ -14,7 +14,7 @@ use crate::caches::Cache;
 use crate::caches::audience::PrivateCache;
 
 /// A private cache as the logs describe it. A *tenant* is an outsider who has caches of her own on a node.
-pub(crate) struct LoggedCache {
+pub(crate) struct LoggedPrivateCache {
     pub(crate) cache: PrivateCache,
     pub(crate) is_tenant_cache: bool,
     pub(crate) keys: Vec<PublicKey>,
@@ -50,7 +50,7 @@ pub(crate) trait ClusterLink: Send + Sync {
     fn quarantine_times(&self, id: CacheId) -> Vec<u64>;
 
     /// The private caches whose records this node can read, destroyed ones included.
-    fn private_caches(&self) -> Vec<LoggedCache>;
+    fn private_caches(&self) -> Vec<LoggedPrivateCache>;
 
     /// Whether this node may be entitled to a private cache whose key has not arrived yet.
     fn is_awaiting_read_key(&self) -> bool;

@@ -33,7 +33,7 @@ pub(crate) struct Cache {
     pub(crate) own_keys: TrustedKeys,
     /// When not empty, a pushed path needs a signature by one of these keys.
     pub(crate) required_keys: TrustedKeys,
-    pub(crate) lifecycle: Arc<CacheLifecycle>,
+    pub(crate) lifecycle: Arc<CachePublishLocks>,
 }
 
 /// A cache of the cluster, with its id there.
@@ -70,7 +70,7 @@ impl Cache {
         name: CacheName,
         settings: CacheSettings,
         keys: SigningSecrets,
-        lifecycle: Arc<CacheLifecycle>,
+        lifecycle: Arc<CachePublishLocks>,
     ) -> Self {
         let (secret, old_secrets) = keys;
         let info = NixCacheInfo {
@@ -139,7 +139,7 @@ impl Cache {
 
 /// State shared by all versions of a cache, from creation to destruction.
 #[derive(Default)]
-pub(crate) struct CacheLifecycle {
+pub(crate) struct CachePublishLocks {
     /// Whether the cache is destroyed. Publishing holds the read lock, so no path can appear after this is set.
     ended: RwLock<bool>,
     /// These locks serialise reading, merging and writing one path.
@@ -148,7 +148,7 @@ pub(crate) struct CacheLifecycle {
     pub(crate) reservations: QuotaReservations,
 }
 
-impl CacheLifecycle {
+impl CachePublishLocks {
     /// Runs `publish` unless the cache was destroyed. A destruction waits until `publish` returns.
     pub(crate) fn while_alive<T>(&self, publish: impl FnOnce() -> T) -> Option<T> {
         let ended = self.ended.read();

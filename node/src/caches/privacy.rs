@@ -15,7 +15,7 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{PathInfo, PublicKey, StoreDir, StorePathHash, TrustedKeys};
 
-use crate::caches::announce::{ClusterLink, LoggedCache};
+use crate::caches::announce::{ClusterLink, LoggedPrivateCache};
 use crate::caches::audience::{
     Audience, AudienceInputs, PrivateCache, UnknownCause, decide_audience,
 };
@@ -123,7 +123,11 @@ impl PrivacyChecker {
     }
 
     /// Returns the tenants' private caches. Current settings override the logs, and the logs override the history.
-    fn tenant_caches(&self, caches: &CachesByName, logged: &[LoggedCache]) -> Vec<PrivateCache> {
+    fn tenant_caches(
+        &self,
+        caches: &CachesByName,
+        logged: &[LoggedPrivateCache],
+    ) -> Vec<PrivateCache> {
         let mut marks = self.publisher.caches.private_history.tenant_marks();
         for entry in logged {
             marks.insert(entry.cache.clone(), entry.is_tenant_cache);

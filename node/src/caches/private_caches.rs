@@ -3,7 +3,7 @@
 
 use attic_store::{PublicKey, Store, StorePathHash};
 
-use crate::caches::announce::LoggedCache;
+use crate::caches::announce::LoggedPrivateCache;
 use crate::caches::audience::PrivateCache;
 use crate::caches::private_history::HistoryUpdate;
 use crate::caches::{Cache, CacheError, CacheRegistry};
@@ -82,7 +82,10 @@ impl CacheRegistry {
 
     /// Returns the keys that private caches have or had, from the history, the cluster's logs (`logged`) and the
     /// current settings. A former key that a public cache now uses signs public paths, and is left out.
-    pub(super) fn private_keys(&self, logged: &[LoggedCache]) -> Vec<(PrivateCache, PublicKey)> {
+    pub(super) fn private_keys(
+        &self,
+        logged: &[LoggedPrivateCache],
+    ) -> Vec<(PrivateCache, PublicKey)> {
         let caches = self.snapshot();
         let mut keys = self.private_history.keys();
         // The history lags a moment behind the logs, so their keys are added too.

@@ -25,7 +25,7 @@ use crate::data_dir::DataDir;
 use crate::sys::file::{FileError, FileMode};
 
 /// The history of all private caches: complete in memory, and appended to the file `private-paths`.
-pub(crate) struct PrivateCacheHistory {
+pub(crate) struct PrivatePathHistory {
     file: PathBuf,
     caches: RwLock<BTreeMap<PrivateCache, CacheHistory>>,
     /// The paths that this machine has pushed to any private cache. They are private even if the cache is a tenant's.
@@ -58,7 +58,7 @@ pub(crate) fn short_hash(hash: &StorePathHash) -> u64 {
     u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("8 of 20 bytes"))
 }
 
-impl PrivateCacheHistory {
+impl PrivatePathHistory {
     pub(super) fn load(dir: &DataDir) -> Result<Self, FileError> {
         let file = dir.private_paths();
         let bytes = match fs::read(&file) {
@@ -273,7 +273,7 @@ mod tests {
         StorePathHash::from_bytes([number; 20])
     }
 
-    fn remember(history: &PrivateCacheHistory, number: u8) -> Result<(), FileError> {
+    fn remember(history: &PrivatePathHistory, number: u8) -> Result<(), FileError> {
         let update = HistoryUpdate {
             paths: &[hash(number)],
             ..HistoryUpdate::default()
@@ -286,7 +286,7 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::new(tmp.path());
         let key = SecretKey::generate("team-1", [1; 32]).unwrap().public();
-        let history = PrivateCacheHistory::load(&dir).unwrap();
+        let history = PrivatePathHistory::load(&dir).unwrap();
         let update = HistoryUpdate {
             paths: &[hash(1)],
             keys: std::slice::from_ref(&key),
@@ -299,8 +299,8 @@ mod tests {
         let complete = fs::read(dir.private_paths()).unwrap();
         for len in first_len..complete.len() {
             fs::write(dir.private_paths(), &complete[..len]).unwrap();
-            remember(&PrivateCacheHistory::load(&dir).unwrap(), 3).unwrap();
-            let history = PrivateCacheHistory::load(&dir).unwrap();
+            remember(&PrivatePathHistory::load(&dir).unwrap(), 3).unwrap();
+            let history = PrivatePathHistory::load(&dir).unwrap();
             assert_eq!(history.caches_with_path(short_hash(&hash(1))), [team()]);
             assert_eq!(history.caches_with_path(short_hash(&hash(2))), []);
             assert_eq!(history.caches_with_path(short_hash(&hash(3))), [team()]);
@@ -313,12 +313,12 @@ mod tests {
     fn a_path_that_could_not_be_written_is_written_with_the_next() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::new(tmp.path().join("absent"));
-        let history = PrivateCacheHistory::load(&dir).unwrap();
+        let history = PrivatePathHistory::load(&dir).unwrap();
         assert!(remember(&history, 1).is_err());
         assert!(remember(&history, 1).is_err());
         dir.create().unwrap();
         remember(&history, 2).unwrap();
-        let history = PrivateCacheHistory::load(&dir).unwrap();
+        let history = PrivatePathHistory::load(&dir).unwrap();
         assert_eq!(history.caches_with_path(short_hash(&hash(1))), [team()]);
     }
 }

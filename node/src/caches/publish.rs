@@ -271,7 +271,11 @@ impl Publisher {
     /// from an older record. A signature by the cache's newest key stays, as the record may not have it yet.
     ///
     /// Does nothing if the contents differ, or if no valid cache signature would remain.
-    pub(crate) fn follow(&self, cache: &Cache, announced: &PathInfo) -> Result<(), StoreError> {
+    pub(crate) fn adopt_signatures(
+        &self,
+        cache: &Cache,
+        announced: &PathInfo,
+    ) -> Result<(), StoreError> {
         let store_dir = &cache.settings.store_dir;
         let fingerprint = announced.fingerprint(store_dir);
         let adopt = |cache: &Cache, info: &mut PathInfo| {

@@ -201,7 +201,11 @@ impl CacheRegistry {
     /// Records that re-signing with `key` has finished. Does nothing if the key has changed since.
     ///
     /// **Errors**: file errors; the paths are then scanned again.
-    pub(crate) fn finish(&self, name: &CacheName, key: &PublicKey) -> Result<(), CacheError> {
+    pub(crate) fn finish_resigning(
+        &self,
+        name: &CacheName,
+        key: &PublicKey,
+    ) -> Result<(), CacheError> {
         let (_writer, old, mut settings) = self.begin_edit(name)?;
         if old.secret.as_ref().map(SecretKey::public).as_ref() != Some(key) {
             return Ok(());

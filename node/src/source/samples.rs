@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use crate::caches::Cache;
-use crate::caches::samples::SamplePaths;
+use crate::caches::samples::SubstitutionProbes;
 use crate::download::active::Download;
 use crate::download::block::ReceivedBlock;
 use crate::download::error::DownloadError;
@@ -20,7 +20,7 @@ use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
 use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 
-impl PathSource for SamplePaths {
+impl PathSource for SubstitutionProbes {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let (info, bytes) = self.find(cache, &hash)?;

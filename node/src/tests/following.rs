@@ -78,7 +78,13 @@ async fn an_older_record_does_not_take_the_newest_signature_from_a_copy() {
 
     let cache = reader.cache("main");
     reader
-        .run_blocking(move |services| services.local.publisher.follow(&cache, &older).unwrap())
+        .run_blocking(move |services| {
+            services
+                .local
+                .publisher
+                .adopt_signatures(&cache, &older)
+                .unwrap()
+        })
         .await;
     assert_eq!(stored().signatures.len(), 2);
 }

@@ -344,7 +344,7 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
                 .publish(at_start, vec![info.clone()], PathArrival::Pushed);
         outcomes.remove(0).unwrap();
         assert_newest_alone("the push");
-        local.publisher.follow(at_start, &info).unwrap();
+        local.publisher.adopt_signatures(at_start, &info).unwrap();
         assert_newest_alone("the update");
     });
     push.await;

@@ -293,7 +293,9 @@ impl PathPlanner {
     ) -> Result<Option<PathAction>, ShareError> {
         let local = &self.context.local;
         match (action, row) {
-            (PathAction::TakeSignatures(info), _) => local.publisher.follow(cache, &info)?,
+            (PathAction::TakeSignatures(info), _) => {
+                local.publisher.adopt_signatures(cache, &info)?
+            }
             (PathAction::Promise, Some(row)) => {
                 let version = PathVersion::of(&row.info);
                 drop(self.promises.promise(cache, &[version])?);

@@ -90,7 +90,7 @@ impl Worker for PathResigner {
                 }
                 if scan.stage == ResignStage::Done && !scan.again {
                     let caches = &task_cluster.context.local.caches;
-                    caches.finish(&cache.name, &scan.key)?;
+                    caches.finish_resigning(&cache.name, &scan.key)?;
                     let key = scan.key.name();
                     tracing::info!(cache = %cache.name, key, "finished re-signing paths");
                 }

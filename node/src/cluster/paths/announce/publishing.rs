@@ -10,7 +10,7 @@ use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 
 use crate::api::quarantine::{Quarantine, has_quarantined_contents};
-use crate::caches::announce::{AnnounceCause, ClusterLink, LoggedCache};
+use crate::caches::announce::{AnnounceCause, ClusterLink, LoggedPrivateCache};
 use crate::caches::audience::PrivateCache;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -78,11 +78,11 @@ impl ClusterLink for PathAnnouncer {
         directory.quarantines(id).map(|(_, at)| at.0).collect()
     }
 
-    fn private_caches(&self) -> Vec<LoggedCache> {
+    fn private_caches(&self) -> Vec<LoggedPrivateCache> {
         let directory = self.view.directory();
         directory
             .private_caches()
-            .map(|(id, config)| LoggedCache {
+            .map(|(id, config)| LoggedPrivateCache {
                 cache: PrivateCache::from_config(id, config),
                 is_tenant_cache: directory.tenant_mark(id).is_some_and(|mark| mark.is_set),
                 keys: config.public_keys.clone(),
