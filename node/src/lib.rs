@@ -124,5 +124,5 @@ mod tests;
 pub use bucket::objects;
 pub use bucket::s3::BucketSetupError;
 pub use caches::CacheError;
-pub use cluster::error::ClusterError;
+pub use cluster::error::ClusterStartError;
 pub use cluster::files::ClusterFileError;

@@ -20,7 +20,7 @@ use crate::auth::token_store::{TokenStore, TokenStoreError};
 use crate::auth::{AdminToken, Authenticator};
 use crate::bucket::s3::BucketSetupError;
 use crate::caches::{CacheError, CacheRegistry};
-use crate::cluster::error::ClusterError;
+use crate::cluster::error::ClusterStartError;
 use crate::config::{Config, StoreConfig, UnixSocket};
 use crate::data_dir::{DataDir, DataDirLock};
 use crate::http::serve::serve;
@@ -434,7 +434,7 @@ pub enum StartError {
     S3(#[from] BucketSetupError),
     /// The node's part of its cluster cannot start.
     #[error("start the cluster")]
-    Cluster(#[from] ClusterError),
+    Cluster(#[from] ClusterStartError),
     /// An address cannot be listened on.
     #[error(transparent)]
     Listen(#[from] ListenError),

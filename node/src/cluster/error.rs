@@ -7,7 +7,7 @@ use crate::cluster::files::ClusterFileError;
 
 /// The reason why the node's logs, cluster files, network or bucket index could not be started.
 #[derive(Debug, Error)]
-pub enum ClusterError {
+pub enum ClusterStartError {
     /// A log cannot be read.
     #[error("read the cluster's logs")]
     Log(#[source] std::io::Error),
@@ -22,7 +22,7 @@ pub enum ClusterError {
     Bucket(#[from] attic_store::LocatorError),
 }
 
-impl ClusterError {
+impl ClusterStartError {
     /// Returns whether another program already listens on the port of `mesh.listen`.
     pub fn is_port_taken(&self) -> bool {
         matches!(self, Self::Network(NetworkStartError::Listen { source, .. })

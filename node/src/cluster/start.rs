@@ -26,9 +26,9 @@ use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::log::LogFiles;
 use crate::cluster::directory::log::reserve::DiskReserve;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::error::ClusterError;
+use crate::cluster::error::ClusterStartError;
 use crate::cluster::files::{ClusterFiles, Credentials};
-use crate::cluster::membership::clones::{CloneGate, CloneWatcher};
+use crate::cluster::membership::clones::{CloneDetectingGate, CloneWatcher};
 use crate::cluster::membership::members::{MemberGateState, MemberRegistry};
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
 use crate::cluster::network::addresses::{AddressBook, parse_all};
@@ -46,10 +46,10 @@ use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::driver::{
     PENDING_MAX, ReactorQueues, ReplicaDriver, ReplicationCounters,
 };
-use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::member_records::MemberAnnouncer;
 use crate::cluster::replica::writer::LogWriter;
 use crate::cluster::requests::finder::PathFinder;
-use crate::cluster::requests::push_notices::PushNotices;
+use crate::cluster::requests::push_notices::PushWatchRegistry;
 use crate::cluster::requests::startup_sync::{StartupSync, run_startup_sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
@@ -81,7 +81,7 @@ pub(crate) struct StartedCluster {
 #[derive(Clone)]
 pub(crate) struct LogComponents {
     pub(crate) writer: Arc<LogWriter>,
-    pub(crate) member_records: Arc<MemberRecords>,
+    pub(crate) member_records: Arc<MemberAnnouncer>,
     pub(crate) promises: Arc<PromiseLedger>,
     pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) attachments: Arc<AttachmentTracker>,
@@ -101,7 +101,7 @@ impl LogComponents {
         let ClusterContext { local, view, .. } = context;
         let members = Arc::clone(&writer.keys.members);
         let writer = Arc::new(writer);
-        let member_records = MemberRecords::new(
+        let member_records = MemberAnnouncer::new(
             writer.clone(),
             members.clone(),
             view.clone(),
@@ -158,7 +158,7 @@ pub(crate) async fn start(
     credentials: Credentials,
     reason: StartReason,
     tasks: &ClusterTasks,
-) -> Result<StartedCluster, ClusterError> {
+) -> Result<StartedCluster, ClusterStartError> {
     let identity = local.identity();
     let cluster = credentials.genesis.cluster_id();
     let (records, to_append) = mpsc::channel(RECORDS_MAX);
@@ -169,7 +169,7 @@ pub(crate) async fn start(
         let list = member_list(&keys.view);
         let addresses = Arc::new(AddressBook::new(&keys.members.files.peers()));
         addresses.retain(|node| may_be_member(&keys.view, &list, node));
-        Ok::<_, ClusterError>((list, addresses, keys, outbox))
+        Ok::<_, ClusterStartError>((list, addresses, keys, outbox))
     });
     let (list, addresses, keys, outbox) = loaded.await?;
     let is_newcomer = matches!(reason, StartReason::Joining(_) | StartReason::Rebuilt);
@@ -199,7 +199,7 @@ pub(crate) async fn start(
     options.remembered = addresses.remembered();
     options.members = Arc::new(list);
     // The handshake admits only members, and detects a second process with this node's identity (a clone).
-    let gate = Arc::new(CloneGate {
+    let gate = Arc::new(CloneDetectingGate {
         inner: MemberGate::new(MemberGateState(Arc::clone(&keys.members))),
         clones: Arc::clone(&keys.members.clones),
     });
@@ -234,7 +234,7 @@ pub(crate) async fn start(
     tasks.start_worker(PeerExchange::new(&context));
     tasks.start_worker(MemberListUpdater::new(&context, &addresses));
     let finder = Arc::new(PathFinder {
-        notices: Arc::new(PushNotices::new(context.clone())),
+        notices: Arc::new(PushWatchRegistry::new(context.clone())),
         context: context.clone(),
         sync: StartupSync(has_synced),
         deadline: config.deadline,
@@ -278,11 +278,11 @@ fn network_options(
 fn load(
     local: &LocalNode,
     credentials: Credentials,
-) -> Result<(PrivateCacheKeys, Outbox), ClusterError> {
+) -> Result<(PrivateCacheKeys, Outbox), ClusterStartError> {
     let identity = &local.identity();
     let files = ClusterFiles::new(&local.data);
     let mut log =
-        LogFiles::open(&files.log_dir(), identity.node_id()).map_err(ClusterError::Log)?;
+        LogFiles::open(&files.log_dir(), identity.node_id()).map_err(ClusterStartError::Log)?;
     log.reserve = DiskReserve::for_store(&local.store);
     let mut keyring = Keyring::new(credentials.genesis.cluster_id());
     for (cache, key) in files.epoch_keys()? {
@@ -298,7 +298,7 @@ fn load(
         log_len_max: local.config.cluster.log_max,
         seed: u64::from_le_bytes(random()),
     });
-    let replica = replica.map_err(|error| ClusterError::Log(error.source))?;
+    let replica = replica.map_err(|error| ClusterStartError::Log(error.source))?;
     let members = MemberRegistry::of_member(identity, files.clone(), credentials)?;
     let members = Arc::new(members);
     members.apply_directory(replica.directory());
@@ -318,7 +318,7 @@ fn load(
         unsaved: Mutex::default(),
     };
     let outbox = Outbox::open(&files.path("outbox"), view.log_end());
-    Ok((keys, outbox.map_err(ClusterError::Log)?))
+    Ok((keys, outbox.map_err(ClusterStartError::Log)?))
 }
 
 /// Converts `address` to multiaddrs, one for each IP version, because dual-stack sockets differ between systems.

@@ -24,7 +24,7 @@ use crate::bucket::damage::PACKS_MAX;
 use crate::bucket::verify::VerificationOutcome;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::request::ReportDamage;
+use crate::cluster::network::request::ReportDamagedPacks;
 use crate::durable::collect::BucketCollector;
 use crate::durable::write_behind::BucketUploader;
 use crate::sys::file::FileError;
@@ -195,7 +195,7 @@ async fn report_damage(bucket: &SharedBucket, context: &ClusterContext) -> bool 
         return true;
     }
     for keeper in context.connected_first(context.view.keepers()) {
-        let report = ReportDamage(packs.clone());
+        let report = ReportDamagedPacks(packs.clone());
         if context.call(keeper, report).await.is_ok() {
             let mut damage = bucket.damage();
             damage.unreported.retain(|pack| !packs.contains(pack));

@@ -15,7 +15,7 @@ use attic_store::{Store, StoreError};
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::network::query::{PullReply, PullRequest, PulledChunk};
+use crate::cluster::network::query::{NarPartReply, NarPartRequest, PulledChunk};
 use crate::cluster::requests::remote_signing::RemoteSigningState;
 use crate::download::Downloads;
 use crate::download::block::decode_frame;
@@ -30,7 +30,7 @@ use crate::source::upstream::UpstreamSource;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Replies to each [`PullRequest`], which reads the next chunks of a NAR from an offset.
+/// Replies to each [`NarPartRequest`], which reads the next chunks of a NAR from an offset.
 pub(crate) struct UpstreamProvider {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) view: DirectoryView,
@@ -42,27 +42,27 @@ pub(crate) struct UpstreamProvider {
 
 impl UpstreamProvider {
     /// Returns the chunks that are stored or arrive within [`WAIT_MAX`]. Starts the download if necessary.
-    pub(crate) async fn respond(&self, from: NodeId, pull: PullRequest) -> PullReply {
+    pub(crate) async fn respond(&self, from: NodeId, pull: NarPartRequest) -> NarPartReply {
         let prepare = async {
             self.chunks(from, pull)
                 .await
-                .unwrap_or(PullReply::Unavailable)
+                .unwrap_or(NarPartReply::Unavailable)
         };
         let uploads = self.exchange.uploads();
-        let pulled = match uploads.admit(prepare, PullReply::bytes).await {
+        let pulled = match uploads.admit(prepare, NarPartReply::bytes).await {
             Ok(pulled) => pulled,
             // A signer has no other source for the NAR. `AllSoFar`, unlike an empty `Chunks`, tells it to keep waiting.
             Err(UploadLimitReached) if self.signings.is_granted(from, &pull.nar) => {
-                PullReply::AllSoFar(Vec::new())
+                NarPartReply::AllSoFar(Vec::new())
             }
-            Err(UploadLimitReached) => PullReply::Chunks(Vec::new()),
+            Err(UploadLimitReached) => NarPartReply::Chunks(Vec::new()),
         };
         self.exchange.traffic().add_sent(from, pulled.bytes());
         pulled
     }
 
     /// Checks the peer's access and reads the next chunks. Returns `None` if the NAR is refused or unavailable.
-    async fn chunks(&self, from: NodeId, pull: PullRequest) -> Option<PullReply> {
+    async fn chunks(&self, from: NodeId, pull: NarPartRequest) -> Option<NarPartReply> {
         let deadline = Instant::now() + WAIT_MAX;
         let store = self.local.store.clone();
         let len_max = self.exchange.uploads().reply_len_max();
@@ -87,7 +87,7 @@ impl UpstreamProvider {
         };
         // Knowing a NAR's hash grants no access: an upstream of the cache must have the NAR.
         let Ok(found) = timeout_at(deadline, self.upstreams.path_with_nar(&query)).await else {
-            return Some(PullReply::Chunks(Vec::new()));
+            return Some(NarPartReply::Chunks(Vec::new()));
         };
         let nar = found?.nar;
         let publisher = self.local.publisher.clone();
@@ -119,7 +119,7 @@ async fn read_from_download(
     from: u64,
     len_max: u64,
     deadline: Instant,
-) -> Option<PullReply> {
+) -> Option<NarPartReply> {
     let received = |handle: &DownloadHandle| handle.wire_bytes.load(Ordering::Relaxed);
     let received_before = received(&handle);
     let mut reader = DownloadReader::new(handle, NarEncoding::Plain, from..u64::MAX);
@@ -135,18 +135,18 @@ async fn read_from_download(
     let is_progressing = !reply.chunks.is_empty() || received(reader.handle()) > received_before;
     // `AllSoFar` tells the peer that waiting is worthwhile, as this node is fetching the NAR for its own client anyway.
     if is_progressing && has_capacity && reader.handle().has_client() {
-        Some(PullReply::AllSoFar(reply.chunks))
+        Some(NarPartReply::AllSoFar(reply.chunks))
     } else {
-        Some(PullReply::Chunks(reply.chunks))
+        Some(NarPartReply::Chunks(reply.chunks))
     }
 }
 
 /// Returns the next chunks of a stored NAR, or `None` if it is not stored. This blocks on the disk.
 fn read_from_store(
     store: &Store,
-    pull: PullRequest,
+    pull: NarPartRequest,
     len_max: u64,
-) -> Result<Option<PullReply>, StoreError> {
+) -> Result<Option<NarPartReply>, StoreError> {
     let Some(nar) = store.open_nar(&pull.nar)? else {
         return Ok(None);
     };
@@ -164,13 +164,13 @@ fn read_from_store(
             _ => compress_chunk(&decode_frame(&frame, raw_len).ok()?[skipped as usize..]),
         });
         let Some(chunk) = chunk else {
-            return Ok(Some(PullReply::Unavailable));
+            return Ok(Some(NarPartReply::Unavailable));
         };
         if !reply.push(chunk) {
             break;
         }
     }
-    Ok(Some(PullReply::Chunks(reply.chunks)))
+    Ok(Some(NarPartReply::Chunks(reply.chunks)))
 }
 
 fn compress_chunk(plain: &[u8]) -> Option<PulledChunk> {

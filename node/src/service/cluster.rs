@@ -17,7 +17,7 @@ use crate::builds::BuildAdvisor;
 use crate::builds::own::BuildWatcher;
 use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::error::ClusterError;
+use crate::cluster::error::ClusterStartError;
 use crate::cluster::files::{ClusterFiles, Credentials, NAMES};
 use crate::cluster::membership::members::MemberRegistry;
 use crate::cluster::network::addresses::AddressBook;
@@ -126,7 +126,7 @@ impl Cluster {
         checker: &Arc<BucketChecker>,
         credentials: Credentials,
         start_reason: StartReason,
-    ) -> Result<(Self, ReactorQueues), ClusterError> {
+    ) -> Result<(Self, ReactorQueues), ClusterStartError> {
         let local = &jobs.local;
         let tasks = ClusterTasks::default();
         let id = credentials.genesis.cluster_id();
@@ -373,7 +373,7 @@ impl Cluster {
 fn open_files(
     local: &LocalNode,
     id: ClusterId,
-) -> Result<(Option<Arc<SharedBucket>>, NodeNames), ClusterError> {
+) -> Result<(Option<Arc<SharedBucket>>, NodeNames), ClusterStartError> {
     let files = ClusterFiles::new(&local.data);
     let endpoint = local.config.s3.as_ref().and_then(|s3| s3.endpoint.as_ref());
     let endpoint = endpoint.map(ToString::to_string).unwrap_or_default();

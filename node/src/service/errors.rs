@@ -10,7 +10,7 @@ use crate::auth::token_store::TokenStoreError;
 use crate::caches::CacheError;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::membership::members::IssueError;
+use crate::cluster::membership::members::MemberAdminError;
 use crate::cluster::paths::retention::uses::ExpireError;
 use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::CommitError;
@@ -69,14 +69,14 @@ impl From<CommitError> for Failure {
     }
 }
 
-impl From<IssueError> for Failure {
-    fn from(error: IssueError) -> Self {
+impl From<MemberAdminError> for Failure {
+    fn from(error: MemberAdminError) -> Self {
         match &error {
-            IssueError::NotAnIssuer => Self::new(ErrorKind::NotIssuer, error),
-            IssueError::Invite(_) | IssueError::Ticket(_) | IssueError::OtherKey => {
-                Self::bad_request(error)
-            }
-            IssueError::File(_) => Self::internal(error),
+            MemberAdminError::NotAnIssuer => Self::new(ErrorKind::NotIssuer, error),
+            MemberAdminError::Invite(_)
+            | MemberAdminError::Ticket(_)
+            | MemberAdminError::OtherKey => Self::bad_request(error),
+            MemberAdminError::File(_) => Self::internal(error),
         }
     }
 }

@@ -7,7 +7,7 @@ use attic_p2p::wire::{CREDIT_WINDOW, ChunkRange, RequestPriority};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::cluster::network::request::EnterCrowd;
+use crate::cluster::network::request::JoinSpeedTestQueue;
 use crate::exchange::link::{DataRequest, ReplyBody};
 use crate::tests::member::{TestMember, founder_reader_outsider};
 use crate::tests::world::{ServingMode, noise};
@@ -25,7 +25,7 @@ async fn a_holder_tells_each_neighbour_its_queue_position() {
     let ([holder, first, second], _) = founder_reader_outsider().await;
     let queue_position = async |requester: &TestMember| {
         let cluster = requester.cluster();
-        let reply = cluster.context.call(holder.id(), EnterCrowd).await;
+        let reply = cluster.context.call(holder.id(), JoinSpeedTestQueue).await;
         reply.ok().map(|crowd| (crowd.others, crowd.ahead))
     };
     let polling = async {

@@ -15,7 +15,7 @@ use proptest::test_runner::RngSeed;
 use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{
-    PeerQuery, PeerReply, PullReply, PullRequest, PulledChunk, SignReply,
+    NarPartReply, NarPartRequest, PeerQuery, PeerReply, PulledChunk, SignReply,
 };
 use crate::fuzz;
 use crate::http::condition::{RangeSelection, select_range};
@@ -49,7 +49,7 @@ fn query() -> impl Strategy<Value = PeerQuery> {
                 cache,
                 hashes: vec![hash; count],
             },
-            PeerQuery::Pull(PullRequest {
+            PeerQuery::Pull(NarPartRequest {
                 cache,
                 hash,
                 nar,
@@ -105,7 +105,7 @@ fn reply() -> impl Strategy<Value = PeerReply> {
                 text.clone(),
             ]))),
             PeerReply::Sign(SignReply::Refused(text)),
-            PeerReply::Pull(PullReply::Chunks(vec![PulledChunk { raw_len, frame }])),
+            PeerReply::Pull(NarPartReply::Chunks(vec![PulledChunk { raw_len, frame }])),
         ])
     })
 }

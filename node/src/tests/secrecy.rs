@@ -24,7 +24,7 @@ use crate::caches::nar_file::NarFile;
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
-    AttachmentRequest, BucketServeRequest, KeepRequest, PeerQuery, PeerReply, PullRequest,
+    BucketServeRequest, KeepAttachmentsRequest, KeepRequest, NarPartRequest, PeerQuery, PeerReply,
     PushedByQuery, SecretText, SignRequest,
 };
 use crate::exchange::announced::AnnouncedNar;
@@ -426,12 +426,12 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
         }),
         PeerQuery::Keep(keep(false)),
         PeerQuery::Keep(keep(true)),
-        PeerQuery::KeepAttachments(AttachmentRequest {
+        PeerQuery::KeepAttachments(KeepAttachmentsRequest {
             cache,
             attachments: vec![(hash, LOG.to_owned())],
             is_parting: true,
         }),
-        PeerQuery::Pull(PullRequest {
+        PeerQuery::Pull(NarPartRequest {
             cache,
             hash,
             nar,

@@ -55,13 +55,13 @@ pub(crate) struct LogFiles {
     files_to_delete: Vec<PathBuf>,
     /// Whether a change should be synced although nobody waits for it.
     is_sync_requested: bool,
-    staged: Option<StagedWrite>,
+    staged: Option<StagedOwnSegment>,
     /// Caches decoded segments. Each step of a download reads the path's record, which would hash its segment again.
     decoded: RefCell<ExpiringMap<(NodeId, u64), Segment>>,
 }
 
 /// This node's next segment, which waits for [`LogFiles::sync_due`] to write and sync it.
-struct StagedWrite {
+struct StagedOwnSegment {
     seq: u64,
     bytes: Bytes,
     /// Whether the other logs must be synced first, because the segment depends on them.
@@ -243,7 +243,7 @@ impl LogStore for LogFiles {
         if segment.head().kind != SegmentKind::Append {
             self.reserve.check(bytes.len()).map_err(at(self.own, seq))?;
         }
-        self.staged = Some(StagedWrite {
+        self.staged = Some(StagedOwnSegment {
             seq,
             bytes: bytes.clone(),
             relies_on_others,

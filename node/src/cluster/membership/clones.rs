@@ -24,7 +24,7 @@ use crate::sys::file::FileError;
 use crate::sys::random::random;
 use crate::sys::worker::Worker;
 
-/// Collects the evidence of a clone. [`CloneGate`] feeds it each handshake; publishing and `status` query it.
+/// Collects the evidence of a clone. [`CloneDetectingGate`] feeds it each handshake; publishing and `status` query it.
 pub(crate) struct CloneTracker {
     files: ClusterFiles,
     state: Mutex<CloneEvidence>,
@@ -142,12 +142,12 @@ impl Worker for CloneWatcher {
 }
 
 /// Wraps the *gate* that admits or refuses peers in the handshake, and adds the signed notes to its messages.
-pub(crate) struct CloneGate<G> {
+pub(crate) struct CloneDetectingGate<G> {
     pub(crate) inner: G,
     pub(crate) clones: Arc<CloneTracker>,
 }
 
-impl<G: AdmissionGate> AdmissionGate for CloneGate<G> {
+impl<G: AdmissionGate> AdmissionGate for CloneDetectingGate<G> {
     fn hello(&self, remote: NodeId) -> Vec<u8> {
         let mut hello = self.inner.hello(remote);
         self.clones.state.lock().starts.append(remote, &mut hello);

@@ -189,18 +189,18 @@ impl MemberRegistry {
         self.cluster_key.read().clone()
     }
 
-    pub(crate) fn admin_key(&self) -> Result<ClusterKey, IssueError> {
-        let key = self.cluster_key().ok_or(IssueError::NotAnIssuer)?;
+    pub(crate) fn admin_key(&self) -> Result<ClusterKey, MemberAdminError> {
+        let key = self.cluster_key().ok_or(MemberAdminError::NotAnIssuer)?;
         if !self.is_admin() {
-            return Err(IssueError::NotAnIssuer);
+            return Err(MemberAdminError::NotAnIssuer);
         }
         Ok(key)
     }
 
     /// Saves the cluster key. Blocks on the disk.
-    pub(crate) fn install_cluster_key(&self, key: ClusterKey) -> Result<(), IssueError> {
+    pub(crate) fn install_cluster_key(&self, key: ClusterKey) -> Result<(), MemberAdminError> {
         if key.public() != self.view().genesis.cluster_key {
-            return Err(IssueError::OtherKey);
+            return Err(MemberAdminError::OtherKey);
         }
         self.files.write_cluster_key(&key)?;
         *self.cluster_key.write() = Some(key);
@@ -370,7 +370,7 @@ impl MemberRegistry {
     pub(crate) fn sign_revocation(
         &self,
         subject: RevokeTarget,
-    ) -> Result<Signed<Revocation>, IssueError> {
+    ) -> Result<Signed<Revocation>, MemberAdminError> {
         let revocation = Revocation::new(self.cluster(), subject, now());
         Ok(Signed::new(revocation, &self.admin_key()?))
     }
@@ -422,7 +422,7 @@ impl MemberRegistry {
         terms: InviteTerms,
         uses: Option<u32>,
         addresses: Vec<NodeAddress>,
-    ) -> Result<Ticket, IssueError> {
+    ) -> Result<Ticket, MemberAdminError> {
         let cluster_key = &self.admin_key()?;
         let Some(uses) = uses else {
             let ticket = open_ticket(cluster_key, self.genesis(), terms.clone(), addresses)?;
@@ -662,7 +662,7 @@ pub(crate) fn now() -> UnixTime {
 
 /// The reason why a ticket or a revocation was not issued, or a cluster key was not accepted.
 #[derive(Debug, Error)]
-pub(crate) enum IssueError {
+pub(crate) enum MemberAdminError {
     #[error("only an administrator of the cluster can do this")]
     NotAnIssuer,
     #[error("this is the key of another cluster")]

@@ -158,18 +158,22 @@ pub(crate) fn ticket_addresses(
             peer_addresses(&peer).into_iter().partition(is_circuit);
         let best = direct
             .iter()
-            .min_by_key(|address| Reachability::of(&peer, address));
+            .min_by_key(|address| AddressDialRank::of(&peer, address));
         if let Some(best) = best {
-            let reach = Reachability::of(&peer, best);
+            let reach = AddressDialRank::of(&peer, best);
             let mut chosen = vec![best.clone()];
             let public = public_addresses(&[&chosen[..], &direct].concat());
-            if reach <= Reachability::Public && !public.is_empty() {
+            if reach <= AddressDialRank::Public && !public.is_empty() {
                 chosen = public;
             }
             others.push((reach, peer.node, chosen));
         }
         for circuit in circuits.into_iter().take(1) {
-            others.push((Reachability::of(&peer, &circuit), peer.node, vec![circuit]));
+            others.push((
+                AddressDialRank::of(&peer, &circuit),
+                peer.node,
+                vec![circuit],
+            ));
         }
     }
     // A temporary member is a CI job, which will be gone when the ticket is used.
@@ -186,7 +190,7 @@ pub(crate) fn ticket_addresses(
             known.extend(contact.addresses.iter().cloned());
         }
         let chosen = public_addresses(&known);
-        (!chosen.is_empty()).then_some((Reachability::PublicOffline, node, chosen))
+        (!chosen.is_empty()).then_some((AddressDialRank::PublicOffline, node, chosen))
     });
     others.extend(offline);
     others.sort_by_key(|(reach, ..)| *reach);
@@ -210,7 +214,7 @@ pub(crate) fn ticket_addresses(
 
 /// How likely it is that a peer's address can be dialed from another network, the most likely first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Reachability {
+enum AddressDialRank {
     /// The address is public, and this node has dialed it from outside the peer's LAN.
     PublicRemote,
     PublicDialed,
@@ -224,7 +228,7 @@ enum Reachability {
     Failed,
 }
 
-impl Reachability {
+impl AddressDialRank {
     fn of(peer: &PeerInfo, address: &Multiaddr) -> Self {
         let is_dialed = peer.is_dialable && peer.addresses.first() == Some(address);
         let is_remote = is_dialed && peer.tier != SourceTier::Lan;

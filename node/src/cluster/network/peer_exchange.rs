@@ -185,9 +185,9 @@ pub(crate) fn random_index() -> usize {
 
 /// The addresses received for members that are still missing.
 #[derive(Default)]
-struct ReceivedAddresses(BTreeMap<Multiaddr, AddressReport>);
+struct ReceivedAddresses(BTreeMap<Multiaddr, AddressAttribution>);
 
-struct AddressReport {
+struct AddressAttribution {
     member: NodeId,
     first_sender: NodeId,
 }
@@ -227,7 +227,7 @@ impl ReceivedAddresses {
         if self.0.len() >= RECEIVED_MAX || by_sender >= PER_PEER_MAX {
             return false;
         }
-        let report = AddressReport {
+        let report = AddressAttribution {
             member,
             first_sender: sender,
         };

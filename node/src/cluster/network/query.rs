@@ -50,7 +50,7 @@ pub(crate) enum PeerQuery {
     /// Requests the peer's own peers and their listen addresses.
     Peers,
     /// Requests chunks of a NAR that the peer gets from an upstream cache, or has asked the sender to sign.
-    Pull(PullRequest),
+    Pull(NarPartRequest),
     /// Requests the peer's time.
     Clock,
     /// Requests that the peer keeps at most [`HASHES_MAX`] paths that it has. Only older versions send or get it.
@@ -88,7 +88,7 @@ pub(crate) enum PeerQuery {
     /// Requests that the peer keeps paths, and fetches those that it is missing.
     Keep(KeepRequest),
     /// Requests that the peer keeps build logs and realisations, if it has that ability. The reply is a `Keep`.
-    KeepAttachments(AttachmentRequest),
+    KeepAttachments(KeepAttachmentsRequest),
     /// Queries which of at most [`PRIVATE_MAX`] paths are private, if the peer has that ability.
     FindPrivate(Vec<StorePathHash>),
     /// Requests the peer's health, for an administrator.
@@ -121,7 +121,7 @@ pub(crate) struct BucketServeRequest {
 
 /// A request that the receiver keeps copies of attachments, which are build logs and realisations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AttachmentRequest {
+pub(crate) struct KeepAttachmentsRequest {
     pub(crate) cache: CacheId,
     /// The path and the key of each attachment, for at most [`HASHES_MAX`] attachments.
     pub(crate) attachments: Vec<(StorePathHash, String)>,
@@ -156,7 +156,7 @@ pub(crate) enum PeerReply {
     Renew(Option<Bytes>),
     /// At most [`PEERS_MAX`] peers.
     Peers(Vec<PeerAddresses>),
-    Pull(PullReply),
+    Pull(NarPartReply),
     Clock(u64),
     /// For each path, whether it will be kept.
     LegacyPromise(Vec<bool>),
@@ -304,7 +304,7 @@ impl PeerReply {
 
 /// A request for the next chunks of a NAR, which the peer may still be receiving itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PullRequest {
+pub(crate) struct NarPartRequest {
     pub(crate) cache: CacheId,
     /// The path that the NAR belongs to.
     pub(crate) hash: StorePathHash,
@@ -314,7 +314,7 @@ pub(crate) struct PullRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PullReply {
+pub(crate) enum NarPartReply {
     /// The peer cannot supply the NAR.
     Unavailable,
     /// These are the next chunks, in order. The list is empty if no chunk is ready yet.
@@ -324,7 +324,7 @@ pub(crate) enum PullReply {
     AllSoFar(Vec<PulledChunk>),
 }
 
-impl PullReply {
+impl NarPartReply {
     /// Returns the total length of the compressed chunks.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
@@ -447,7 +447,7 @@ mod tests {
         query(PeerQuery::Sync(ab()), "00026162");
         query(PeerQuery::Renew { certificate: ab() }, "03026162");
         query(PeerQuery::Peers, "04");
-        let pull = PullRequest {
+        let pull = NarPartRequest {
             cache,
             hash,
             nar: NarHash::from_bytes([3; 32]),
@@ -500,15 +500,18 @@ mod tests {
         reply(PeerReply::Renew(Some(ab())), "0301026162");
         let peers = PeerReply::Peers(vec![peer()]);
         reply(peers, &format!("0401{three}0108040a000001061e42"));
-        reply(PeerReply::Pull(PullReply::Unavailable), "0500");
+        reply(PeerReply::Pull(NarPartReply::Unavailable), "0500");
         let raw_len = 300;
         let frame = ab();
         let chunks = vec![PulledChunk { raw_len, frame }];
         reply(
-            PeerReply::Pull(PullReply::Chunks(chunks)),
+            PeerReply::Pull(NarPartReply::Chunks(chunks)),
             "050101ac02026162",
         );
-        reply(PeerReply::Pull(PullReply::AllSoFar(Vec::new())), "050200");
+        reply(
+            PeerReply::Pull(NarPartReply::AllSoFar(Vec::new())),
+            "050200",
+        );
         reply(PeerReply::Clock(300), "06ac02");
         reply(PeerReply::LegacyPromise(vec![true, false]), "07020100");
         reply(PeerReply::Sign(SignReply::Working), "0800");
@@ -557,7 +560,7 @@ mod tests {
             is_handover: true,
             frontiers: Vec::new(),
         };
-        let attachments = AttachmentRequest {
+        let attachments = KeepAttachmentsRequest {
             cache,
             attachments: vec![(hash, ab())],
             is_parting: true,

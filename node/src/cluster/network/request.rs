@@ -16,8 +16,9 @@ use crate::api::health::HealthReport;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
-    AttachmentRequest, BucketServeRequest, KeepRequest, PeerAddresses, PeerQuery, PeerReply,
-    PrivateMatches, PullReply, PullRequest, PushedByQuery, SecretText, SignReply, SignRequest,
+    BucketServeRequest, KeepAttachmentsRequest, KeepRequest, NarPartReply, NarPartRequest,
+    PeerAddresses, PeerQuery, PeerReply, PrivateMatches, PushedByQuery, SecretText, SignReply,
+    SignRequest,
 };
 use crate::exchange::speed_test_queue::SpeedTestPosition;
 
@@ -215,10 +216,10 @@ request! {
 }
 
 /// Queries which of these paths belong to private caches. The response is `None` if the member cannot tell.
-pub(crate) struct FindPrivate(pub(crate) Vec<StorePathHash>);
+pub(crate) struct FindPrivatePaths(pub(crate) Vec<StorePathHash>);
 request! {
-    FindPrivate => Option<PrivateMatches>, CONNECTED_ONLY;
-    send FindPrivate(hashes) => PeerQuery::FindPrivate(hashes);
+    FindPrivatePaths => Option<PrivateMatches>, CONNECTED_ONLY;
+    send FindPrivatePaths(hashes) => PeerQuery::FindPrivate(hashes);
     receive PeerReply::FindPrivate(matches) => matches;
 }
 
@@ -249,7 +250,7 @@ request! {
 }
 
 request! {
-    PullRequest => PullReply, PULL;
+    NarPartRequest => NarPartReply, PULL;
     send pull => PeerQuery::Pull(pull);
     receive PeerReply::Pull(pulled) => pulled;
 }
@@ -301,7 +302,7 @@ request! {
 }
 
 request! {
-    AttachmentRequest => Vec<KeepReply>, CONNECTED_ONLY;
+    KeepAttachmentsRequest => Vec<KeepReply>, CONNECTED_ONLY;
     send request => PeerQuery::KeepAttachments(request);
     receive PeerReply::Keep(decisions) => decisions;
 }
@@ -318,21 +319,21 @@ request! {
     receive PeerReply::InBucket(paths) => paths;
 }
 
-pub(crate) struct ReportDamage(pub(crate) Vec<PackId>);
+pub(crate) struct ReportDamagedPacks(pub(crate) Vec<PackId>);
 request! {
-    ReportDamage => (), DIALING;
-    send ReportDamage(packs) => PeerQuery::Damaged(packs);
+    ReportDamagedPacks => (), DIALING;
+    send ReportDamagedPacks(packs) => PeerQuery::Damaged(packs);
     receive PeerReply::Damaged => ();
 }
 
 /// Requests that an older member fetches paths. The response is how many it accepts, counted from the first.
-pub(crate) struct LegacyFetchPaths {
+pub(crate) struct LegacyCopyRequest {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,
 }
 request! {
-    LegacyFetchPaths => u32, CONNECTED_ONLY;
-    send LegacyFetchPaths { cache, hashes } => PeerQuery::LegacyFetchPaths { cache, hashes };
+    LegacyCopyRequest => u32, CONNECTED_ONLY;
+    send LegacyCopyRequest { cache, hashes } => PeerQuery::LegacyFetchPaths { cache, hashes };
     receive PeerReply::LegacyFetchPaths { accepted } => accepted;
 }
 
@@ -348,13 +349,13 @@ request! {
 }
 
 /// Queries which of these paths an older member stores.
-pub(crate) struct ListStoredPaths {
+pub(crate) struct LegacyFindStoredPaths {
     pub(crate) cache: CacheId,
     pub(crate) hashes: Vec<StorePathHash>,
 }
 request! {
-    ListStoredPaths => Vec<PathRecord>, CONNECTED_ONLY;
-    send ListStoredPaths { cache, hashes } => PeerQuery::Paths { cache, hashes };
+    LegacyFindStoredPaths => Vec<PathRecord>, CONNECTED_ONLY;
+    send LegacyFindStoredPaths { cache, hashes } => PeerQuery::Paths { cache, hashes };
     receive PeerReply::Paths(messages) => decode_records(messages);
 }
 
@@ -380,10 +381,10 @@ request! {
 }
 
 #[derive(Clone)]
-pub(crate) struct EnterCrowd;
+pub(crate) struct JoinSpeedTestQueue;
 request! {
-    EnterCrowd => SpeedTestPosition, CONNECTED_ONLY;
-    send EnterCrowd => PeerQuery::EnterCrowd;
+    JoinSpeedTestQueue => SpeedTestPosition, CONNECTED_ONLY;
+    send JoinSpeedTestQueue => PeerQuery::EnterCrowd;
     receive PeerReply::EnterCrowd(position) => position;
 }
 

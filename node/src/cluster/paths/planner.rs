@@ -49,7 +49,7 @@ pub(crate) struct PathPlanner {
 }
 
 /// The planned actions that the planner has not executed, and that a background job must handle.
-pub(crate) type ActionsLeft = Vec<(StorePathHash, PathAction)>;
+pub(crate) type DeferredActions = Vec<(StorePathHash, PathAction)>;
 
 /// The paths of a batch that could not be planned, and the last error.
 pub(crate) struct PlanFailure {
@@ -130,10 +130,10 @@ impl PathPlanner {
     /// as shared again. After an error, the next attempt starts from the beginning.
     pub(crate) fn rejoin(&self, cache: &SharedCache) -> Result<(), ShareError> {
         let local = &self.context.local;
-        let mut remaining = ActionsLeft::new();
+        let mut remaining = DeferredActions::new();
         for_each_page(local, cache, |rows| {
             let inspector = self.inspector(cache, PlanTrigger::Rejoin);
-            let mut actions = ActionsLeft::new();
+            let mut actions = DeferredActions::new();
             for row in rows {
                 actions.extend(self.plan_path(&inspector, *row.info.path.hash())?);
             }
@@ -155,7 +155,7 @@ impl PathPlanner {
         id: CacheId,
         hashes: &[StorePathHash],
         trigger: PlanTrigger,
-    ) -> ActionsLeft {
+    ) -> DeferredActions {
         let (remaining, failure) = self.try_plan_paths(id, hashes, trigger);
         if let Some(PlanFailure { error, .. }) = failure {
             tracing::error!(cause = chain(&error), "plan a path");
@@ -169,8 +169,8 @@ impl PathPlanner {
         id: CacheId,
         hashes: &[StorePathHash],
         trigger: PlanTrigger,
-    ) -> (ActionsLeft, Option<PlanFailure>) {
-        let mut remaining = ActionsLeft::new();
+    ) -> (DeferredActions, Option<PlanFailure>) {
+        let mut remaining = DeferredActions::new();
         if hashes.is_empty() {
             return (remaining, None);
         }
@@ -259,7 +259,7 @@ impl PathPlanner {
         &self,
         inspector: &PathInspector<'_>,
         hash: StorePathHash,
-    ) -> Result<ActionsLeft, ShareError> {
+    ) -> Result<DeferredActions, ShareError> {
         let cache = inspector.cache;
         let store = &self.context.local.store;
         let row = store.listed_path(&cache.name, &hash)?;
@@ -274,7 +274,7 @@ impl PathPlanner {
         if !actions.contains(&PathAction::ReportUnrecorded) {
             self.unrecorded.lock().remove(&(cache.id, hash));
         }
-        let mut remaining = ActionsLeft::new();
+        let mut remaining = DeferredActions::new();
         for action in actions {
             if let Some(action) = self.execute(cache, hash, row.as_ref(), action)? {
                 remaining.push((hash, action));
@@ -330,7 +330,11 @@ impl PathPlanner {
     }
 
     /// Executes all `Announce` actions in one batch, because each write to the outbox costs an fsync.
-    fn announce(&self, cache: &SharedCache, actions: &mut ActionsLeft) -> Result<(), ShareError> {
+    fn announce(
+        &self,
+        cache: &SharedCache,
+        actions: &mut DeferredActions,
+    ) -> Result<(), ShareError> {
         let hashes = paths_to_announce(actions);
         if !hashes.is_empty() {
             self.announcer.repeat(cache, &hashes)?;
@@ -339,7 +343,7 @@ impl PathPlanner {
         Ok(())
     }
 
-    fn enqueue(&self, id: CacheId, remaining: ActionsLeft, cause: AnnounceCause) {
+    fn enqueue(&self, id: CacheId, remaining: DeferredActions, cause: AnnounceCause) {
         let queue = &self.promises.queue;
         for (hash, action) in remaining {
             match action {
@@ -350,7 +354,7 @@ impl PathPlanner {
     }
 }
 
-fn paths_to_announce(actions: &ActionsLeft) -> Vec<StorePathHash> {
+fn paths_to_announce(actions: &DeferredActions) -> Vec<StorePathHash> {
     actions
         .iter()
         .filter(|(_, action)| *action == PathAction::Announce)

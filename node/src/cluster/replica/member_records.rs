@@ -21,7 +21,7 @@ use crate::sys::interfaces;
 ///
 /// The cluster's event loop, the jobs in `jobs/member/` and the membership commands call it. After a departure, it
 /// sends no more heartbeats. The methods block, so async code calls them through [`HasLogWriter::blocking`].
-pub(crate) struct MemberRecords {
+pub(crate) struct MemberAnnouncer {
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) members: Arc<MemberRegistry>,
     pub(crate) view: DirectoryView,
@@ -31,7 +31,7 @@ pub(crate) struct MemberRecords {
     has_left: AtomicBool,
 }
 
-impl MemberRecords {
+impl MemberAnnouncer {
     pub(crate) fn new(
         writer: Arc<LogWriter>,
         members: Arc<MemberRegistry>,
@@ -125,7 +125,7 @@ impl MemberRecords {
     }
 }
 
-impl HasLogWriter for MemberRecords {
+impl HasLogWriter for MemberAnnouncer {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

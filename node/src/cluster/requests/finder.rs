@@ -4,7 +4,7 @@
 //! Peers are queried if the directory does not have the path, or no *holder* (a member with its NAR) is connected.
 //! Concurrent callers share one query per path, and their queries share one request per peer. At the deadline the
 //! caller gets a miss, but the query continues so that a retry sees its result. A miss does not wait for a distant peer
-//! that is [*quiet*](PushNotices), which means that it has reported no recent push, so that the directory should have
+//! that is [*quiet*](PushWatchRegistry), which means that it has reported no recent push, so that the directory should have
 //! all its paths. Nor does it wait for a peer that keeps replying late, except just after a push to that peer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,7 +28,7 @@ use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::LookUpPaths;
-use crate::cluster::requests::push_notices::PushNotices;
+use crate::cluster::requests::push_notices::PushWatchRegistry;
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::sys::clock::unix_now;
 use crate::sys::log::REQUEST_SPAN_TARGET;
@@ -41,7 +41,7 @@ pub(crate) struct PathFinder {
     /// Delays misses just after startup, until this node has contacted the other members.
     pub(crate) sync: StartupSync,
     pub(crate) deadline: Duration,
-    pub(crate) notices: Arc<PushNotices>,
+    pub(crate) notices: Arc<PushWatchRegistry>,
     pub(crate) state: Arc<Mutex<FinderState>>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct FinderState {
     unsent: Vec<PathQuery>,
     is_sending: bool,
     /// Peer replies that the directory may not reflect yet, newest last.
-    results: VecDeque<QueryResult>,
+    results: VecDeque<CachedPeerRecord>,
     /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<PathKey, Instant>,
     /// The NARs that a connected peer has failed to deliver to a waiting client. A peer's next hit clears its entries.
@@ -64,7 +64,7 @@ pub(crate) struct FinderState {
 }
 
 /// A path record received from a peer.
-struct QueryResult {
+struct CachedPeerRecord {
     record: Arc<PathRecord>,
     from: NodeId,
     at: Instant,
@@ -391,7 +391,7 @@ struct PathQuery {
 struct QuerySender {
     context: ClusterContext,
     state: Arc<Mutex<FinderState>>,
-    notices: Arc<PushNotices>,
+    notices: Arc<PushWatchRegistry>,
     late_after: Duration,
 }
 
@@ -532,7 +532,8 @@ impl FinderState {
             self.results.pop_front();
         }
         let at = Instant::now();
-        self.results.push_back(QueryResult { record, from, at });
+        self.results
+            .push_back(CachedPeerRecord { record, from, at });
     }
 }
 

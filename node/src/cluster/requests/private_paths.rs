@@ -12,7 +12,7 @@ use futures::future::join_all;
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PRIVATE_MAX, PrivateMatches};
-use crate::cluster::network::request::FindPrivate;
+use crate::cluster::network::request::FindPrivatePaths;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
@@ -51,7 +51,10 @@ impl ClusterContext {
     async fn query_member(&self, node: NodeId, hashes: &[StorePathHash]) -> Option<PrivateMatches> {
         let mut matches = PrivateMatches::default();
         for part in hashes.chunks(PRIVATE_MAX) {
-            let more = self.call(node, FindPrivate(part.to_vec())).await.ok()??;
+            let more = self
+                .call(node, FindPrivatePaths(part.to_vec()))
+                .await
+                .ok()??;
             matches = merge_replies(matches, more);
         }
         Some(matches)

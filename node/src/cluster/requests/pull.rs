@@ -16,15 +16,15 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{PullReply, PullRequest};
+use crate::cluster::network::query::{NarPartReply, NarPartRequest};
 use crate::exchange::ChunkExchange;
 use crate::sys::pipe::PipeMessage;
 
 /// The parameters for reading one NAR from one peer.
-pub(crate) struct NarPull<'a> {
+pub(crate) struct NarPullParams<'a> {
     pub(crate) node: NodeId,
     /// The first request. Its `from` is an offset in the uncompressed NAR, which advances with each reply.
-    pub(crate) pull: PullRequest,
+    pub(crate) pull: NarPartRequest,
     pub(crate) nar_size: u64,
     /// This channel receives the compressed frames.
     pub(crate) frames: &'a Sender<PipeMessage>,
@@ -42,7 +42,7 @@ pub(crate) struct TimeLimit {
     pub(crate) peer_download: Duration,
 }
 
-/// Streams NARs from peers by sending a series of [`PullRequest`]s.
+/// Streams NARs from peers by sending a series of [`NarPartRequest`]s.
 pub(crate) struct PullClient {
     pub(crate) context: ClusterContext,
     pub(crate) exchange: ChunkExchange,
@@ -50,7 +50,7 @@ pub(crate) struct PullClient {
 
 impl PullClient {
     /// Streams a NAR from a peer until it is complete or the reader is gone.
-    pub(crate) async fn pull_nar(&self, nar: NarPull<'_>) -> Result<(), &'static str> {
+    pub(crate) async fn pull_nar(&self, nar: NarPullParams<'_>) -> Result<(), &'static str> {
         let mut pull = nar.pull;
         let nar_size = nar.nar_size;
         let mut progress = PullProgress::new(Instant::now(), pull.from, nar_size, nar.time_limit);
@@ -65,9 +65,9 @@ impl PullClient {
                 .traffic()
                 .add_received(nar.node, pulled.bytes());
             let (chunks, is_peer_waiting) = match pulled {
-                PullReply::Unavailable => return Err("the peer does not have it"),
-                PullReply::Chunks(chunks) => (chunks, false),
-                PullReply::AllSoFar(chunks) => (chunks, true),
+                NarPartReply::Unavailable => return Err("the peer does not have it"),
+                NarPartReply::Chunks(chunks) => (chunks, false),
+                NarPartReply::AllSoFar(chunks) => (chunks, true),
             };
             let is_empty = chunks.is_empty();
             for chunk in chunks {

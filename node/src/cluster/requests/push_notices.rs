@@ -19,7 +19,7 @@ use crate::cluster::network::request::{NotifyPushing, WatchPushes};
 use crate::sys::task::spawn;
 
 /// Tracks both the peers that this node watches, for `PathFinder`, and the peers that watch it, for pushes.
-pub(crate) struct PushNotices {
+pub(crate) struct PushWatchRegistry {
     context: ClusterContext,
     watches: Mutex<BTreeMap<NodeId, PeerPushWatch>>,
     own: Mutex<LocalPushState>,
@@ -45,7 +45,7 @@ struct PushWatcher {
     notified_at: Option<Instant>,
 }
 
-impl PushNotices {
+impl PushWatchRegistry {
     pub(crate) fn new(context: ClusterContext) -> Self {
         Self {
             context,

@@ -19,7 +19,7 @@ use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::network::query::AttachmentRequest;
+use crate::cluster::network::query::KeepAttachmentsRequest;
 use crate::cluster::network::request::FetchBlob;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::replica::change_error::{ShareError, log_failure};
@@ -203,7 +203,7 @@ impl AttachmentCopier {
                     begin_searches(&self.attachments.promises, id, versions, goal).await;
                 let searches = run_searches(searches, batch, |node, items| {
                     let attachments = items.into_iter().map(|(version, key)| (version.hash, key));
-                    let request = AttachmentRequest {
+                    let request = KeepAttachmentsRequest {
                         cache: id,
                         attachments: attachments.collect(),
                         is_parting: goal == SearchReason::Leave,
@@ -261,7 +261,7 @@ impl AttachmentCopier {
         &self,
         members: &CacheMembers,
         node: NodeId,
-        request: AttachmentRequest,
+        request: KeepAttachmentsRequest,
     ) -> Vec<KeepReply> {
         let count = request.attachments.len();
         if members.supports_attachments(node)
@@ -278,7 +278,7 @@ impl AttachmentCopier {
     pub(crate) fn reply_to_request(
         self: &Arc<Self>,
         from: NodeId,
-        request: AttachmentRequest,
+        request: KeepAttachmentsRequest,
     ) -> Result<Vec<KeepReply>, ShareError> {
         let ClusterContext { local, view, .. } = &self.context;
         let mut replies = vec![KeepReply::Declined; request.attachments.len()];

@@ -18,7 +18,7 @@ use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::eviction::{is_standalone, needs_handover};
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::paths::promises::PromiseLedger;
-use crate::cluster::paths::promises::capacity::HandoverRound;
+use crate::cluster::paths::promises::capacity::HandoverRoundResult;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::requester::PromiseRequester;
@@ -44,8 +44,8 @@ impl HandoverJob {
     }
 
     /// Hands paths over in the given order, until `excess` bytes are freed or in transfer.
-    async fn hand_over(&self, paths: Vec<ProtectedPath>, excess: u64) -> HandoverRound {
-        let mut round = HandoverRound::default();
+    async fn hand_over(&self, paths: Vec<ProtectedPath>, excess: u64) -> HandoverRoundResult {
+        let mut round = HandoverRoundResult::default();
         let mut paths = paths.into_iter().peekable();
         while round.freed_bytes + round.moving_bytes < excess && paths.peek().is_some() {
             let mut batch: BTreeMap<CacheId, Vec<ProtectedPath>> = BTreeMap::new();
@@ -95,7 +95,7 @@ impl Worker for HandoverJob {
         let (excess, paths) = match promises.blocking(find_handover_candidates).await {
             Ok(Some(due)) => due,
             none_or_error => {
-                capacity.record_round(HandoverRound::default());
+                capacity.record_round(HandoverRoundResult::default());
                 capacity.wake_pushes();
                 self.pause = until_next_second();
                 return none_or_error.map(|_| self.pause);

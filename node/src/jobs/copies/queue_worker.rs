@@ -17,7 +17,7 @@ use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::planner::{ActionsLeft, PathPlanner, PlanFailure};
+use crate::cluster::paths::planner::{DeferredActions, PathPlanner, PlanFailure};
 use crate::cluster::replica::change_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::attachments::AttachmentCopier;
@@ -129,7 +129,7 @@ impl PathQueueWorker {
     }
 
     /// Groups the actions by kind, because one request can name many paths, and executes them.
-    async fn execute_actions(&self, id: CacheId, remaining: ActionsLeft) -> RetryBackoffs {
+    async fn execute_actions(&self, id: CacheId, remaining: DeferredActions) -> RetryBackoffs {
         let mut batch = ActionBatch::default();
         let mut unwanted = Vec::new();
         let mut retries = RetryBackoffs::new();

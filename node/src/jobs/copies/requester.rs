@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepRequest;
 use crate::cluster::network::request::{
-    CheckIsLeaving, LegacyFetchPaths, LegacyPromisePaths, ListStoredPaths,
+    CheckIsLeaving, LegacyCopyRequest, LegacyFindStoredPaths, LegacyPromisePaths,
 };
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::writer::HasLogWriter;
@@ -147,7 +147,10 @@ impl PromiseRequester {
             return Some(replies);
         }
         let hashes = to_fetch.iter().map(|(_, hash)| *hash).collect();
-        if let Ok(accepted @ 1..) = context.call(node, LegacyFetchPaths { cache, hashes }).await {
+        if let Ok(accepted @ 1..) = context
+            .call(node, LegacyCopyRequest { cache, hashes })
+            .await
+        {
             // The member accepts paths in order until it is busy. The rest are requested again later.
             for (count, (index, hash)) in to_fetch.into_iter().enumerate() {
                 if count < accepted as usize {
@@ -175,7 +178,7 @@ impl PromiseRequester {
             let promised = versions.iter().zip(given).filter(|(_, is_given)| *is_given);
             return Some(promised.map(|(version, _)| version.hash).collect());
         }
-        let request = ListStoredPaths { cache, hashes };
+        let request = LegacyFindStoredPaths { cache, hashes };
         let records = context.call(node, request).await.ok()?;
         let stored = records.iter().map(|record| PathVersion::of(&record.info));
         let requested = stored.filter(|version| versions.contains(version));

@@ -15,20 +15,20 @@ use crate::cluster::files::ClusterFileError;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::{CheckIsAdmin, FetchClusterKey};
 use crate::cluster::replica::change_error::log_failure;
-use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::member_records::MemberAnnouncer;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
 /// confirmed that it has the key. It also withdraws the join tickets that revoked nodes have used, so none can rejoin.
 pub(super) struct ClusterKeyWorker {
-    records: Arc<MemberRecords>,
+    records: Arc<MemberAnnouncer>,
     context: ClusterContext,
     changes: EventSubscription,
 }
 
 impl ClusterKeyWorker {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+    pub(super) fn new(records: &Arc<MemberAnnouncer>, context: &ClusterContext) -> Self {
         Self {
             records: Arc::clone(records),
             context: context.clone(),
@@ -72,7 +72,7 @@ impl Worker for ClusterKeyWorker {
     }
 }
 
-fn next_step(records: &MemberRecords) -> Option<KeyCustodyAction> {
+fn next_step(records: &MemberAnnouncer) -> Option<KeyCustodyAction> {
     let members = &records.members;
     let me = records.view.me;
     let has_other_admin = records.view.admins().iter().any(|node| *node != me);
@@ -89,7 +89,7 @@ fn next_step(records: &MemberRecords) -> Option<KeyCustodyAction> {
 
 /// Makes this node an administrator with the key that it has, after founding the cluster or when no administrator is
 /// left. It grants itself all caches and the role `Keeper`, which may write the bucket.
-fn claim_admin_rights(records: &MemberRecords) -> Result<(), ClusterFileError> {
+fn claim_admin_rights(records: &MemberAnnouncer) -> Result<(), ClusterFileError> {
     let members = &records.members;
     if let Some(key) = members.cluster_key() {
         let all = (Role::Keeper, Scopes::all());
@@ -102,7 +102,7 @@ fn claim_admin_rights(records: &MemberRecords) -> Result<(), ClusterFileError> {
 
 /// Requests the key from peers until one sends it, and then renews this node's certificate with its new rights.
 async fn fetch_cluster_key(
-    records: &Arc<MemberRecords>,
+    records: &Arc<MemberAnnouncer>,
     context: &ClusterContext,
 ) -> Result<(), ClusterFileError> {
     // Former administrators are queried too, because one of them may be the only member with the key.

@@ -11,7 +11,7 @@ use attic_p2p::ids::NodeId;
 
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::member_records::MemberAnnouncer;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
@@ -19,14 +19,14 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that publishes this member's state in a new presence record (`introduce`) when a pause begins or ends.
 pub(super) struct PauseAnnouncer {
-    records: Arc<MemberRecords>,
+    records: Arc<MemberAnnouncer>,
     context: ClusterContext,
     changes: EventSubscription,
     was_paused: bool,
 }
 
 impl PauseAnnouncer {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+    pub(super) fn new(records: &Arc<MemberAnnouncer>, context: &ClusterContext) -> Self {
         Self {
             records: Arc::clone(records),
             context: context.clone(),
@@ -48,7 +48,7 @@ impl Worker for PauseAnnouncer {
         if is_paused != self.was_paused {
             // The new presence record is compared with the last one in the log, so queued records are awaited.
             self.records.writer.written().await;
-            self.records.blocking(MemberRecords::introduce).await;
+            self.records.blocking(MemberAnnouncer::introduce).await;
             self.was_paused = is_paused;
         }
         // The worker polls, because neither the build hook nor the end of a timed pause sends an event.

@@ -12,7 +12,7 @@ use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::replica::change_error::ShareError;
-use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::member_records::MemberAnnouncer;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::start::LogComponents;
 use crate::sys::clock::unix_now;
@@ -21,7 +21,7 @@ use crate::sys::worker::Worker;
 
 /// The worker that saves peers' addresses, and calls [`update_records`].
 pub(super) struct MembershipSaver {
-    records: Arc<MemberRecords>,
+    records: Arc<MemberAnnouncer>,
     addresses: Arc<AddressBook>,
     saved: Vec<Multiaddr>,
     has_begun: bool,
@@ -42,7 +42,7 @@ impl MembershipSaver {
         if addresses != self.saved {
             let text: String = addresses.iter().map(|peer| format!("{peer}\n")).collect();
             let save =
-                move |records: &MemberRecords| records.members.files.write_text(PEERS, &text);
+                move |records: &MemberAnnouncer| records.members.files.write_text(PEERS, &text);
             self.records.blocking(save).await?;
             self.saved = addresses;
         }
@@ -81,7 +81,7 @@ impl Worker for MembershipSaver {
 
 /// Keeps this node's certificate and heartbeat (`introduce`) in its log, which all members read, along with the
 /// revocations that it has learnt in handshakes (`take_unlogged`). It also refreshes the cluster key's backup.
-fn update_records(records: &MemberRecords) -> Result<(), ShareError> {
+fn update_records(records: &MemberAnnouncer) -> Result<(), ShareError> {
     // A long absence is saved, so that even after a restart this node brings back no path that was removed meanwhile.
     if records.view.may_have_missed_removals() {
         records.members.files.record_absence(unix_now())?;
@@ -95,7 +95,7 @@ fn update_records(records: &MemberRecords) -> Result<(), ShareError> {
 
 /// The worker that saves peers' names soon after they connect, as they may be offline when this node restarts.
 pub(super) struct PeerNameSaver {
-    records: Arc<MemberRecords>,
+    records: Arc<MemberAnnouncer>,
     context: ClusterContext,
     names: Arc<NodeNames>,
     new_peers: EventSubscription,
@@ -106,7 +106,7 @@ pub(super) struct PeerNameSaver {
 
 impl PeerNameSaver {
     pub(super) fn new(
-        records: &Arc<MemberRecords>,
+        records: &Arc<MemberAnnouncer>,
         context: &ClusterContext,
         names: &Arc<NodeNames>,
     ) -> Self {
@@ -144,7 +144,7 @@ impl Worker for PeerNameSaver {
         self.unsaved = unwritten.or(self.unsaved.take());
         if let Some(text) = self.unsaved.clone() {
             let save =
-                move |records: &MemberRecords| records.members.files.write_text(NAMES, &text);
+                move |records: &MemberAnnouncer| records.members.files.write_text(NAMES, &text);
             self.records.blocking(save).await?;
             self.unsaved = None;
         }

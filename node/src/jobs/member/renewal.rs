@@ -16,14 +16,14 @@ use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::membership::members::{MemberRegistry, now};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::RenewCertificate;
-use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::member_records::MemberAnnouncer;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The worker that requests a renewal when one is due, and publishes each new certificate (`introduce`) to the members.
 pub(super) struct CertificateRenewer {
-    records: Arc<MemberRecords>,
+    records: Arc<MemberAnnouncer>,
     context: ClusterContext,
     changes: EventSubscription,
     /// Whether there is a new certificate that is not in the log yet.
@@ -31,7 +31,7 @@ pub(super) struct CertificateRenewer {
 }
 
 impl CertificateRenewer {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+    pub(super) fn new(records: &Arc<MemberAnnouncer>, context: &ClusterContext) -> Self {
         Self {
             records: Arc::clone(records),
             context: context.clone(),
@@ -50,7 +50,7 @@ impl Worker for CertificateRenewer {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         if std::mem::take(&mut self.is_renewed) {
-            self.records.blocking(MemberRecords::introduce).await;
+            self.records.blocking(MemberAnnouncer::introduce).await;
             // Some nodes may have refused the old certificate.
             self.context.network.redial_all().await;
         }

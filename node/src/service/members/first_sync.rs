@@ -15,7 +15,7 @@ use crate::api::cluster::JOIN_INCOMPLETE;
 use crate::api::failure::Failure;
 use crate::cluster::network::peer_exchange::wait_for_members;
 use crate::cluster::paths::flush::flush;
-use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::member_records::MemberAnnouncer;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::slot::no_cluster_failure;
 use crate::service::Services;
@@ -138,7 +138,7 @@ fn is_fully_synced(cluster: &Cluster) -> bool {
 /// Writes and sends the start of this node's log. Members serve nothing to this node until they have it.
 async fn introduce(cluster: &Cluster) {
     let records = &cluster.parts.member_records;
-    records.blocking(MemberRecords::introduce).await;
+    records.blocking(MemberAnnouncer::introduce).await;
     flush(&records.writer, &cluster.context).await;
 }
 

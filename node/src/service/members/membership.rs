@@ -17,7 +17,7 @@ use crate::api::cluster::{ClusterInitReply, LeaveReply, LeaveRequest, RevokeRepl
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::caches::steps::ApplyStep;
-use crate::cluster::error::ClusterError;
+use crate::cluster::error::ClusterStartError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::founder;
 use crate::cluster::network::names::host_name;
@@ -245,8 +245,8 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
 
 /// Starts the node's part in its cluster, if any, and releases requests waiting for it.
 ///
-/// **Errors**: [`ClusterError`]; the node should then not run, as it would act as a standalone node.
-pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
+/// **Errors**: [`ClusterStartError`]; the node should then not run, as it would act as a standalone node.
+pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterStartError> {
     let files = ClusterFiles::new(&services.local.data);
     let (credentials, joining) = blocking(move || (files.load(), files.joining_addresses())).await;
     let start_reason = joining.map_or(StartReason::Resumed, StartReason::Joining);
@@ -332,7 +332,7 @@ async fn launch(
     services: &Arc<Services>,
     credentials: Credentials,
     start_reason: StartReason,
-) -> Result<Arc<Cluster>, ClusterError> {
+) -> Result<Arc<Cluster>, ClusterStartError> {
     let jobs = &services.jobs;
     let resolver = &services.resolver;
     let checker = &services.bucket_checker;

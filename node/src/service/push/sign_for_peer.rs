@@ -24,9 +24,9 @@ use crate::caches::audience::{Audience, UnknownCause, decide_audience};
 use crate::caches::publish::PathArrival;
 use crate::caches::signatures::check_required;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::network::query::{PeerQuery, PullRequest, SignReply, SignRequest};
+use crate::cluster::network::query::{NarPartRequest, PeerQuery, SignReply, SignRequest};
 use crate::cluster::network::request::FetchPathToSign;
-use crate::cluster::requests::pull::NarPull;
+use crate::cluster::requests::pull::NarPullParams;
 use crate::service::Services;
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
@@ -231,7 +231,7 @@ fn import_nar(
     }
     local.store.check_fits(info.nar_size)?;
     let (parts, body) = BodyReader::channel();
-    let pull = PullRequest {
+    let pull = NarPartRequest {
         cache,
         hash: *info.path.hash(),
         nar: info.nar_hash,
@@ -240,7 +240,7 @@ fn import_nar(
     let cluster = Arc::clone(cluster);
     let nar_size = info.nar_size;
     spawn(async move {
-        let transfer = NarPull {
+        let transfer = NarPullParams {
             node: from,
             pull,
             nar_size,

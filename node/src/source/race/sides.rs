@@ -11,7 +11,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
-use crate::cluster::network::request::EnterCrowd;
+use crate::cluster::network::request::JoinSpeedTestQueue;
 use crate::cluster::requests::finder::PathFinder;
 use crate::download::remote::RemoteNar;
 use crate::exchange::speed_test_queue::SpeedTestPosition;
@@ -76,7 +76,7 @@ impl RaceSources {
         }
     }
 
-    /// Joins the queue at the nearest holders (`EnterCrowd`). The meter gets the first position that has others in it.
+    /// Joins the queue at the nearest holders (`JoinSpeedTestQueue`). The meter gets the first position that has others in it.
     fn query_queue_position(&self) -> impl Future<Output = ()> + use<> {
         let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);
@@ -87,7 +87,7 @@ impl RaceSources {
             holders.sort_by_key(|(_, tier)| *tier);
             holders.truncate(HOLDERS_QUERIED_MAX);
             let queried: Vec<_> = holders.iter().map(|(node, _)| *node).collect();
-            let mut replies = finder.context.call_each(&queried, EnterCrowd);
+            let mut replies = finder.context.call_each(&queried, JoinSpeedTestQueue);
             let mut position = SpeedTestPosition::default();
             while position.others == 0
                 && let Some((_, reply)) = replies.next().await

@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use crate::caches::Cache;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::PullRequest;
+use crate::cluster::network::query::NarPartRequest;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::finder::PathFinder;
-use crate::cluster::requests::pull::{NarPull, PullClient, TimeLimit};
+use crate::cluster::requests::pull::{NarPullParams, PullClient, TimeLimit};
 use crate::download::publish::{PathPublication, PublicationKind};
 use crate::sys::clock::unix_now;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
@@ -151,13 +151,13 @@ impl DownloadDelegate {
         parts: &Sender<PipeMessage>,
         received: &AtomicU64,
     ) -> Result<(), &'static str> {
-        let pull = PullRequest {
+        let pull = NarPartRequest {
             cache: self.cache,
             hash: *info.path.hash(),
             nar: info.nar_hash,
             from: 0,
         };
-        let nar = NarPull {
+        let nar = NarPullParams {
             node: self.node,
             pull,
             nar_size: info.nar_size,

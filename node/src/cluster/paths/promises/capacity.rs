@@ -30,11 +30,11 @@ struct CapacityState {
     incoming: Option<(u64, Instant)>,
     /// The number of handover rounds that have ended.
     rounds: u64,
-    last_round: HandoverRound,
+    last_round: HandoverRoundResult,
 }
 
 #[derive(Clone, Copy, Default)]
-pub(crate) struct HandoverRound {
+pub(crate) struct HandoverRoundResult {
     pub(crate) freed_bytes: u64,
     /// The size of the paths that other members are still fetching.
     pub(crate) moving_bytes: u64,
@@ -134,7 +134,7 @@ impl CapacityTracker {
         self.handover_needed.notified().await;
     }
 
-    pub(crate) fn record_round(&self, round: HandoverRound) {
+    pub(crate) fn record_round(&self, round: HandoverRoundResult) {
         self.state.lock().last_round = round;
     }
 
