@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::download::active::{Download, PassThroughWindow};
-use crate::download::block::BlockStorage;
+use crate::download::block::SharedBlockStorage;
 use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
 use crate::download::remote::RemoteNar;
@@ -61,7 +61,7 @@ mod verify;
 /// waits for these tasks.
 pub(crate) struct Downloads {
     table: Mutex<DownloadTable>,
-    storage: Arc<BlockStorage>,
+    storage: Arc<SharedBlockStorage>,
     store_queue: StoreQueue,
     /// Limits concurrent publications. Each blocks a thread until the cluster's log is written, which needs one too.
     publish_permits: Semaphore,
@@ -80,7 +80,7 @@ pub(crate) struct SpoolGeneration(u64);
 impl Downloads {
     /// Creates the downloads of a node. `spool_dir` should be on the file system of the store.
     pub(crate) fn new(store: Store, spool_dir: PathBuf) -> Arc<Self> {
-        let storage = BlockStorage::new(store, spool_dir);
+        let storage = SharedBlockStorage::new(store, spool_dir);
         let stop = CancellationToken::new();
         Arc::new(Self {
             table: Mutex::default(),

@@ -15,7 +15,7 @@ use attic_store::{Lease, Store};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::download::block::{Block, BlockStorage, ReceivedBlock};
+use crate::download::block::{Block, ReceivedBlock, SharedBlockStorage};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::spec::{DownloadPurpose, DownloadSpec, NarEncoding, WithheldBytes};
@@ -33,7 +33,7 @@ pub(crate) struct Download {
     pub(crate) wire_bytes: Arc<AtomicU64>,
     /// Counts the uncompressed bytes of the NAR that are available, in whatever order.
     pub(crate) nar_bytes: Arc<AtomicU64>,
-    pub(super) storage: Arc<BlockStorage>,
+    pub(super) storage: Arc<SharedBlockStorage>,
     spool: Arc<Spool>,
     window: Option<PassThroughWindow>,
     chunk_map: OnceLock<Arc<ChunkMap>>,
@@ -227,7 +227,7 @@ impl Download {
 impl Download {
     pub(super) fn new(
         spec: DownloadSpec,
-        storage: &Arc<BlockStorage>,
+        storage: &Arc<SharedBlockStorage>,
         window: Option<PassThroughWindow>,
     ) -> Self {
         Self {

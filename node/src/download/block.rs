@@ -70,7 +70,7 @@ impl Block {
 }
 
 /// The spool, memory cache and store that all downloads share for their blocks. Reads and writes block on the disk.
-pub(super) struct BlockStorage {
+pub(super) struct SharedBlockStorage {
     pub(super) store: Store,
     /// Whether this is a CI job's node, whose store takes no NARs that were downloaded for clients.
     pub(super) is_ci_job: AtomicBool,
@@ -81,7 +81,7 @@ pub(super) struct BlockStorage {
     client_active_at: Mutex<Option<Instant>>,
 }
 
-impl BlockStorage {
+impl SharedBlockStorage {
     pub(super) fn new(store: Store, spool_dir: PathBuf) -> Self {
         Self {
             store,
