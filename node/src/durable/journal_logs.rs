@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::bucket::refresh::JournaledSegments;
 use crate::cluster::network::context::ClusterContext;
-use crate::durable::missing_segments::MissingSegments;
+use crate::durable::missing_segments::UnappliedSegments;
 use crate::durable::write_behind::BucketUploader;
 use crate::sys::log::chain;
 
@@ -64,7 +64,7 @@ pub(super) struct JournalLogReader {
     /// The positions that become valid once the replica has compared its logs with their keeper's.
     unconfirmed: BTreeMap<NodeId, String>,
     /// The segments that were read from the journals and that the replica does not have yet.
-    missing: MissingSegments,
+    missing: UnappliedSegments,
     has_unapplied: bool,
     saved: BTreeMap<NodeId, String>,
     save_at: Instant,
@@ -83,7 +83,7 @@ impl JournalLogReader {
             opened_at: Instant::now(),
             positions: saved.clone(),
             unconfirmed: BTreeMap::new(),
-            missing: MissingSegments::default(),
+            missing: UnappliedSegments::default(),
             has_unapplied: false,
             saved,
             save_at: Instant::now(),

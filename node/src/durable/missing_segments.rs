@@ -15,9 +15,9 @@ use crate::cluster::replica::writer::LogWriter;
 ///
 /// **Memory**: the set takes as much memory as its segments will take on disk.
 #[derive(Default)]
-pub(super) struct MissingSegments(BTreeMap<(NodeId, u64), Bytes>);
+pub(super) struct UnappliedSegments(BTreeMap<(NodeId, u64), Bytes>);
 
-impl MissingSegments {
+impl UnappliedSegments {
     /// Keeps the segment if it is missing from the logs.
     pub(super) fn add(&mut self, view: &DirectoryView, segment: &Segment) {
         let head = segment.head();

@@ -55,7 +55,7 @@ impl PackUploader {
     /// Puts every chunk of a path, and its manifest, into a pack. Returns the bytes that the path uses in each pack.
     pub(crate) async fn add(
         &mut self,
-        path: &PendingPath,
+        path: &PathToUpload,
     ) -> Result<BTreeMap<PackId, u32>, WriteError> {
         let mut needs = BTreeMap::new();
         let mut add_usage = |pack: PackId, len: u32| {
@@ -220,7 +220,7 @@ fn is_frame_of(entry: &ManifestEntry, frame: &[u8]) -> bool {
 
 /// A path that is ready for upload, with its manifest, also `encoded`. `dots` are the ids of the records that announce
 /// the path in the cluster's logs. They are declared *durable* (stored in the bucket) after the upload.
-pub(crate) struct PendingPath {
+pub(crate) struct PathToUpload {
     pub(super) key: PathKey,
     pub(super) dots: Vec<RecordId>,
     pub(crate) manifest: Manifest,

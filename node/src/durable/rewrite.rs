@@ -13,8 +13,8 @@ use attic_store::manifest::Manifest;
 use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::WriteError;
 use crate::durable::missing_nars::download;
-use crate::durable::packing::PendingPath;
-use crate::durable::write_behind::{BucketUploader, PreparedPath};
+use crate::durable::packing::PathToUpload;
+use crate::durable::write_behind::{BucketUploader, PrepareOutcome};
 use crate::exchange::announced::AnnouncedNar;
 
 impl BucketUploader {
@@ -36,10 +36,10 @@ impl BucketUploader {
             let mut items = Vec::new();
             while let Some(&key) = keys.peek() {
                 match self.prepare_for_rewrite(key, is_in_bucket).await? {
-                    PreparedPath::Ready(item) => items.push(*item),
+                    PrepareOutcome::Ready(item) => items.push(*item),
                     // `items` lease their chunks, which may leave no space for a download. So they are written first.
-                    PreparedPath::NeedsDownload(..) if !items.is_empty() => break,
-                    PreparedPath::NeedsDownload(..) | PreparedPath::Skipped => {}
+                    PrepareOutcome::NeedsDownload(..) if !items.is_empty() => break,
+                    PrepareOutcome::NeedsDownload(..) | PrepareOutcome::Skipped => {}
                 }
                 keys.next();
             }
@@ -57,15 +57,15 @@ impl BucketUploader {
         self: &Arc<Self>,
         key: PathKey,
         is_in_bucket: bool,
-    ) -> Result<PreparedPath, WriteError> {
+    ) -> Result<PrepareOutcome, WriteError> {
         let prepare =
             move |writer: &Self| writer.prepare(key, writer.context.view.dots(key.0, &key.1));
         let (record, dots) = match self.blocking(prepare).await? {
-            PreparedPath::NeedsDownload(record, dots) => (record, dots),
+            PrepareOutcome::NeedsDownload(record, dots) => (record, dots),
             prepared => return Ok(prepared),
         };
         if is_in_bucket && let Some(item) = self.prepare_from_bucket(key, &record, dots).await {
-            return Ok(PreparedPath::Ready(Box::new(item)));
+            return Ok(PrepareOutcome::Ready(Box::new(item)));
         }
         download(&self.paths, record).await;
         Ok(self.blocking(prepare).await?)
@@ -78,14 +78,14 @@ impl BucketUploader {
         key: PathKey,
         record: &PathRecord,
         dots: Vec<RecordId>,
-    ) -> Option<PendingPath> {
+    ) -> Option<PathToUpload> {
         let announced = AnnouncedNar::of(record);
         let may_reuse = self.blocking(move |writer| writer.paths.provenance.may_reuse(&announced));
         if !may_reuse.await {
             return None;
         }
         let encoded = self.bucket.read_manifest(record.manifest).await.ok()??;
-        Some(PendingPath {
+        Some(PathToUpload {
             key,
             dots,
             manifest: Manifest::decode(&encoded).ok()?,

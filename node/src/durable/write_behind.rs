@@ -46,7 +46,7 @@ use crate::cluster::replica::writer::LogWriter;
 use crate::durable::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
 use crate::durable::journal::JournalWriter;
 use crate::durable::missing_nars::NarDownloader;
-use crate::durable::packing::{PackUploader, PendingPath};
+use crate::durable::packing::{PackUploader, PathToUpload};
 use crate::durable::reupload_list::ReuploadList;
 use crate::exchange::announced::AnnouncedNar;
 use crate::source::cluster_path::PathFetcher;
@@ -274,13 +274,13 @@ impl BucketUploader {
     }
 
     /// Prepares those records of a path that are missing from the bucket.
-    fn prepare_due(&self, key: PathKey) -> Result<PreparedPath, StoreError> {
+    fn prepare_due(&self, key: PathKey) -> Result<PrepareOutcome, StoreError> {
         let view = &self.context.view;
         if !self.reuploads.contains(&key) {
             return self.prepare(key, view.dots_not_durable(key.0, key.1));
         }
         let prepared = self.prepare(key, view.dots(key.0, &key.1))?;
-        if matches!(prepared, PreparedPath::Skipped) {
+        if matches!(prepared, PrepareOutcome::Skipped) {
             self.reuploads.remove(&[key]);
         }
         Ok(prepared)
@@ -291,14 +291,14 @@ impl BucketUploader {
         self: &Arc<Self>,
         due: &BTreeMap<PathKey, u32>,
         missing: &mut NarDownloader,
-    ) -> Vec<PendingPath> {
+    ) -> Vec<PathToUpload> {
         let mut items = Vec::new();
         let mut is_fetching = false;
         for (&key, &failures) in due {
             match self.blocking(move |writer| writer.prepare_due(key)).await {
-                Ok(PreparedPath::Ready(item)) => items.push(*item),
-                Ok(PreparedPath::Skipped) => {}
-                Ok(PreparedPath::NeedsDownload(..)) => {
+                Ok(PrepareOutcome::Ready(item)) => items.push(*item),
+                Ok(PrepareOutcome::Skipped) => {}
+                Ok(PrepareOutcome::NeedsDownload(..)) => {
                     missing.start(key, failures);
                     is_fetching = true;
                 }
@@ -321,7 +321,7 @@ impl BucketUploader {
     pub(super) async fn write(
         self: &Arc<Self>,
         journal: &AsyncMutex<JournalWriter>,
-        items: Vec<PendingPath>,
+        items: Vec<PathToUpload>,
         excluded: &BTreeSet<PackId>,
     ) -> Result<Vec<PathKey>, WriteError> {
         let bucket = &self.bucket;
@@ -331,7 +331,7 @@ impl BucketUploader {
         while items.peek().is_some() {
             let store = self.context.local.store.clone();
             let mut uploader = PackUploader::new(store, bucket.clone(), excluded.clone());
-            let mut batch: Vec<(PendingPath, BTreeMap<PackId, u32>)> = Vec::new();
+            let mut batch: Vec<(PathToUpload, BTreeMap<PackId, u32>)> = Vec::new();
             for item in items.by_ref() {
                 match uploader.add(&item).await {
                     Ok(needs) => batch.push((item, needs)),
@@ -436,14 +436,14 @@ impl BucketUploader {
         &self,
         key: PathKey,
         mut dots: Vec<RecordId>,
-    ) -> Result<PreparedPath, StoreError> {
+    ) -> Result<PrepareOutcome, StoreError> {
         let (cache, hash) = key;
         if dots.is_empty() || self.context.local.caches.find_shared(&cache).is_none() {
-            return Ok(PreparedPath::Skipped);
+            return Ok(PrepareOutcome::Skipped);
         }
         // The directory serves no record for this path, as when none is trusted, so nothing has to be uploaded.
         let Some(record) = self.context.view.path(cache, &hash) else {
-            return Ok(PreparedPath::Skipped);
+            return Ok(PrepareOutcome::Skipped);
         };
         // Members may have pushed different NARs for one path. Only the one that the cache serves is made durable.
         dots.retain(|dot| {
@@ -451,7 +451,7 @@ impl BucketUploader {
             path.is_some_and(|path| path.manifest == record.manifest)
         });
         if dots.is_empty() {
-            return Ok(PreparedPath::Skipped);
+            return Ok(PrepareOutcome::Skipped);
         }
         let store = &self.context.local.store;
         let lease = store.lease();
@@ -466,14 +466,14 @@ impl BucketUploader {
             None
         };
         let Some(manifest) = manifest else {
-            return Ok(PreparedPath::NeedsDownload(Arc::new(record), dots));
+            return Ok(PrepareOutcome::NeedsDownload(Arc::new(record), dots));
         };
         let encoded = manifest.encode();
         if ManifestId::of(&encoded) != record.manifest {
             tracing::error!(%hash, "a path is stored with one manifest but announced with another");
-            return Ok(PreparedPath::Skipped);
+            return Ok(PrepareOutcome::Skipped);
         }
-        Ok(PreparedPath::Ready(Box::new(PendingPath {
+        Ok(PrepareOutcome::Ready(Box::new(PathToUpload {
             key,
             dots,
             manifest,
@@ -501,8 +501,8 @@ impl BucketUploader {
 }
 
 /// The result of preparing a path for upload.
-pub(super) enum PreparedPath {
-    Ready(Box<PendingPath>),
+pub(super) enum PrepareOutcome {
+    Ready(Box<PathToUpload>),
     /// The NAR must be fetched first.
     NeedsDownload(Arc<PathRecord>, Vec<RecordId>),
     /// The path is durable, removed, or not this node's responsibility.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use attic_p2p::collector::ReferenceIndex;
 use attic_p2p::ids::NodeId;
 
-use crate::durable::missing_segments::MissingSegments;
+use crate::durable::missing_segments::UnappliedSegments;
 
 /// The combined contents of all journal entries that were read so far. The `BucketCollector` locks it during a run.
 #[derive(Default)]
@@ -21,5 +21,5 @@ pub(super) struct JournalCache {
     /// For each member, the number of the last segment of its log that the journals have.
     pub(super) journaled: BTreeMap<NodeId, u64>,
     /// The segments from the journals that this node's copy of the logs does not have yet.
-    pub(super) missing: MissingSegments,
+    pub(super) missing: UnappliedSegments,
 }
