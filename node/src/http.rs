@@ -87,7 +87,7 @@ mod upload;
 
 /// The request handler behind a listener. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct HttpEndpoint {
+pub(crate) struct ListenerHandler {
     pub(crate) server: Arc<HttpServer>,
     /// The routes for everything that is not an object of a cache.
     pub(crate) routes: Router,
@@ -106,7 +106,7 @@ pub(crate) enum SocketKind {
     Guest,
 }
 
-impl HttpEndpoint {
+impl ListenerHandler {
     pub(crate) fn new(
         server: &Arc<HttpServer>,
         socket: SocketKind,
@@ -126,7 +126,7 @@ impl HttpEndpoint {
 
 /// The hyper service that handles the requests of one connection.
 pub(crate) struct ConnectionService {
-    endpoint: HttpEndpoint,
+    endpoint: ListenerHandler,
     activity: Arc<ConnectionActivity>,
     client: Arc<ConnectedClient>,
 }
@@ -161,7 +161,7 @@ impl Service<Request<Incoming>> for ConnectionService {
 }
 
 /// Handles a request, and records its response in the metrics and in a tracing span.
-async fn handle_request(endpoint: HttpEndpoint, request: Request<Incoming>) -> Response<Body> {
+async fn handle_request(endpoint: ListenerHandler, request: Request<Incoming>) -> Response<Body> {
     let span = debug_span!(
         target: REQUEST_SPAN_TARGET,
         "request",
@@ -214,7 +214,7 @@ fn check_request<B>(
 
 /// Passes a request to its handler. The returned [`Route`] is only its label in the metrics.
 async fn dispatch(
-    endpoint: HttpEndpoint,
+    endpoint: ListenerHandler,
     mut request: Request<Incoming>,
 ) -> (Route, Response<Body>) {
     if let Some(page) = page::try_serve(&endpoint.server, &request) {

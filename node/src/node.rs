@@ -25,7 +25,7 @@ use crate::config::{Config, StoreConfig, UnixSocket};
 use crate::data_dir::{DataDir, DataDirLock};
 use crate::http::serve::serve;
 use crate::http::state::HttpServer;
-use crate::http::{HttpEndpoint, SocketKind, tls};
+use crate::http::{ListenerHandler, SocketKind, tls};
 use crate::jobs;
 use crate::local::LocalNode;
 use crate::node::listeners::{ListenAddress, ListenRetrier, ListenerBinding, SocketPath};
@@ -142,7 +142,7 @@ impl Node {
         let membership = services.membership.lock().await;
         services.set_starting();
         let server = HttpServer::new(&services);
-        let endpoint = |socket, tls| HttpEndpoint::new(&server, socket, tls);
+        let endpoint = |socket, tls| ListenerHandler::new(&server, socket, tls);
         let local = Arc::clone(&services.local);
         let address = tcp.address;
         // Local clients send the admin token to the address in this file, so the port must be ours first.
@@ -255,7 +255,7 @@ impl Node {
     fn serve<A: ListenAddress>(
         &mut self,
         binding: ListenerBinding<A>,
-        endpoint: HttpEndpoint,
+        endpoint: ListenerHandler,
         connections_max: usize,
         on_open: impl FnOnce() + Send + 'static,
     ) {

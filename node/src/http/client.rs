@@ -21,25 +21,25 @@ pub(super) struct ConnectedClient {
 }
 
 /// The address of an accepted connection.
-pub(crate) trait ClientAddress {
+pub(crate) trait HasClientIp {
     /// `None` for a unix socket.
     fn ip(&self) -> Option<IpAddr>;
 }
 
-impl ClientAddress for SocketAddr {
+impl HasClientIp for SocketAddr {
     fn ip(&self) -> Option<IpAddr> {
         Some(SocketAddr::ip(self).to_canonical())
     }
 }
 
-impl ClientAddress for tokio::net::unix::SocketAddr {
+impl HasClientIp for tokio::net::unix::SocketAddr {
     fn ip(&self) -> Option<IpAddr> {
         None
     }
 }
 
 impl ConnectedClient {
-    pub(super) fn new(address: &impl ClientAddress) -> Self {
+    pub(super) fn new(address: &impl HasClientIp) -> Self {
         Self {
             ip: address.ip(),
             sessions: Mutex::default(),

@@ -72,13 +72,13 @@ async fn admit(server: AppState, mut request: Request, next: Next) -> Response {
 }
 
 /// A request in a session, from a caller that still has push rights on its cache.
-struct SessionRequest {
+struct AuthorizedSession {
     caller: Caller,
     id: String,
     session: Arc<Session>,
 }
 
-impl FromRequestParts<Arc<HttpServer>> for SessionRequest {
+impl FromRequestParts<Arc<HttpServer>> for AuthorizedSession {
     type Rejection = Failure;
 
     async fn from_request_parts(
@@ -207,7 +207,7 @@ fn check_count(request: &str, paths: usize) -> Result<(), Failure> {
 
 async fn close_session(
     server: AppState,
-    in_session: SessionRequest,
+    in_session: AuthorizedSession,
 ) -> Result<StatusCode, Failure> {
     server.services.sessions.close(&in_session.id)?;
     Ok(StatusCode::NO_CONTENT)
@@ -221,7 +221,7 @@ struct MissingChunksQuery {
 
 async fn missing(
     server: AppState,
-    in_session: SessionRequest,
+    in_session: AuthorizedSession,
     Query(MissingChunksQuery { path }): Query<MissingChunksQuery>,
     request: Request,
 ) -> Result<Vec<u8>, Failure> {
@@ -269,7 +269,7 @@ struct ChunkListQuery {
 
 async fn put_chunk_list(
     server: AppState,
-    SessionRequest { session, .. }: SessionRequest,
+    AuthorizedSession { session, .. }: AuthorizedSession,
     Path((_, path)): Path<(String, String)>,
     Query(part): Query<ChunkListQuery>,
     request: Request,
@@ -286,7 +286,7 @@ fn body_max(server: &HttpServer) -> u64 {
 
 async fn put_chunks(
     server: AppState,
-    in_session: SessionRequest,
+    in_session: AuthorizedSession,
     request: Request,
 ) -> ApiResult<ChunksReply> {
     let (head, body) = request.into_parts();
@@ -304,7 +304,7 @@ async fn put_chunks(
 
 async fn commit(
     server: AppState,
-    in_session: SessionRequest,
+    in_session: AuthorizedSession,
     request: Request,
 ) -> ApiResult<CommitReply> {
     let session = in_session.session;

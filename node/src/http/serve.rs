@@ -16,11 +16,11 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::http::client::{ClientAddress, ConnectedClient};
+use crate::http::client::{ConnectedClient, HasClientIp};
 use crate::http::connection::{
     ConnectionActivity, ConnectionState, ConnectionTimeouts, TrackedStream,
 };
-use crate::http::{ConnectionService, HttpEndpoint};
+use crate::http::{ConnectionService, ListenerHandler};
 use crate::local::LocalNode;
 use crate::sys::log::chain;
 use crate::sys::task::log_panic;
@@ -28,9 +28,9 @@ use crate::sys::task::log_panic;
 /// Serves until `stop` turns true, then drains accepted connections.
 ///
 /// Dropping the future closes all connections at once.
-pub(crate) async fn serve<L: Listener<Addr: ClientAddress>>(
+pub(crate) async fn serve<L: Listener<Addr: HasClientIp>>(
     mut listener: L,
-    endpoint: HttpEndpoint,
+    endpoint: ListenerHandler,
     connections_max: usize,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -58,7 +58,7 @@ fn sweep_period(timeouts: &ConnectionTimeouts) -> Duration {
 /// The connections of one listener.
 struct ConnectionPool {
     local: Arc<LocalNode>,
-    endpoint: HttpEndpoint,
+    endpoint: ListenerHandler,
     max: usize,
     timeouts: ConnectionTimeouts,
     http: http1::Builder,
@@ -69,7 +69,7 @@ struct ConnectionPool {
 }
 
 impl ConnectionPool {
-    fn new(endpoint: HttpEndpoint, max: usize) -> Self {
+    fn new(endpoint: ListenerHandler, max: usize) -> Self {
         let config = &endpoint.server.local.config.http;
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())

@@ -14,7 +14,7 @@ use thiserror::Error;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::oneshot;
 
-use crate::http::client::ClientAddress;
+use crate::http::client::HasClientIp;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// An address cannot be listened on.
@@ -28,7 +28,7 @@ pub struct ListenError {
 
 /// A TCP address or unix socket path at which the node can listen.
 pub(super) trait ListenAddress: Display + Clone + Send + Sync + 'static {
-    type Listener: Listener<Addr: ClientAddress>;
+    type Listener: Listener<Addr: HasClientIp>;
 
     /// Returns the listener with its address, in which the system may have chosen the port.
     fn bind(&self) -> impl Future<Output = io::Result<(Self::Listener, Self)>> + Send;

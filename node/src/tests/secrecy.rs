@@ -29,7 +29,7 @@ use crate::cluster::network::query::{
 };
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::HttpServer;
-use crate::http::{HttpEndpoint, SocketKind};
+use crate::http::{ListenerHandler, SocketKind};
 use crate::nix_store::checks::CheckLevel;
 use crate::tests::deltas::first_chunk;
 use crate::tests::member::TestMember;
@@ -191,7 +191,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
 
 /// axum has no list of a router's paths, but `Debug` shows them.
 fn routes(member: &TestMember) -> BTreeSet<String> {
-    let endpoint = HttpEndpoint::new(&HttpServer::new(&member.services), SocketKind::Tcp, None);
+    let endpoint = ListenerHandler::new(&HttpServer::new(&member.services), SocketKind::Tcp, None);
     let shown = format!("{:?}", endpoint.routes);
     let quoted = shown.split('"').skip(1).step_by(2);
     let routes: BTreeSet<String> = quoted
