@@ -10,7 +10,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::start::LogComponents;
 use crate::cluster::tasks::ClusterTasks;
-use crate::jobs::member::announce::{BacklogAnnouncer, UnstoredReadAnnouncer};
+use crate::jobs::member::announce::{OutboxAnnouncer, UnstoredReadAnnouncer};
 use crate::jobs::member::cluster_key::ClusterKeyWorker;
 use crate::jobs::member::contact::ContactAnnouncer;
 use crate::jobs::member::pauses::{PauseAnnouncer, RelayAvoidanceUpdater};
@@ -35,7 +35,7 @@ pub(crate) fn start(
     tasks.start_worker(StepRetrier(Arc::clone(&parts.applier)));
     tasks.start_worker(MembershipSaver::new(parts, addresses));
     tasks.start_worker(PeerNameSaver::new(records, context, names));
-    tasks.start_worker(BacklogAnnouncer::new(parts));
+    tasks.start_worker(OutboxAnnouncer::new(parts));
     tasks.start_worker(UnstoredReadAnnouncer(Arc::clone(&parts.retention)));
     tasks.start_worker(ContactAnnouncer::new(&parts.writer, context));
     tasks.start_worker(PauseAnnouncer::new(records, context));

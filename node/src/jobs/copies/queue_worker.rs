@@ -130,7 +130,7 @@ impl PathQueueWorker {
 
     /// Groups the actions by kind, because one request can name many paths, and executes them.
     async fn execute_actions(&self, id: CacheId, remaining: DeferredActions) -> RetryBackoffs {
-        let mut batch = ActionBatch::default();
+        let mut batch = PathsByAction::default();
         let mut unwanted = Vec::new();
         let mut retries = RetryBackoffs::new();
         for (hash, action) in remaining {
@@ -168,7 +168,7 @@ impl PathQueueWorker {
     }
 
     /// Returns the paths that need a retry. Paths that still have too few copies are left to a sweep instead.
-    async fn run_requests(&self, id: CacheId, batch: ActionBatch) -> Vec<StorePathHash> {
+    async fn run_requests(&self, id: CacheId, batch: PathsByAction) -> Vec<StorePathHash> {
         let mut unfinished = Vec::new();
         if !batch.missing_copies.is_empty() {
             let requester =
@@ -225,7 +225,7 @@ impl PathQueueWorker {
 
 /// The paths of one cache, grouped by the action that they need.
 #[derive(Default)]
-struct ActionBatch {
+struct PathsByAction {
     missing_copies: Vec<PathVersion>,
     rivals: Vec<PathVersion>,
     with_attachments: Vec<StorePathHash>,

@@ -64,7 +64,7 @@ struct FailedFetch {
 }
 
 /// The work that is needed to handle the request for one path.
-enum KeepTask {
+enum KeepAction {
     Reply(KeepReply),
     /// The path is stored and verified, so it only has to be promised.
     Promise,
@@ -132,13 +132,13 @@ impl PromiseResponder {
         let mut replies = Vec::new();
         for task in tasks {
             replies.push(match task {
-                KeepTask::Reply(reply) => reply,
-                KeepTask::Promise => KeepReply::Promised,
-                KeepTask::Check(work, nar) => {
+                KeepAction::Reply(reply) => reply,
+                KeepAction::Promise => KeepReply::Promised,
+                KeepAction::Check(work, nar) => {
                     self.tasks.spawn(work.check(cache.clone(), nar));
                     KeepReply::Working
                 }
-                KeepTask::Fetch(work, record) => {
+                KeepAction::Fetch(work, record) => {
                     let (begins, has_begun) = oneshot::channel();
                     self.tasks.spawn(work.fetch(cache.clone(), record, begins));
                     begun.push(has_begun);
@@ -240,7 +240,7 @@ impl PromiseResponder {
         cache: &SharedCache,
         request: &KeepRequest,
         deadline: Instant,
-    ) -> Result<(Vec<KeepTask>, LogWriteFuture), StoreError> {
+    ) -> Result<(Vec<KeepAction>, LogWriteFuture), StoreError> {
         let counter = self.promises.copy_counter(cache.id);
         let members = &counter.members;
         let handover = request.is_handover.then_some(&request.frontiers[..]);
@@ -259,19 +259,19 @@ impl PromiseResponder {
                     self.task_for_stored(cache, &request, &row, deadline)?
                 }
                 _ if !self.may_fetch(members, from, *version) => {
-                    KeepTask::Reply(KeepReply::Declined)
+                    KeepAction::Reply(KeepReply::Declined)
                 }
                 other => self.task_for_missing(cache, &request, *version, other)?,
             };
-            if matches!(task, KeepTask::Promise) {
+            if matches!(task, KeepAction::Promise) {
                 ready.push(*version);
             }
             tasks.push(task);
         }
         let (promised, logged) = self.promise(cache, &ready)?;
         for (task, version) in tasks.iter_mut().zip(&request.versions) {
-            if matches!(task, KeepTask::Promise) && !promised.contains(version) {
-                *task = KeepTask::Reply(KeepReply::Declined);
+            if matches!(task, KeepAction::Promise) && !promised.contains(version) {
+                *task = KeepAction::Reply(KeepReply::Declined);
             }
         }
         Ok((tasks, logged))
@@ -292,7 +292,7 @@ impl PromiseResponder {
         request: &EvaluatedKeepRequest,
         row: &PathRow,
         deadline: Instant,
-    ) -> Result<KeepTask, StoreError> {
+    ) -> Result<KeepAction, StoreError> {
         let nar = row.info.nar_hash;
         let mut work = self.begin_work(cache.id, PathVersion::of(&row.info));
         let is_checked = self.state.lock().checked.find(&nar, now()).is_some();
@@ -311,12 +311,12 @@ impl PromiseResponder {
         let takes_long =
             row.info.nar_size > CHECKED_AT_ONCE_MAX || Instant::now() + REPLY_WITHIN / 2 > deadline;
         Ok(match (step, work) {
-            (KeepStep::Reply(reply), _) => KeepTask::Reply(reply),
-            (KeepStep::Promise, _) => KeepTask::Promise,
-            (KeepStep::Check, Some(work)) if takes_long => KeepTask::Check(work, nar),
-            (KeepStep::Check, _) if self.check(&nar)? => KeepTask::Promise,
+            (KeepStep::Reply(reply), _) => KeepAction::Reply(reply),
+            (KeepStep::Promise, _) => KeepAction::Promise,
+            (KeepStep::Check, Some(work)) if takes_long => KeepAction::Check(work, nar),
+            (KeepStep::Check, _) if self.check(&nar)? => KeepAction::Promise,
             // The next request finds the path damaged, and fetches it.
-            (KeepStep::Check | KeepStep::Fetch, _) => KeepTask::Reply(KeepReply::Working),
+            (KeepStep::Check | KeepStep::Fetch, _) => KeepAction::Reply(KeepReply::Working),
         })
     }
 
@@ -327,11 +327,11 @@ impl PromiseResponder {
         request: &EvaluatedKeepRequest,
         version: PathVersion,
         other: Option<PathRow>,
-    ) -> Result<KeepTask, StoreError> {
+    ) -> Result<KeepAction, StoreError> {
         if request.should_keep
             && let Some(reply) = self.recent_refusal(cache.id, version)
         {
-            return Ok(KeepTask::Reply(reply));
+            return Ok(KeepAction::Reply(reply));
         }
         let view = &self.context.view;
         let record = match other {
@@ -364,9 +364,9 @@ impl PromiseResponder {
             work.reserve(record.file_size.saturating_sub(freed), kind)
         });
         Ok(match (step, work, record) {
-            (KeepStep::Reply(reply), ..) => KeepTask::Reply(reply),
-            (KeepStep::Fetch, Some(work), Some(record)) => KeepTask::Fetch(work, record),
-            _ => KeepTask::Reply(KeepReply::Declined),
+            (KeepStep::Reply(reply), ..) => KeepAction::Reply(reply),
+            (KeepStep::Fetch, Some(work), Some(record)) => KeepAction::Fetch(work, record),
+            _ => KeepAction::Reply(KeepReply::Declined),
         })
     }
 

@@ -1,4 +1,4 @@
-//! Runs the periodic scans of all paths: the [`StoreSweeper`] finds stored paths that differ from what the members'
+//! Runs the periodic scans of all paths: the [`StoreReconciler`] finds stored paths that differ from what the members'
 //! logs say, and the [`ReplicationMonitor`] finds paths with too few copies.
 
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use crate::cluster::replica::change_error::ShareError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::monitor::ReplicationMonitor;
 use crate::jobs::copies::schedule::RepairSchedule;
-use crate::jobs::copies::sweep::StoreSweeper;
+use crate::jobs::copies::sweep::StoreReconciler;
 use crate::sys::clock::until_next_second;
 use crate::sys::worker::Worker;
 
 /// The worker that runs both scans in turn, so that only one runs at a time.
 pub(super) struct PathScanWorker {
     planner: Arc<PathPlanner>,
-    sweeper: StoreSweeper,
+    sweeper: StoreReconciler,
     monitor: ReplicationMonitor,
     /// Whether the first step has run. It waits for this node's log, and completes the removals of older releases.
     has_started: bool,
@@ -29,7 +29,7 @@ impl PathScanWorker {
     pub(super) fn new(planner: &Arc<PathPlanner>, monitor: ReplicationMonitor) -> Self {
         Self {
             planner: Arc::clone(planner),
-            sweeper: StoreSweeper::new(planner),
+            sweeper: StoreReconciler::new(planner),
             monitor,
             has_started: false,
         }

@@ -18,7 +18,7 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::CpuShare;
 
 /// Runs the requested sweeps for the scan worker in `scans.rs`, with a rest after each to limit the CPU use.
-pub(super) struct StoreSweeper {
+pub(super) struct StoreReconciler {
     planner: Arc<PathPlanner>,
     last_seen: Option<StoreChangeMarker>,
     last_sweep: LastSweep,
@@ -39,7 +39,7 @@ struct LastSweep {
     took: Duration,
 }
 
-impl StoreSweeper {
+impl StoreReconciler {
     pub(super) fn new(planner: &Arc<PathPlanner>) -> Self {
         Self {
             planner: Arc::clone(planner),

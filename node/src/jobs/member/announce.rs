@@ -17,14 +17,14 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that announces the paths in the *outbox*, the persistent list of stored paths that may not be in the log
 /// yet. It also announces newly shared caches, page by page.
-pub(super) struct BacklogAnnouncer {
+pub(super) struct OutboxAnnouncer {
     announcer: Arc<PathAnnouncer>,
     configs: Arc<CacheConfigWriter>,
     /// When the outbox is next announced. It is `None` until `retry_due` first signals that the log accepts records.
     retry_at: Option<Instant>,
 }
 
-impl BacklogAnnouncer {
+impl OutboxAnnouncer {
     pub(super) fn new(parts: &LogComponents) -> Self {
         Self {
             announcer: Arc::clone(&parts.announcer),
@@ -44,7 +44,7 @@ impl BacklogAnnouncer {
     }
 }
 
-impl Worker for BacklogAnnouncer {
+impl Worker for OutboxAnnouncer {
     type Error = ShareError;
 
     fn name(&self) -> &'static str {
