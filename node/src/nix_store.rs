@@ -26,9 +26,9 @@ use crate::caches::signatures::{check_required, is_signed, may_show, sign};
 use crate::caches::{Cache, CacheRegistry};
 use crate::config::{Config, NixStoreConfig};
 use crate::data_dir::DataDir;
-use crate::nix_store::catalog::PathCatalog;
+use crate::nix_store::catalog::ValidPathCatalog;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome, PathChecker, VerifiedPath};
-use crate::nix_store::entry::{CatalogRecord, parse_store_path};
+use crate::nix_store::entry::{FullCatalogEntry, parse_store_path};
 use crate::nix_store::inventory::{OfferInventory, visit_offered};
 use crate::nix_store::push_policy::local_builds::{BuildEvaluator, DeliveryRoute};
 use crate::nix_store::push_policy::rules::PushAction;
@@ -67,7 +67,7 @@ pub(crate) struct LocalNixStore {
     privacy: Arc<PrivacyChecker>,
     config: NixStoreConfig,
     public_keys: TrustedKeys,
-    catalog: PathCatalog,
+    catalog: ValidPathCatalog,
     checks: PathChecker,
     builds: SharedBuildFilter,
     inventory: RwLock<Arc<OfferInventory>>,
@@ -86,7 +86,7 @@ impl LocalNixStore {
             switch: SharingSwitch::open(data.sharing(), &config),
             privacy,
             public_keys: config.public_keys.iter().cloned().collect(),
-            catalog: PathCatalog::new(&config.root),
+            catalog: ValidPathCatalog::new(&config.root),
             checks: PathChecker::open(data.damaged_store_paths()),
             builds: SharedBuildFilter::new(&data),
             inventory: RwLock::default(),
@@ -146,7 +146,7 @@ impl LocalNixStore {
         rules: &OfferRules,
         privacy: &PrivacySnapshot,
         cache: &Cache,
-        details: &CatalogRecord,
+        details: &FullCatalogEntry,
     ) -> Option<PathInfo> {
         let (path, scopes) = rules.apply(&details.entry, |hash, signers| {
             privacy.audience_by_key_names(hash, signers, || details.parse())
@@ -186,10 +186,11 @@ impl LocalNixStore {
         rules: &OfferRules,
         privacy: &PrivacySnapshot,
         cache: &Cache,
-        build: &CatalogRecord,
+        build: &FullCatalogEntry,
     ) -> bool {
-        let is_offered =
-            |referrer: &CatalogRecord| self.offered_info(rules, privacy, cache, referrer).is_some();
+        let is_offered = |referrer: &FullCatalogEntry| {
+            self.offered_info(rules, privacy, cache, referrer).is_some()
+        };
         let (builds, catalog) = (&self.builds, &self.catalog);
         builds.is_left_out(catalog, build, is_offered)
             || builds.has_bad_input(catalog, privacy, cache, build)
@@ -387,7 +388,7 @@ impl LocalNixStore {
     /// The paths among these that are valid. The list is empty if the store cannot be read.
     pub(crate) fn valid_among(&self, hashes: &[StorePathHash]) -> Vec<PathInfo> {
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
-        valid.iter().filter_map(CatalogRecord::parse).collect()
+        valid.iter().filter_map(FullCatalogEntry::parse).collect()
     }
 
     /// The paths and all that they refer to. `None` unless all of them are valid.
@@ -452,9 +453,12 @@ pub fn preview(config: &Config, with_builds: bool) -> io::Result<BTreeSet<StoreP
     let config = &config.nix_store;
     let mut rules = OfferRules::new(config, with_builds, [], unix_now());
     rules.local_builds = with_builds.then_some(OfferScope::AllMembers);
-    list_offered_paths(&PathCatalog::new(&config.root), &builds, &rules, |_, _| {
-        Audience::Everybody
-    })
+    list_offered_paths(
+        &ValidPathCatalog::new(&config.root),
+        &builds,
+        &rules,
+        |_, _| Audience::Everybody,
+    )
 }
 
 /// Whether all readers of `cache` may see a path. A cache without a cluster-wide id (`shared_as`) needs a public path.
@@ -473,7 +477,7 @@ fn has_valid_signature(cache: &Cache, info: &PathInfo) -> bool {
 
 /// Lists the paths that `rules` offer, without the local builds that an automatic push would leave out.
 fn list_offered_paths(
-    catalog: &PathCatalog,
+    catalog: &ValidPathCatalog,
     builds: &SharedBuildFilter,
     rules: &OfferRules,
     audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
@@ -486,7 +490,7 @@ fn list_offered_paths(
         return Ok(paths);
     }
     let _guard = catalog.keep_open();
-    let is_listed = |other: &CatalogRecord| {
+    let is_listed = |other: &FullCatalogEntry| {
         parse_store_path(&other.entry.path).is_some_and(|path| paths.contains(&path))
     };
     let mut left_out = BTreeSet::new();

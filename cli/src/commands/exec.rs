@@ -7,7 +7,7 @@
 use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
 
-use attic_node_core::nix_store::push_policy::attributes::PushTool;
+use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
 use tokio::process::Command;
 
 use self::private::BuildReserver;
@@ -32,7 +32,8 @@ mod watcher;
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let ui = &context.ui;
     let observer = new_observer(ui, false, true);
-    let mut pusher = BatchPusher::new(context, &args.cache, &args.send, PushTool::Job, observer)?;
+    let mut pusher =
+        BatchPusher::new(context, &args.cache, &args.send, PushTrigger::Job, observer)?;
     let store = pusher.evaluator.store.clone();
     let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
     let is_private = checked.map_err(|error| error.for_push_to(&args.cache))?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueuePushTarget;
 use attic_node_core::config::XdgBaseDir;
-use attic_node_core::nix_store::push_policy::attributes::PushTool;
+use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::store_path::StorePath;
 use serde_json::json;
@@ -60,7 +60,7 @@ async fn run_worker(context: &Context, args: &QueueRunArgs) -> Result<()> {
     if let Err(error) = queue.set_target(&target) {
         context.ui.warn(chain(&error));
     }
-    let mut pusher = BatchPusher::new(context, &args.cache, &send, PushTool::Queue, observer)?;
+    let mut pusher = BatchPusher::new(context, &args.cache, &send, PushTrigger::Queue, observer)?;
     pusher.evaluator.reservations = Some(ExecReservations::of_queue(queue.dir()));
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
@@ -153,7 +153,13 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let queue = open_queue(context, &args.run.queue)?;
     let observer = new_observer(&context.ui, args.run.json, true);
     let send = send_args(&queue, &args.run);
-    let mut pusher = BatchPusher::new(context, &args.run.cache, &send, PushTool::Queue, observer)?;
+    let mut pusher = BatchPusher::new(
+        context,
+        &args.run.cache,
+        &send,
+        PushTrigger::Queue,
+        observer,
+    )?;
     pusher.evaluator.reservations = Some(ExecReservations::of_queue(queue.dir()));
     let ui = &context.ui;
     let cache = &args.run.cache;

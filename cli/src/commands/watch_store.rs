@@ -9,7 +9,7 @@ use std::mem::take;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use attic_node_core::nix_store::push_policy::attributes::PushTool;
+use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
 use attic_store::store_path::StorePath;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     let observer = new_observer(ui, args.json, false);
     let mut send = args.send.clone();
     args.packages.apply(&mut send.filter);
-    let tool = PushTool::StoreWatcher;
+    let tool = PushTrigger::StoreWatcher;
     let mut pusher = BatchPusher::new(context, &args.cache, &send, tool, observer)?;
     if !pusher.evaluator.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_node_core::api::PushPlanReply;
 use attic_node_core::api::path_filter::PathExclusion;
 use attic_node_core::nix_store::push_policy::attributes::{NoPackageReason, PathKind};
-use attic_node_core::nix_store::push_policy::gather::InputReader;
+use attic_node_core::nix_store::push_policy::gather::AttributeGatherer;
 use attic_node_core::nix_store::push_policy::inputs::GatheredPath;
 use attic_node_core::nix_store::push_policy::rules::{
     OmissionReason, PushAction, PushDecision, reachable_from,
@@ -27,7 +27,7 @@ pub(super) struct BatchEvaluation {
     pub(super) reply: PushPlanReply,
     pub(super) planned: Vec<PlannedPushPath>,
     /// Has all paths with their attributes. A path's `valid` is `None` if Nix has deleted or replaced it.
-    pub(super) gatherer: InputReader,
+    pub(super) gatherer: AttributeGatherer,
     pub(super) decisions: Vec<PushDecision>,
     pub(super) exclusions: BTreeMap<StorePath, PathExclusion>,
 }

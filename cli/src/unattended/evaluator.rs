@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_node_core::api::path_filter::UpstreamKeys;
 use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PushPlan, PushPlanReply};
-use attic_node_core::nix_store::push_policy::attributes::{PathPrivacy, PushOptions, PushTool};
-use attic_node_core::nix_store::push_policy::gather::{InputReader, PathLookup};
+use attic_node_core::nix_store::push_policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
+use attic_node_core::nix_store::push_policy::gather::{AttributeGatherer, PathCacheStatus};
 use attic_node_core::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
 use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::CacheName;
@@ -32,7 +32,7 @@ pub(crate) struct BatchEvaluator<'a> {
     pub(super) cache: &'a CacheName,
     pub(super) args: &'a SendArgs,
     pub(crate) store: LocalStore,
-    pub(super) pusher: PushTool,
+    pub(super) pusher: PushTrigger,
     /// The builds that an `attic-node exec` has reserved to push them itself, perhaps to a private cache.
     pub(crate) reservations: Option<ExecReservations>,
     /// The state of the store at the start of a CI job. What the job makes from then on is pushed even if no member can
@@ -70,7 +70,7 @@ impl BatchEvaluator<'_> {
             is_public: !reply.is_private,
             packages_only: self.args.filter.packages_only,
         };
-        let mut gatherer = InputReader::new(inputs, push, UpstreamKeys::for_inputs(&reply));
+        let mut gatherer = AttributeGatherer::new(inputs, push, UpstreamKeys::for_inputs(&reply));
         gatherer.reservations.clone_from(&self.reservations);
         for (path, entry) in held_back.iter().chain(batch) {
             gatherer.add_queue_entry(path, entry);
@@ -96,11 +96,11 @@ impl BatchEvaluator<'_> {
     /// Stores a round's results, and reads the inputs for the next round from the Nix store.
     async fn apply_statuses(
         &self,
-        mut gatherer: InputReader,
-        statuses: Vec<PathLookup>,
-    ) -> Result<InputReader> {
+        mut gatherer: AttributeGatherer,
+        statuses: Vec<PathCacheStatus>,
+    ) -> Result<AttributeGatherer> {
         let store = self.store.clone();
-        let followed = spawn_blocking(move || -> Result<InputReader, NixError> {
+        let followed = spawn_blocking(move || -> Result<AttributeGatherer, NixError> {
             gatherer.apply_lookups(&store, statuses)?;
             if gatherer.next_round().is_empty() {
                 gatherer.finish(&store)?;
@@ -138,7 +138,7 @@ impl BatchEvaluator<'_> {
         &self,
         client: &Client,
         round: &[GatheredPath],
-    ) -> Result<Vec<PathLookup>> {
+    ) -> Result<Vec<PathCacheStatus>> {
         // A path may appear twice: with its current contents (`valid`), and with unknown earlier ones that a build has
         // used. A request may name it only once, so there are two requests.
         let (known, unknown) = round.iter().partition(|input| input.valid.is_some());
@@ -151,7 +151,11 @@ impl BatchEvaluator<'_> {
         Ok(statuses.collect())
     }
 
-    async fn query(&self, client: &Client, round: Vec<&GatheredPath>) -> Result<Vec<PathLookup>> {
+    async fn query(
+        &self,
+        client: &Client,
+        round: Vec<&GatheredPath>,
+    ) -> Result<Vec<PathCacheStatus>> {
         if round.is_empty() {
             return Ok(Vec::new());
         }
@@ -171,7 +175,7 @@ impl BatchEvaluator<'_> {
         client: &Client,
         round: Vec<&GatheredPath>,
         reply: &PushPlanReply,
-    ) -> Result<Vec<PathLookup>> {
+    ) -> Result<Vec<PathCacheStatus>> {
         let mut privacy = BTreeMap::new();
         if reply.check_private {
             let infos = round.iter().map(|input| input.info()).collect();
@@ -194,7 +198,7 @@ impl BatchEvaluator<'_> {
         }
         let status_of = |input: &GatheredPath| {
             let hash = input.path.hash();
-            PathLookup {
+            PathCacheStatus {
                 privacy: privacy.get(hash).copied().unwrap_or_default(),
                 is_published: !unpublished.contains(hash),
                 quarantine: quarantined

@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use attic_node_core::nix_store::push_policy::attributes::PushTool;
+use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
@@ -143,7 +143,7 @@ impl CiJob {
         args: &'a SendArgs,
         observer: Arc<dyn PushObserver>,
     ) -> Result<BatchPusher<'a>> {
-        let mut pusher = BatchPusher::new(context, &self.cache, args, PushTool::Job, observer)?;
+        let mut pusher = BatchPusher::new(context, &self.cache, args, PushTrigger::Job, observer)?;
         pusher.evaluator.reservations = Some(self.dir.reservations());
         pusher.evaluator.job_start = self.mark;
         pusher.excluded = Some(self.run().excluded);

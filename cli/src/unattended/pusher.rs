@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_node_core::nix_store::push_policy::attributes::{PathKind, PushTool};
+use attic_node_core::nix_store::push_policy::attributes::{PathKind, PushTrigger};
 use attic_node_core::nix_store::push_policy::rules::{OmissionReason, PushAction};
 use attic_node_core::push_queue::DirectInputs;
 use attic_node_core::push_queue::hold_back::HoldBackStatus;
@@ -87,7 +87,7 @@ impl<'a> BatchPusher<'a> {
         context: &'a Context,
         cache: &'a CacheName,
         args: &'a SendArgs,
-        pusher: PushTool,
+        pusher: PushTrigger,
         observer: Arc<dyn PushObserver>,
     ) -> Result<BatchPusher<'a>> {
         Ok(BatchPusher {

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use crate::caches::CacheRegistry;
 use crate::nix_store::LocalNixStore;
 use crate::nix_store::push_policy::local_builds::is_packages_only;
-use crate::nix_store::scan::OfferedBuildCount;
+use crate::nix_store::scan::OfferedBuildTracker;
 use crate::nix_store::shared_builds::PolicyStateVersion;
 
 impl LocalNixStore {
     /// Evaluates builds for at most [`STEP_MAX`] and updates the count. Builds that are still pending do not count.
     pub(super) fn count_offered_builds(
         &self,
-        count: &mut OfferedBuildCount,
+        count: &mut OfferedBuildTracker,
         caches: &CacheRegistry,
     ) {
         if let Some(cache) = self.builds_cache(caches)

@@ -12,18 +12,18 @@ use rusqlite::Connection;
 
 use crate::nix_store::daemon::NixDaemon;
 use crate::nix_store::database;
-use crate::nix_store::entry::{CatalogEntry, CatalogRecord, closure, parse_store_path};
+use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, closure, parse_store_path};
 use crate::nix_store::reader::{NixStoreReader, ValidPath};
 use crate::nix_store::session::DaemonSession;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
 use crate::sys::stamp::FileStamp;
 
-pub(super) struct PathCatalog {
+pub(super) struct ValidPathCatalog {
     root: PathBuf,
     database: Mutex<DatabaseSlot>,
     session: Mutex<DaemonSession>,
-    /// The entries from the daemon that [`VisitResult::Final`] allows to cache, by path. Each would cost a request.
+    /// The entries from the daemon that [`EntryCacheability::Final`] allows to cache, by path. Each would cost a request.
     final_entries: Mutex<HashMap<String, CatalogEntry>>,
 }
 
@@ -32,15 +32,15 @@ pub(super) struct PathCatalog {
 #[derive(Default)]
 struct DatabaseSlot {
     /// The connection, and the version when it was opened. If there was no write-ahead log, it treats the file as
-    /// immutable, so it is replaced when the version changes. It stays open only while a [`ConnectionGuard`] lives.
+    /// immutable, so it is replaced when the version changes. It stays open only while a [`KeepOpenGuard`] lives.
     connection: Option<(Connection, CatalogVersion)>,
     guard_count: usize,
 }
 
 /// Keeps the database open between queries, since each opening may read a write-ahead log of 160 MB.
-pub(super) struct ConnectionGuard<'a>(&'a Mutex<DatabaseSlot>);
+pub(super) struct KeepOpenGuard<'a>(&'a Mutex<DatabaseSlot>);
 
-impl Drop for ConnectionGuard<'_> {
+impl Drop for KeepOpenGuard<'_> {
     fn drop(&mut self) {
         let mut database = self.0.lock();
         database.guard_count -= 1;
@@ -51,7 +51,7 @@ impl Drop for ConnectionGuard<'_> {
 }
 
 /// A value that changes when paths are added or deleted, and when they are signed if
-/// [`PathCatalog::notices_signatures`].
+/// [`ValidPathCatalog::notices_signatures`].
 #[derive(PartialEq)]
 pub(super) struct CatalogVersion {
     store: FileStamp,
@@ -61,14 +61,14 @@ pub(super) struct CatalogVersion {
     log: Option<(u64, SystemTime)>,
 }
 
-/// Tells [`PathCatalog::each`] whether an entry may be cached, or must be read again in case it gets new signatures.
+/// Tells [`ValidPathCatalog::each`] whether an entry may be cached, or must be read again in case it gets new signatures.
 #[derive(PartialEq)]
-pub(super) enum VisitResult {
+pub(super) enum EntryCacheability {
     Final,
     Revisit,
 }
 
-impl NixStoreReader for PathCatalog {
+impl NixStoreReader for ValidPathCatalog {
     type Error = io::Error;
 
     fn store_dir(&self) -> StoreDir {
@@ -103,7 +103,7 @@ impl NixStoreReader for PathCatalog {
     }
 }
 
-impl PathCatalog {
+impl ValidPathCatalog {
     pub(super) fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
@@ -132,12 +132,12 @@ impl PathCatalog {
         self.root.join(DATABASE).exists()
     }
 
-    pub(super) fn keep_open(&self) -> ConnectionGuard<'_> {
+    pub(super) fn keep_open(&self) -> KeepOpenGuard<'_> {
         self.database.lock().guard_count += 1;
-        ConnectionGuard(&self.database)
+        KeepOpenGuard(&self.database)
     }
 
-    pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<CatalogRecord>> {
+    pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<FullCatalogEntry>> {
         Ok(self.find_all(&[*hash])?.pop())
     }
 
@@ -147,7 +147,7 @@ impl PathCatalog {
     }
 
     /// The given paths that are valid. Prefer this to `find`: opening the database costs more than a query.
-    pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<CatalogRecord>> {
+    pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<FullCatalogEntry>> {
         let from_daemon = |daemon: &mut NixDaemon| {
             let found = hashes.iter().map(|hash| daemon.find(hash));
             found.filter_map(Result::transpose).collect()
@@ -169,7 +169,7 @@ impl PathCatalog {
     /// may be visited twice. It reads a page at a time, so that other threads can look up paths meanwhile.
     pub(super) fn each(
         &self,
-        visit: &mut dyn FnMut(&CatalogEntry) -> VisitResult,
+        visit: &mut dyn FnMut(&CatalogEntry) -> EntryCacheability,
     ) -> io::Result<()> {
         let _guard = self.keep_open();
         let mut after = 0;
@@ -189,7 +189,7 @@ impl PathCatalog {
 
     fn each_from_daemon(
         &self,
-        visit: &mut dyn FnMut(&CatalogEntry) -> VisitResult,
+        visit: &mut dyn FnMut(&CatalogEntry) -> EntryCacheability,
     ) -> io::Result<()> {
         // The daemon caches its replies for as long as a connection lasts, so a new one is needed.
         self.session.lock().close();
@@ -204,7 +204,7 @@ impl PathCatalog {
                 known => known,
             };
             if let Some(entry) = entry
-                && visit(&entry) == VisitResult::Final
+                && visit(&entry) == EntryCacheability::Final
             {
                 final_entries.insert(entry.path.clone(), entry);
             }
@@ -270,7 +270,7 @@ mod tests {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         let write = |sql| Connection::open(&file).unwrap().execute_batch(sql).unwrap();
         write("PRAGMA journal_mode = wal; CREATE TABLE first (id)");
-        let catalog = PathCatalog::new(root.path());
+        let catalog = ValidPathCatalog::new(root.path());
         let run = |sql| catalog.read(|database| database.execute_batch(sql)).is_ok();
 
         let keep_open = catalog.keep_open();

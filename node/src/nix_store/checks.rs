@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
 use crate::nix_store::archive::{NarFileMap, piece_range};
-use crate::nix_store::catalog::PathCatalog;
+use crate::nix_store::catalog::ValidPathCatalog;
 use crate::nix_store::dump::DumpError;
 use crate::nix_store::file_offsets::FileOffsets;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits};
@@ -199,7 +199,7 @@ impl PathChecker {
     /// Returns the cached outcome if it is for the same NAR and at least as strict. Otherwise checks the files.
     pub(super) fn check(
         &self,
-        catalog: &PathCatalog,
+        catalog: &ValidPathCatalog,
         info: &PathInfo,
         check: CheckLevel,
     ) -> CheckOutcome {
@@ -234,7 +234,7 @@ impl PathChecker {
 
     fn check_files(
         &self,
-        catalog: &PathCatalog,
+        catalog: &ValidPathCatalog,
         info: &PathInfo,
         check: CheckLevel,
     ) -> Option<VerifiedPath> {
@@ -271,7 +271,7 @@ impl PathChecker {
     /// Reads one piece. If that fails, the entire path is hashed again, so that it is recorded as damaged if it is.
     pub(super) fn read_piece(
         &self,
-        catalog: &PathCatalog,
+        catalog: &ValidPathCatalog,
         checked: &VerifiedPath,
         number: u64,
     ) -> Option<Vec<u8>> {
@@ -291,7 +291,7 @@ impl PathChecker {
         self.state.lock().damaged.keys().cloned().collect()
     }
 
-    pub(super) fn forget_repaired(&self, catalog: &PathCatalog) {
+    pub(super) fn forget_repaired(&self, catalog: &ValidPathCatalog) {
         let damaged = &mut self.state.lock().damaged;
         damaged.retain(|path, stamp| FileStamp::of(&catalog.location(path)) == *stamp);
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use attic_store::StorePathHash;
 use attic_store::nix_wire::{NixWireReader, WireMessage};
 
-use crate::nix_store::entry::{CatalogEntry, CatalogRecord};
+use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry};
 
 /// A connection to the Nix daemon. It must not be used after an error.
 pub(super) struct NixDaemon<S = UnixStream>(NixWireReader<BufReader<S>>);
@@ -64,7 +64,7 @@ impl<S: Read + Write> NixDaemon<S> {
         self.0.read_texts()
     }
 
-    pub(super) fn find(&mut self, hash: &StorePathHash) -> io::Result<Option<CatalogRecord>> {
+    pub(super) fn find(&mut self, hash: &StorePathHash) -> io::Result<Option<FullCatalogEntry>> {
         self.call(QUERY_PATH_FROM_HASH_PART, &hash.to_string())?;
         match self.0.read_text()? {
             path if path.is_empty() => Ok(None),
@@ -72,7 +72,7 @@ impl<S: Read + Write> NixDaemon<S> {
         }
     }
 
-    pub(super) fn query_details(&mut self, path: String) -> io::Result<Option<CatalogRecord>> {
+    pub(super) fn query_details(&mut self, path: String) -> io::Result<Option<FullCatalogEntry>> {
         self.call(QUERY_PATH_INFO, &path)?;
         if self.0.read_number()? == 0 {
             return Ok(None);
@@ -88,7 +88,7 @@ impl<S: Read + Write> NixDaemon<S> {
             signatures: self.0.read_texts()?.join(" "),
             content_address: self.0.read_text()?,
         };
-        Ok(Some(CatalogRecord {
+        Ok(Some(FullCatalogEntry {
             entry,
             nar_hash,
             nar_size,

@@ -7,7 +7,7 @@ use std::path::Path;
 use attic_store::{StorePath, StorePathHash};
 use rusqlite::{Connection, OptionalExtension, Result, Row};
 
-use crate::nix_store::entry::{CatalogEntry, CatalogRecord, closure};
+use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, closure};
 use crate::nix_store::reader::ValidPath;
 use crate::sys::sqlite;
 use crate::sys::stamp::FileStamp;
@@ -71,7 +71,10 @@ pub(super) fn read_page(database: &Connection, after: i64) -> Result<Vec<(i64, C
 }
 
 /// The given paths that are valid.
-pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Vec<CatalogRecord>> {
+pub(super) fn find(
+    database: &Connection,
+    hashes: &[StorePathHash],
+) -> Result<Vec<FullCatalogEntry>> {
     // This finds the path that begins with `/nix/store/HASH-`. A range can use the index, and "." follows "-" in ASCII.
     let query = format!(
         "SELECT {ENTRY_COLUMNS}, hash, ifnull(narSize, 0), ifnull(deriver, ''), registrationTime FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
@@ -80,7 +83,7 @@ pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Ve
         .prepare("SELECT path FROM Refs JOIN ValidPaths ON reference = id WHERE referrer = ?")?;
     let mut details = |row: &Row| {
         let (id, entry) = parse_entry(row)?;
-        Ok(CatalogRecord {
+        Ok(FullCatalogEntry {
             entry,
             nar_hash: row.get(5)?,
             nar_size: row.get::<_, i64>(6)?.unsigned_abs(),

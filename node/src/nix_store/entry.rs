@@ -33,7 +33,7 @@ impl CatalogEntry {
 
 /// All fields of a narinfo.
 #[derive(Clone)]
-pub(super) struct CatalogRecord {
+pub(super) struct FullCatalogEntry {
     pub(super) entry: CatalogEntry,
     pub(super) nar_hash: String,
     pub(super) nar_size: u64,
@@ -43,7 +43,7 @@ pub(super) struct CatalogRecord {
     pub(super) registered_at: u64,
 }
 
-impl CatalogRecord {
+impl FullCatalogEntry {
     pub(super) fn to_valid(&self) -> Option<ValidPath> {
         Some(ValidPath {
             info: self.parse()?,
@@ -73,7 +73,7 @@ impl CatalogRecord {
 /// The valid paths among these, and all that they refer to.
 pub(super) fn closure(
     paths: &BTreeSet<StorePath>,
-    find_all: impl Fn(&[StorePathHash]) -> io::Result<Vec<CatalogRecord>>,
+    find_all: impl Fn(&[StorePathHash]) -> io::Result<Vec<FullCatalogEntry>>,
 ) -> io::Result<Vec<ValidPath>> {
     let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
     let mut next: Vec<StorePathHash> = seen.iter().copied().collect();

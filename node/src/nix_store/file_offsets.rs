@@ -9,13 +9,13 @@ use std::ops::Range;
 #[derive(Default)]
 pub(super) struct FileOffsets {
     /// The files in the order of the NAR.
-    files: Vec<(FileKey, Range<u64>)>,
-    by_key: HashMap<FileKey, usize>,
+    files: Vec<(CrossVersionFileKey, Range<u64>)>,
+    by_key: HashMap<CrossVersionFileKey, usize>,
 }
 
 /// Identifies a file across the versions of a package.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct FileKey {
+struct CrossVersionFileKey {
     /// A hash of its path without digits, since many names have the version in them.
     name_hash: u64,
     /// The number of earlier files with that hash.
@@ -35,7 +35,7 @@ impl FileOffsets {
             let name_hash = hasher.finish();
             let count = counts.entry(name_hash).or_default();
             let rank = *count;
-            let key = FileKey { name_hash, rank };
+            let key = CrossVersionFileKey { name_hash, rank };
             *count += 1;
             offsets.by_key.insert(key, offsets.files.len());
             offsets.files.push((key, range));

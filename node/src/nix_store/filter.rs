@@ -1,7 +1,7 @@
 //! A compact set of store paths, by which a member tells the others what its Nix store offers. It is a binary fuse
 //! filter of about 9 bits a path, plus the changes since that was built. One absent path in 256 is a false positive.
 //!
-//! Members download the filter once, by its hash. After small changes they need only a new [`FilterSummary`].
+//! Members download the filter once, by its hash. After small changes they need only a new [`FilterHashAndDiff`].
 //! The key of a path is the first 8 bytes of its hash.
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use xorf::{BinaryFuse8, BinaryFuse8Ref, DmaSerializable, Filter as _, FilterRef}
 
 /// The hash and length of a filter, and the keys in which a set differs from it. The lists are sorted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FilterSummary {
+pub(crate) struct FilterHashAndDiff {
     pub(crate) filter: [u8; 32],
     pub(crate) filter_len: u32,
     added: Vec<u64>,
@@ -18,20 +18,20 @@ pub(crate) struct FilterSummary {
 }
 
 #[derive(Clone)]
-pub(crate) struct PathFilterSet {
-    summary: FilterSummary,
+pub(crate) struct ApproximatePathSet {
+    summary: FilterHashAndDiff,
     /// **Shape**, little-endian: a seed (8 bytes at 0); a segment's length (4 bytes at 8), its mask (at 12), and the
     /// length of all segments but the last two, in which a lookup starts (at 16); then a byte for each slot.
     filter: Bytes,
 }
 
-impl PathFilterSet {
+impl ApproximatePathSet {
     /// Builds a new filter. `keys` must be sorted and without duplicates.
     pub(super) fn new(keys: &[u64]) -> Option<Self> {
         let built = BinaryFuse8::try_from(keys).ok()?;
         let mut filter = [&[0; HEAD_LEN], built.dma_fingerprints()].concat();
         built.dma_copy_descriptor_to(&mut filter);
-        let summary = FilterSummary {
+        let summary = FilterHashAndDiff {
             filter: blake3::hash(&filter).into(),
             filter_len: filter.len().try_into().ok()?,
             added: Vec::new(),
@@ -48,7 +48,7 @@ impl PathFilterSet {
             let only: Vec<u64> = one.iter().copied().filter(is_absent).collect();
             (only.len() <= CHANGES_MAX).then_some(only)
         };
-        let summary = FilterSummary {
+        let summary = FilterHashAndDiff {
             added: only_in(keys, base)?,
             removed: only_in(base, keys)?,
             ..self.summary
@@ -58,7 +58,7 @@ impl PathFilterSet {
     }
 
     /// Validates a set from a peer. The library trusts the lengths in a filter, and would panic on wrong ones.
-    pub(crate) fn from_peer(summary: FilterSummary, filter: Bytes) -> Option<Self> {
+    pub(crate) fn from_peer(summary: FilterHashAndDiff, filter: Bytes) -> Option<Self> {
         let word = |at: usize| filter.get(at..)?.first_chunk().copied();
         let number = |at| word(at).map(u32::from_le_bytes).map(u64::from);
         let segment = number(8)?;
@@ -72,7 +72,7 @@ impl PathFilterSet {
         fits.then_some(Self { summary, filter })
     }
 
-    pub(crate) fn summary(&self) -> &FilterSummary {
+    pub(crate) fn summary(&self) -> &FilterHashAndDiff {
         &self.summary
     }
 
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn twenty_stores_of_100_000_paths_take_less_than_4_mb() {
-        let set = PathFilterSet::new(&(0..100_000).collect::<Vec<_>>()).unwrap();
+        let set = ApproximatePathSet::new(&(0..100_000).collect::<Vec<_>>()).unwrap();
         println!("twenty filters take {} bytes", 20 * set.filter.len());
         assert!(20 * set.filter.len() < 4_000_000);
         assert!((0..100_000).all(|key| set.may_contain(key)));
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn few_changes_need_no_new_filter() {
         let base: Vec<u64> = (0..1000).collect();
-        let set = PathFilterSet::new(&base).unwrap();
+        let set = ApproximatePathSet::new(&base).unwrap();
         let next = set
             .with_changes(&base, &(100..1100).collect::<Vec<_>>())
             .unwrap();
@@ -128,9 +128,9 @@ mod tests {
     #[test]
     fn only_filters_with_fitting_lengths_are_accepted() {
         for len in 1..200 {
-            let PathFilterSet { summary, filter } =
-                PathFilterSet::new(&(0..len).collect::<Vec<_>>()).unwrap();
-            let accepts = |filter| PathFilterSet::from_peer(summary.clone(), filter).is_some();
+            let ApproximatePathSet { summary, filter } =
+                ApproximatePathSet::new(&(0..len).collect::<Vec<_>>()).unwrap();
+            let accepts = |filter| ApproximatePathSet::from_peer(summary.clone(), filter).is_some();
             assert!(accepts(filter.clone()));
             assert!((0..filter.len()).all(|end| !accepts(filter.slice(..end))));
             for bit in 64..8 * HEAD_LEN {

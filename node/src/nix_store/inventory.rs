@@ -11,15 +11,15 @@ use attic_store::{StorePath, StorePathHash};
 use crate::caches::audience::Audience;
 use crate::caches::privacy::PrivacySnapshot;
 use crate::caches::private_history::short_hash;
-use crate::nix_store::catalog::{PathCatalog, VisitResult};
+use crate::nix_store::catalog::{EntryCacheability, ValidPathCatalog};
 use crate::nix_store::entry::CatalogEntry;
-use crate::nix_store::filter::PathFilterSet;
+use crate::nix_store::filter::ApproximatePathSet;
 use crate::nix_store::rules::{OfferRules, OfferScope};
 
 #[derive(Default)]
 pub(crate) struct OfferInventory {
     /// For each group of members, its set of paths and the keys from which the set's filter was built.
-    sets: BTreeMap<OfferScope, (PathFilterSet, Arc<[u64]>)>,
+    sets: BTreeMap<OfferScope, (ApproximatePathSet, Arc<[u64]>)>,
     /// All offered paths, sorted by [`StorePath::family`], and in each family from old to new.
     paths: Vec<(u64, StorePathHash)>,
     /// The paths that are offered only as local builds. One is refused on request unless a push would send it.
@@ -31,7 +31,7 @@ impl OfferInventory {
     /// changes, which saves members a download. But not if a path has become private: both would reveal its key.
     pub(super) fn rebuilt(
         &self,
-        catalog: &PathCatalog,
+        catalog: &ValidPathCatalog,
         rules: &OfferRules,
         privacy: &PrivacySnapshot,
     ) -> io::Result<Self> {
@@ -69,7 +69,7 @@ impl OfferInventory {
             let old = old.filter(|(_, base)| !base.iter().any(has_become_private));
             let amended = old
                 .and_then(|(set, base)| Some((set.with_changes(base, &keys)?, Arc::clone(base))));
-            let set = amended.or_else(|| Some((PathFilterSet::new(&keys)?, keys.into())))?;
+            let set = amended.or_else(|| Some((ApproximatePathSet::new(&keys)?, keys.into())))?;
             Some((scope, set))
         });
         let sets = sets.collect();
@@ -85,7 +85,7 @@ impl OfferInventory {
             .any(|(_, set)| set.may_contain(short_hash(hash)))
     }
 
-    pub(crate) fn sets(&self) -> impl Iterator<Item = (OfferScope, &PathFilterSet)> {
+    pub(crate) fn sets(&self) -> impl Iterator<Item = (OfferScope, &ApproximatePathSet)> {
         self.sets.iter().map(|(scope, (set, _))| (*scope, set))
     }
 
@@ -105,21 +105,21 @@ impl OfferInventory {
 
 /// Visits each path that `rules` offer, at least once. `audience_of` says who may see a path, given its keys' names.
 pub(super) fn visit_offered(
-    catalog: &PathCatalog,
+    catalog: &ValidPathCatalog,
     rules: &OfferRules,
     mut audience_of: impl FnMut(&StorePathHash, &[&str]) -> Audience,
     mut visit: impl FnMut(StorePath, &CatalogEntry, &BTreeSet<OfferScope>),
 ) -> io::Result<()> {
     catalog.each(&mut |entry| {
         let Some((path, scopes)) = rules.apply(entry, &mut audience_of) else {
-            return VisitResult::Revisit;
+            return EntryCacheability::Revisit;
         };
         visit(path, entry, &scopes);
         // `Final` lets the catalog cache the entry. Any other is read again, as a new signature may add scopes.
         if scopes.contains(&OfferScope::AllMembers) {
-            VisitResult::Final
+            EntryCacheability::Final
         } else {
-            VisitResult::Revisit
+            EntryCacheability::Revisit
         }
     })
 }

@@ -11,7 +11,7 @@ use crate::api::diagnosis::PathOfferStatus;
 use crate::api::sharing::UnofferedReference;
 use crate::caches::CacheRegistry;
 use crate::nix_store::LocalNixStore;
-use crate::nix_store::catalog::VisitResult;
+use crate::nix_store::catalog::EntryCacheability;
 
 impl LocalNixStore {
     /// The references of the newest builds that are neither offered nor in the cache.
@@ -41,7 +41,7 @@ impl LocalNixStore {
                 newest.push_back(path);
             }
             newest.drain(..newest.len().saturating_sub(BUILDS_MAX));
-            VisitResult::Revisit
+            EntryCacheability::Revisit
         })?;
         // This maps each reference of a build that is really offered to one such build, for the report.
         let mut referrers = BTreeMap::<StorePath, StorePath>::new();

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use crate::caches::CacheRegistry;
 use crate::nix_store::LocalNixStore;
-use crate::nix_store::scan::{ScanInputs, ScanRecord, ScanState};
+use crate::nix_store::scan::{ScanInputs, ScanState, UnchangedScanPeriod};
 use crate::sys::worker::CpuShare;
 
 impl LocalNixStore {
@@ -66,7 +66,7 @@ impl LocalNixStore {
         if let Ok(rebuilt) = rebuilt {
             scan.build_count.set_builds(&rebuilt.local_builds);
             *self.inventory.write() = Arc::new(rebuilt);
-            scan.seen = Some(ScanRecord {
+            scan.seen = Some(UnchangedScanPeriod {
                 inputs,
                 first_at,
                 last_at: started,

@@ -13,23 +13,23 @@ use crate::nix_store::shared_builds::PolicyStateVersion;
 
 #[derive(Default)]
 pub(super) struct ScanState {
-    pub(super) seen: Option<ScanRecord>,
+    pub(super) seen: Option<UnchangedScanPeriod>,
     /// No scan starts before this time, so that scans take only a small share of a processor.
     pub(super) paused_until: Option<Instant>,
     pub(super) probed_at: Option<Instant>,
-    pub(super) build_count: OfferedBuildCount,
+    pub(super) build_count: OfferedBuildTracker,
 }
 
 /// Counts the local builds that members can fetch, for the status. That is slow, so `pending` ones are done in steps.
 #[derive(Default)]
-pub(super) struct OfferedBuildCount {
+pub(super) struct OfferedBuildTracker {
     /// The private paths and quarantines for which the results hold, and whether `--packages-only` was set.
     pub(super) version: Option<(PolicyStateVersion, bool)>,
     pub(super) is_offered: BTreeMap<StorePathHash, bool>,
     pub(super) pending: BTreeSet<StorePathHash>,
 }
 
-impl OfferedBuildCount {
+impl OfferedBuildTracker {
     /// Takes the builds of a new inventory. If one was deleted, all are evaluated again, since a build may be offered
     /// only because another one refers to it, or because its `src` is in the store.
     pub(super) fn set_builds(&mut self, builds: &BTreeSet<StorePathHash>) {
@@ -62,13 +62,13 @@ pub(super) struct ScanInputs {
 }
 
 /// The times of the first and the last scan that had the same inputs.
-pub(super) struct ScanRecord {
+pub(super) struct UnchangedScanPeriod {
     pub(super) inputs: ScanInputs,
     pub(super) first_at: Instant,
     pub(super) last_at: Instant,
 }
 
-impl ScanRecord {
+impl UnchangedScanPeriod {
     /// Whether to scan again for new signatures, which may change no input. Most paths are signed soon after they were
     /// added, so the interval is half the time for which the store has stayed the same.
     pub(super) fn is_stale(&self) -> bool {

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use crate::caches::Cache;
 use crate::caches::privacy::{PrivacySnapshot, PrivacyVersion};
 use crate::data_dir::DataDir;
-use crate::nix_store::catalog::PathCatalog;
-use crate::nix_store::entry::CatalogRecord;
+use crate::nix_store::catalog::ValidPathCatalog;
+use crate::nix_store::entry::FullCatalogEntry;
 use crate::nix_store::push_policy::local_builds::{BuildEvaluator, DeliveryRoute, evaluate_kind};
 use crate::nix_store::push_policy::rules::{OmissionReason, PushAction};
 use crate::nix_store::reader::NixStoreReader;
@@ -65,18 +65,18 @@ impl SharedBuildFilter {
     /// a reference of another, so it then needs a referrer that `is_offered`. True also if the store cannot be read.
     pub(super) fn is_left_out(
         &self,
-        catalog: &PathCatalog,
-        build: &CatalogRecord,
-        is_offered: impl Fn(&CatalogRecord) -> bool,
+        catalog: &ValidPathCatalog,
+        build: &FullCatalogEntry,
+        is_offered: impl Fn(&FullCatalogEntry) -> bool,
     ) -> bool {
         !self.is_pushed(catalog, build, is_offered).unwrap_or(false)
     }
 
     fn is_pushed(
         &self,
-        catalog: &PathCatalog,
-        build: &CatalogRecord,
-        is_offered: impl Fn(&CatalogRecord) -> bool,
+        catalog: &ValidPathCatalog,
+        build: &FullCatalogEntry,
+        is_offered: impl Fn(&FullCatalogEntry) -> bool,
     ) -> io::Result<bool> {
         let mut seen = BTreeSet::new();
         let mut todo = vec![build.clone()];
@@ -106,10 +106,10 @@ impl SharedBuildFilter {
     /// Whether a build was made with a quarantined path, or one that not all readers of the cache may see.
     pub(super) fn has_bad_input(
         &self,
-        catalog: &PathCatalog,
+        catalog: &ValidPathCatalog,
         privacy: &PrivacySnapshot,
         cache: &Cache,
-        build: &CatalogRecord,
+        build: &FullCatalogEntry,
     ) -> bool {
         let Some(id) = cache.settings.shared_as else {
             return false;

@@ -26,7 +26,7 @@ use crate::local::LocalNode;
 use crate::local::delta_base::BaseError;
 use crate::nix_store::archive::piece_range;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
-use crate::nix_store::filter::{FilterSummary, PathFilterSet};
+use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
 use crate::nix_store::rules::OfferScope;
 use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::compression::{LevelTuner, compress};
@@ -85,7 +85,7 @@ pub(crate) struct NixStoreProvider {
 }
 
 /// The offer that each connected member was last notified of, and when.
-type AnnouncedOffers = BTreeMap<NodeId, (Vec<(OfferScope, FilterSummary)>, Instant)>;
+type AnnouncedOffers = BTreeMap<NodeId, (Vec<(OfferScope, FilterHashAndDiff)>, Instant)>;
 
 /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
 pub(crate) struct OfferAnnouncer {
@@ -416,13 +416,13 @@ impl NixStoreProvider {
             .unwrap_or_default()
     }
 
-    fn summaries(&self, member: NodeId) -> Vec<(OfferScope, FilterSummary)> {
+    fn summaries(&self, member: NodeId) -> Vec<(OfferScope, FilterHashAndDiff)> {
         let sets = self.sets_for(member).into_iter();
         let summaries = sets.map(|(scope, set)| (scope, set.summary().clone()));
         summaries.collect()
     }
 
-    fn sets_for(&self, member: NodeId) -> Vec<(OfferScope, PathFilterSet)> {
+    fn sets_for(&self, member: NodeId) -> Vec<(OfferScope, ApproximatePathSet)> {
         let inventory = self.local.nix_store.inventory();
         let visible = inventory.sets().filter(|(scope, _)| match scope {
             OfferScope::AllMembers => true,

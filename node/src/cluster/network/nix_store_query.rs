@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::api::diagnosis::PathOfferStatus;
 use crate::nix_store::checks::CheckLevel;
-use crate::nix_store::filter::FilterSummary;
+use crate::nix_store::filter::FilterHashAndDiff;
 use crate::nix_store::rules::OfferScope;
 
 /// A request about a shared Nix store. Variants are encoded by position, so their order must not change.
@@ -22,7 +22,7 @@ pub(crate) enum StoreQuery {
     Changed,
     /// Requests the filters' summaries: one for each set of paths, public or private, that is offered to the sender.
     Offer,
-    /// Requests a part of the filter whose hash, from a [`FilterSummary`], is `name`.
+    /// Requests a part of the filter whose hash, from a [`FilterHashAndDiff`], is `name`.
     Filter { name: [u8; 32], piece: u64 },
     /// Requests a path's `PathInfo`, as JSON.
     Path { cache: CacheId, hash: StorePathHash },
@@ -66,7 +66,7 @@ pub(crate) enum StoreReply {
     Unavailable,
     /// The sharer is still reading its store, or has reached its upload limit.
     RetryLater,
-    Offer(Vec<(OfferScope, FilterSummary)>),
+    Offer(Vec<(OfferScope, FilterHashAndDiff)>),
     Bytes(Bytes),
     Explanation(PathOfferStatus),
     /// A piece of a NAR, as a delta against the query's region.

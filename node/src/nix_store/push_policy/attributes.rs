@@ -6,7 +6,7 @@
 
 /// The command that pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PushTool {
+pub enum PushTrigger {
     /// The background service that pushes the queue of this machine's builds, or the command `queue`.
     Queue,
     /// `watch-store`, which queues sources too.
@@ -19,7 +19,7 @@ pub enum PushTool {
 #[derive(Clone, Copy, Debug)]
 pub struct PushOptions {
     /// The command that pushes.
-    pub command: PushTool,
+    pub command: PushTrigger,
     /// Whether the cache is public.
     pub is_public: bool,
     /// Whether `--packages-only` is set, which leaves out other builds unless a sent path refers to them.

@@ -2,7 +2,7 @@
 //! was made with a private or *quarantined* (removed as bad) path, so inputs are gathered too. Blocks on the Nix store.
 //!
 //! It works in rounds. The caller looks up the paths of a round at the node, by a request or directly, and passes a
-//! [`PathLookup`] for each. The inputs of the paths that are not published yet make the next round.
+//! [`PathCacheStatus`] for each. The inputs of the paths that are not published yet make the next round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,7 +12,7 @@ use attic_store::StorePath;
 use crate::api::path_filter::UpstreamKeys;
 use crate::api::quarantine::Quarantine;
 use crate::nix_store::push_policy::attributes::{
-    PathAttributes, PathKind, PathPrivacy, PushOptions, PushTool, QuarantineMatch,
+    PathAttributes, PathKind, PathPrivacy, PushOptions, PushTrigger, QuarantineMatch,
 };
 use crate::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
 use crate::nix_store::push_policy::kind::PathClassifier;
@@ -23,7 +23,7 @@ use crate::push_queue::reservations::ExecReservations;
 
 /// What the node knows about one path.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PathLookup {
+pub struct PathCacheStatus {
     /// Whether it comes from a private cache.
     pub privacy: PathPrivacy,
     /// Whether the cache or an upstream has these contents.
@@ -33,7 +33,7 @@ pub struct PathLookup {
 }
 
 /// Collects the attributes for one push. Call `apply_lookups` until `next_round` is empty, then `finish` and `decide`.
-pub struct InputReader {
+pub struct AttributeGatherer {
     /// The paths, with their attributes.
     pub inputs: InputGraph,
     /// The keys of the public *upstreams*: external binary caches such as cache.nixos.org.
@@ -47,7 +47,7 @@ pub struct InputReader {
     entries: BTreeMap<StorePath, QueueEntry>,
 }
 
-impl InputReader {
+impl AttributeGatherer {
     /// `inputs` has the closure of the push, and says which paths are queued, missing and excluded.
     pub fn new(inputs: InputGraph, push: PushOptions, upstream: UpstreamKeys) -> Self {
         Self {
@@ -77,7 +77,7 @@ impl InputReader {
     pub fn apply_lookups<S: NixStoreReader>(
         &mut self,
         store: &S,
-        lookups: Vec<PathLookup>,
+        lookups: Vec<PathCacheStatus>,
     ) -> Result<(), S::Error> {
         let round = self.next_round.clone();
         for (input, lookup) in self.inputs.paths[round.clone()].iter_mut().zip(lookups) {
@@ -120,7 +120,7 @@ impl InputReader {
             }
         }
         // Otherwise this cannot matter: `exec` and `ci` send a shell's files, and `--packages-only` drops them anyway.
-        if self.push.command != PushTool::Job && !self.push.packages_only {
+        if self.push.command != PushTrigger::Job && !self.push.packages_only {
             self.find_files_of_shells(store, classifier)?;
         }
         self.verify_upstream_signatures(store);

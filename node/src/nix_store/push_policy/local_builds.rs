@@ -11,8 +11,8 @@ use crate::api::path_filter::{QueuePushTarget, UpstreamKeys};
 use crate::caches::Cache;
 use crate::caches::audience::decide_audience;
 use crate::caches::privacy::PrivacySnapshot;
-use crate::nix_store::push_policy::attributes::{PathPrivacy, PushOptions, PushTool};
-use crate::nix_store::push_policy::gather::{InputReader, PathLookup};
+use crate::nix_store::push_policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
+use crate::nix_store::push_policy::gather::{AttributeGatherer, PathCacheStatus};
 use crate::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
 use crate::nix_store::push_policy::rules::{PushAction, PushDecision};
 use crate::nix_store::reader::{NixStoreReader, ValidPath};
@@ -48,13 +48,13 @@ impl BuildEvaluator<'_> {
             is_public: self.cache.settings.public,
             ..push_options(self.queue)
         };
-        let mut gatherer = InputReader::new(queued(build), push, upstream);
+        let mut gatherer = AttributeGatherer::new(queued(build), push, upstream);
         if self.route == DeliveryRoute::Queue {
             // The service leaves out the builds that `exec` has reserved for its own push. A shared store does not.
             gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
         }
         // Each round looks up the inputs that the last one found. The first is the build, which needs no lookup.
-        let mut lookups = vec![PathLookup::default()];
+        let mut lookups = vec![PathCacheStatus::default()];
         while !lookups.is_empty() {
             gatherer.apply_lookups(store, lookups)?;
             let round = gatherer.next_round().iter();
@@ -66,13 +66,13 @@ impl BuildEvaluator<'_> {
         Ok(gatherer.decide().swap_remove(0))
     }
 
-    fn look_up(&self, input: &GatheredPath, upstream: &UpstreamKeys) -> PathLookup {
+    fn look_up(&self, input: &GatheredPath, upstream: &UpstreamKeys) -> PathCacheStatus {
         // Only a cache of the cluster has an id, and the lookups need one.
         let Some(id) = self.cache.settings.shared_as else {
-            return PathLookup::default();
+            return PathCacheStatus::default();
         };
         let cluster = self.privacy.cluster.as_ref();
-        PathLookup {
+        PathCacheStatus {
             privacy: self.privacy_of(id, input),
             // The first check is cheap, and often saves the signature verification of the second.
             is_published: input.is_from(upstream) || self.privacy.is_published(&input.info()),
@@ -107,7 +107,7 @@ pub(crate) fn evaluate_kind<S: NixStoreReader>(
     build: ValidPath,
 ) -> Result<PushAction, S::Error> {
     let mut gatherer =
-        InputReader::new(queued(build), push_options(queue), UpstreamKeys::default());
+        AttributeGatherer::new(queued(build), push_options(queue), UpstreamKeys::default());
     gatherer.finish(store)?;
     Ok(gatherer.decide()[0].action)
 }
@@ -125,7 +125,7 @@ pub(crate) fn is_packages_only(queue: &Path) -> bool {
 /// The options of the queue's service, for a public cache, to which the strictest rules apply.
 fn push_options(queue: &Path) -> PushOptions {
     PushOptions {
-        command: PushTool::Queue,
+        command: PushTrigger::Queue,
         is_public: true,
         packages_only: is_packages_only(queue),
     }

@@ -10,7 +10,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::nix_store::push_policy::attributes::{
-    NoPackageReason, PathAttributes, PathKind, PathPrivacy, PushOptions, PushTool, QuarantineMatch,
+    NoPackageReason, PathAttributes, PathKind, PathPrivacy, PushOptions, PushTrigger,
+    QuarantineMatch,
 };
 use crate::push_queue::hold_back::HoldBackCause;
 
@@ -161,7 +162,7 @@ impl DecisionGraph<'_> {
     fn omission_of_shell(&self, path: &PathAttributes) -> Option<OmissionReason> {
         if path.kind != PathKind::Shell {
             None
-        } else if self.push.command == PushTool::Job {
+        } else if self.push.command == PushTrigger::Job {
             self.unpublished_tree(path).map(OmissionReason::Tree)
         } else {
             Some(OmissionReason::Shell)
@@ -220,7 +221,7 @@ impl DecisionGraph<'_> {
                     bad_inputs.push(input);
                 }
                 // A job may use a private tool on purpose, so only a quarantined input holds its builds back.
-                if cause == HoldBackCause::Quarantined || self.push.command != PushTool::Job {
+                if cause == HoldBackCause::Quarantined || self.push.command != PushTrigger::Job {
                     held_back.push_back((*build, hold_back_action(cause, input, true)));
                 }
             }
@@ -305,14 +306,14 @@ impl DecisionGraph<'_> {
             PathKind::Source | PathKind::Tree => {
                 // `watch-store` queues an unsigned source before it can see whether that belongs to a shell.
                 let is_intended =
-                    path.is_queued && (command != PushTool::StoreWatcher || path.is_signed);
+                    path.is_queued && (command != PushTrigger::StoreWatcher || path.is_signed);
                 if is_intended {
                     packages_only.then_some(OmissionReason::NoPackage)
                 } else {
                     Some(OmissionReason::Unneeded)
                 }
             }
-            PathKind::OtherBuild(_) if command == PushTool::Job => None,
+            PathKind::OtherBuild(_) if command == PushTrigger::Job => None,
             PathKind::OtherBuild(_) if packages_only => {
                 // The result of a test reveals nothing, and spares others the test.
                 let is_sent = path.is_empty && !self.is_held_back(index);
@@ -350,7 +351,8 @@ impl DecisionGraph<'_> {
         let path = &self.paths[index];
         let decision = &self.decisions[index];
         let is_stored = path.privacy == PathPrivacy::Private { is_stored: true };
-        let is_dropped = decision.is_tooling || (is_stored && self.push.command != PushTool::Job);
+        let is_dropped =
+            decision.is_tooling || (is_stored && self.push.command != PushTrigger::Job);
         if path.is_reserved {
             Some(OmissionReason::Reserved)
         } else if decision.is_private && is_dropped {
@@ -393,7 +395,7 @@ impl PathAttributes {
         let awaits_private_push = self.is_reserved
             && !self.is_published
             && push.is_public
-            && push.command != PushTool::Job;
+            && push.command != PushTrigger::Job;
         let is_private = matches!(self.privacy, PathPrivacy::Private { .. }) || awaits_private_push;
         is_private && !self.is_source_of_upstream
     }

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use crate::caches::private_history::short_hash;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::nix_store::archive::PIECE_LEN;
-use crate::nix_store::filter::{FilterSummary, PathFilterSet};
+use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
 use crate::nix_store::rules::OfferScope;
 use crate::source::nix_stores::link::MemberStoreLink;
 use crate::source::nix_stores::lookups::NarinfoBatcher;
@@ -32,7 +32,7 @@ pub(super) struct MemberStore {
 
 #[derive(Default)]
 struct MemberStoreState {
-    sets: Vec<(OfferScope, PathFilterSet)>,
+    sets: Vec<(OfferScope, ApproximatePathSet)>,
     refreshed_at: Option<Instant>,
     is_refreshing: bool,
     /// Whether another refresh was requested during the running one.
@@ -127,7 +127,7 @@ impl MemberStore {
         }
     }
 
-    async fn fetch_sets(&self) -> Option<Vec<(OfferScope, PathFilterSet)>> {
+    async fn fetch_sets(&self) -> Option<Vec<(OfferScope, ApproximatePathSet)>> {
         let StoreReply::Offer(offer) = self.link.send(StoreQuery::Offer).await? else {
             return None;
         };
@@ -136,15 +136,15 @@ impl MemberStore {
         for (scope, summary) in offer.into_iter().take(SETS_MAX) {
             bytes_left = bytes_left.checked_sub(summary.filter_len)?;
             let filter = self.fetch_filter(&summary).await?;
-            sets.push((scope, PathFilterSet::from_peer(summary, filter)?));
+            sets.push((scope, ApproximatePathSet::from_peer(summary, filter)?));
         }
         Some(sets)
     }
 
     /// Returns the filter with the summary's hash. Unless it is known already, it is fetched in parts of `PIECE_LEN`.
-    async fn fetch_filter(&self, summary: &FilterSummary) -> Option<Bytes> {
+    async fn fetch_filter(&self, summary: &FilterHashAndDiff) -> Option<Bytes> {
         let name = summary.filter;
-        let known = |(_, set): &(_, PathFilterSet)| set.filter(&name);
+        let known = |(_, set): &(_, ApproximatePathSet)| set.filter(&name);
         if let Some(filter) = self.state.lock().sets.iter().find_map(known) {
             return Some(filter);
         }

@@ -13,7 +13,7 @@ use super::VAULT;
 use crate::caches::private_history::short_hash;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
-use crate::nix_store::filter::{FilterSummary, PathFilterSet};
+use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
 use crate::tests::member::TestMember;
 use crate::tests::world::generous_deadline;
 
@@ -60,7 +60,7 @@ impl UnauthorisedMember {
         let mut ticks = interval(Duration::from_millis(50));
         let newest = newest.each_ref().map(|info| *info.path.hash());
         let is_current =
-            |set: &PathFilterSet| newest.iter().all(|hash| set.may_contain(short_hash(hash)));
+            |set: &ApproximatePathSet| newest.iter().all(|hash| set.may_contain(short_hash(hash)));
         let current = async {
             loop {
                 ticks.tick().await;
@@ -82,7 +82,8 @@ impl UnauthorisedMember {
             }
             let filter = set.filter(&set.summary().filter).unwrap();
             let bare =
-                PathFilterSet::from_peer(serde_json::from_value(summary).unwrap(), filter).unwrap();
+                ApproximatePathSet::from_peer(serde_json::from_value(summary).unwrap(), filter)
+                    .unwrap();
             for group in groups {
                 let keys = group.each_ref().map(|info| short_hash(info.path.hash()));
                 let is_named = keys.iter().any(|key| changes.contains(key));
@@ -102,7 +103,7 @@ impl UnauthorisedMember {
     }
 
     /// `None` if the offer has changed meanwhile.
-    async fn filters(&self, member: &TestMember) -> Option<Vec<PathFilterSet>> {
+    async fn filters(&self, member: &TestMember) -> Option<Vec<ApproximatePathSet>> {
         let StoreReply::Offer(summaries) = self.query_store(member, StoreQuery::Offer).await?
         else {
             return None;
@@ -110,12 +111,12 @@ impl UnauthorisedMember {
         let mut sets = Vec::new();
         for (_, summary) in summaries {
             let filter = self.filter(member, &summary).await?;
-            sets.push(PathFilterSet::from_peer(summary, filter)?);
+            sets.push(ApproximatePathSet::from_peer(summary, filter)?);
         }
         Some(sets)
     }
 
-    async fn filter(&self, member: &TestMember, summary: &FilterSummary) -> Option<Bytes> {
+    async fn filter(&self, member: &TestMember, summary: &FilterHashAndDiff) -> Option<Bytes> {
         let name = summary.filter;
         match self
             .query_store(member, StoreQuery::Filter { name, piece: 0 })

@@ -3,7 +3,7 @@
 //! A situation lists paths, separated by `;`. Each has a name and then words for its attributes: `>x` refers to x, and
 //! `+x` was built with x. A path is missing from the cache unless it is `cached` or `upstream`.
 
-use super::PushTool::{Job, Queue, StoreWatcher};
+use super::PushTrigger::{Job, Queue, StoreWatcher};
 use super::*;
 
 #[test]
@@ -401,7 +401,7 @@ fn a_quarantined_input_is_found_among_any_number_of_private_ones() {
 }
 
 #[track_caller]
-fn check(rows: &[(PushTool, &str, &str)]) {
+fn check(rows: &[(PushTrigger, &str, &str)]) {
     for (command, situation, expected) in rows {
         assert_eq!(
             outcome(push_by(*command), situation),
@@ -411,7 +411,7 @@ fn check(rows: &[(PushTool, &str, &str)]) {
     }
 }
 
-fn push_by(command: PushTool) -> PushOptions {
+fn push_by(command: PushTrigger) -> PushOptions {
     PushOptions {
         command,
         is_public: true,
