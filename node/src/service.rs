@@ -40,14 +40,14 @@ use crate::metrics::Metrics;
 use crate::resolve::PathResolver;
 use crate::service::cluster::Cluster;
 use crate::service::state::fetches::RecentFetches;
-use crate::service::state::gc_preview::GcPreview;
+use crate::service::state::gc_preview::GcPreviewRunner;
 use crate::service::state::health_reports::PeerHealthReports;
 use crate::service::state::log_waits::LogStallTracker;
 use crate::service::state::probes::HealthProbes;
 use crate::service::state::progress::ProgressBoard;
 use crate::service::state::push_sessions::PushSessionTable;
 use crate::service::state::recent_pushes::RecentPushes;
-use crate::service::state::upstream_downloads::UpstreamPathDownloads;
+use crate::service::state::upstream_downloads::UpstreamCopyQueue;
 use crate::source::upstream::UpstreamSource;
 use crate::sys::clock::unix_now;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
@@ -82,8 +82,8 @@ pub(crate) struct Services {
     probes: HealthProbes,
     /// Detects that writing this node's log, or fetching another member's, makes no progress.
     log_stalls: Mutex<LogStallTracker>,
-    pub(crate) gc_preview: Arc<GcPreview>,
-    pub(crate) upstream_downloads: Arc<UpstreamPathDownloads>,
+    pub(crate) gc_preview: Arc<GcPreviewRunner>,
+    pub(crate) upstream_downloads: Arc<UpstreamCopyQueue>,
     /// The pushes that are under way.
     pub(crate) sessions: PushSessionTable,
     pub(crate) authenticator: Authenticator,
@@ -131,12 +131,12 @@ impl Services {
         });
         let jobs = Arc::new(JobContext::new(Arc::clone(&local)));
         Self {
-            gc_preview: Arc::new(GcPreview::new(Arc::clone(&jobs))),
+            gc_preview: Arc::new(GcPreviewRunner::new(Arc::clone(&jobs))),
             jobs,
             cluster: ClusterSlot::default(),
             fetch_ahead: Prefetcher::new(Arc::clone(&resolver)),
             worker_failures: WorkerFailures::default(),
-            upstream_downloads: Arc::new(UpstreamPathDownloads::new(Arc::clone(&resolver))),
+            upstream_downloads: Arc::new(UpstreamCopyQueue::new(Arc::clone(&resolver))),
             resolver,
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),
             progress: ProgressBoard::default(),

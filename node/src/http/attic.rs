@@ -33,7 +33,7 @@ use crate::http::request::{AppState, authenticate, parse_name};
 use crate::http::state::{HttpServer, acquire};
 use crate::service::caches::manage::{create_cache, destroy_cache, patch_cache, replace_key};
 use crate::service::errors::try_blocking;
-use crate::service::push::signing::PublishProgress;
+use crate::service::push::signing::LocalPublishOutcome;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -265,7 +265,7 @@ fn store_path(
     path: UploadedPath,
     nar_len: Option<u64>,
     body: &mut dyn Read,
-) -> Result<(ImportedNar, PublishProgress), Failure> {
+) -> Result<(ImportedNar, LocalPublishOutcome), Failure> {
     let mut info = path_info(&path, &cache.settings.store_dir)?;
     drop_invalid_signatures(cache, &mut info);
     if nar_len.is_some_and(|len| len != info.nar_size) {

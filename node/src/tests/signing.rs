@@ -21,7 +21,7 @@ use crate::jobs::keys::resign::{ResignScan, sign_page};
 use crate::service::Services;
 use crate::service::caches::manage::{destroy_cache, replace_key};
 use crate::service::push::sign_for_peer::sign_for;
-use crate::service::push::signing::{PublishProgress, WRONG_TOKEN};
+use crate::service::push::signing::{LocalPublishOutcome, WRONG_TOKEN};
 use crate::tests::long_paths::references;
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
@@ -50,7 +50,7 @@ async fn cluster_of(signer: TestMember, reader: TestMember) -> (TestMember, Test
 }
 
 /// Pushes a file to `main`.
-async fn push(to: &TestMember, caller: &Caller) -> (StorePathHash, PublishProgress) {
+async fn push(to: &TestMember, caller: &Caller) -> (StorePathHash, LocalPublishOutcome) {
     push_referring(to, caller, 0).await
 }
 
@@ -59,7 +59,7 @@ async fn push_referring(
     to: &TestMember,
     caller: &Caller,
     count: u32,
-) -> (StorePathHash, PublishProgress) {
+) -> (StorePathHash, LocalPublishOutcome) {
     let services = Arc::clone(&to.services);
     let caller = caller.clone();
     let (sender, receiver) = oneshot::channel();

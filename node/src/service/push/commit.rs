@@ -17,7 +17,7 @@ use crate::caches::publish_error::PublishError;
 use crate::service::Services;
 use crate::service::push::plan::{is_unannounceable, must_prove};
 use crate::service::push::quarantine::QuarantineCheck;
-use crate::service::push::signing::PublishProgress;
+use crate::service::push::signing::LocalPublishOutcome;
 use crate::service::state::push_sessions::Session;
 use crate::service::state::push_sessions::commits::CommittedPath;
 use crate::sys::log::chain;
@@ -48,7 +48,7 @@ impl PushCommitter {
         &self,
         paths: Vec<CommitPath>,
         chunk_lists: &[Vec<ChunkId>],
-    ) -> Result<(Vec<AssembledPath>, PublishProgress), Failure> {
+    ) -> Result<(Vec<AssembledPath>, LocalPublishOutcome), Failure> {
         let mut checked = Vec::new();
         let mut valid = Vec::new();
         let mut push = self.services.own_push(&self.caller);
@@ -92,7 +92,7 @@ impl PushCommitter {
         let caller = &self.caller;
         let cache = &self.cache;
         let publication = services.publish_as(caller, cache, valid, PathArrival::Pushed, push);
-        if let PublishProgress::Done(published) = &publication {
+        if let LocalPublishOutcome::Done(published) = &publication {
             self.record_committed(&checked, published);
         }
         Ok((checked, publication))

@@ -26,7 +26,7 @@ use crate::push_queue::{QueueEntry, QueueHealth, kept_local, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::blocker::PushBlocker;
-use crate::service::push::servers::CopyFindings;
+use crate::service::push::servers::SoleCopyFindings;
 use crate::sys::clock::unix_now;
 
 type QueuedPaths<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
@@ -35,10 +35,10 @@ type QueuedPaths<'a> = Vec<(&'a StorePath, &'a QueueEntry)>;
 pub(crate) fn find_all(
     services: &Services,
     queue: &BTreeMap<StorePath, QueueEntry>,
-) -> Option<CopyFindings> {
+) -> Option<SoleCopyFindings> {
     let cluster = services.cluster.get()?;
     let target = queue_target(services);
-    let mut findings = CopyFindings::default();
+    let mut findings = SoleCopyFindings::default();
     let mut pushes = false;
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
@@ -64,7 +64,7 @@ pub(crate) fn find_for_path(
     services: &Services,
     cache: &Cache,
     hash: StorePathHash,
-) -> Option<CopyFindings> {
+) -> Option<SoleCopyFindings> {
     let queue = read_queue(services);
     let (cache, cluster) = services.as_shared(cache)?;
     let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
@@ -73,7 +73,7 @@ pub(crate) fn find_for_path(
     }
     let target = queue_target(services);
     let closure = copies.closure(&[hash]);
-    let mut findings = CopyFindings::default();
+    let mut findings = SoleCopyFindings::default();
     let mut counter = UnreplicatedCounter::new(services, &cluster, copies, &mut findings);
     counter.add_paths(&closure);
     if counter.is_target(target.as_ref()) {
@@ -91,7 +91,7 @@ pub(crate) fn find_awaited(
     services: &Services,
     cache: &Cache,
     hashes: Option<&[StorePathHash]>,
-) -> Result<CopyFindings, Failure> {
+) -> Result<SoleCopyFindings, Failure> {
     let impossible =
         |why: &str| Failure::new(ErrorKind::Conflict, format!("no copy can be made: {why}"));
     if services.cluster.get().is_none() {
@@ -108,7 +108,7 @@ pub(crate) fn find_awaited(
              their `mesh.copies`, and `mesh.replicas`"
         )));
     }
-    let mut findings = CopyFindings::default();
+    let mut findings = SoleCopyFindings::default();
     let mut counter = UnreplicatedCounter::new(services, &cluster, copies, &mut findings);
     match hashes {
         Some(hashes) => {
@@ -190,7 +190,7 @@ struct UnreplicatedCounter<'a> {
     services: &'a Services,
     cluster: &'a Cluster,
     copies: SoleCopyFinder<'a>,
-    findings: &'a mut CopyFindings,
+    findings: &'a mut SoleCopyFindings,
     /// The paths counted so far. A pushed path stays in the queue until its batch is done, and must not count twice.
     counted: BTreeSet<StorePathHash>,
 }
@@ -200,7 +200,7 @@ impl<'a> UnreplicatedCounter<'a> {
         services: &'a Services,
         cluster: &'a Cluster,
         copies: SoleCopyFinder<'a>,
-        findings: &'a mut CopyFindings,
+        findings: &'a mut SoleCopyFindings,
     ) -> UnreplicatedCounter<'a> {
         UnreplicatedCounter {
             services,

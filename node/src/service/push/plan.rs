@@ -59,7 +59,7 @@ pub(crate) fn plan_push(
         }
     };
     // Announcing the paths again makes a concurrent removal spare them. One may be gone already, so this splits anew.
-    let reannounce = |present: &[StorePathHash]| -> Result<SplitPlan, Failure> {
+    let reannounce = |present: &[StorePathHash]| -> Result<PathsByPresence, Failure> {
         if !plan.dry_run {
             // `touch` records a use. It comes first, because the announcement carries the time of the last use.
             touch(present);
@@ -155,7 +155,7 @@ pub(crate) fn plan_push(
 /// The paths of a plan, by whether they must be sent. A path is absent too if the cache has it with another NAR, or
 /// if a quarantine has yet to delete it.
 #[derive(Default)]
-struct SplitPlan<'a> {
+struct PathsByPresence<'a> {
     present: Vec<&'a PlanPath>,
     /// Paths that are not stored here, and need not be sent: see [`CiJobCluster::is_fetchable`].
     with_members: Vec<&'a PlanPath>,
@@ -169,8 +169,8 @@ fn partition_paths<'a>(
     plan: &'a PushPlan,
     quarantines: &QuarantineTimes,
     recheck: bool,
-) -> Result<SplitPlan<'a>, StoreError> {
-    let mut paths = SplitPlan::default();
+) -> Result<PathsByPresence<'a>, StoreError> {
+    let mut paths = PathsByPresence::default();
     for path in &plan.paths {
         let row = store.path(&plan.cache, &path.hash)?;
         let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash);
@@ -312,7 +312,7 @@ fn capacity_if_exceeded(store: &Store, absent: &[&PlanPath]) -> Result<Option<u6
 fn quota_left(
     local: &LocalNode,
     cache: &Cache,
-    paths: &SplitPlan,
+    paths: &PathsByPresence,
 ) -> Result<Option<u64>, StoreError> {
     let Some(mut left) = local.publisher.quota_left(cache)? else {
         return Ok(None);

@@ -20,20 +20,20 @@ use crate::service::cluster::Cluster;
 
 /// The paths that would be lost with this machine, and the queries to online servers that will explain why.
 #[derive(Default)]
-pub(crate) struct CopyFindings {
+pub(crate) struct SoleCopyFindings {
     pub(crate) builds: UnreplicatedBuilds,
-    queries: Vec<ServerQuery>,
+    queries: Vec<ServerKeepRequest>,
 }
 
 /// A request to keep some paths, prepared for one online server.
-struct ServerQuery {
+struct ServerKeepRequest {
     context: ClusterContext,
     server: NodeId,
     name: String,
     request: KeepRequest,
 }
 
-impl CopyFindings {
+impl SoleCopyFindings {
     /// Records that a cache's servers do not have these versions, each given with its size. Blocks on the disk.
     pub(super) fn add_servers(
         &mut self,
@@ -62,7 +62,7 @@ impl CopyFindings {
         for &server in members.servers() {
             let name = cluster.name_of(server);
             if members.is_available(server) {
-                self.queries.push(ServerQuery {
+                self.queries.push(ServerKeepRequest {
                     context: cluster.context.clone(),
                     server,
                     name,
@@ -85,7 +85,7 @@ impl CopyFindings {
     }
 }
 
-impl ServerQuery {
+impl ServerKeepRequest {
     async fn send(self, wait: Duration) -> (String, ServerLagReason) {
         let round_trip = self.context.round_trip(&self.server);
         let limit = wait + (2 * round_trip).min(DELAY_MAX);

@@ -50,14 +50,14 @@ use crate::sys::task::blocking;
 
 /// The outcome of publishing a client's paths.
 #[must_use = "paths that need remote signing are not published yet"]
-pub(crate) enum PublishProgress {
+pub(crate) enum LocalPublishOutcome {
     /// The local results, in input order.
     Done(Vec<Result<(), PublishError>>),
     /// Another node must sign the paths first.
     Unsigned(Box<RemoteSigningJob>, Vec<PathInfo>),
 }
 
-impl PublishProgress {
+impl LocalPublishOutcome {
     /// The result for each path, in input order. Waits for the signers, so the caller must hold
     /// nothing that other tasks wait for. Signing starts at the first poll and continues if the
     /// future is dropped.
@@ -70,10 +70,10 @@ impl PublishProgress {
 }
 
 impl Services {
-    /// Like [`PublishProgress::results`], and also tells distant members of the push, whose records may arrive late.
+    /// Like [`LocalPublishOutcome::results`], and also tells distant members of the push, whose records may arrive late.
     pub(crate) async fn finish_push(
         &self,
-        publishing: PublishProgress,
+        publishing: LocalPublishOutcome,
     ) -> Vec<Result<(), PublishError>> {
         let results = publishing.results().await;
         if let Some(cluster) = self.cluster.get() {
@@ -91,7 +91,7 @@ impl Services {
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,
         arrival: PathArrival,
-    ) -> PublishProgress {
+    ) -> LocalPublishOutcome {
         self.publish_as(caller, cache, infos, arrival, self.own_push(caller))
     }
 
@@ -103,13 +103,13 @@ impl Services {
         infos: Vec<PathInfo>,
         arrival: PathArrival,
         push: PushAttribution,
-    ) -> PublishProgress {
+    ) -> LocalPublishOutcome {
         // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
         // so that no request has to wait for a signer.
         let checked = self.local.publisher.check_quota(cache, &infos);
         let checked = checked.and_then(|()| self.record_pusher(caller, cache, &infos));
         if let Err(error) = checked {
-            return PublishProgress::Done(vec![Err(error); infos.len()]);
+            return LocalPublishOutcome::Done(vec![Err(error); infos.len()]);
         }
         for info in &infos {
             self.recent_pushes.record(cache, *info.path.hash());
@@ -131,14 +131,14 @@ impl Services {
                     push,
                     time_max: TIME_MIN + Duration::from_secs(nar_bytes / RATE_MIN),
                 };
-                PublishProgress::Unsigned(Box::new(signing), infos)
+                LocalPublishOutcome::Unsigned(Box::new(signing), infos)
             }
             _ => {
                 let publisher = &self.local.publisher;
                 let results = publisher.publish_with_pusher(cache, infos, arrival, Some(&push));
                 // An uploaded link to debug info may be waiting for one of these paths.
                 self.local.unattached_uploads.on_path_added();
-                PublishProgress::Done(results)
+                LocalPublishOutcome::Done(results)
             }
         }
     }
@@ -198,7 +198,7 @@ pub(crate) struct RemoteSigningJob {
 }
 
 /// A path and its index in the caller's list.
-type IndexedPath = (usize, PathInfo);
+type PathWithPosition = (usize, PathInfo);
 
 impl RemoteSigningJob {
     /// Signs in a task of the cluster, so that a client that times out and retries keeps the progress.
@@ -227,7 +227,7 @@ impl RemoteSigningJob {
     /// Has the paths signed, references first, and stores them. Stops at the first temporary
     /// failure; the remaining paths get the same error.
     async fn sign_in_order(&self, infos: Vec<PathInfo>, results: &mut [Result<(), PublishError>]) {
-        let mut left: Vec<IndexedPath> = infos.into_iter().enumerate().collect();
+        let mut left: Vec<PathWithPosition> = infos.into_iter().enumerate().collect();
         let mut refused: BTreeSet<StorePath> = BTreeSet::new();
         while !left.is_empty() {
             let (mut now, later) = split_off_ready(left);
@@ -456,7 +456,7 @@ fn verify_signed_record(cache: &Cache, requested: &PathInfo, record: &[u8]) -> O
 }
 
 /// Splits `left` into the paths that reference no other path in it, and the rest.
-fn split_off_ready(left: Vec<IndexedPath>) -> (Vec<IndexedPath>, Vec<IndexedPath>) {
+fn split_off_ready(left: Vec<PathWithPosition>) -> (Vec<PathWithPosition>, Vec<PathWithPosition>) {
     let waiting: BTreeSet<_> = left.iter().map(|(_, info)| info.path.clone()).collect();
     let waits = |info: &PathInfo| {
         let mut others = info.references.iter().filter(|path| **path != info.path);

@@ -19,14 +19,14 @@ use crate::jobs::state::JobContext;
 use crate::sys::task::{blocking, joined, spawn};
 
 /// Runs the dry runs, one at a time, and keeps the last result with its time.
-pub(crate) struct GcPreview {
+pub(crate) struct GcPreviewRunner {
     jobs: Arc<JobContext>,
     /// Held during a dry run, also when its client has given up.
     running: Arc<tokio::sync::Mutex<()>>,
     last: Mutex<Option<(Instant, GcReply)>>,
 }
 
-impl GcPreview {
+impl GcPreviewRunner {
     pub(crate) fn new(jobs: Arc<JobContext>) -> Self {
         Self {
             jobs,

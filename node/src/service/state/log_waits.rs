@@ -8,11 +8,11 @@ use attic_p2p::ids::NodeId;
 
 /// For each wait, the amount of work left at the last observation, and the time since which it has not fallen.
 #[derive(Default)]
-pub(crate) struct LogStallTracker(BTreeMap<LogWait, (u64, Instant)>);
+pub(crate) struct LogStallTracker(BTreeMap<PendingLogWork, (u64, Instant)>);
 
 /// Outstanding work on a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum LogWait {
+pub(crate) enum PendingLogWork {
     /// Records wait to be appended to this node's log. The number is its last segment, so a write starts a new wait.
     Append(u64),
     /// This connected member has log segments that this node is missing.
@@ -21,7 +21,7 @@ pub(crate) enum LogWait {
 
 impl LogStallTracker {
     /// Records how much is left of each wait: bytes to append, or segments to fetch. Unlisted waits have ended.
-    pub(crate) fn observe(&mut self, waits: Vec<(LogWait, u64)>, now: Instant) {
+    pub(crate) fn observe(&mut self, waits: Vec<(PendingLogWork, u64)>, now: Instant) {
         let earlier = std::mem::take(&mut self.0);
         for (wait, left) in waits.into_iter().filter(|(_, left)| *left > 0) {
             let since = match earlier.get(&wait) {
@@ -32,7 +32,7 @@ impl LogStallTracker {
         }
     }
 
-    pub(crate) fn stalled(&self, now: Instant) -> Vec<LogWait> {
+    pub(crate) fn stalled(&self, now: Instant) -> Vec<PendingLogWork> {
         self.0
             .iter()
             .filter(|(_, (_, since))| now.duration_since(*since) >= STALLED_AFTER)
@@ -62,7 +62,7 @@ mod tests {
             (2, 0, 0),
         ] {
             now += STALLED_AFTER;
-            waits.observe(vec![(LogWait::Append(seq), left)], now);
+            waits.observe(vec![(PendingLogWork::Append(seq), left)], now);
             assert_eq!(waits.stalled(now).len(), stalled, "{seq} {left}");
         }
     }

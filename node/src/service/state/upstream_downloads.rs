@@ -13,14 +13,14 @@ use crate::resolve::{PathResolver, RemotePath};
 use crate::sys::task::spawn;
 
 /// A bounded queue of these background downloads.
-pub(crate) struct UpstreamPathDownloads {
+pub(crate) struct UpstreamCopyQueue {
     resolver: Arc<PathResolver>,
     /// Running and queued downloads, by the cache's local id (`serial`) and the path.
     pending: Mutex<BTreeSet<(u32, StorePathHash)>>,
     permits: Semaphore,
 }
 
-impl UpstreamPathDownloads {
+impl UpstreamCopyQueue {
     pub(crate) fn new(resolver: Arc<PathResolver>) -> Self {
         Self {
             resolver,

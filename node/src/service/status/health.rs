@@ -46,7 +46,7 @@ pub(crate) fn find_problems(
         check_collection(gc, status.bucket.as_ref()),
     ];
     let mut problems: Vec<_> = single.into_iter().flatten().collect();
-    problems.extend(status.upstreams.iter().filter_map(upstream));
+    problems.extend(status.upstreams.iter().filter_map(check_upstream));
     problems.extend(status.upstreams.iter().filter_map(check_private_upstream));
     problems
 }
@@ -393,14 +393,16 @@ fn check_waiting_paths(bucket: &BucketView) -> Option<Problem> {
 }
 
 /// Reports an upstream whose requests are failing.
-fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
-    let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
-    let hint = if upstream.refuses_node {
+fn check_upstream(check_upstream: &UpstreamStatus) -> Option<Problem> {
+    let cause = check_upstream
+        .failing_since
+        .and(check_upstream.last_error.as_ref())?;
+    let hint = if check_upstream.refuses_node {
         "Check its URL, and the credentials in its `netrc-file`, `token-file` or key files."
     } else {
         "Check the node's network and its log. The node keeps trying."
     };
-    let detail = format!("{}: {cause}", upstream.url);
+    let detail = format!("{}: {cause}", check_upstream.url);
     Some(Warning.of("An upstream cache fails", detail, hint))
 }
 
@@ -418,7 +420,7 @@ pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {
 }
 
 /// Reports a part of the configuration that could not be applied.
-pub(crate) fn unapplied(cause: &String) -> Problem {
+pub(crate) fn unapplied_problem(cause: &String) -> Problem {
     let hint = "Correct `mesh.ticket-file` or the `[[cache]]` table. The node keeps trying.";
     Warning.of("The configuration is not applied in full", cause, hint)
 }
@@ -478,7 +480,7 @@ pub(crate) fn exclude_problem(fault: &ConfigError) -> Problem {
     Warning.of(title, fault.to_string(), hint)
 }
 
-pub(crate) fn regex_like(key: &str, pattern: &RegexLikePattern) -> Problem {
+pub(crate) fn regex_like_problem(key: &str, pattern: &RegexLikePattern) -> Problem {
     let title = format!("A pattern in `{key}` may not do what was meant");
     let hint = "Correct it, and restart the node.";
     Warning.of(title, pattern.to_string(), hint)

@@ -103,7 +103,13 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
         stayed_builds: services.blocking(|services| count_stayed(services)).await,
     };
     let mut problems = health::find_problems(&status, &peers, &gc, unix_now());
-    problems.extend(services.unapplied.lock().iter().map(health::unapplied));
+    problems.extend(
+        services
+            .unapplied
+            .lock()
+            .iter()
+            .map(health::unapplied_problem),
+    );
     problems.extend(stalls.problems());
     problems.extend(services.blocking(|services| dropped_caches(services)).await);
     let unmet = services.blocking(|services| unmet_prerequisites(&services.local.config));
@@ -111,7 +117,7 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
     let exclude_fault = services.local.config.exclude_error.as_ref();
     problems.extend(exclude_fault.map(health::exclude_problem));
     for (key, pattern) in &services.local.config.regex_like {
-        problems.push(health::regex_like(key, pattern));
+        problems.push(health::regex_like_problem(key, pattern));
     }
     let mut failures = services.worker_failures.list();
     if let Some(cluster) = services.cluster.get() {

@@ -19,8 +19,8 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::blocker::PushBlocker;
 use crate::service::push::own_builds;
-use crate::service::push::servers::CopyFindings;
-use crate::service::state::log_waits::LogWait;
+use crate::service::push::servers::SoleCopyFindings;
+use crate::service::state::log_waits::PendingLogWork;
 use crate::sys::clock::unix_now;
 use crate::sys::service_manager::restart_command;
 use crate::sys::task::blocking;
@@ -41,7 +41,7 @@ pub(crate) struct StalledWork {
     /// The lines that `install` wrote to nix.conf, as listed in the file `RECORD`, and that are gone.
     lost: LostSettings,
     /// The builds that would be lost with this machine.
-    pub(crate) own_builds: Option<CopyFindings>,
+    pub(crate) own_builds: Option<SoleCopyFindings>,
     pub(crate) dropped: DroppedCounts,
 }
 
@@ -76,7 +76,7 @@ impl StalledWork {
 
     pub(crate) fn update_metrics(&self, metrics: &Metrics) {
         let push = &metrics.push;
-        let none = CopyFindings::default();
+        let none = SoleCopyFindings::default();
         let own = &self.own_builds.as_ref().unwrap_or(&none).builds;
         push.queue_paths.set(self.queue.entries.len() as u64);
         let is_stalled = self.queue.stall.is_some() || self.held_back.is_some();
@@ -245,12 +245,12 @@ fn stalled_logs(services: &Services) -> Vec<Problem> {
     let mut ahead = Vec::new();
     for wait in stalled {
         match wait {
-            LogWait::Append(_) => problems.push(Warning.of(
+            PendingLogWork::Append(_) => problems.push(Warning.of(
                 "This node cannot write its log, so the cluster does not learn of its changes",
                 "",
                 "Check the node's disk, and see its messages. A damaged log is repaired from another member: start one.",
             )),
-            LogWait::Fetch(member) => ahead.push(cluster.name_of(member)),
+            PendingLogWork::Fetch(member) => ahead.push(cluster.name_of(member)),
         }
     }
     let too_long: Vec<String> = cluster
@@ -300,12 +300,15 @@ impl Worker for LogWatcher {
 }
 
 /// Measures the outstanding log work. Disconnected members do not count, so a node that is alone waits for nobody.
-fn log_waits(cluster: &Cluster) -> Vec<(LogWait, u64)> {
+fn log_waits(cluster: &Cluster) -> Vec<(PendingLogWork, u64)> {
     let unwritten = cluster.view.replica().backlog().queued_bytes;
-    let mut waits = vec![(LogWait::Append(cluster.view.log_end()), unwritten as u64)];
+    let mut waits = vec![(
+        PendingLogWork::Append(cluster.view.log_end()),
+        unwritten as u64,
+    )];
     for peer in &cluster.context.network.status().peers {
         if let Some(lag) = cluster.view.lag(peer.node) {
-            waits.push((LogWait::Fetch(peer.node), lag.behind));
+            waits.push((PendingLogWork::Fetch(peer.node), lag.behind));
         }
     }
     waits

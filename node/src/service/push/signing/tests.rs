@@ -111,7 +111,7 @@ fn a_token_is_shown_to_its_issuer_first_and_to_others_if_it_gives_them_nothing()
 #[test]
 fn paths_come_after_those_that_they_refer_to() {
     let check = |infos: Vec<PathInfo>, expected: &[&[usize]]| {
-        let mut left: Vec<IndexedPath> = infos.into_iter().enumerate().collect();
+        let mut left: Vec<PathWithPosition> = infos.into_iter().enumerate().collect();
         let mut turns: Vec<Vec<usize>> = Vec::new();
         while !left.is_empty() {
             let (now, later) = split_off_ready(left);
