@@ -60,7 +60,7 @@ use crate::service::state::join_state::{CacheNameChanges, JoinState};
 use crate::source::bucket::BucketSource;
 use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::ClusterHolders;
-use crate::source::chunks::slow_holders::SlowHolders;
+use crate::source::chunks::slow_holders::SlowHolderDetector;
 use crate::source::cluster_path::PathFetcher;
 use crate::source::nix_stores::{MemberStoreWatcher, NixStoreSource};
 use crate::source::peers::PeerSource;
@@ -403,7 +403,7 @@ fn build_sources(
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),
         context: context.clone(),
-        slow_holders: SlowHolders::new(context.clone(), exchange.clone()),
+        slow_holders: SlowHolderDetector::new(context.clone(), exchange.clone()),
         finder: Arc::clone(finder),
         provenance: Arc::clone(&provenance),
         bucket: bucket.clone(),

@@ -20,7 +20,7 @@ use crate::source::upstream::UpstreamSource;
 use crate::sys::task::blocking;
 
 /// Finds the public cache that has signed a path, for the `RaceFinder`. It returns only caches that Nix itself uses.
-pub(super) struct PublicCaches {
+pub(super) struct PublicCacheFinder {
     local: Arc<LocalNode>,
     upstreams: Arc<UpstreamSource>,
     /// The trusted public keys. The list is empty if public caches are turned off.
@@ -29,7 +29,7 @@ pub(super) struct PublicCaches {
     opened: Mutex<HashMap<(Url, u32), Arc<UpstreamSource>>>,
 }
 
-impl PublicCaches {
+impl PublicCacheFinder {
     pub(super) fn new(local: Arc<LocalNode>, upstreams: Arc<UpstreamSource>) -> Self {
         let mut keys = Vec::new();
         if local.config.pull_through.public_caches {

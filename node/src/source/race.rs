@@ -23,7 +23,7 @@ use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::metrics::Origin;
-use crate::source::public_caches::PublicCaches;
+use crate::source::public_caches::PublicCacheFinder;
 use crate::source::race::choice::{HolderDistance, SpeedMeter};
 use crate::source::race::sides::RaceSources;
 use crate::source::upstream::UpstreamSource;
@@ -42,15 +42,15 @@ mod splice;
 pub(crate) struct RaceFinder {
     finder: Arc<PathFinder>,
     upstreams: Arc<UpstreamSource>,
-    public_caches: PublicCaches,
+    public_caches: PublicCacheFinder,
     meters: Mutex<HashMap<SpeedMeterKey, Arc<Mutex<SpeedMeter>>>>,
     /// The public caches' keys that have signed each narinfo that was served to this machine's Nix. Nix remembers the
     /// narinfo, and may request its NAR after all holders have gone. The keys then lead to the public cache.
-    served: Mutex<ExpiringMap<ServedPathVersion, Vec<Arc<PublicKey>>>>,
+    served: Mutex<ExpiringMap<ServedNarinfoKey, Vec<Arc<PublicKey>>>>,
 }
 
 /// The local id (`serial`) of a cache, a path, and the hash of its NAR.
-type ServedPathVersion = (u32, StorePathHash, NarHash);
+type ServedNarinfoKey = (u32, StorePathHash, NarHash);
 
 /// The URL of a public cache (`None` for the configured upstreams), and the distance of the members that it races.
 type SpeedMeterKey = (Option<Url>, HolderDistance);
@@ -59,7 +59,7 @@ impl RaceFinder {
     pub(crate) fn new(finder: Arc<PathFinder>, upstreams: Arc<UpstreamSource>) -> Self {
         let local = Arc::clone(&finder.context.local);
         Self {
-            public_caches: PublicCaches::new(local, Arc::clone(&upstreams)),
+            public_caches: PublicCacheFinder::new(local, Arc::clone(&upstreams)),
             meters: Mutex::default(),
             served: Mutex::new(expiring_map(SERVED_FOR, SERVED_MAX)),
             finder,

@@ -30,7 +30,7 @@ use crate::config::UpstreamConfig;
 use crate::local::LocalNode;
 use crate::metrics::{Origin, UpstreamMetrics};
 use crate::source::upstream::delegate::DelegateFinder;
-use crate::source::upstream::lookup::NarinfoLookups;
+use crate::source::upstream::lookup::NarinfoFinder;
 use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::source::upstream::permits::DownloadPermits;
 use crate::source::upstream::server::{UpstreamServer, fetch_priorities};
@@ -49,7 +49,7 @@ pub(super) mod transfer;
 
 /// Finds paths at all upstreams for the resolver, or at one public cache for a race. Dropping it stops its lookups.
 pub(crate) struct UpstreamSource {
-    lookups: Arc<NarinfoLookups>,
+    lookups: Arc<NarinfoFinder>,
     context: Arc<UpstreamContext>,
     /// Limits the memory of the blobs (build logs and realisations) in flight, with one permit for each byte.
     blob_memory: Semaphore,
@@ -60,16 +60,16 @@ impl PathSource for UpstreamSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let narinfo = self.lookups.find_path(cache, hash).await?;
-            Some(self.remote(cache, narinfo, DelegationPolicy::Allowed))
+            Some(self.remote_path(cache, narinfo, DelegationPolicy::Allowed))
         })
     }
 
     /// The first round of a search (`Likely`) already covers all upstreams, so the second has nothing left to try.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
-            match (scope, self.lookups.nar(&query.cache, &query.nar)) {
+            match (scope, self.lookups.cached_nar(&query.cache, &query.nar)) {
                 (SearchScope::Likely, Some(narinfo)) => {
-                    Some(self.remote(&query.cache, narinfo, DelegationPolicy::Allowed))
+                    Some(self.remote_path(&query.cache, narinfo, DelegationPolicy::Allowed))
                 }
                 (SearchScope::Likely, None) => self.path_with_nar(query).await,
                 (SearchScope::LastResort, _) => None,
@@ -79,9 +79,9 @@ impl PathSource for UpstreamSource {
 }
 
 /// A background worker that fetches the upstreams' priorities. A failure shows in that upstream's status, not here.
-pub(crate) struct PriorityFetcher(Arc<NarinfoLookups>);
+pub(crate) struct CacheInfoFetcher(Arc<NarinfoFinder>);
 
-impl Worker for PriorityFetcher {
+impl Worker for CacheInfoFetcher {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
@@ -98,7 +98,7 @@ impl Worker for PriorityFetcher {
 impl UpstreamSource {
     /// Creates the source, without sending a request. `metrics` are in the order of the configured upstreams.
     pub(crate) fn new(local: &LocalNode, metrics: Vec<UpstreamMetrics>) -> Self {
-        let lookups = Arc::new(NarinfoLookups::new(
+        let lookups = Arc::new(NarinfoFinder::new(
             &local.config,
             local.config.upstreams.iter().cloned().zip(metrics),
         ));
@@ -140,8 +140,7 @@ impl UpstreamSource {
             connect_timeout: PUBLIC_CONNECT_TIMEOUT,
             timeout: PUBLIC_TIMEOUT,
         };
-        let mut lookups =
-            NarinfoLookups::new(&local.config, [(config, UpstreamMetrics::default())]);
+        let mut lookups = NarinfoFinder::new(&local.config, [(config, UpstreamMetrics::default())]);
         // In a race, the client has its narinfo from the members already. A slow response thus delays no lookup, and
         // need not pause the public cache.
         lookups.deadline = PUBLIC_TIMEOUT;
@@ -186,8 +185,8 @@ impl UpstreamSource {
         health.failing_since.and(health.last_error.clone())
     }
 
-    pub(crate) fn priority_fetcher(&self) -> PriorityFetcher {
-        PriorityFetcher(Arc::clone(&self.lookups))
+    pub(crate) fn priority_fetcher(&self) -> CacheInfoFetcher {
+        CacheInfoFetcher(Arc::clone(&self.lookups))
     }
 
     /// Sets the finder of delegates when the node joins a cluster, and clears it when the node leaves.
@@ -210,11 +209,11 @@ impl UpstreamSource {
         nar: &NarHash,
         delegation: DelegationPolicy,
     ) -> Option<RemotePath> {
-        let narinfo = match self.lookups.nar(cache, nar) {
+        let narinfo = match self.lookups.cached_nar(cache, nar) {
             Some(known) if *known.info.path.hash() == hash => known,
             _ => self.lookups.path_with_nar(cache, hash, nar).await?,
         };
-        Some(self.remote(cache, narinfo, delegation))
+        Some(self.remote_path(cache, narinfo, delegation))
     }
 
     /// Fetches a small object from the first of the cache's upstreams that has it, by priority.
@@ -234,7 +233,7 @@ impl UpstreamSource {
     }
 
     /// Wraps a narinfo for the resolver. It counts as confirmation that the upstream has the NAR.
-    fn remote(
+    fn remote_path(
         &self,
         cache: &Arc<Cache>,
         narinfo: Arc<FoundNarinfo>,

@@ -20,7 +20,7 @@ use crate::cluster::requests::finder::PathFinder;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::LocalNode;
-use crate::source::chunks::slow_holders::SlowHolders;
+use crate::source::chunks::slow_holders::SlowHolderDetector;
 use crate::source::deltas::DeltaDecoder;
 use crate::sys::task::blocking;
 
@@ -73,7 +73,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
 pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) context: ClusterContext,
-    pub(crate) slow_holders: SlowHolders,
+    pub(crate) slow_holders: SlowHolderDetector,
     pub(crate) finder: Arc<PathFinder>,
     pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,

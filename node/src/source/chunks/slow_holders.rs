@@ -18,7 +18,7 @@ use crate::exchange::ChunkExchange;
 use crate::sys::task::spawn;
 
 /// Ranks slow wired holders after wireless ones. `ClusterHolders` calls it for each NAR, and it never blocks.
-pub(crate) struct SlowHolders {
+pub(crate) struct SlowHolderDetector {
     context: ClusterContext,
     exchange: ChunkExchange,
     /// There is at most one entry, and one open query, for each member.
@@ -32,7 +32,7 @@ struct HolderLoad {
     next_query_at: Option<Instant>,
 }
 
-impl SlowHolders {
+impl SlowHolderDetector {
     pub(crate) fn new(context: ClusterContext, exchange: ChunkExchange) -> Self {
         Self {
             context,

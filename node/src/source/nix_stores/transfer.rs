@@ -38,7 +38,7 @@ use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::DeltaBaseFinder;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::retry::{self, RequestPostponed};
-use crate::source::nix_stores::unhashed::UnhashedSenders;
+use crate::source::nix_stores::unhashed::UnhashedCopySenders;
 use crate::source::nix_stores::window::{DownloadPriority, PiecePermit, QueuedPiece};
 use crate::sys::task::{blocking, joined, spawn};
 
@@ -94,7 +94,12 @@ impl PieceTransfer {
             priority: DownloadPriority::new(move || shared.urgency() == DownloadUrgency::Client),
             bases: is_first.then(|| Arc::clone(&self.bases)),
             decoder: OnceCell::new(),
-            unhashed: UnhashedSenders::new(self.cache, &self.info, check, download.spec.withheld),
+            unhashed: UnhashedCopySenders::new(
+                self.cache,
+                &self.info,
+                check,
+                download.spec.withheld,
+            ),
             download: Arc::clone(download),
             cache: self.cache,
             info: self.info.clone(),
@@ -172,7 +177,7 @@ struct PieceFetcher {
     bases: Option<Arc<DeltaBaseFinder>>,
     /// This is set once a base has been sought, and contains `None` if there is none.
     decoder: OnceCell<Option<Arc<DeltaDecoder>>>,
-    unhashed: UnhashedSenders,
+    unhashed: UnhashedCopySenders,
     cache: CacheId,
     info: PathInfo,
     /// The members that have not failed yet.

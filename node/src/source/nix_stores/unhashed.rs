@@ -21,7 +21,7 @@ use crate::source::nix_stores::member::MemberStore;
 use crate::sys::task::spawn;
 
 /// The senders of unhashed pieces in one attempt of a `PieceTransfer`, which creates this and consults it.
-pub(super) struct UnhashedSenders {
+pub(super) struct UnhashedCopySenders {
     nar: NarHash,
     query: StoreQuery,
     check: CheckLevel,
@@ -30,7 +30,7 @@ pub(super) struct UnhashedSenders {
     senders: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
 }
 
-impl UnhashedSenders {
+impl UnhashedCopySenders {
     /// Creates an empty set. `check` is the least check that members must make in this attempt.
     pub(super) fn new(
         cache: CacheId,

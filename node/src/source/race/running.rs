@@ -144,7 +144,7 @@ impl RaceTask {
                 Some(outcome) = public_cache => Some((RaceSide::PublicCache, outcome)),
                 () = sleep(SAMPLE_EVERY) => None,
             };
-            sampled_at = self.take_sample(sampled_at, &mut attempts);
+            sampled_at = self.report_progress(sampled_at, &mut attempts);
             match ended {
                 Some((side, Ok(()))) => {
                     self.stop(side.other());
@@ -265,7 +265,7 @@ impl RaceTask {
 
     /// Reports the progress to the meter that compares the sides, and clears the failure of a side that has sent bytes.
     /// Returns the current time. The watchers of `state` are not woken.
-    fn take_sample(&self, since: Instant, attempts: &mut PerSide<AttemptHistory>) -> Instant {
+    fn report_progress(&self, since: Instant, attempts: &mut PerSide<AttemptHistory>) -> Instant {
         let until = Instant::now();
         let mut progress: PerSide<(u64, u64)> = PerSide::default();
         self.state.send_if_modified(|state| {

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::source::upstream::delegate::DownloadDelegate;
-use crate::source::upstream::lookup::NarinfoLookups;
+use crate::source::upstream::lookup::NarinfoFinder;
 use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::source::upstream::permits::{DownloadPermit, DownloadPermits};
 use crate::sys::decode::{CompressionFormat, Decoder};
@@ -31,7 +31,7 @@ use crate::sys::task::spawn;
 
 /// Reads a NAR for an upstream transfer, and returns each byte once. It must be used on a blocking thread.
 pub(super) struct FailoverReader {
-    lookups: Arc<NarinfoLookups>,
+    lookups: Arc<NarinfoFinder>,
     /// The first upstream to try.
     first: Arc<FoundNarinfo>,
     control: Arc<TransferControl>,
@@ -101,7 +101,7 @@ enum InterruptionCause {
 impl FailoverReader {
     /// Creates a reader that tries `delegates` first. Without a `permit`, it acquires one when it needs an upstream.
     pub(super) fn new(
-        lookups: &Arc<NarinfoLookups>,
+        lookups: &Arc<NarinfoFinder>,
         first: Arc<FoundNarinfo>,
         control: &Arc<TransferControl>,
         delegates: VecDeque<DownloadDelegate>,
@@ -330,7 +330,7 @@ impl Read for FailoverReader {
 
 /// A task that streams a file to the reader, until the file is complete, the reader is dropped, or it is cancelled.
 struct BodyForwarder {
-    lookups: Arc<NarinfoLookups>,
+    lookups: Arc<NarinfoFinder>,
     narinfo: Arc<FoundNarinfo>,
     parts: Sender<PipeMessage>,
     control: Arc<TransferControl>,

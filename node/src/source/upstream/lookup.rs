@@ -30,7 +30,7 @@ use crate::sys::task::spawn;
 use crate::sys::tls::client_config;
 
 /// Finds narinfos for the `UpstreamSource`, and caches hits and misses. Every result has a trusted signature.
-pub(super) struct NarinfoLookups {
+pub(super) struct NarinfoFinder {
     pub(super) upstreams: Vec<UpstreamServer>,
     /// The time for which a client waits for a lookup. An upstream that responds later gets no queries for a while.
     pub(super) deadline: Duration,
@@ -73,7 +73,7 @@ enum UpstreamReply {
     Unknown,
 }
 
-impl NarinfoLookups {
+impl NarinfoFinder {
     pub(super) fn new(
         config: &Config,
         upstreams: impl IntoIterator<Item = (UpstreamConfig, UpstreamMetrics)>,
@@ -169,11 +169,15 @@ impl NarinfoLookups {
     }
 
     /// Returns a cached hit with this NAR, if there is one.
-    pub(super) fn nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<FoundNarinfo>> {
+    pub(super) fn cached_nar(
+        &self,
+        cache: &Cache,
+        cached_nar: &NarHash,
+    ) -> Option<Arc<FoundNarinfo>> {
         if self.upstreams_of(cache).is_empty() {
             return None;
         }
-        let key = (cache.serial, *nar);
+        let key = (cache.serial, *cached_nar);
         let now = Instant::now();
         let found = self.state().nars.find(&key, now).cloned();
         found.filter(|found| may_show(cache, &found.info))

@@ -11,7 +11,7 @@ use url::Url;
 /// An upstream's narinfo with a verified signature.
 pub(super) struct FoundNarinfo {
     pub(super) info: PathInfo,
-    /// The index of the upstream in `NarinfoLookups::upstreams`.
+    /// The index of the upstream in `NarinfoFinder::upstreams`.
     pub(super) upstream: usize,
     /// The NAR's URL.
     pub(super) url: Url,

@@ -28,14 +28,14 @@ use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
 use crate::source::upstream::delegate::{DelegateFinder, DownloadDelegate};
 use crate::source::upstream::failover::{FailoverReader, TransferControl};
-use crate::source::upstream::lookup::NarinfoLookups;
+use crate::source::upstream::lookup::NarinfoFinder;
 use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::source::upstream::permits::{DownloadPermit, DownloadPermits};
 use crate::sys::task::blocking;
 
 /// The state that all downloads from upstreams share.
 pub(super) struct UpstreamContext {
-    pub(super) lookups: Arc<NarinfoLookups>,
+    pub(super) lookups: Arc<NarinfoFinder>,
     pub(super) publisher: Publisher,
     pub(super) delegates: ClusterSlot<Arc<DelegateFinder>>,
     /// Limits the NARs that are read from an upstream.
