@@ -208,7 +208,7 @@ impl SharedBucket {
     /// Records that a chunk of this NAR cannot be read from the bucket.
     pub(crate) fn record_incomplete_nar(&self, manifest: ManifestId, missing: ChunkId) {
         let now = Instant::now();
-        self.incomplete.lock().keep(manifest, missing, 1, now);
+        self.incomplete.lock().insert(manifest, missing, 1, now);
     }
 
     /// Whether the bucket is reachable and has the NAR. Waits up to `deadline` for the index.
@@ -248,7 +248,7 @@ impl SharedBucket {
         if let Some(since) = misses.find(&manifest, now) {
             return *since;
         }
-        misses.keep(manifest, now, 1, now);
+        misses.insert(manifest, now, 1, now);
         now
     }
 

@@ -163,7 +163,7 @@ impl BuildAdvisor {
             BuildDecision::Wait(builder) => {
                 if let Some(path) = main_output(outputs) {
                     let mut awaited = self.awaited.lock();
-                    awaited.keep(build, path.clone(), 1, Instant::now());
+                    awaited.insert(build, path.clone(), 1, Instant::now());
                 }
                 BuildAdvice::Wait(self.describe_builder(builder))
             }
@@ -188,7 +188,7 @@ impl BuildAdvisor {
         let mut counted = self.counted.lock();
         let now = Instant::now();
         if counted.find(&build, now).is_none() {
-            counted.keep(build, (), 1, now);
+            counted.insert(build, (), 1, now);
             let result = self.exchange.read(|claims, _| claims.result(build));
             let metrics = &self.local.metrics.builds;
             metrics.fetched.inc();

@@ -27,7 +27,7 @@ use crate::exchange::link::{
 use crate::exchange::speed_test_queue::SpeedTestQueue;
 use crate::exchange::stream::LinkError;
 use crate::exchange::traffic::TrafficCounters;
-use crate::exchange::uploads::UploadLimiter;
+use crate::exchange::uploads::UploadRateLimiter;
 use crate::sys::log::chain;
 use crate::sys::task::TaskSet;
 
@@ -55,16 +55,16 @@ struct ExchangeState {
     test_queue: SpeedTestQueue,
     /// The time at which the peer table last observed the progress of the links.
     observed_at: Mutex<Duration>,
-    streams: Mutex<BTreeMap<NodeId, StreamSlot>>,
+    streams: Mutex<BTreeMap<NodeId, PeerLinkState>>,
     bans: [AtomicU64; BanCause::ALL.len()],
     tasks: Mutex<TaskSet>,
-    uploads: UploadLimiter,
+    uploads: UploadRateLimiter,
     is_wireless: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
 }
 
 /// The stream to a peer, or the pause before the next attempt to open one.
 #[derive(Default)]
-struct StreamSlot {
+struct PeerLinkState {
     link: Option<Arc<RequestLink>>,
     failures: u32,
     retry_at: Option<Instant>,
@@ -98,7 +98,7 @@ impl ChunkExchange {
         network: NetworkHandle,
         me: NodeId,
         cluster: ClusterId,
-        uploads: UploadLimiter,
+        uploads: UploadRateLimiter,
         is_wireless: impl Fn(NodeId) -> bool + Send + Sync + 'static,
     ) -> Self {
         Self(Arc::new(ExchangeState {
@@ -125,7 +125,7 @@ impl ChunkExchange {
         Arc::clone(&self.0.link_context.memory)
     }
 
-    pub(crate) fn uploads(&self) -> &UploadLimiter {
+    pub(crate) fn uploads(&self) -> &UploadRateLimiter {
         &self.0.uploads
     }
 
@@ -281,7 +281,7 @@ impl ChunkExchange {
     }
 }
 
-impl StreamSlot {
+impl PeerLinkState {
     /// Updates the backoff after a link ends. Only a failed open or a stuck stream backs off.
     fn back_off(&mut self, outcome: &Result<(), LinkError>) {
         (self.failures, self.retry_at) = match outcome {

@@ -26,7 +26,7 @@ use crate::fetch_ahead::plan::PrefetchPlan;
 use crate::fetch_ahead::unfetched::{ClientKey, UnfetchedPaths};
 use crate::metrics::Origin;
 use crate::resolve::delivery::PrefetchHandle;
-use crate::resolve::{OwnPathPolicy, PathResolver, RemotePath, StartedDownload};
+use crate::resolve::{EarlyDownload, OwnPathPolicy, PathResolver, RemotePath};
 use crate::sys::task::{TaskSet, blocking};
 
 mod plan;
@@ -69,7 +69,7 @@ struct PlanRunner {
     resolver: Arc<PathResolver>,
     memory: Arc<Semaphore>,
     in_transfer: Arc<Semaphore>,
-    restores: Mutex<RunningRestores>,
+    restores: Mutex<PlanRestoreState>,
 }
 
 /// A request for a NAR, with its path if the URL names that.
@@ -77,7 +77,7 @@ type NarRequest = (NarHash, Option<StorePathHash>);
 
 /// Counts the earlier runs of Nix whose paths are being looked up again, and keeps the requests that arrive meanwhile.
 #[derive(Default)]
-struct RunningRestores {
+struct PlanRestoreState {
     running: usize,
     requests: Vec<NarRequest>,
 }
@@ -146,7 +146,7 @@ impl PrefetchSession {
         cache: &Arc<Cache>,
         nar: NarHash,
         path: Option<StorePathHash>,
-    ) -> Option<StartedDownload> {
+    ) -> Option<EarlyDownload> {
         let mut restores = self.runner.restores.lock();
         let planned = self.runner.plan.lock().on_requested(nar, path);
         self.runner.requested.notify_one();
@@ -164,7 +164,7 @@ impl PrefetchSession {
         }
         let PlannedNar { path, download, .. } = planned?;
         let download = download.filter(|download| !download.has_failed())?;
-        Some(StartedDownload { path, download })
+        Some(EarlyDownload { path, download })
     }
 }
 

@@ -22,7 +22,7 @@ use crate::caches::publish::Publisher;
 use crate::caches::{Cache, CacheError, CacheRegistry};
 use crate::config::Config;
 use crate::data_dir::DataDir;
-use crate::local::attachments::UnattachedUploads;
+use crate::local::attachments::AttachJobState;
 use crate::local::removals::RemovalLists;
 use crate::local::traffic::TrafficFile;
 use crate::metrics::Metrics;
@@ -55,7 +55,7 @@ pub(crate) struct LocalNode {
     pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
     /// Notified when a cache's retention period may have changed.
     pub(crate) period_changed: Notify,
-    pub(crate) unattached_uploads: UnattachedUploads,
+    pub(crate) unattached_uploads: AttachJobState,
 }
 
 impl LocalNode {
@@ -90,7 +90,7 @@ impl LocalNode {
             metrics,
             bucket: OnceLock::new(),
             period_changed: Notify::new(),
-            unattached_uploads: UnattachedUploads::new(),
+            unattached_uploads: AttachJobState::new(),
         };
         if let Err(error) = local.remember_private_paths() {
             tracing::warn!(

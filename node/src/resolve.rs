@@ -91,7 +91,7 @@ pub(crate) enum ResolvedNar<T> {
 }
 
 /// A download that was started before its client requested the NAR.
-pub(crate) struct StartedDownload {
+pub(crate) struct EarlyDownload {
     pub(crate) path: RemotePath,
     pub(crate) download: PrefetchHandle,
 }
@@ -205,12 +205,12 @@ impl PathResolver {
         &self,
         query: &NarQuery,
         own: OwnPathPolicy,
-        started: Option<StartedDownload>,
+        started: Option<EarlyDownload>,
         select: impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
     ) -> Option<ResolvedNar<T>> {
         let wait_until = Instant::now() + WAIT_MAX;
         let mut failed = None;
-        if let Some(StartedDownload { path, download }) = started
+        if let Some(EarlyDownload { path, download }) = started
             && self.may_use(query, &path, &download).await
         {
             let nar = &*path.nar;

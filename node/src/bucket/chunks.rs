@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use crate::bucket::runs::{ReadRun, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
 use crate::exchange::link::{
-    DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyBody, ReplyRecipient, ReplySender,
+    DataRequest, LinkReply, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyRecipient, ReplySender,
     matches_entry,
 };
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
@@ -79,7 +79,7 @@ impl BucketChunks {
             if let Err(error) = source.respond(request, &caller).await {
                 tracing::debug!(cause = chain(&error), "the bucket does not answer");
                 source.shared.refresh_due.notify_one();
-                caller.send(ReplyBody::Busy(RETRY_AFTER)).await;
+                caller.send(LinkReply::Busy(RETRY_AFTER)).await;
             }
         });
         PendingCall::from_task(call, task.abort_handle())
@@ -117,7 +117,7 @@ impl BucketChunks {
         drop(listener);
         let mut frames = BTreeMap::new();
         while let Some(response) = responses.recv().await {
-            if let ReplyBody::Chunk { chunk, bytes } = response.body {
+            if let LinkReply::Chunk { chunk, bytes } = response.body {
                 frames.insert(chunk, bytes.bytes.clone());
             }
         }
@@ -134,11 +134,11 @@ impl BucketChunks {
         | DataRequest::SmallNar(object)
         | DataRequest::Chunks { object, .. }) = request;
         let body = match (request, self.locate(object).await?) {
-            (DataRequest::Have(_), None) => ReplyBody::Have(SectionAvailability::Nothing),
+            (DataRequest::Have(_), None) => LinkReply::Have(SectionAvailability::Nothing),
             // `SmallNar` requests a manifest together with all its chunks. Only peers support that shortcut.
-            (_, None) | (DataRequest::SmallNar(_), _) => ReplyBody::NotFound(None),
-            (DataRequest::Have(_), Some(located)) => ReplyBody::Have(located.have.clone()),
-            (DataRequest::Manifest(_), Some(located)) => ReplyBody::Manifest {
+            (_, None) | (DataRequest::SmallNar(_), _) => LinkReply::NotFound(None),
+            (DataRequest::Have(_), Some(located)) => LinkReply::Have(located.have.clone()),
+            (DataRequest::Manifest(_), Some(located)) => LinkReply::Manifest {
                 offset: 0,
                 total: located.encoded.len() as u32,
                 bytes: located.encoded.clone(),
@@ -164,7 +164,7 @@ impl BucketChunks {
         for chunk in requested {
             match located.locations.get(chunk as usize) {
                 Some(Some(location)) => found.push((chunk, *location)),
-                Some(None) | None => caller.send(ReplyBody::NotFound(Some(chunk))).await,
+                Some(None) | None => caller.send(LinkReply::NotFound(Some(chunk))).await,
             }
         }
         let mut reading = JoinSet::new();
@@ -211,7 +211,7 @@ impl BucketChunks {
                 return Ok(());
             };
             let bytes = ReceivedFrame::from_bucket(frame, memory);
-            caller.send(ReplyBody::Chunk { chunk, bytes }).await;
+            caller.send(LinkReply::Chunk { chunk, bytes }).await;
         }
         if !missing.is_empty() {
             self.located.lock().remove(&located.object);
@@ -219,7 +219,7 @@ impl BucketChunks {
             self.locate(located.object).await?;
         }
         for chunk in missing {
-            caller.send(ReplyBody::NotFound(Some(chunk))).await;
+            caller.send(LinkReply::NotFound(Some(chunk))).await;
         }
         Ok(())
     }
@@ -260,7 +260,7 @@ impl BucketChunks {
             locations,
             at,
         });
-        self.located.lock().keep(object, located.clone(), 1, at);
+        self.located.lock().insert(object, located.clone(), 1, at);
         Ok(Some(located))
     }
 }

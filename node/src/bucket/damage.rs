@@ -68,7 +68,7 @@ impl PackDamage {
 
     pub(super) fn record_verified(&mut self, pack: PackId) {
         self.suspects.remove(&pack);
-        self.verified.keep(pack, (), 1, Instant::now());
+        self.verified.insert(pack, (), 1, Instant::now());
     }
 
     /// Drops a pack that is deleted or proved intact.

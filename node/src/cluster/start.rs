@@ -54,7 +54,7 @@ use crate::cluster::requests::startup_sync::{StartupSync, run_startup_sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
 use crate::exchange::ChunkExchange;
-use crate::exchange::uploads::UploadLimiter;
+use crate::exchange::uploads::UploadRateLimiter;
 use crate::local::LocalNode;
 use crate::sys::clock::unix_now;
 use crate::sys::random::random;
@@ -219,7 +219,7 @@ pub(crate) async fn start(
     if !is_newcomer {
         parts.applier.start_adopting();
     }
-    let uploads = UploadLimiter::new(config.upload_rate_max.and_then(NonZeroU64::new));
+    let uploads = UploadRateLimiter::new(config.upload_rate_max.and_then(NonZeroU64::new));
     let view = context.view.clone();
     let is_wireless = move |node| view.is_wireless(node);
     let exchange = ChunkExchange::new(network.clone(), context.me, cluster, uploads, is_wireless);

@@ -24,7 +24,7 @@ use crate::config::value::{self, UnixSocket};
 /// Declares a struct for each section, and all keys in the order in which they are shown.
 ///
 /// A key is `field: Type = default => check;`. Its name is the field's with `-` for `_`, its comment is the text that
-/// users see, and `check` is a method of `ConfigEntry`. A default is parsed like a user's text, and the text in `Unset`
+/// users see, and `check` is a method of `SettingParser`. A default is parsed like a user's text, and the text in `Unset`
 /// is only an example. The field after `derives` is not a key: it is filled in from other keys afterwards.
 macro_rules! sections {
     ($(struct $name:ident in $section:literal {$(

@@ -79,7 +79,12 @@ pub(super) struct SettingsTable {
 }
 
 impl SettingsTable {
-    pub(super) fn entry(&self, section: &str, field: &str, default: KeyDefault) -> ConfigEntry<'_> {
+    pub(super) fn entry(
+        &self,
+        section: &str,
+        field: &str,
+        default: KeyDefault,
+    ) -> SettingParser<'_> {
         let name = full_name(section, &field.replace('_', "-"));
         let text = match (self.set.get(&name), default) {
             (Some((RawSetting::Text(text), _)), _) => Some(text.clone()),
@@ -88,7 +93,7 @@ impl SettingsTable {
             (None, KeyDefault::Text(text) | KeyDefault::ListOf(text)) => Some(text.to_owned()),
             (None, KeyDefault::EmptyList | KeyDefault::Unset(_)) => None,
         };
-        ConfigEntry {
+        SettingParser {
             table: self,
             name,
             text,
@@ -131,7 +136,7 @@ impl SettingsTable {
 
 /// One key of a table. Its methods parse the value, and are the checks that `keys.rs` names. Their `expected` describes
 /// the valid values, for the error message if the key is missing.
-pub(super) struct ConfigEntry<'a> {
+pub(super) struct SettingParser<'a> {
     table: &'a SettingsTable,
     name: String,
     /// The value that was set, or else the default.
@@ -141,7 +146,7 @@ pub(super) struct ConfigEntry<'a> {
 type ConfigResult<T> = Result<T, ConfigError>;
 type ValueParser<T> = fn(&str) -> ParseResult<T>;
 
-impl ConfigEntry<'_> {
+impl SettingParser<'_> {
     fn check<T>(&self, text: &str, parse: &dyn Fn(&str) -> ParseResult<T>) -> ConfigResult<T> {
         parse(text).map_err(|expected| self.table.bad_value(&self.name, text, &expected))
     }

@@ -2,7 +2,7 @@
 //! its chunks, and each chunk travels as one zstd frame, or as a *delta* against a *base* that this node has.
 //!
 //! A link numbers its requests and routes each reply to its caller. It never retries: when it ends, waiting callers
-//! receive [`ReplyBody::Gone`] and retry on another link or peer.
+//! receive [`LinkReply::Gone`] and retry on another link or peer.
 //!
 //! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
 //! peer's *credit* (the bytes that it is allowed to send) are [`ProtocolViolation`]s and end the link. Credit is
@@ -77,7 +77,7 @@ impl ReplyRecipient {
         }
     }
 
-    pub(crate) async fn send(&self, body: ReplyBody) {
+    pub(crate) async fn send(&self, body: LinkReply) {
         let node = self.node;
         let call = self.call;
         // A caller that stopped listening has dropped its `PendingCall` or is about to.
@@ -89,10 +89,10 @@ impl ReplyRecipient {
 pub(crate) struct ExchangeReply {
     pub(crate) node: NodeId,
     pub(crate) call: CallId,
-    pub(crate) body: ReplyBody,
+    pub(crate) body: LinkReply,
 }
 
-pub(crate) enum ReplyBody {
+pub(crate) enum LinkReply {
     Have(SectionAvailability),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
@@ -308,7 +308,7 @@ impl RequestLink {
         self.routes.lock().is_closed = true;
         let waiting = std::mem::take(&mut self.routes.lock().open);
         for route in waiting.into_values() {
-            route.caller.send(ReplyBody::Gone).await;
+            route.caller.send(LinkReply::Gone).await;
         }
         outcome
     }
@@ -377,7 +377,7 @@ impl RequestLink {
             let Some(caller) = self.routes.lock().route(number, &reply, is_final)? else {
                 continue;
             };
-            if let ReplyBody::Chunk { bytes: frame, .. } = &mut reply {
+            if let LinkReply::Chunk { bytes: frame, .. } = &mut reply {
                 let sample = TransferSample {
                     len: frame.bytes.len() as u64,
                     is_delta: frame.is_delta,
@@ -440,7 +440,7 @@ impl ReplyRoutes {
     fn route(
         &mut self,
         number: RequestNumber,
-        reply: &ReplyBody,
+        reply: &LinkReply,
         is_final: bool,
     ) -> Result<Option<ReplyRecipient>, ProtocolViolation> {
         self.used_at = Instant::now();
@@ -453,7 +453,7 @@ impl ReplyRoutes {
             return Err(ProtocolViolation::Unsolicited);
         }
         // The peer repeats an `Intent` for as long as its download takes, so those do not count against the limit.
-        if !matches!(reply, ReplyBody::Intent(_)) {
+        if !matches!(reply, LinkReply::Intent(_)) {
             route.replies_left -= 1;
         }
         let recipient = route.caller.clone();
@@ -461,7 +461,7 @@ impl ReplyRoutes {
             matches!(route.request, DataRequest::Chunks { .. }) && route.replies_left == 0;
         let chunks_follow = matches!(
             (&route.request, reply),
-            (DataRequest::SmallNar(_), ReplyBody::Manifest { .. })
+            (DataRequest::SmallNar(_), LinkReply::Manifest { .. })
         );
         if (is_final && !chunks_follow) || all_chunks {
             self.open.remove(&number);
@@ -471,13 +471,13 @@ impl ReplyRoutes {
 }
 
 /// Splits a frame into its request number, its reply and whether that is final. Returns `None` for other frames.
-fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, ReplyBody, bool)> {
+fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, LinkReply, bool)> {
     let is_delta = matches!(frame, Frame::Delta { .. });
     Some(match frame {
-        Frame::Have { req, have } => (req, ReplyBody::Have(have), false),
-        Frame::HaveDelta { req, sections } => (req, ReplyBody::Gained(sections), false),
-        Frame::Intent { req, sections } => (req, ReplyBody::Intent(sections), false),
-        Frame::Others { req, nodes } => (req, ReplyBody::Downloaders(nodes), false),
+        Frame::Have { req, have } => (req, LinkReply::Have(have), false),
+        Frame::HaveDelta { req, sections } => (req, LinkReply::Gained(sections), false),
+        Frame::Intent { req, sections } => (req, LinkReply::Intent(sections), false),
+        Frame::Others { req, nodes } => (req, LinkReply::Downloaders(nodes), false),
         Frame::Data {
             req,
             chunk,
@@ -496,11 +496,11 @@ fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, Rep
                 consumed: Arc::clone(consumed),
                 memory: None,
             };
-            (req, ReplyBody::Chunk { chunk, bytes }, last)
+            (req, LinkReply::Chunk { chunk, bytes }, last)
         }
-        Frame::Busy { req, retry } => (req, ReplyBody::Busy(retry), true),
-        Frame::NotFound { req, chunk } => (req, ReplyBody::NotFound(chunk), chunk.is_none()),
-        Frame::Error { req, .. } => (req, ReplyBody::Error, true),
+        Frame::Busy { req, retry } => (req, LinkReply::Busy(retry), true),
+        Frame::NotFound { req, chunk } => (req, LinkReply::NotFound(chunk), chunk.is_none()),
+        Frame::Error { req, .. } => (req, LinkReply::Error, true),
         Frame::Manifest {
             req,
             offset,
@@ -508,7 +508,7 @@ fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, Rep
             bytes,
         } => {
             let last = u64::from(offset) + bytes.len() as u64 >= u64::from(total);
-            let part = ReplyBody::Manifest {
+            let part = LinkReply::Manifest {
                 offset,
                 total,
                 bytes,
@@ -521,27 +521,27 @@ fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, Rep
 
 impl DataRequest {
     /// Returns whether an honest peer may send `reply` for this request.
-    fn accepts(&self, reply: &ReplyBody) -> bool {
+    fn accepts(&self, reply: &LinkReply) -> bool {
         let has_base = matches!(self, Self::Chunks { base: Some(_), .. });
         match *reply {
-            ReplyBody::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
-            ReplyBody::Chunk { chunk, .. } | ReplyBody::NotFound(Some(chunk)) => match self {
+            LinkReply::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
+            LinkReply::Chunk { chunk, .. } | LinkReply::NotFound(Some(chunk)) => match self {
                 Self::Chunks { ranges, .. } => ranges
                     .iter()
                     .any(|range| chunk >= range.first && chunk - range.first < range.count),
                 Self::SmallNar(_) => true,
                 Self::Have(_) | Self::Manifest(_) => false,
             },
-            ReplyBody::Have(_)
-            | ReplyBody::Gained(_)
-            | ReplyBody::Intent(_)
-            | ReplyBody::Downloaders(_) => {
+            LinkReply::Have(_)
+            | LinkReply::Gained(_)
+            | LinkReply::Intent(_)
+            | LinkReply::Downloaders(_) => {
                 matches!(self, Self::Have(_))
             }
-            ReplyBody::Manifest { .. } => {
+            LinkReply::Manifest { .. } => {
                 matches!(self, Self::Manifest(_) | Self::SmallNar(_))
             }
-            ReplyBody::Busy(_) | ReplyBody::NotFound(None) | ReplyBody::Error | ReplyBody::Gone => {
+            LinkReply::Busy(_) | LinkReply::NotFound(None) | LinkReply::Error | LinkReply::Gone => {
                 true
             }
         }

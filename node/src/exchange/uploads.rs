@@ -1,6 +1,6 @@
 //! Applies `mesh.upload-rate-max` to all bytes of NARs that this node sends to other members.
 //!
-//! A single reply goes through [`UploadLimiter::admit`], and a stream of chunks through [`UploadLimiter::admit_slice`].
+//! A single reply goes through [`UploadRateLimiter::admit`], and a stream of chunks through [`UploadRateLimiter::admit_slice`].
 //! Messages without NAR bytes, such as narinfos and the cluster's logs, never wait here.
 
 use std::num::NonZeroU64;
@@ -9,13 +9,13 @@ use std::time::Duration;
 use crate::exchange::rate_limit::RateLimit;
 
 /// The node's one upload limit, which all code that serves peers shares.
-pub(crate) struct UploadLimiter(RateLimit);
+pub(crate) struct UploadRateLimiter(RateLimit);
 
 /// The upload limit is used up for now. The peer is told to repeat its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UploadLimitReached;
 
-impl UploadLimiter {
+impl UploadRateLimiter {
     /// `rate` is in bytes per second, or `None` for no limit.
     pub(crate) fn new(rate: Option<NonZeroU64>) -> Self {
         Self(RateLimit::new(rate))
@@ -75,7 +75,7 @@ mod tests {
     /// Four concurrent pulls must not wait past their deadlines, or the limit is spent on replies that are dropped.
     #[tokio::test(start_paused = true)]
     async fn a_reply_leaves_soon_or_is_refused_without_spending_the_limit() {
-        let uploads = UploadLimiter::new(NonZeroU64::new(64_000));
+        let uploads = UploadRateLimiter::new(NonZeroU64::new(64_000));
         let admit = |len: u64| uploads.admit(async move { len }, |len| *len);
         let begun = Instant::now();
         let mut sent = 0;

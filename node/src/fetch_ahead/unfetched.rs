@@ -32,7 +32,7 @@ impl UnfetchedPaths {
         let run = Arc::new(Mutex::new(paths.iter().map(|(hash, _)| *hash).collect()));
         for (_, nar) in paths {
             // Each entry has a weight of 1, so that the map's limit counts paths.
-            self.0.keep((client, *nar), Arc::clone(&run), 1, now);
+            self.0.insert((client, *nar), Arc::clone(&run), 1, now);
         }
     }
 

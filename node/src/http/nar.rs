@@ -36,7 +36,7 @@ use crate::http::recompress::recompressed_response;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::{NarRepair, StoredNarReader, read_stored};
 use crate::metrics::Origin;
-use crate::resolve::{NarQuery, ResolvedNar, StartedDownload};
+use crate::resolve::{EarlyDownload, NarQuery, ResolvedNar};
 use crate::service::savings::TrackedFetch;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
@@ -134,7 +134,7 @@ impl NarRequest<'_> {
     }
 
     /// Reports this request to the session that prefetches for the client. Returns its download of this NAR, if any.
-    fn notify_fetch_ahead(&self) -> Option<StartedDownload> {
+    fn notify_fetch_ahead(&self) -> Option<EarlyDownload> {
         if self.head.method != Method::GET {
             return None;
         }
@@ -230,7 +230,7 @@ impl NarRequest<'_> {
 
     /// Serves a NAR that is missing or damaged locally, if the file name is one that this node's narinfos use.
     /// Dropping the future or the response detaches this client from the download.
-    async fn serve_from_source(&self, started: Option<StartedDownload>) -> Option<Response<Body>> {
+    async fn serve_from_source(&self, started: Option<EarlyDownload>) -> Option<Response<Body>> {
         let encoding = match self.file.suffix {
             NarSuffix::Zstd => NarEncoding::Frames,
             NarSuffix::Plain => NarEncoding::Plain,

@@ -23,7 +23,9 @@ impl RecentRefusals {
 
     pub(crate) fn record(&self, target: &str, failure: &Failure) {
         let cause = (failure.kind(), failure.to_string());
-        self.0.lock().keep(target.into(), cause, 1, Instant::now());
+        self.0
+            .lock()
+            .insert(target.into(), cause, 1, Instant::now());
     }
 
     /// The earlier refusal of `target`, to repeat if the retry stalls or is malformed.

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 /// Signals the background search that some uploads may not be attached to their paths yet.
-pub(crate) struct UnattachedUploads {
+pub(crate) struct AttachJobState {
     is_due: AtomicBool,
     pub(crate) added: Notify,
     /// When the last debug link arrived. Clients upload a link before its path.
@@ -24,7 +24,7 @@ pub(crate) struct UnattachedUploads {
     pub(crate) orphans: Mutex<BTreeSet<(u32, String)>>,
 }
 
-impl UnattachedUploads {
+impl AttachJobState {
     /// Starts with a search due, because the node may have stopped before its last one.
     pub(crate) fn new() -> Self {
         Self {

@@ -176,7 +176,7 @@ impl PathCheckerState {
         let weight = checked.memory_bytes().min(PASSED_LIMITS.weight_max / 16);
         let hash = *checked.info.path.hash();
         self.passed
-            .keep(hash, Arc::clone(&checked), weight, Instant::now());
+            .insert(hash, Arc::clone(&checked), weight, Instant::now());
         CheckOutcome::Passed(checked)
     }
 }

@@ -58,7 +58,7 @@ impl BucketProvider {
         }
         let now = Instant::now();
         // Each entry weighs 1, so only their number is limited.
-        self.offered.lock().keep(nar.object(), (), 1, now);
+        self.offered.lock().insert(nar.object(), (), 1, now);
         true
     }
 
@@ -70,7 +70,7 @@ impl BucketProvider {
         if !self.bucket.is_reachable() {
             return None;
         }
-        offered.keep(object, (), 1, now);
+        offered.insert(object, (), 1, now);
         Some(Arc::clone(&self.chunks))
     }
 

@@ -82,7 +82,7 @@ impl DeltaEncoder {
         // The weight is memory in bytes: an open base takes about a thousandth of its size.
         let weight = base.as_ref().map_or(0, |base| base.size >> 10) as usize;
         let mut open_bases = self.open_bases.lock();
-        open_bases.keep(key, base.clone(), weight, Instant::now());
+        open_bases.insert(key, base.clone(), weight, Instant::now());
         base.ok_or(BaseError::Unusable)
     }
 }

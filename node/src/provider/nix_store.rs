@@ -366,7 +366,7 @@ impl NixStoreProvider {
         let mut tuner = current_tuner(&level_tuners);
         let now = Instant::now();
         tuner.record_piece(requested_at, now);
-        level_tuners.keep(piece.member, tuner, 1, now);
+        level_tuners.insert(piece.member, tuner, 1, now);
         match piece.passed_check {
             CheckLevel::Size => StoreReply::Unhashed(frame.into()),
             CheckLevel::Hash => StoreReply::Bytes(frame.into()),

@@ -123,7 +123,7 @@ async fn read_from_download(
     let received = |handle: &DownloadHandle| handle.wire_bytes.load(Ordering::Relaxed);
     let received_before = received(&handle);
     let mut reader = DownloadReader::new(handle, NarEncoding::Plain, from..u64::MAX);
-    let mut reply = ReplyChunks::new(len_max);
+    let mut reply = ReplyChunkCollector::new(len_max);
     let mut has_capacity = true;
     while has_capacity && (reply.chunks.is_empty() || !reader.has_caught_up()) {
         let Ok(next) = timeout_at(deadline, reader.next()).await else {
@@ -150,7 +150,7 @@ fn read_from_store(
     let Some(nar) = store.open_nar(&pull.nar)? else {
         return Ok(None);
     };
-    let mut reply = ReplyChunks::new(len_max);
+    let mut reply = ReplyChunkCollector::new(len_max);
     let mut end = 0;
     for &ManifestEntry { id, raw_len, .. } in nar.manifest().chunks() {
         let skipped = pull.from.saturating_sub(end);
@@ -186,12 +186,12 @@ fn ok_or_log<T>(outcome: Result<T, StoreError>) -> Option<T> {
 }
 
 /// Collects the chunks of one reply, up to a limit of bytes.
-struct ReplyChunks {
+struct ReplyChunkCollector {
     chunks: Vec<PulledChunk>,
     bytes_left: u64,
 }
 
-impl ReplyChunks {
+impl ReplyChunkCollector {
     fn new(bytes_left: u64) -> Self {
         let chunks = Vec::new();
         Self { chunks, bytes_left }

@@ -165,7 +165,7 @@ impl NixStoreSource {
 
     /// Makes the next lookups of a path query this member, whatever its filter says.
     pub(crate) fn expect_path(&self, node: NodeId, hash: StorePathHash) {
-        self.expected.lock().keep(hash, node, 1, Instant::now());
+        self.expected.lock().insert(hash, node, 1, Instant::now());
     }
 
     /// Returns how long the resolver should wait for a sharing member before it queries all peers' caches. Returns
@@ -233,7 +233,7 @@ impl NixStoreSource {
         if nar.is_none() && self.context.network.is_dialing_on_demand() {
             let sharers = members.iter().map(|member| member.link.node).collect();
             let mut offered_by = self.offered_by.lock();
-            offered_by.keep(hash, sharers, 1, Instant::now());
+            offered_by.insert(hash, sharers, 1, Instant::now());
         }
         let info = Arc::unwrap_or_clone(info);
         let nar = Arc::new(NixStoreNar {

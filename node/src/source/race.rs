@@ -161,7 +161,7 @@ impl RaceFinder {
         let keys = self.public_caches.signing_keys_of(&path.info);
         if !keys.is_empty() {
             let version = (cache.serial, *path.info.path.hash(), path.info.nar_hash);
-            self.served.lock().keep(version, keys, 1, Instant::now());
+            self.served.lock().insert(version, keys, 1, Instant::now());
         }
     }
 

@@ -61,7 +61,7 @@ impl<K: Clone + Eq + Hash, V> ExpiringMap<K, V> {
     }
 
     /// Inserts or replaces a value. A value heavier than the whole map is not stored.
-    pub(crate) fn keep(&mut self, key: K, value: V, weight: usize, now: Instant) {
+    pub(crate) fn insert(&mut self, key: K, value: V, weight: usize, now: Instant) {
         self.remove(&key);
         if weight > self.limits.weight_max || self.limits.len_max == 0 {
             return;
@@ -134,10 +134,10 @@ mod tests {
     fn an_entry_expires_and_can_be_renewed_and_forgotten() {
         let mut recent = recent(10, 10);
         let start = Instant::now();
-        recent.keep(1, 10, 1, start);
+        recent.insert(1, 10, 1, start);
         assert_eq!(recent.find(&1, start + TTL / 2), Some(&10));
         assert_eq!(recent.find(&1, start + TTL), None);
-        recent.keep(1, 11, 1, start + TTL);
+        recent.insert(1, 11, 1, start + TTL);
         assert_eq!(recent.find(&1, start + TTL), Some(&11));
         recent.remove(&1);
         assert_eq!(recent.find(&1, start + TTL), None);
@@ -148,13 +148,13 @@ mod tests {
         let mut recent = recent(10, 100);
         let now = Instant::now();
         for key in 0..1000 {
-            recent.keep(key, key, 5, now);
+            recent.insert(key, key, 5, now);
         }
         assert_eq!(recent.find(&989, now), None);
         assert!((990..1000).all(|key| recent.find(&key, now) == Some(&key)));
-        recent.keep(1, 1, 90, now);
+        recent.insert(1, 1, 90, now);
         assert_eq!((recent.entries.len(), recent.weight), (3, 100));
-        recent.keep(2, 2, 101, now);
+        recent.insert(2, 2, 101, now);
         assert_eq!(recent.find(&2, now), None);
     }
 
@@ -163,8 +163,8 @@ mod tests {
         let mut recent = recent(10, 100);
         let now = Instant::now();
         for round in 0..1000 {
-            recent.keep(1, round, 1, now);
-            recent.keep(2, round, 1, now);
+            recent.insert(1, round, 1, now);
+            recent.insert(2, round, 1, now);
             recent.remove(&2);
         }
         assert!(recent.queue.len() <= 20, "{}", recent.queue.len());
@@ -176,7 +176,7 @@ mod tests {
     fn zero_ttl_or_capacity_caches_nothing() {
         let now = Instant::now();
         let mut none = recent(0, 100);
-        none.keep(1, 1, 1, now);
+        none.insert(1, 1, 1, now);
         assert_eq!(none.find(&1, now), None);
         let limits = MapLimits {
             ttl: Duration::ZERO,
@@ -184,7 +184,7 @@ mod tests {
             weight_max: 10,
         };
         let mut none = ExpiringMap::new(limits);
-        none.keep(1, 1, 1, now);
+        none.insert(1, 1, 1, now);
         assert_eq!(none.find(&1, now), None);
     }
 }

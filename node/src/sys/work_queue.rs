@@ -18,7 +18,7 @@ pub(crate) struct WorkQueue<K> {
 }
 
 struct QueueState<K> {
-    by_key: BTreeMap<K, QueuedKey>,
+    by_key: BTreeMap<K, QueuedKeyState>,
     by_position: BTreeMap<QueuePosition, K>,
     next_number: u64,
     /// The number of keys with failures.
@@ -27,7 +27,7 @@ struct QueueState<K> {
 }
 
 #[derive(Clone, Copy)]
-struct QueuedKey {
+struct QueuedKeyState {
     position: QueuePosition,
     failures: u32,
 }
@@ -94,7 +94,7 @@ impl<K: Copy + Ord> WorkQueue<K> {
             && first.key().0 <= now
         {
             let key = first.remove();
-            if let Some(QueuedKey { failures, .. }) = state.by_key.remove(&key) {
+            if let Some(QueuedKeyState { failures, .. }) = state.by_key.remove(&key) {
                 state.failed -= usize::from(failures > 0);
                 due.push((key, failures));
             }
@@ -164,7 +164,7 @@ impl<K: Copy + Ord> QueueState<K> {
     fn insert(&mut self, key: K, due: Instant, failures: Option<u32>) {
         self.next_number += 1;
         let position = (due, self.next_number);
-        let queued = self.by_key.entry(key).or_insert(QueuedKey {
+        let queued = self.by_key.entry(key).or_insert(QueuedKeyState {
             position,
             failures: 0,
         });

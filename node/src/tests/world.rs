@@ -39,7 +39,7 @@ use crate::download::spec::{DownloadPurpose, DownloadSpec, NarEncoding};
 use crate::download::table::DownloadStats;
 use crate::exchange::ChunkExchange;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::uploads::UploadLimiter;
+use crate::exchange::uploads::UploadRateLimiter;
 use crate::local::delta_base::{BaseError, DeltaBase};
 use crate::metrics::Origin;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
@@ -98,7 +98,7 @@ impl TestPeer {
             network.clone(),
             node,
             CLUSTER,
-            UploadLimiter::new(rate),
+            UploadRateLimiter::new(rate),
             |_| false,
         );
         let holders = Arc::new(ListedHolders::default());

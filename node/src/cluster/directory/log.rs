@@ -276,7 +276,7 @@ impl LogStore for LogFiles {
             .read(node, seq)?
             .and_then(|bytes| Segment::decode(bytes).ok());
         if let Some(segment) = &segment {
-            decoded.keep((node, seq), segment.clone(), segment.bytes().len(), now);
+            decoded.insert((node, seq), segment.clone(), segment.bytes().len(), now);
         }
         Ok(segment)
     }

@@ -74,7 +74,7 @@ impl NarProvenance {
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
     pub(crate) fn mark_supplied(&self, object: ChunkedNarId) {
         // Each entry has the weight 1, so the map is bounded by their number.
-        self.supplied.lock().keep(object, (), 1, Instant::now());
+        self.supplied.lock().insert(object, (), 1, Instant::now());
     }
 
     pub(crate) fn was_supplied(&self, object: &ChunkedNarId) -> bool {

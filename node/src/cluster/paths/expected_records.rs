@@ -21,7 +21,7 @@ impl Default for ExpectedRecords {
 impl ExpectedRecords {
     /// Adds a path, with a weight of 1 towards [`EXPECTED_MAX`]. Call this before the path is stored.
     pub(crate) fn add(&self, path: PathKey) {
-        self.0.lock().keep(path, (), 1, Instant::now());
+        self.0.lock().insert(path, (), 1, Instant::now());
     }
 
     pub(crate) fn contains(&self, path: PathKey) -> bool {

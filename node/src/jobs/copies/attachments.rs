@@ -331,7 +331,7 @@ impl AttachmentCopier {
             self.tasks.spawn(async move {
                 if !copier.fetch(&cache, records, &[from]).await {
                     let mut failed = copier.failed.lock();
-                    failed.keep(item.clone(), (), 1, Instant::now());
+                    failed.insert(item.clone(), (), 1, Instant::now());
                 }
                 copier.working.lock().remove(&item);
             });

@@ -419,7 +419,7 @@ impl PromiseResponder {
     fn check(&self, nar: &NarHash) -> Result<bool, StoreError> {
         let is_intact = self.context.local.store.recheck(nar)?;
         if is_intact {
-            self.state.lock().checked.keep(*nar, (), 1, now());
+            self.state.lock().checked.insert(*nar, (), 1, now());
         }
         Ok(is_intact)
     }
@@ -467,7 +467,7 @@ impl CopyInProgress {
         {
             drop(permit);
             if self.promise(cache).await {
-                state.lock().checked.keep(hash, (), 1, now());
+                state.lock().checked.insert(hash, (), 1, now());
                 return;
             }
         }
@@ -482,7 +482,7 @@ impl CopyInProgress {
             nar: hash,
             holders,
         };
-        state.lock().failed.keep(key, failed, 1, now());
+        state.lock().failed.insert(key, failed, 1, now());
     }
 
     async fn promise(&self, cache: SharedCache) -> bool {

@@ -64,7 +64,7 @@ impl NarinfoResponder {
             blocking(move || narinfos.read(&request)).boxed().shared()
         });
         let key = request.clone();
-        self.pending.lock().keep(key, work.clone(), 1, now);
+        self.pending.lock().insert(key, work.clone(), 1, now);
         let reply = work.await;
         self.pending.lock().remove(&request);
         reply
@@ -77,7 +77,7 @@ impl NarinfoResponder {
         let now = Instant::now();
         for info in &paths {
             let key = (request.member, request.cache, *info.path.hash());
-            self.sent.lock().keep(key, (), 1, now);
+            self.sent.lock().insert(key, (), 1, now);
         }
         let paths: Vec<&PathInfo> = paths.iter().map(Arc::as_ref).collect();
         encode_paths(&paths).map_or(StoreReply::Unavailable, StoreReply::Bytes)
@@ -136,7 +136,9 @@ impl NarinfoResponder {
             let key = (member, cache, *info.path.hash());
             let weight = path_weight(&info);
             let info = Arc::new(info);
-            self.grants.lock().keep(key, Arc::clone(&info), weight, now);
+            self.grants
+                .lock()
+                .insert(key, Arc::clone(&info), weight, now);
             granted.push(info);
         }
         granted

@@ -55,7 +55,7 @@ impl Services {
             self.local.publisher.reannounce(cache, &due, &push)?;
         }
         for hash in due.into_iter().chain([path]) {
-            recent().keep((cache.serial, hash), (), 1, now);
+            recent().insert((cache.serial, hash), (), 1, now);
         }
         Ok(())
     }

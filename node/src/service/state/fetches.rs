@@ -38,7 +38,7 @@ impl RecentFetches {
         let mut begun = self.begun.lock();
         let is_complete = offset == 0 || begun.find(&(client, nar), now).is_some();
         if is_complete {
-            begun.keep((client, nar), (), 1, now);
+            begun.insert((client, nar), (), 1, now);
         }
         is_complete
     }
@@ -48,7 +48,7 @@ impl RecentFetches {
         let mut counted = self.counted.lock();
         let is_new = counted.find(&(client, hash), now).is_none();
         if is_new {
-            counted.keep((client, hash), (), 1, now);
+            counted.insert((client, hash), (), 1, now);
         }
         is_new
     }

@@ -23,7 +23,7 @@ impl CrowdedHolders {
     }
 
     pub(super) fn add(&self, holder: NodeId) {
-        self.0.lock().keep(holder, (), 1, Instant::now());
+        self.0.lock().insert(holder, (), 1, Instant::now());
     }
 
     /// For a small NAR, changes the tier (distance) of crowded holders from `Lan` (wired) to `Crowded`, which is far.

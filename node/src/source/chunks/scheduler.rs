@@ -17,7 +17,7 @@ use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::BanCause;
 use crate::exchange::link::{
-    CallId, DataRequest, ExchangeReply, PendingCall, ReplyBody, ReplySender,
+    CallId, DataRequest, ExchangeReply, LinkReply, PendingCall, ReplySender,
 };
 use crate::source::chunks::arrival::UncheckedFrame;
 use crate::source::chunks::base::ChunkDeltaBase;
@@ -142,7 +142,7 @@ impl ChunkScheduler {
             return;
         };
         match body {
-            ReplyBody::Chunk { chunk, bytes } => {
+            LinkReply::Chunk { chunk, bytes } => {
                 self.count_reply(request);
                 self.arrivals.push_back(UncheckedFrame {
                     node,
@@ -151,7 +151,7 @@ impl ChunkScheduler {
                     frame: bytes,
                 });
             }
-            ReplyBody::Busy(retry) => {
+            LinkReply::Busy(retry) => {
                 self.end_request(request);
                 self.step(FetchEvent::Busy {
                     node,
@@ -160,7 +160,7 @@ impl ChunkScheduler {
                 });
             }
             // The peer is missing one chunk or, with `None`, the entire NAR.
-            ReplyBody::NotFound(chunk) => {
+            LinkReply::NotFound(chunk) => {
                 match chunk {
                     Some(_) => self.count_reply(request),
                     None => self.end_request(request),
@@ -171,17 +171,17 @@ impl ChunkScheduler {
                     chunk,
                 });
             }
-            ReplyBody::Error => {
+            LinkReply::Error => {
                 self.end_request(request);
                 self.step(FetchEvent::Error { node, request });
             }
             // The transfer learns of the disconnect from its own query to that peer, and reports it then.
-            ReplyBody::Gone => self.end_request(request),
-            ReplyBody::Have(_)
-            | ReplyBody::Gained(_)
-            | ReplyBody::Intent(_)
-            | ReplyBody::Downloaders(_)
-            | ReplyBody::Manifest { .. } => {}
+            LinkReply::Gone => self.end_request(request),
+            LinkReply::Have(_)
+            | LinkReply::Gained(_)
+            | LinkReply::Intent(_)
+            | LinkReply::Downloaders(_)
+            | LinkReply::Manifest { .. } => {}
         }
     }
 

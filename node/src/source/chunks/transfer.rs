@@ -26,7 +26,7 @@ use crate::download::remote::NarTransfer;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{
-    DataRequest, ExchangeReply, PendingCall, ReplyBody, ReplySender, matches_entry,
+    DataRequest, ExchangeReply, LinkReply, PendingCall, ReplySender, matches_entry,
 };
 use crate::source::chunks::arrival::verify_frames;
 use crate::source::chunks::base::ChunkDeltaBase;
@@ -225,7 +225,7 @@ impl RunningChunkTransfer {
         response: ExchangeReply,
     ) -> Result<Option<Bytes>, Duration> {
         match response.body {
-            ReplyBody::Manifest {
+            LinkReply::Manifest {
                 offset,
                 total,
                 bytes,
@@ -239,7 +239,7 @@ impl RunningChunkTransfer {
                     Err(RETRY_AFTER_FAILURE)
                 }
             },
-            ReplyBody::Busy(retry) => Err(retry),
+            LinkReply::Busy(retry) => Err(retry),
             _ => Err(RETRY_AFTER_FAILURE),
         }
     }
@@ -488,7 +488,7 @@ impl RunningChunkTransfer {
         if let Some(peer) = &mut known
             && scheduler.is_some()
         {
-            peer.has_lost_chunk |= matches!(response.body, ReplyBody::NotFound(_));
+            peer.has_lost_chunk |= matches!(response.body, LinkReply::NotFound(_));
         }
         let Some(peer) = known.filter(|peer| peer.query.id == response.call) else {
             if let Some(scheduler) = scheduler {
@@ -497,7 +497,7 @@ impl RunningChunkTransfer {
             return;
         };
         peer.has_replied = true;
-        if peer.is_holder && matches!(response.body, ReplyBody::Gone) {
+        if peer.is_holder && matches!(response.body, LinkReply::Gone) {
             let entry = self.stream_broke_at.entry(node);
             entry.or_insert_with(Instant::now);
         } else {
@@ -505,15 +505,15 @@ impl RunningChunkTransfer {
         }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would mistake a repeated reply for progress.
-            (ReplyBody::Have(have), Some(known)) if have == *known => return,
-            (ReplyBody::Have(have), _) => return peer.set_have(have),
-            (ReplyBody::Intent(sections), _) => return peer.set_intent(sections),
-            (ReplyBody::Gained(sections), Some(SectionAvailability::Partial(have))) => {
+            (LinkReply::Have(have), Some(known)) if have == *known => return,
+            (LinkReply::Have(have), _) => return peer.set_have(have),
+            (LinkReply::Intent(sections), _) => return peer.set_intent(sections),
+            (LinkReply::Gained(sections), Some(SectionAvailability::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
                 FetchEvent::SectionsGained { node, sections }
             }
             // The peer has started fetching.
-            (ReplyBody::Gained(sections), Some(SectionAvailability::Nothing)) => {
+            (LinkReply::Gained(sections), Some(SectionAvailability::Nothing)) => {
                 let Some(map) = self.download.chunk_map() else {
                     // The section count is still unknown, so query the peer again later.
                     self.peers.remove(&node);
@@ -523,16 +523,16 @@ impl RunningChunkTransfer {
                 insert_all(&mut have, sections);
                 return peer.set_have(SectionAvailability::Partial(have));
             }
-            (ReplyBody::Downloaders(nodes), _) => return self.add_downloaders(nodes),
+            (LinkReply::Downloaders(nodes), _) => return self.add_downloaders(nodes),
             // The next search for sources queries this peer again.
             (
-                ReplyBody::Gone | ReplyBody::NotFound(_) | ReplyBody::Error | ReplyBody::Busy(_),
+                LinkReply::Gone | LinkReply::NotFound(_) | LinkReply::Error | LinkReply::Busy(_),
                 _,
             ) => {
                 self.peers.remove(&node);
                 FetchEvent::SourceGone { node }
             }
-            (ReplyBody::Gained(_) | ReplyBody::Chunk { .. } | ReplyBody::Manifest { .. }, _) => {
+            (LinkReply::Gained(_) | LinkReply::Chunk { .. } | LinkReply::Manifest { .. }, _) => {
                 return;
             }
         };

@@ -52,7 +52,7 @@ impl DeltaBaseFinder {
         family.insert(0, fetched);
         family.truncate(FAMILY_LEN_MAX);
         let key = (cache, info.path.family());
-        self.fetched.lock().keep(key, family, 1, Instant::now());
+        self.fetched.lock().insert(key, family, 1, Instant::now());
     }
 
     /// Opens a base. Returns `None` unless a member on a slow link has an older version that this machine has too.

@@ -180,7 +180,7 @@ impl NarinfoBatcher {
         let info = Arc::new(info);
         self.narinfos
             .lock()
-            .keep(key, Arc::clone(&info), path_weight(&info), Instant::now());
+            .insert(key, Arc::clone(&info), path_weight(&info), Instant::now());
         info
     }
 

@@ -141,7 +141,7 @@ impl DownloadDelegate {
     /// Skips this peer for a while.
     pub(super) fn skip(&self) {
         let mut skipped = self.finder.skipped.lock();
-        skipped.keep((self.node, self.cache), (), 1, Instant::now());
+        skipped.insert((self.node, self.cache), (), 1, Instant::now());
     }
 
     /// Pulls a NAR from this peer from its start, sends its zstd frames into `parts`, and counts them in `received`.

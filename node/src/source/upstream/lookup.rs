@@ -400,7 +400,7 @@ impl NarinfoFinder {
     /// Temporarily skips this upstream for the NAR; others may have it.
     pub(super) fn skip_nar(&self, found: &FoundNarinfo) {
         let key = (found.upstream, found.info.nar_hash);
-        self.state().skipped.keep(key, (), 1, Instant::now());
+        self.state().skipped.insert(key, (), 1, Instant::now());
     }
 
     /// Drops the cached hit for a path whose NAR was unavailable, so that the next lookup queries the upstreams again.
@@ -441,17 +441,19 @@ impl LookupState {
         self.lookups.remove(&key);
         let now = Instant::now();
         if let Some(found) = found {
-            self.hits.keep(key, Arc::clone(found), found.weight(), now);
+            self.hits
+                .insert(key, Arc::clone(found), found.weight(), now);
             self.remember_nar(key.0, found);
         } else if is_absent {
-            self.misses.keep(key, (), 1, now);
+            self.misses.insert(key, (), 1, now);
         }
     }
 
     fn remember_nar(&mut self, cache: u32, found: &Arc<FoundNarinfo>) {
         let nar = (cache, found.info.nar_hash);
         let now = Instant::now();
-        self.nars.keep(nar, Arc::clone(found), found.weight(), now);
+        self.nars
+            .insert(nar, Arc::clone(found), found.weight(), now);
     }
 }
 

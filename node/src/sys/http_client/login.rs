@@ -63,7 +63,7 @@ impl ServerLogin {
         if url.origin() != self.server.origin() {
             return Ok(());
         }
-        match self.secret().map_err(FetchError::Login)? {
+        match self.credentials().map_err(FetchError::Login)? {
             LoadedCredentials::Header(value) => {
                 drop(request.headers_mut().insert(AUTHORIZATION, value))
             }
@@ -77,7 +77,7 @@ impl ServerLogin {
 
     /// Looks for a new S3 access key after a refusal. Returns whether the key has changed since the request `began`.
     pub(super) async fn renew(&self, began: Instant) -> bool {
-        match self.secret() {
+        match self.credentials() {
             Ok(LoadedCredentials::S3(signer)) => signer.renew(began).await,
             Ok(LoadedCredentials::Header(_)) | Err(_) => false,
         }
@@ -102,7 +102,7 @@ impl ServerLogin {
         self.read_files().map(drop)
     }
 
-    fn secret(&self) -> Result<LoadedCredentials, String> {
+    fn credentials(&self) -> Result<LoadedCredentials, String> {
         let stamps: Vec<FileStamp> = self.files().into_iter().map(FileStamp::of).collect();
         let mut cached = self.cached.lock();
         let secret = match cached.take() {

@@ -26,11 +26,16 @@ impl RetryState {
 
     /// The pause before the next attempt; `None` to give up. It honours `Retry-After`, as far as the time allows.
     pub(crate) fn pause_after(&mut self, error: &FetchError) -> Option<Duration> {
-        let [share] = random();
-        self.pause(error, Instant::now(), f64::from(share) / 256.0)
+        let [random_fraction] = random();
+        self.pause(error, Instant::now(), f64::from(random_fraction) / 256.0)
     }
 
-    fn pause(&mut self, error: &FetchError, now: Instant, share: f64) -> Option<Duration> {
+    fn pause(
+        &mut self,
+        error: &FetchError,
+        now: Instant,
+        random_fraction: f64,
+    ) -> Option<Duration> {
         let spent = now - *self.first_failure.get_or_insert(now);
         let left = self.time_max.saturating_sub(spent);
         if self.count == RETRIES_MAX || left.is_zero() || !error.is_transient() {
@@ -43,7 +48,7 @@ impl RetryState {
             _ => Duration::ZERO,
         };
         // Up to 40 % of jitter keeps requests that were refused together from being retried together.
-        let jitter = backoff.mul_f64(share * 0.4);
+        let jitter = backoff.mul_f64(random_fraction * 0.4);
         Some(backoff.max(retry_after).saturating_add(jitter).min(left))
     }
 }
