@@ -20,11 +20,11 @@ use self::cluster::{
     ClusterCommand, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Command, TicketCommand,
 };
 use self::file::file_parser;
-use self::flags::{ConfirmArgs, JsonArgs, SendArgs};
+use self::flags::{CommonPushArgs, ConfirmArgs, JsonArgs};
 use self::import::ImportCommand;
 use self::login::{LoginArgs, parse_cache_name, parse_login_name};
 use self::setup::{DoctorArgs, FollowArgs, InstallArgs, UninstallArgs};
-use self::share::{ShareArgs, ShareCommand};
+use self::share::{ShareCommand, ShareConsentArgs};
 use self::token::TokenCommand;
 use self::unattended::{CiCommand, ExecArgs, HookArgs, QueueCommand, WatchArgs};
 use crate::logins::LoginName;
@@ -294,7 +294,7 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<String>,
     #[command(flatten)]
-    pub(crate) share: ShareArgs,
+    pub(crate) share: ShareConsentArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -326,7 +326,7 @@ pub(crate) struct PushArgs {
     #[arg(long)]
     pub(crate) stdin: bool,
     #[command(flatten)]
-    pub(crate) send: SendArgs,
+    pub(crate) send: CommonPushArgs,
     /// Make the node verify its copies of these paths, and push any that are damaged
     #[arg(long)]
     pub(crate) recheck: bool,
@@ -402,7 +402,7 @@ pub(crate) enum CacheCommand {
         json: JsonArgs,
     },
     /// Show the settings of a cache
-    Info(CacheArgs),
+    Info(CacheInfoArgs),
     /// Change the given settings of a cache
     ///
     /// The visibility of a cluster cache cannot be changed.
@@ -424,7 +424,7 @@ pub(crate) enum CacheCommand {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct CacheArgs {
+pub(crate) struct CacheInfoArgs {
     /// Cache name, or NAME:CACHE for that of a login
     #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
@@ -590,7 +590,7 @@ pub(crate) struct RmArgs {
     #[arg(long)]
     pub(crate) closure: bool,
     #[command(flatten)]
-    pub(crate) how: RemoveArgs,
+    pub(crate) how: RemovalOptions,
 }
 
 #[derive(Args, Debug)]
@@ -613,11 +613,11 @@ pub(crate) struct QuarantineArgs {
     #[arg(long, value_name = "WHEN", requires = "by_member")]
     pub(crate) since: Option<names::PastTime>,
     #[command(flatten)]
-    pub(crate) how: RemoveArgs,
+    pub(crate) how: RemovalOptions,
 }
 
 #[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct RemoveArgs {
+pub(crate) struct RemovalOptions {
     /// Also remove pinned paths, and do not ask on a terminal about those that other paths need
     #[arg(long)]
     pub(crate) force: bool,
@@ -664,7 +664,7 @@ pub(crate) enum PinCommand {
         json: JsonArgs,
     },
     /// List the pins of a cache; a token sees only the published ones
-    List(CacheArgs),
+    List(CacheInfoArgs),
     /// Remove a pin, with all its revisions
     Rm {
         /// Cache name, or NAME:CACHE for that of a login
@@ -719,7 +719,7 @@ pub(crate) struct VerifyArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
     /// Print the public keys of a cache: the current key first, then previous keys
-    Show(CacheArgs),
+    Show(CacheInfoArgs),
     /// Sign with the secret key in a file
     ///
     /// Existing paths are also signed with the key and keep their signatures. In a cluster, all

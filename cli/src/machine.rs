@@ -20,7 +20,7 @@ use rustix::process::geteuid;
 use self::apply::DaemonRestart;
 use self::caches::NodeCaches;
 use self::changes::ChangeReporter;
-use self::conf::{ConfScope, FOLLOWED_FILE, SystemConf};
+use self::conf::{ConfScope, FOLLOWED_FILE, SystemConfKind};
 use self::lock::MachineLock;
 use self::observe::MachineState;
 use self::setup::MachineSetup;
@@ -130,7 +130,7 @@ pub(crate) fn pending_key_updates(scope: ConfScope, node: &NodeCaches) -> Result
 pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -> Result<()> {
     let mut scopes = Vec::new();
     scopes.extend(home::nix_conf().map(ConfScope::User));
-    if let SystemConf::File(file) = SystemConf::find()
+    if let SystemConfKind::File(file) = SystemConfKind::find()
         && geteuid().is_root()
     {
         scopes.push(ConfScope::System(file));

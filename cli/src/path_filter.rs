@@ -22,7 +22,7 @@ pub(crate) struct FilterArgs {
     /// Do not push paths whose uncompressed NAR is larger, such as 2GiB, nor those that refer to them
     #[arg(long, value_name = "SIZE", value_parser = parse_size_max)]
     pub(crate) size_max: Option<u64>,
-    /// From [`PackagesArgs`].
+    /// From [`PackagesOnlyArgs`].
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) packages_only: bool,
@@ -30,14 +30,14 @@ pub(crate) struct FilterArgs {
 
 /// For the commands that push whatever a machine builds.
 #[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct PackagesArgs {
+pub(crate) struct PackagesOnlyArgs {
     /// Share downloads, what is built from a `src`, and whatever those refer to; all else stays. A secret
     /// inside a package or a download, or in a folder that a package copies, is published
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) packages_only: Option<bool>,
 }
 
-impl PackagesArgs {
+impl PackagesOnlyArgs {
     /// Leaves the filter as it is unless the option was given.
     pub(crate) fn apply(self, filter: &mut FilterArgs) {
         filter.packages_only = self.packages_only.unwrap_or(filter.packages_only);

@@ -51,7 +51,7 @@ use crate::path_filter::explain;
 use crate::push::encode::EncoderPool;
 use crate::push::measure::recheck_compressed_size;
 use crate::push::meter::ProgressMeter;
-use crate::push::objects::ObjectSource;
+use crate::push::objects::NonPathObjectSource;
 use crate::push::plan::{PlannedPushPath, SendDecision, decide};
 use crate::push::session::{SessionSequence, UploadSession, request_dry_run, request_session};
 use crate::push::state::PushState;
@@ -411,7 +411,10 @@ impl PlannedPush {
                 .await
                 .unwrap_or_default();
             known.retain(|realisation| outputs.contains(&realisation.output));
-            let sources = known.into_iter().map(ObjectSource::Realisation).collect();
+            let sources = known
+                .into_iter()
+                .map(NonPathObjectSource::Realisation)
+                .collect();
             objects::send(sources, &client, &cache, &*observer).await;
         }
         Ok(failed)

@@ -12,7 +12,7 @@ use attic_store::store_path::{StoreDir, StorePath};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::args::flags::SendArgs;
+use crate::args::flags::CommonPushArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
@@ -25,7 +25,7 @@ use crate::push::{PlanOptions, PlannedPush, PushError, PushEvent, PushObserver, 
 use crate::ui::Ui;
 use crate::ui::progress::{JsonLinesObserver, ProgressPrinter};
 
-impl SendArgs {
+impl CommonPushArgs {
     pub(crate) fn local_store(&self) -> Result<LocalStore> {
         match &self.store {
             Some(store) => Ok(LocalStore::named(store)?),

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use crate::args::DurationArg;
 use crate::args::file::file_parser;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
-use crate::args::share::ShareArgs;
+use crate::args::share::ShareConsentArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -174,7 +174,7 @@ pub(crate) struct JoinArgs {
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<String>,
     #[command(flatten)]
-    pub(crate) share: ShareArgs,
+    pub(crate) share: ShareConsentArgs,
     #[command(flatten)]
     pub(crate) json: JsonArgs,
 }

@@ -10,7 +10,7 @@ use crate::path_filter::FilterArgs;
 
 /// Options shared by all commands that push.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct SendArgs {
+pub(crate) struct CommonPushArgs {
     /// Push only the paths themselves, not their closures
     #[arg(long)]
     pub(crate) no_closure: bool,
@@ -34,7 +34,7 @@ pub(crate) struct SendArgs {
     pub(crate) store: Option<PathBuf>,
 }
 
-impl Default for SendArgs {
+impl Default for CommonPushArgs {
     fn default() -> Self {
         // Parsing an empty command line yields the defaults above, so they need not be repeated.
         let command = Self::augment_args(Command::default());

@@ -9,8 +9,8 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use crate::args::file::file_parser;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
-use crate::args::share::ShareArgs;
-use crate::path_filter::{FilterArgs, PackagesArgs};
+use crate::args::share::ShareConsentArgs;
+use crate::path_filter::{FilterArgs, PackagesOnlyArgs};
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("filter").args(["exclude", "size_max", "packages_only"]).multiple(true).requires("push")))]
@@ -18,12 +18,12 @@ pub(crate) struct InstallArgs {
     /// A ticket from `invite`, or a file with it; `-` reads it from standard input
     pub(crate) ticket: Vec<String>,
     #[command(flatten)]
-    pub(crate) share: ShareArgs,
+    pub(crate) share: ShareConsentArgs,
     /// Push all that Nix builds here to this cache, except shells, until --no-push
     #[arg(long, value_name = "CACHE")]
     pub(crate) push: Option<CacheName>,
     #[command(flatten)]
-    pub(crate) packages: PackagesArgs,
+    pub(crate) packages: PackagesOnlyArgs,
     #[command(flatten)]
     pub(crate) filter: FilterArgs,
     /// Stop pushing what Nix builds here; paths that were pushed stay

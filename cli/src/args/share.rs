@@ -37,7 +37,7 @@ pub(crate) enum ShareCommand {
 
 /// Options of the commands that ask whether to share the Nix store.
 #[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct ShareArgs {
+pub(crate) struct ShareConsentArgs {
     /// Offer this machine's Nix store to the cluster [default: ask once, on a terminal]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) share_store: Option<bool>,
@@ -50,7 +50,7 @@ pub(crate) struct ShareArgs {
     pub(crate) dry_run: bool,
 }
 
-impl ShareArgs {
+impl ShareConsentArgs {
     /// Whether the store is to be shared, which `--share-builds` implies. `None` leaves the setting as it is.
     pub(crate) fn should_share_store(self) -> Option<bool> {
         self.share_store

@@ -9,9 +9,9 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use crate::args::DurationArg;
 use crate::args::file::file_parser;
-use crate::args::flags::{JsonArgs, SendArgs};
+use crate::args::flags::{CommonPushArgs, JsonArgs};
 use crate::args::login::parse_cache_name;
-use crate::path_filter::{FilterArgs, PackagesArgs};
+use crate::path_filter::{FilterArgs, PackagesOnlyArgs};
 use crate::shell::file_option;
 
 #[derive(Args, Debug)]
@@ -20,7 +20,7 @@ pub(crate) struct ExecArgs {
     #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
-    pub(crate) send: SendArgs,
+    pub(crate) send: CommonPushArgs,
     /// The command and its arguments
     #[arg(last = true, required = true)]
     pub(crate) command: Vec<OsString>,
@@ -90,9 +90,9 @@ pub(crate) struct WatchArgs {
     #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
     #[command(flatten)]
-    pub(crate) send: SendArgs,
+    pub(crate) send: CommonPushArgs,
     #[command(flatten)]
-    pub(crate) packages: PackagesArgs,
+    pub(crate) packages: PackagesOnlyArgs,
     /// Write metrics to this `*.prom` file every 15 seconds, for node_exporter's textfile collector
     #[arg(long, value_name = "FILE", value_parser = file_parser())]
     pub(crate) metrics_file: Option<PathBuf>,
@@ -163,9 +163,9 @@ pub(crate) struct QueueRunArgs {
     #[command(flatten)]
     pub(crate) queue: QueueDirArgs,
     #[command(flatten)]
-    pub(crate) send: SendArgs,
+    pub(crate) send: CommonPushArgs,
     #[command(flatten)]
-    pub(crate) packages: PackagesArgs,
+    pub(crate) packages: PackagesOnlyArgs,
     /// Print events as JSON, one object per line
     #[arg(long)]
     pub(crate) json: bool,

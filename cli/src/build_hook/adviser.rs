@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use crate::args::GlobalArgs;
 use crate::build_hook::fetch::OutputFetches;
 use crate::build_hook::protocol::HookRequest;
-use crate::build_hook::running::{ClaimTiming, RunningBuilds};
+use crate::build_hook::running::{ClaimTrigger, RunningBuilds};
 use crate::build_hook::slots::{BuildSlots, is_buildable_here};
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
@@ -133,7 +133,7 @@ impl BuildAdviser {
             let request = BuildAdviceRequest {
                 command,
                 outputs: outputs.clone(),
-                would_start: would_start && claim == ClaimTiming::Now,
+                would_start: would_start && claim == ClaimTrigger::Now,
                 events: std::mem::take(&mut self.events),
             };
             self.call(async |client| client.build_advice(&request).await.ok())
@@ -151,13 +151,13 @@ impl BuildAdviser {
     /// Decides when to claim a build. Small builds that bypass the hook can take the free slot again and again, so a
     /// claim could block members in vain. The count of builds ahead may be too high, and a late claim risks a duplicate
     /// build. So the count is used only for a build that Nix has already failed to give a slot.
-    fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> ClaimTiming {
+    fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> ClaimTrigger {
         if !self.running.was_passed_over(&request.derivation) {
-            return ClaimTiming::Now;
+            return ClaimTrigger::Now;
         }
         match self.running.count_ahead(self.id, outputs) {
-            Some(ahead) if ahead < self.slots.jobs => ClaimTiming::Now,
-            Some(_) | None => ClaimTiming::OnceBegun,
+            Some(ahead) if ahead < self.slots.jobs => ClaimTrigger::Now,
+            Some(_) | None => ClaimTrigger::OnceBegun,
         }
     }
 

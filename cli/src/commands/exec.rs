@@ -21,7 +21,7 @@ use crate::nix::built::StoreMark;
 use crate::sending::{is_cache_private, new_observer, print_nothing_built};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::BatchPusher;
-use crate::unattended::run::{PushLimits, PushRun};
+use crate::unattended::run::{PerRunQueues, PushTimeLimits};
 use crate::unattended::worker::push_forever;
 
 mod child;
@@ -44,7 +44,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     };
     let runs = dir::private_dir(&store, |_| true)?.join("runs");
     let store_dir = store.physical_dir.display().to_string();
-    let (run, _lock) = PushRun::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
+    let (run, _lock) = PerRunQueues::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
     let mut reserver = None;
     if is_private {
         reserver = BuildReserver::start(context, &args.cache).await;
@@ -58,7 +58,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
 async fn run_and_push(
     context: &Context,
     args: &ExecArgs,
-    run: &PushRun,
+    run: &PerRunQueues,
     pusher: &mut BatchPusher<'_>,
     reserver: Option<BuildReserver>,
 ) -> Result<()> {
@@ -95,7 +95,7 @@ async fn run_and_push(
             "this machine's service may push those builds to its own cache, which may be public",
         );
     }
-    let limits = PushLimits::from_now(None);
+    let limits = PushTimeLimits::from_now(None);
     let pushed = run.push_remaining(ui, pusher, started, limits).await;
     let pushed = pushed.and_then(|paths| {
         queued?;
@@ -118,7 +118,7 @@ async fn run_and_push(
 }
 
 /// Warns of builds that bypassed the watcher. They may be another job's, so they are not pushed. Returns true if any.
-fn warn_of_unseen(ui: &Ui, run: &PushRun, store: &LocalStore, mark: StoreMark) -> bool {
+fn warn_of_unseen(ui: &Ui, run: &PerRunQueues, store: &LocalStore, mark: StoreMark) -> bool {
     let built = store.built_since(mark, false).unwrap_or_default();
     let unseen = run.never_queued(built).unwrap_or_default();
     if unseen.is_empty() {

@@ -32,7 +32,7 @@ use crate::nix::{LocalStore, build_time};
 use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::queue::{PushQueue, QueueError, owner};
 use crate::ui::{Ui, unix_now};
-use crate::unattended::run::PushRun;
+use crate::unattended::run::PerRunQueues;
 
 /// Whether the first argument is `hook`, even if the others are invalid.
 pub(crate) fn is_invoked() -> bool {
@@ -86,7 +86,7 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
             && let Some(dir) = &args.queue.dir
         {
             // The derivation was built in another store. Record it as lost, which makes the run fail at its end.
-            let _ = PushRun::at(dir).add_lost(derivation);
+            let _ = PerRunQueues::at(dir).add_lost(derivation);
         }
         if let HookError::Queue(error) = error
             && let Some(hint) = CliError::from(error).hint(ui.shell())
@@ -203,7 +203,7 @@ fn add_to_run(
         let target = derivation.with_file_name(path.to_string());
         let _ = ensure_link(&target, &queue.root_of(path));
     }
-    PushRun::at(queue.dir()).add_rooted(batch)?;
+    PerRunQueues::at(queue.dir()).add_rooted(batch)?;
     for dir in reservations {
         for path in batch.keys() {
             ExecReservations(dir.clone()).add(path);

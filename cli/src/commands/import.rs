@@ -24,7 +24,7 @@ use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver, UploadOptio
 use crate::sending::{new_observer, report_skipped, report_too_large, warn_of_disclosed};
 use crate::signals::interruptible;
 use crate::ui::Ui;
-use crate::ui::progress::CountingObserver;
+use crate::ui::progress::PathCountBarObserver;
 
 mod attic;
 mod report;
@@ -184,7 +184,7 @@ impl<'a> ImportRun<'a> {
         let done = self.report.imported;
         let total = self.report.expected().max(done + tally.send);
         bar.show("Importing", done, total);
-        let observer = Arc::new(CountingObserver(Arc::clone(&self.observer), bar));
+        let observer = Arc::new(PathCountBarObserver(Arc::clone(&self.observer), bar));
         let options = UploadOptions::new(self.how.jobs);
         let failed = plan.push(&options, observer).await?;
         self.report.imported += tally.send - failed.len() as u64;

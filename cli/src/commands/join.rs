@@ -127,7 +127,7 @@ async fn finish_join(
         show_caches(ui, client, caches).await?;
     }
     doctor::brief(ui, client, |_| false).await;
-    sharing::decide(context, args.share).await?;
+    sharing::ask_and_set(context, args.share).await?;
     refreshed
 }
 

@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::args::flags::SendArgs;
+use crate::args::flags::CommonPushArgs;
 use crate::args::unattended::{
     FlushWaitCondition, QueueCommand, QueueDirArgs, QueueFlushArgs, QueueRunArgs,
 };
@@ -117,7 +117,7 @@ async fn push_all(
 }
 
 /// Returns the push options. The hook queues all builds, so the service's queue gets the filter of `install --push`.
-fn send_args(queue: &PushQueue, given: &QueueRunArgs) -> SendArgs {
+fn send_args(queue: &PushQueue, given: &QueueRunArgs) -> CommonPushArgs {
     let mut args = given.send.clone();
     if let Ok(dir) = service::queue().canonicalize()
         && queue.dir().canonicalize().is_ok_and(|other| other == dir)
@@ -224,7 +224,12 @@ fn rerun_as_queue_owner(queue: &PushQueue) -> Result<()> {
 }
 
 /// Prints the result of a flush, and fails if paths stay queued. `gone` paths have vanished from the Nix store.
-fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &FlushResult) -> Result<()> {
+fn conclude(
+    ui: &Ui,
+    args: &QueueFlushArgs,
+    send: &CommonPushArgs,
+    pushed: &FlushResult,
+) -> Result<()> {
     let &FlushResult {
         total,
         gone,
@@ -265,7 +270,7 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, send: &SendArgs, pushed: &FlushResul
 }
 
 /// Builds a `queue flush` command that excludes `name`. It repeats the current filter, which `--exclude` would replace.
-fn flush_command_excluding(name: &str, args: &QueueRunArgs, send: &SendArgs) -> String {
+fn flush_command_excluding(name: &str, args: &QueueRunArgs, send: &CommonPushArgs) -> String {
     let mut words = format!("queue flush {}{}", args.cache, args.queue.for_shell());
     if let Some(store) = &send.store {
         words += &format!(" --store {}", quote_path(store));

@@ -8,7 +8,7 @@ use attic_node_core::api::{NodeId, PushedByReply, REMOVE_MAX, RemoveReply, Remov
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::{StorePath, StorePathHash};
 
-use crate::args::{QuarantineArgs, RemoveArgs, RmArgs, StorePathArg};
+use crate::args::{QuarantineArgs, RemovalOptions, RmArgs, StorePathArg};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -165,7 +165,7 @@ struct PathRemoval<'a> {
     paths: &'a [StorePathArg],
     closure: bool,
     quarantine: bool,
-    how: RemoveArgs,
+    how: RemovalOptions,
 }
 
 impl PathRemoval<'_> {

@@ -9,7 +9,7 @@ use crate::args::share::ShareCommand;
 use crate::context::Context;
 use crate::doctor::path::why_withheld;
 use crate::exit::Result;
-use crate::steps::sharing::{apply, hint_at_builds, print, print_offered_paths};
+use crate::steps::sharing::{apply_change, hint_at_builds, print, print_offered_paths};
 
 pub(super) async fn run(context: &Context, subcommand: ShareCommand) -> Result<()> {
     let ui = &context.ui;
@@ -35,7 +35,7 @@ pub(super) async fn run(context: &Context, subcommand: ShareCommand) -> Result<(
         },
         ShareCommand::Resume => ShareChange::Resume,
     };
-    apply(context, change).await
+    apply_change(context, change).await
 }
 
 async fn print_status(context: &Context, json: bool) -> Result<()> {

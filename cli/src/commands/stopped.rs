@@ -2,7 +2,7 @@
 //! Before 2.32, Nix fails a build if a substituter that it has cached does not respond, but skips one that it has not.
 
 use crate::context::{Context, endpoint_at};
-use crate::machine::conf::SystemConf;
+use crate::machine::conf::SystemConfKind;
 use crate::machine::narinfo_cache;
 use crate::nix_conf::node_url;
 
@@ -11,7 +11,7 @@ pub(super) fn run(context: &Context) {
     let endpoint = config.and_then(|config| endpoint_at(config.http.listen));
     let mut nodes: Vec<_> = endpoint.iter().map(ToString::to_string).collect();
     // Also take the URLs from nix.conf, since an invalid configuration may be the reason why the node is down.
-    if let SystemConf::File(file) = SystemConf::find() {
+    if let SystemConfKind::File(file) = SystemConfKind::find() {
         for (_, url) in file.read().caches() {
             nodes.push(node_url(&url).to_owned());
         }

@@ -11,7 +11,7 @@ use crate::context::{Context, user_nix_conf};
 use crate::exit::{CliError, Result};
 use crate::machine::apply::DaemonRestart;
 use crate::machine::changes::ChangeReporter;
-use crate::machine::conf::{ConfScope, DaemonConfFile, SystemConf};
+use crate::machine::conf::{ConfScope, DaemonConfFile, SystemConfKind};
 use crate::machine::{LockedMachine, service, token};
 use crate::nix::settings::{NixSettings, locations_of};
 use crate::nix_conf::is_same_cache;
@@ -66,7 +66,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
         )));
     };
     let is_still_used = report(ui, cache, path, &urls, was_in_use);
-    if is_still_used && matches!(SystemConf::find(), SystemConf::Managed) {
+    if is_still_used && matches!(SystemConfKind::find(), SystemConfKind::Managed) {
         let message = "this system's nix.conf is built from a configuration";
         return Err(CliError::Incomplete(message.to_owned()));
     }
@@ -137,13 +137,13 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
         let listed = file.read().urls(cache);
         listed.iter().any(|listed| is_same_cache(listed, url))
     };
-    ui.hint(match SystemConf::find() {
-        SystemConf::File(file) if has_block(&file) => {
+    ui.hint(match SystemConfKind::find() {
+        SystemConfKind::File(file) if has_block(&file) => {
             ui.command(format_args!("unuse {cache} --system"))
         }
-        SystemConf::Managed => generated_advice(cache),
-        SystemConf::File(_) if service::is_from_module() => generated_advice(cache),
-        SystemConf::File(_) => {
+        SystemConfKind::Managed => generated_advice(cache),
+        SystemConfKind::File(_) if service::is_from_module() => generated_advice(cache),
+        SystemConfKind::File(_) => {
             "remove its URL and keys there; restart nix-daemon after a change to the system's file"
                 .to_owned()
         }

@@ -18,7 +18,7 @@ pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
     node.print_addresses(&context.ui);
     // `decide` may wait for the user's answer, and a signal must stop the node during that wait too.
     tokio::select! {
-        decided = sharing::decide(&context, args.share) => if let Err(error) = decided {
+        decided = sharing::ask_and_set(&context, args.share) => if let Err(error) = decided {
             node.stop().await?;
             return Err(error);
         },

@@ -20,7 +20,7 @@ use crate::exit::{CliError, Result, fail_with};
 use crate::machine::apply::DaemonRestart;
 use crate::machine::caches::{NodeCaches, is_abandoned, substituter};
 use crate::machine::changes::ChangeReporter;
-use crate::machine::conf::{ConfScope, SystemConf};
+use crate::machine::conf::{ConfScope, SystemConfKind};
 use crate::machine::setup::host_of;
 use crate::machine::{LockedMachine, daemon, narinfo_cache, service, token};
 use crate::nix::program::NixRunError;
@@ -112,7 +112,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     doctor::brief(ui, &client, |cache| cache.name == args.cache).await;
     let is_unconfirmed = fetches.is_none() && !args.dry_run;
     if fetches == Some(false)
-        || (is_unconfirmed && matches!(SystemConf::find(), SystemConf::Managed))
+        || (is_unconfirmed && matches!(SystemConfKind::find(), SystemConfKind::Managed))
     {
         return Err(CliError::Incomplete(format!(
             "Nix does not substitute from \"{}\"",
@@ -179,17 +179,17 @@ enum NixConfTarget {
 
 impl NixConfTarget {
     fn find(args: &UseArgs, substituter: &Substituter) -> Result<Self> {
-        Ok(match SystemConf::find() {
-            SystemConf::Managed if is_set_for_all(substituter) => {
+        Ok(match SystemConfKind::find() {
+            SystemConfKind::Managed if is_set_for_all(substituter) => {
                 Self::AlreadyIn(system_conf_dir().join("nix.conf"))
             }
-            SystemConf::Managed if args.system => Self::AddTo(ConfScope::Generated),
-            SystemConf::File(file) if args.system => Self::AddTo(ConfScope::System(file)),
+            SystemConfKind::Managed if args.system => Self::AddTo(ConfScope::Generated),
+            SystemConfKind::File(file) if args.system => Self::AddTo(ConfScope::System(file)),
             // `add` changes only a copy in memory, and returns false if the file has the lines already.
-            SystemConf::File(file) if !file.read().add(&args.cache, substituter) => {
+            SystemConfKind::File(file) if !file.read().add(&args.cache, substituter) => {
                 Self::AlreadyIn(file.path().to_owned())
             }
-            SystemConf::Managed | SystemConf::File(_) => {
+            SystemConfKind::Managed | SystemConfKind::File(_) => {
                 Self::AddTo(ConfScope::User(user_nix_conf()?))
             }
         })

@@ -25,7 +25,9 @@ use crate::sending::new_observer;
 use crate::signals::StopSignals;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::{BatchOutcome, BatchPusher};
-use crate::unattended::watch::{DirWatch, StoreRescan, WatchEvents, WatchedChange, unlocked_path};
+use crate::unattended::watch::{
+    DirWatch, StoreRescan, WatchEvents, WatchedChangeKind, unlocked_path,
+};
 
 mod metrics;
 
@@ -158,7 +160,7 @@ struct PathBurst {
 
 impl NewPathTracker {
     fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<Self> {
-        let watch = DirWatch::new(&dir, WatchedChange::Unlocked);
+        let watch = DirWatch::new(&dir, WatchedChangeKind::Unlocked);
         Ok(Self {
             watch: watch.map_err(CliError::file("watch", &dir))?,
             watched_since: unix_now(),

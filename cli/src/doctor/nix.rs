@@ -13,7 +13,7 @@ use attic_node_core::api::inspect::Severity::{Error, Warning};
 use attic_node_core::nix_conf::{assignments, system_conf_dir};
 
 use crate::doctor::overrides;
-use crate::machine::conf::SystemConf;
+use crate::machine::conf::SystemConfKind;
 use crate::machine::{build_hook, daemon, hook, service};
 use crate::nix::program::{NixRunError, nix_command, output_within, version_text};
 use crate::nix::settings::{NixSettings, SubstituterStatus, substituter_status};
@@ -132,8 +132,7 @@ fn check_cache(
     // Leave out the keys that Nix does not trust, since `substituter_status` would report them as `Overridden`.
     let mut trusted = substituter.clone();
     trusted.public_keys.retain(|key| settings.has_key(key));
-    let is_stale =
-        || matches!(SystemConf::find(), SystemConf::File(file) if daemon::predates(file.path()));
+    let is_stale = || matches!(SystemConfKind::find(), SystemConfKind::File(file) if daemon::predates(file.path()));
     let error = |title: &str| Some(Error.of(title, "", setup_hint(cache)));
     let warning = |title: &str| Some(Warning.of(title, "", setup_hint(cache)));
     Ok(match substituter_status(settings, &trusted)? {
@@ -243,18 +242,18 @@ fn setup_hint(cache: &CacheView) -> String {
     if let Some(command) = service::missing_include() {
         return format!("Have Nix read the lines of the module: {command}");
     }
-    match SystemConf::find() {
+    match SystemConfKind::find() {
         _ if service::is_from_module() => {
             let advice = service::follow_advice(name, cache.public);
             format!("In the system's configuration, {advice}.")
         }
-        SystemConf::Managed => format!(
+        SystemConfKind::Managed => format!(
             "Add the module that `attic-node use {name} --nixos` prints to the system's configuration."
         ),
-        SystemConf::File(_) if daemon::is_there() => {
+        SystemConfKind::File(_) if daemon::is_there() => {
             format!("Run `attic-node use {name} --system`.")
         }
-        SystemConf::File(_) => format!("Run `attic-node use {name}`."),
+        SystemConfKind::File(_) => format!("Run `attic-node use {name}`."),
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use attic_node_core::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
-use crate::machine::hook::{HookKind, HookState};
+use crate::machine::hook::{HookDescriptor, HookState};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::{daemon, proxy, service};
 use crate::nix::program::version_text;
@@ -17,13 +17,13 @@ use crate::shell::quote;
 
 /// The build hook's script and settings on a machine. The default value means that `build-once` is off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BuildHookSetup {
+pub(crate) struct BuildOnceSetup {
     pub(super) hook: HookState,
     /// Whether the daemon gets the setting in `NIX_CONFIG`: Nix 2.25 to 2.33 ignore it in the system's nix.conf.
     pub(super) has_variable: bool,
 }
 
-impl BuildHookSetup {
+impl BuildOnceSetup {
     /// Whether the hook was turned on, but something else has removed its lines from nix.conf.
     pub(crate) fn is_lost(&self) -> bool {
         self.hook.is_lost
@@ -144,7 +144,7 @@ const SIGNATURE: &str = "Written by `attic-node build-once on`.";
 pub(super) const DROP_IN: &str = "/etc/systemd/system/nix-daemon.service.d/00-attic-node.conf";
 /// Nix offers a postponed build to the hook again after this many seconds. The default of 5 slows short builds down.
 const POLL_LINE: &str = "build-poll-interval = 1\n";
-pub(super) const KIND: HookKind = HookKind {
+pub(super) const KIND: HookDescriptor = HookDescriptor {
     setting: SETTING,
     script_name: SCRIPT_NAME,
     block: SettingsBlockKind {

@@ -27,9 +27,9 @@ pub(crate) enum ConfScope {
 
 impl ConfScope {
     pub(crate) fn of_system() -> Self {
-        match SystemConf::find() {
-            SystemConf::Managed => Self::Generated,
-            SystemConf::File(file) => Self::System(file),
+        match SystemConfKind::find() {
+            SystemConfKind::Managed => Self::Generated,
+            SystemConfKind::File(file) => Self::System(file),
         }
     }
 
@@ -48,7 +48,7 @@ impl ConfScope {
 }
 
 /// Location of the system-wide settings.
-pub(crate) enum SystemConf {
+pub(crate) enum SystemConfKind {
     /// Generated from a system configuration, as on NixOS.
     Managed,
     File(DaemonConfFile),
@@ -58,7 +58,7 @@ pub(crate) enum SystemConf {
 #[derive(Clone, Debug)]
 pub(crate) struct DaemonConfFile(pub(super) PathBuf);
 
-impl SystemConf {
+impl SystemConfKind {
     pub(crate) fn find() -> Self {
         let dir = system_conf_dir();
         let mut file = dir.join("nix.conf");

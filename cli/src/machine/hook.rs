@@ -53,7 +53,7 @@ impl HookState {
 }
 
 /// The constants that describe one of our hooks, whose script is in the directory of nix.conf.
-pub(super) struct HookKind {
+pub(super) struct HookDescriptor {
     pub(super) setting: &'static str,
     pub(super) script_name: &'static str,
     pub(super) block: SettingsBlockKind,
@@ -61,7 +61,7 @@ pub(super) struct HookKind {
     pub(super) more_lines: &'static str,
 }
 
-impl HookKind {
+impl HookDescriptor {
     pub(super) fn script_path(&self, conf: &Path) -> PathBuf {
         conf.with_file_name(self.script_name)
     }
@@ -94,7 +94,7 @@ pub(super) fn with_queue(script: &str, queue: &Path) -> String {
 }
 
 /// The parameters of the post-build-hook script for one `exec` or CI job.
-pub(crate) struct RunHookScript<'a> {
+pub(crate) struct PerRunHookScript<'a> {
     pub(crate) program: &'a Path,
     pub(crate) queue: PathBuf,
     /// Nix's directory of garbage collector roots, through which the queued paths are kept until their push.
@@ -105,7 +105,7 @@ pub(crate) struct RunHookScript<'a> {
     pub(crate) is_exclusive: bool,
 }
 
-impl RunHookScript<'_> {
+impl PerRunHookScript<'_> {
     /// The script, which ends by running `next`, the hook that Nix would otherwise have run.
     pub(crate) fn script(&self, next: Option<&str>) -> String {
         let [program, queue, gcroots] = [self.program, &self.queue, &self.gcroots].map(quote_path);
@@ -225,7 +225,7 @@ pub(crate) const RESERVED_VARIABLE: &str = "ATTIC_NODE_RESERVED";
 const SIGNATURE: &str = "Written by `attic-node queue hook`.";
 
 /// The hook of `install --push`.
-pub(super) const PUSH: HookKind = HookKind {
+pub(super) const PUSH: HookDescriptor = HookDescriptor {
     setting: SETTING,
     script_name: "attic-node-push-hook",
     block: SettingsBlockKind {
@@ -236,7 +236,7 @@ pub(super) const PUSH: HookKind = HookKind {
 };
 
 /// The hook of `ci start`.
-pub(super) const JOB: HookKind = HookKind {
+pub(super) const JOB: HookDescriptor = HookDescriptor {
     setting: SETTING,
     script_name: JOB_HOOK,
     block: SettingsBlockKind {

@@ -12,13 +12,13 @@ pub(super) struct Netrc(pub(super) Option<Vec<u8>>);
 
 /// The netrc login name of one of our entries. A CI job's entry comes before the machine's, which stays in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum TokenUser {
+pub(super) enum NetrcLogin {
     Job,
     Machine,
 }
 
 /// Our tokens by login and host, in the order in which they are written.
-pub(super) type TokenEntries = BTreeMap<(TokenUser, String), String>;
+pub(super) type TokenEntries = BTreeMap<(NetrcLogin, String), String>;
 
 impl Netrc {
     pub(super) fn entries(&self) -> TokenEntries {
@@ -64,7 +64,7 @@ impl Netrc {
     }
 }
 
-impl TokenUser {
+impl NetrcLogin {
     fn name(self) -> &'static str {
         match self {
             Self::Job => "attic-node-ci",
@@ -74,12 +74,12 @@ impl TokenUser {
 }
 
 /// Parses one of our entries into its login and host, and its token. `None` for any other line.
-fn entry_in(line: &NetrcLine) -> Option<((TokenUser, String), String)> {
+fn entry_in(line: &NetrcLine) -> Option<((NetrcLogin, String), String)> {
     let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
     let ["machine", host, "login", name, "password", token] = words[..] else {
         return None;
     };
-    let login = [TokenUser::Job, TokenUser::Machine]
+    let login = [NetrcLogin::Job, NetrcLogin::Machine]
         .into_iter()
         .find(|login| login.name() == name)?;
     Some(((login, host.to_owned()), token.to_owned()))
@@ -99,12 +99,12 @@ mod tests {
     impl Netrc {
         fn token(&self, host: &str) -> Option<String> {
             self.entries()
-                .remove(&(TokenUser::Machine, host.to_owned()))
+                .remove(&(NetrcLogin::Machine, host.to_owned()))
         }
 
         fn with_token(&self, host: &str, token: Option<&str>) -> Netrc {
             let mut entries = self.entries();
-            let key = (TokenUser::Machine, host.to_owned());
+            let key = (NetrcLogin::Machine, host.to_owned());
             match token {
                 Some(token) => entries.insert(key, token.to_owned()),
                 None => entries.remove(&key),

@@ -13,9 +13,9 @@ use attic_node_core::nix_conf::syntax::lines;
 
 use crate::exit::{CliError, Result};
 use crate::files;
-use crate::machine::build_hook::{self, BuildHookSetup};
+use crate::machine::build_hook::{self, BuildOnceSetup};
 use crate::machine::conf::ConfScope;
-use crate::machine::hook::{self, HookKind, HookState};
+use crate::machine::hook::{self, HookDescriptor, HookState};
 use crate::machine::netrc::Netrc;
 use crate::machine::netrc_file::{self, DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::new_caches::{self, NewCachePolicy};
@@ -141,7 +141,7 @@ impl MachineState {
             push_filter: pusher.as_deref().map(unit::filter_in).unwrap_or_default(),
             pusher: pusher.and_then(|text| unit::cache_in(&text)),
             queue_hook: self.queue_hook(file.path()),
-            build_hook: BuildHookSetup {
+            build_hook: BuildOnceSetup {
                 hook: self.hook(&build_hook::KIND, &conf),
                 has_variable: self.bytes(build_hook::DROP_IN).is_some(),
             },
@@ -152,7 +152,7 @@ impl MachineState {
         }
     }
 
-    fn hook(&self, kind: &HookKind, conf: &NixConf) -> HookState {
+    fn hook(&self, kind: &HookDescriptor, conf: &NixConf) -> HookState {
         let Some(file) = self.scope.conf_file() else {
             return HookState::default();
         };

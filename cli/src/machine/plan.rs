@@ -6,7 +6,7 @@ use std::path::Path;
 use self::nix_conf::HookChange;
 use self::services::RELOAD;
 use crate::machine::conf::ConfScope;
-use crate::machine::hook::{self, HookKind, HookState};
+use crate::machine::hook::{self, HookDescriptor, HookState};
 use crate::machine::observe::MachineState;
 use crate::machine::service::queue_roots;
 use crate::machine::setup::MachineSetup;
@@ -83,12 +83,13 @@ fn hook_changes<'a>(
     let Some(conf) = observed.scope.conf_file() else {
         return Vec::new();
     };
-    let change = |kind: &'static HookKind, hook_of: fn(&MachineSetup) -> &HookState| HookChange {
-        kind,
-        script: kind.script_path(conf),
-        current: hook_of(current),
-        desired: hook_of(desired),
-    };
+    let change =
+        |kind: &'static HookDescriptor, hook_of: fn(&MachineSetup) -> &HookState| HookChange {
+            kind,
+            script: kind.script_path(conf),
+            current: hook_of(current),
+            desired: hook_of(desired),
+        };
     vec![
         change(&hook::PUSH, |setup| &setup.push_hook),
         change(&build_hook::KIND, |setup| &setup.build_hook.hook),

@@ -16,7 +16,7 @@ use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
-use crate::machine::conf::{ConfScope, SystemConf, is_generated};
+use crate::machine::conf::{ConfScope, SystemConfKind, is_generated};
 use crate::machine::config_text;
 use crate::nix::roots::QUEUE_ROOTS;
 
@@ -37,7 +37,7 @@ pub(crate) fn is_installed() -> bool {
 /// With `nix.enable = false`, the module generates its own configuration but not Nix's.
 pub(crate) fn is_from_module() -> bool {
     is_generated(CONFIG.as_ref())
-        || (exists(CONFIG) && matches!(SystemConf::find(), SystemConf::Managed))
+        || (exists(CONFIG) && matches!(SystemConfKind::find(), SystemConfKind::Managed))
 }
 
 /// The settings for commands that set the service or its hooks up. These are the module's, if there
@@ -71,7 +71,7 @@ pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
 
 /// The command that adds an `!include` of [`MODULE_LINES`] to nix.conf, if the module needs one and it is missing.
 pub(crate) fn missing_include() -> Option<String> {
-    let SystemConf::File(conf) = SystemConf::find() else {
+    let SystemConfKind::File(conf) = SystemConfKind::find() else {
         return None;
     };
     let includes = |file: &Path| {

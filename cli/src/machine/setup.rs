@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use attic_store::CacheName;
 use reqwest::Url;
 
-use crate::machine::build_hook::BuildHookSetup;
+use crate::machine::build_hook::BuildOnceSetup;
 use crate::machine::hook::HookState;
-use crate::machine::netrc::{TokenEntries, TokenUser};
+use crate::machine::netrc::{NetrcLogin, TokenEntries};
 use crate::machine::netrc_file::NetrcFile;
 use crate::machine::new_caches::NewCachePolicy;
 use crate::nix_conf::{Substituter, is_same_cache};
@@ -40,7 +40,7 @@ pub(crate) struct MachineSetup {
     /// A script of `queue hook` that the operator has named in nix.conf. A plan can only remove it.
     pub(crate) queue_hook: Option<String>,
     /// The hook of `build-once`, which makes Nix wait while another member runs the same build.
-    pub(crate) build_hook: BuildHookSetup,
+    pub(crate) build_hook: BuildOnceSetup,
     /// The caches of a CI job. They have lines of their own, so that ending the job leaves those of the machine.
     pub(crate) job_caches: Vec<Substituter>,
     pub(crate) job_hook: HookState,
@@ -156,7 +156,7 @@ impl MachineSetup {
         self.pusher = None;
         self.push_filter = FilterArgs::default();
         self.queue_hook = None;
-        self.build_hook = BuildHookSetup::default();
+        self.build_hook = BuildOnceSetup::default();
         self.new_caches = None;
         self.needs_daemon = Some(false);
     }
@@ -171,7 +171,7 @@ impl MachineSetup {
         self.job_caches.clear();
         self.job_hook = HookState::default();
         for tokens in &mut self.netrcs {
-            tokens.remove(|login, _| login == TokenUser::Job);
+            tokens.remove(|login, _| login == NetrcLogin::Job);
         }
     }
 
@@ -184,7 +184,7 @@ impl MachineSetup {
     /// The tokens that are not a job's.
     pub(super) fn machine_tokens(&self) -> BTreeSet<&str> {
         let entries = self.netrcs.iter().flat_map(|tokens| &tokens.entries);
-        let of_machine = entries.filter(|((login, _), _)| *login == TokenUser::Machine);
+        let of_machine = entries.filter(|((login, _), _)| *login == NetrcLogin::Machine);
         of_machine.map(|(_, token)| token.as_str()).collect()
     }
 
@@ -196,7 +196,7 @@ impl MachineSetup {
         for tokens in &mut self.netrcs {
             let token = tokens.machine_token(&from).map(str::to_owned);
             if token.is_some() && tokens.machine_token(&to).is_none() {
-                tokens.set(TokenUser::Machine, &to, token.as_deref());
+                tokens.set(NetrcLogin::Machine, &to, token.as_deref());
             }
         }
     }
@@ -222,11 +222,11 @@ impl UsedCache {
 
 impl NetrcTokens {
     pub(super) fn machine_token(&self, host: &str) -> Option<&str> {
-        let token = self.entries.get(&(TokenUser::Machine, host.to_owned()));
+        let token = self.entries.get(&(NetrcLogin::Machine, host.to_owned()));
         token.map(String::as_str)
     }
 
-    fn remove(&mut self, should_remove: impl Fn(TokenUser, &str) -> bool) {
+    fn remove(&mut self, should_remove: impl Fn(NetrcLogin, &str) -> bool) {
         for ((login, host), token) in self.entries.clone() {
             if should_remove(login, &token) {
                 self.set(login, &host, None);
@@ -234,7 +234,7 @@ impl NetrcTokens {
         }
     }
 
-    pub(super) fn set(&mut self, login: TokenUser, host: &str, token: Option<&str>) {
+    pub(super) fn set(&mut self, login: NetrcLogin, host: &str, token: Option<&str>) {
         let key = (login, host.to_owned());
         match token {
             Some(token) => self.entries.insert(key, token.to_owned()),

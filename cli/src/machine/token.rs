@@ -15,7 +15,7 @@ use serde::Deserialize;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::machine::changes::ChangeReporter;
-use crate::machine::netrc::TokenUser;
+use crate::machine::netrc::NetrcLogin;
 use crate::machine::netrc_file::NetrcFile;
 use crate::machine::setup::{MachineSetup, NetrcTokens, host_of};
 use crate::nix::settings::{NixSettings, is_netrc_ignored_by_daemon, locations_of};
@@ -94,7 +94,7 @@ pub(crate) async fn store(
     if let Some(old) = tokens.machine_token(host) {
         warn_of_replaced(changes.ui, &used, host, old, &token);
     }
-    tokens.set(TokenUser::Machine, host, Some(&token));
+    tokens.set(NetrcLogin::Machine, host, Some(&token));
     Ok(())
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn store_for_job(
         .machine_token(host)
         .is_some_and(|token| may_pull(token, cache));
     if !(is_used && has_token) {
-        tokens.set(TokenUser::Job, host, client.token_text());
+        tokens.set(NetrcLogin::Job, host, client.token_text());
     }
     Ok(())
 }
@@ -203,7 +203,7 @@ async fn withdraw_from(
         admin = about.admin.then_some(client);
     }
     if rest.is_empty() {
-        tokens.set(TokenUser::Machine, &host, None);
+        tokens.set(NetrcLogin::Machine, &host, None);
     } else if let Some(admin) = admin {
         issue(changes, admin, tokens, &host, &rest, used).await?;
     } else {
@@ -243,7 +243,7 @@ async fn issue(
                 ));
             }
         } else if report.caches == rights {
-            tokens.set(TokenUser::Machine, host, Some(&old));
+            tokens.set(NetrcLogin::Machine, host, Some(&old));
             return Ok(());
         }
     }
@@ -259,7 +259,7 @@ async fn issue(
         };
         token = admin.create_token(&create).await?.token;
     }
-    tokens.set(TokenUser::Machine, host, Some(&token));
+    tokens.set(NetrcLogin::Machine, host, Some(&token));
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use crate::push::debug_info::debug_files;
 use crate::push::event::{PushEvent, PushObserver};
 
 /// Something from which objects may be uploaded. Whether it has any is found out only when it is sent.
-pub(super) enum ObjectSource {
+pub(super) enum NonPathObjectSource {
     /// A derivation that was perhaps built here.
     Derivation(BuildLogs, StorePath),
     /// A path that may contain debug information.
@@ -31,7 +31,7 @@ pub(super) enum ObjectSource {
 
 /// Sends [`SENDING_MAX`] objects at a time, until a failure would also affect the rest. Cancel safe.
 pub(super) async fn send(
-    sources: Vec<ObjectSource>,
+    sources: Vec<NonPathObjectSource>,
     client: &Client,
     cache: &CacheName,
     observer: &dyn PushObserver,
@@ -56,7 +56,7 @@ pub(super) async fn send(
     }
 }
 
-impl ObjectSource {
+impl NonPathObjectSource {
     /// The debug information of `paths`, and their build logs if `logs` is given.
     pub(super) fn for_paths(paths: &[Arc<LocalPath>], logs: Option<&BuildLogs>) -> Vec<Self> {
         let infos = paths.iter().map(|path| &path.info);
@@ -67,13 +67,17 @@ impl ObjectSource {
     }
 
     /// Uploads the objects of this source. An error names the object that did not arrive.
-    async fn send(self, client: Client, cache: CacheName) -> Result<(), (String, ObjectError)> {
+    async fn send(
+        self,
+        client: Client,
+        cache: CacheName,
+    ) -> Result<(), (String, NonPathUploadError)> {
         match self {
             Self::Derivation(logs, derivation) => {
                 let object = format!("log/{derivation}");
                 let put = async {
                     let read = spawn_blocking(move || logs.read_as_zstd(&derivation)).await;
-                    match read.map_err(|_| ObjectError::Stopping)?? {
+                    match read.map_err(|_| NonPathUploadError::Stopping)?? {
                         Some(log) => Ok(client.put_log(&cache, &object, log).await?),
                         None => Ok(()),
                     }
@@ -101,7 +105,7 @@ impl ObjectSource {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum ObjectError {
+enum NonPathUploadError {
     #[error(transparent)]
     Log(#[from] BuildLogError),
     #[error(transparent)]
@@ -110,7 +114,7 @@ enum ObjectError {
     Stopping,
 }
 
-impl ObjectError {
+impl NonPathUploadError {
     /// Whether later objects would fail the same way. The statuses 400 and 413 concern only this object's contents.
     fn is_persistent(&self) -> bool {
         match self {

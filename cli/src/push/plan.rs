@@ -67,16 +67,16 @@ impl PlannedPushPath {
 /// verify. Malformed upstream keys are ignored.
 pub(crate) fn decide(
     closure: Closure,
-    session: &PushPlanReply,
+    reply: &PushPlanReply,
     ignore_upstream: bool,
 ) -> Vec<PlannedPushPath> {
-    let upstream_keys = UpstreamKeys::new(&session.skip_signed_by, &session.upstream_key_names);
+    let upstream_keys = UpstreamKeys::new(&reply.skip_signed_by, &reply.upstream_key_names);
     let upstream = &upstream_keys.keys;
-    let is_skipped_key = |name: &str| upstream.keys().iter().any(|key| key.name() == name);
-    let filters = !ignore_upstream && !session.cache_everything;
-    let missing: BTreeSet<_> = session.missing.iter().collect();
-    let nar_size_max = session.nar_size_max;
-    let capacity = session.room.unwrap_or(u64::MAX);
+    let is_verifiable_key = |name: &str| upstream.keys().iter().any(|key| key.name() == name);
+    let filters = !ignore_upstream && !reply.cache_everything;
+    let missing: BTreeSet<_> = reply.missing.iter().collect();
+    let nar_size_max = reply.nar_size_max;
+    let capacity = reply.room.unwrap_or(u64::MAX);
 
     let decide_path = |info: &PathInfo| {
         if !missing.contains(info.path.hash()) {
@@ -84,17 +84,17 @@ pub(crate) fn decide(
         }
         let upstream_key = upstream_keys.key_name(info, &closure.store_dir);
         // `upstream_key` is either a full key whose signature has verified, or one that is known only by name.
-        let is_proven = upstream_key.is_some_and(is_skipped_key);
+        let is_proven = upstream_key.is_some_and(is_verifiable_key);
         match upstream_key {
             Some(key) if filters => SendDecision::Upstream { key: key.into() },
             _ if info.nar_size > nar_size_max => SendDecision::TooLarge { nar_size_max },
             _ if info.nar_size > capacity => SendDecision::OverSizeCap {
                 capacity,
-                because: session.full_because.clone(),
+                because: reply.full_because.clone(),
             },
             _ => {
                 let mut names = info.signatures.iter().map(Signature::key_name);
-                let unproven = names.find(|name| !is_proven && is_skipped_key(name));
+                let unproven = names.find(|name| !is_proven && is_verifiable_key(name));
                 SendDecision::Send {
                     unproven: unproven.map(str::to_owned),
                 }
@@ -111,7 +111,7 @@ pub(crate) fn decide(
             let fingerprint = path.info.fingerprint(&closure.store_dir);
             path.info.signatures.retain(|signature| {
                 let alone = std::slice::from_ref(signature);
-                !is_skipped_key(signature.key_name())
+                !is_verifiable_key(signature.key_name())
                     || upstream.verify(&fingerprint, alone).is_some()
             });
         }

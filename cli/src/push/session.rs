@@ -60,12 +60,12 @@ pub(super) struct SessionSequence {
     plan: PushPlan,
     /// The paths that were known to be *quarantined* (removed from the cache as bad) when the push began.
     quarantined: HashSet<StorePathHash>,
-    current: Mutex<Arc<SessionSlot>>,
+    current: Mutex<Arc<LazySession>>,
 }
 
 /// A session opened lazily by its first user.
 #[derive(Debug)]
-struct SessionSlot {
+struct LazySession {
     generation: u64,
     /// `None` once nothing of the plan is missing.
     session: OnceCell<Option<Arc<UploadSession>>>,
@@ -79,7 +79,7 @@ impl SessionSequence {
         first: UploadSession,
     ) -> Self {
         let session = OnceCell::new_with(Some(Some(Arc::new(first))));
-        let slot = SessionSlot {
+        let slot = LazySession {
             generation: 0,
             session,
         };
@@ -110,7 +110,7 @@ impl SessionSequence {
     pub(super) fn replace(&self, generation: u64) {
         let mut current = self.current.lock().expect("no panic under this lock");
         if current.generation == generation {
-            *current = Arc::new(SessionSlot {
+            *current = Arc::new(LazySession {
                 generation: generation + 1,
                 session: OnceCell::new(),
             });
@@ -143,7 +143,7 @@ impl SessionSequence {
         slot.session.get_or_try_init(open).await.cloned()
     }
 
-    fn slot(&self) -> Arc<SessionSlot> {
+    fn slot(&self) -> Arc<LazySession> {
         Arc::clone(&self.current.lock().expect("no panic under this lock"))
     }
 }
@@ -260,9 +260,9 @@ impl SentChunks {
         self: &Arc<Self>,
         ids: impl Iterator<Item = &'a ChunkId>,
         missing: &HashSet<ChunkId>,
-    ) -> (Vec<ChunkAction>, ChunkAssignment) {
+    ) -> (Vec<ChunkAction>, AssignedChunks) {
         let mut chunks = self.lock();
-        let mut assignment = ChunkAssignment {
+        let mut assignment = AssignedChunks {
             ids: Vec::new(),
             sent_chunks: Arc::clone(self),
         };
@@ -329,14 +329,14 @@ impl SentChunks {
     }
 }
 
-/// Chunks that one task must send. Dropping this without [`ChunkAssignment::mark_received`] marks them unsure.
+/// Chunks that one task must send. Dropping this without [`AssignedChunks::mark_received`] marks them unsure.
 #[derive(Debug)]
-pub(super) struct ChunkAssignment {
+pub(super) struct AssignedChunks {
     ids: Vec<ChunkId>,
     sent_chunks: Arc<SentChunks>,
 }
 
-impl ChunkAssignment {
+impl AssignedChunks {
     /// Marks all assigned chunks as received by the node.
     pub(super) fn mark_received(mut self) {
         self.set_state(ChunkState::Received);
@@ -352,7 +352,7 @@ impl ChunkAssignment {
     }
 }
 
-impl Drop for ChunkAssignment {
+impl Drop for AssignedChunks {
     fn drop(&mut self) {
         self.set_state(ChunkState::Unsure);
     }
@@ -374,7 +374,7 @@ mod tests {
         sent_chunks: &Arc<SentChunks>,
         ids: &[ChunkId],
         missing: &[ChunkId],
-    ) -> (Vec<ChunkAction>, ChunkAssignment) {
+    ) -> (Vec<ChunkAction>, AssignedChunks) {
         sent_chunks.decide(ids.iter(), &missing.iter().copied().collect())
     }
 

@@ -36,8 +36,8 @@ use crate::push::batch::UploadBatch;
 use crate::push::encode::EncoderPool;
 use crate::push::event::{PushEvent, PushObserver};
 use crate::push::meter::{ProgressMeter, WindowTransfer};
-use crate::push::objects::{self, ObjectSource};
-use crate::push::session::{ChunkAction, ChunkAssignment, SessionSequence, UploadSession};
+use crate::push::objects::{self, NonPathObjectSource};
+use crate::push::session::{AssignedChunks, ChunkAction, SessionSequence, UploadSession};
 use crate::push::state::PushState;
 use crate::push::window::{ChunkWindow, UnreadablePath, WindowChunk, WindowPool, read};
 
@@ -85,7 +85,7 @@ impl BatchUploader {
 
     async fn send_all(self: &Arc<Self>, jobs: usize, cache: &CacheName, logs: Option<&BuildLogs>) {
         if self.nars.is_none() {
-            let sources = ObjectSource::for_paths(&self.paths, logs);
+            let sources = NonPathObjectSource::for_paths(&self.paths, logs);
             objects::send(sources, &self.client, cache, &*self.observer).await;
         }
         let mut workers = JoinSet::new();
@@ -339,7 +339,7 @@ impl BatchUploader {
         session: &UploadSession,
         hint: Option<&StorePath>,
         window: &ChunkWindow,
-    ) -> Result<(Vec<ChunkAction>, ChunkAssignment), RoundError> {
+    ) -> Result<(Vec<ChunkAction>, AssignedChunks), RoundError> {
         let ids = || window.chunks.iter().map(|chunk| &chunk.id);
         let unknown = session.sent_chunks.unknown(ids());
         let mut missing_ids = HashSet::new();
@@ -399,7 +399,7 @@ impl BatchUploader {
         window: Arc<ChunkWindow>,
         to_send: Vec<WindowChunk>,
         chunks: Vec<(usize, u64)>,
-        assignment: ChunkAssignment,
+        assignment: AssignedChunks,
     ) -> Result<(), RoundError> {
         let encoded = self.encoders.encode(&window, to_send, self.body_max).await;
         let bodies =

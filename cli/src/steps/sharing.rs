@@ -10,7 +10,7 @@ use attic_node_core::nix_store;
 use attic_store::StorePath;
 use tokio::task::spawn_blocking;
 
-use crate::args::share::ShareArgs;
+use crate::args::share::ShareConsentArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, date};
@@ -18,7 +18,7 @@ use crate::steps::pushing;
 use crate::ui::Ui;
 
 /// Applies `--share-store` and `--share-builds`, and asks the operator if the choice has not been made yet.
-pub(crate) async fn decide(context: &Context, mut args: ShareArgs) -> Result<()> {
+pub(crate) async fn ask_and_set(context: &Context, mut args: ShareConsentArgs) -> Result<()> {
     // An older node cannot report the state of sharing, and then nothing is asked.
     if context.ui.is_interactive()
         && let Ok(SharingStatus { offer, .. }) = context.client()?.sharing().await
@@ -30,7 +30,7 @@ pub(crate) async fn decide(context: &Context, mut args: ShareArgs) -> Result<()>
 }
 
 /// Asks what neither `args` nor an earlier choice answers. Blocks on the terminal.
-pub(crate) fn ask(ui: &Ui, mut args: ShareArgs, offer: &OwnStoreStatus) -> ShareArgs {
+pub(crate) fn ask(ui: &Ui, mut args: ShareConsentArgs, offer: &OwnStoreStatus) -> ShareConsentArgs {
     if args.should_share_store().is_some() || offer.state != ShareState::Undecided {
         return args;
     }
@@ -43,19 +43,19 @@ pub(crate) fn ask(ui: &Ui, mut args: ShareArgs, offer: &OwnStoreStatus) -> Share
 }
 
 /// Applies the options that were given, without asking.
-pub(crate) async fn set(context: &Context, args: ShareArgs) -> Result<()> {
+pub(crate) async fn set(context: &Context, args: ShareConsentArgs) -> Result<()> {
     if let Some(builds) = args.share_builds {
         let change = ShareChange::Builds(builds);
         context.client()?.change_sharing(change).await?;
     }
     match args.should_share_store() {
-        Some(share) => apply(context, ShareChange::Share(share)).await,
+        Some(share) => apply_change(context, ShareChange::Share(share)).await,
         None => Ok(()),
     }
 }
 
 /// Lists the paths that these options would share, for a dry run. It needs no running node.
-pub(crate) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
+pub(crate) fn preview(context: &Context, args: ShareConsentArgs) -> Result<()> {
     let config = context.config()?;
     let configured = &config.nix_store;
     let with_builds = args.share_builds.unwrap_or(configured.share_local_builds);
@@ -70,7 +70,7 @@ pub(crate) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
     print_offered_paths(&context.ui, &paths)
 }
 
-pub(crate) async fn apply(context: &Context, change: ShareChange) -> Result<()> {
+pub(crate) async fn apply_change(context: &Context, change: ShareChange) -> Result<()> {
     let ui = &context.ui;
     let is_resuming = matches!(change, ShareChange::Resume);
     let status = context.client()?.change_sharing(change).await?;

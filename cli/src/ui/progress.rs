@@ -189,9 +189,9 @@ impl PushObserver for JsonLinesObserver {
 }
 
 /// Adds a bar that counts finished paths to another observer.
-pub(crate) struct CountingObserver(pub Arc<dyn PushObserver>, pub Spinner);
+pub(crate) struct PathCountBarObserver(pub Arc<dyn PushObserver>, pub Spinner);
 
-impl PushObserver for CountingObserver {
+impl PushObserver for PathCountBarObserver {
     fn event(&self, event: &PushEvent<'_>) {
         let Self(inner, bar) = self;
         inner.event(event);

@@ -15,7 +15,7 @@ use attic_node_core::push_queue::reservations::ExecReservations;
 use attic_store::CacheName;
 use tokio::task::spawn_blocking;
 
-use crate::args::flags::SendArgs;
+use crate::args::flags::CommonPushArgs;
 use crate::client::Client;
 use crate::exit::Result;
 use crate::nix::built::StoreMark;
@@ -30,7 +30,7 @@ use crate::unattended::substituters;
 /// The settings of an unattended push that the decisions depend on.
 pub(crate) struct BatchEvaluator<'a> {
     pub(super) cache: &'a CacheName,
-    pub(super) args: &'a SendArgs,
+    pub(super) args: &'a CommonPushArgs,
     pub(crate) store: LocalStore,
     pub(super) pusher: PushTrigger,
     /// The builds that an `attic-node exec` has reserved to push them itself, perhaps to a private cache.

@@ -21,7 +21,7 @@ use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use crate::args::GlobalArgs;
-use crate::args::flags::SendArgs;
+use crate::args::flags::CommonPushArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files;
@@ -31,8 +31,8 @@ use crate::push::PushObserver;
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::process::BackgroundProcess;
 use crate::unattended::pusher::BatchPusher;
-use crate::unattended::run::PushRun;
-use crate::unattended::runner::JobIdentity;
+use crate::unattended::run::PerRunQueues;
+use crate::unattended::runner::CiJobId;
 
 pub(crate) mod dir;
 pub(crate) mod node;
@@ -49,10 +49,10 @@ pub(crate) struct CiJob {
     /// The URL of the first cache that the job has added to nix.conf, once it has.
     pub(crate) url: Option<String>,
     #[serde(default)]
-    pub(crate) identity: JobIdentity,
+    pub(crate) identity: CiJobId,
     /// The state of Nix's store at the start, from which later builds are found. Older versions did not write it.
     pub(crate) mark: Option<StoreMark>,
-    /// The path of its [`PushRun`], relative to the job's directory.
+    /// The path of its [`PerRunQueues`], relative to the job's directory.
     #[serde(default = "queue_of_released_versions")]
     pub(crate) run: PathBuf,
     /// Whether the job only fetches from the cache, and pushes nothing.
@@ -125,14 +125,14 @@ impl CiJob {
         fs::remove_file(self.file(JOB)).map_err(CliError::file("remove", self.file(JOB)))
     }
 
-    pub(crate) fn run(&self) -> PushRun {
-        PushRun::at(&self.dir.0.join(&self.run))
+    pub(crate) fn run(&self) -> PerRunQueues {
+        PerRunQueues::at(&self.dir.0.join(&self.run))
     }
 
-    pub(crate) fn send_args(&self) -> SendArgs {
-        SendArgs {
+    pub(crate) fn send_args(&self) -> CommonPushArgs {
+        CommonPushArgs {
             filter: self.filter.clone(),
-            ..SendArgs::default()
+            ..CommonPushArgs::default()
         }
     }
 
@@ -140,7 +140,7 @@ impl CiJob {
     pub(crate) fn batch_pusher<'a>(
         &'a self,
         context: &'a Context,
-        args: &'a SendArgs,
+        args: &'a CommonPushArgs,
         observer: Arc<dyn PushObserver>,
     ) -> Result<BatchPusher<'a>> {
         let mut pusher = BatchPusher::new(context, &self.cache, args, PushTrigger::Job, observer)?;

@@ -16,7 +16,7 @@ use attic_node_core::push_queue::hold_back::HoldBackStatus;
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 
-use crate::args::flags::SendArgs;
+use crate::args::flags::CommonPushArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -86,7 +86,7 @@ impl<'a> BatchPusher<'a> {
     pub(crate) fn new(
         context: &'a Context,
         cache: &'a CacheName,
-        args: &'a SendArgs,
+        args: &'a CommonPushArgs,
         pusher: PushTrigger,
         observer: Arc<dyn PushObserver>,
     ) -> Result<BatchPusher<'a>> {
@@ -448,7 +448,7 @@ impl<'a> BatchPusher<'a> {
         if filter.is_empty() || filter == args.filter {
             return Ok(());
         }
-        let args = SendArgs {
+        let args = CommonPushArgs {
             filter,
             no_closure: true,
             ..(*args).clone()

@@ -37,7 +37,7 @@ use crate::unattended::pusher::BatchPusher;
 use crate::unattended::worker::{FlushRetryPolicy, push_queued};
 
 #[derive(Clone)]
-pub(crate) struct PushRun {
+pub(crate) struct PerRunQueues {
     pub(crate) queue: PushQueue,
     seen: PushQueue,
     pub(crate) excluded: PushQueue,
@@ -50,12 +50,12 @@ pub(crate) struct RunLock {
 
 /// When the last pushes of a run are given up.
 #[derive(Clone, Copy)]
-pub(crate) struct PushLimits {
+pub(crate) struct PushTimeLimits {
     pub(crate) deadline: Instant,
     outage_max: Duration,
 }
 
-impl PushLimits {
+impl PushTimeLimits {
     /// Allows an hour in all, and five minutes for a node that is down. A `timeout` from the user replaces both.
     pub(crate) fn from_now(timeout: Option<Duration>) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl PushLimits {
     }
 }
 
-impl PushRun {
+impl PerRunQueues {
     pub(crate) fn at(dir: &Path) -> Self {
         Self {
             queue: PushQueue::new(dir),
@@ -246,7 +246,7 @@ impl PushRun {
         ui: &Ui,
         pusher: &mut BatchPusher<'_>,
         started: u64,
-        limits: PushLimits,
+        limits: PushTimeLimits,
     ) -> Result<u64> {
         let limit = limits.deadline.saturating_duration_since(Instant::now());
         let seen = self.seen.read()?;

@@ -10,11 +10,11 @@ use crate::exit::{CliError, Result};
 use crate::files;
 use crate::nix::LocalStore;
 use crate::nix::built::StoreMark;
-use crate::unattended::run::PushRun;
+use crate::unattended::run::PerRunQueues;
 
 #[derive(Clone)]
 pub(crate) struct MissedBuildFinder {
-    pub(crate) run: PushRun,
+    pub(crate) run: PerRunQueues,
     pub(crate) store: LocalStore,
     /// The start of the job.
     pub(crate) start: StoreMark,

@@ -15,7 +15,7 @@ use std::path::Path;
 use attic_store::store_path::StorePath;
 
 use self::event::LOCK_SUFFIX;
-pub(crate) use self::event::{WatchEvents, WatchedChange};
+pub(crate) use self::event::{WatchEvents, WatchedChangeKind};
 #[cfg(target_os = "linux")]
 use self::inotify::InotifyWatch;
 use self::polling::PollingWatch;
@@ -34,7 +34,7 @@ pub(crate) enum DirWatch {
 
 impl DirWatch {
     /// Watches `dir`. Polls if the system has no inotify, or this user has reached its limits. Needs a runtime.
-    pub(crate) fn new(dir: &Path, change: WatchedChange) -> io::Result<Self> {
+    pub(crate) fn new(dir: &Path, change: WatchedChangeKind) -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         if let Ok(watch) = InotifyWatch::new(dir, change) {
             return Ok(Self::Inotify(watch));
@@ -160,7 +160,7 @@ mod tests {
     #[tokio::test]
     async fn removed_directory_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        let mut watch = DirWatch::new(dir.path(), WatchedChange::Unlocked).unwrap();
+        let mut watch = DirWatch::new(dir.path(), WatchedChangeKind::Unlocked).unwrap();
         drop(dir);
         let gone = watch.next().await.unwrap_err();
         assert_eq!(gone.kind(), io::ErrorKind::NotFound);

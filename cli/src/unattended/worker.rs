@@ -17,7 +17,7 @@ use crate::queue::{LockedQueue, PushQueue};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::burst::{BuildBurst, wait_for_incoming};
 use crate::unattended::pusher::{BatchOutcome, BatchPusher, UnsentPaths};
-use crate::unattended::watch::{DirWatch, WatchedChange};
+use crate::unattended::watch::{DirWatch, WatchedChangeKind};
 
 /// Pushes batches as paths are queued. Calls `before_push` while the paths of a batch still have their roots. Cancel
 /// safe: paths in flight stay queued.
@@ -28,7 +28,7 @@ pub(crate) async fn push_forever(
     before_push: impl AsyncFn(),
 ) -> Result<()> {
     let watch_failed = |error| CliError::file("watch", queue.dir())(error);
-    let mut watch = DirWatch::new(queue.dir(), WatchedChange::Written).map_err(watch_failed)?;
+    let mut watch = DirWatch::new(queue.dir(), WatchedChangeKind::Written).map_err(watch_failed)?;
     let _worker_lock = queue.register_worker();
     loop {
         let mut burst = BuildBurst::default();

@@ -22,8 +22,8 @@ use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::unattended::job::CiJob;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::run::PushLimits;
-use crate::unattended::runner::JobIdentity;
+use crate::unattended::run::PushTimeLimits;
+use crate::unattended::runner::CiJobId;
 use crate::unattended::unhooked::MissedBuildFinder;
 
 /// `results` are further paths to push. Clean-up goes on after a failed push, which is recorded for a repeated call.
@@ -33,7 +33,7 @@ pub(super) async fn run(
     limit: Option<DurationArg>,
     results: &[PathBuf],
 ) -> Result<()> {
-    let identity = JobIdentity::find();
+    let identity = CiJobId::find();
     let job = match dir.job()? {
         Some(job) if identity.may_finish(&job.identity) => job,
         other => return explain_no_job(ui, dir, &identity, other.is_some()),
@@ -43,7 +43,7 @@ pub(super) async fn run(
             "another `ci` command is at work on this job".to_owned(),
         ));
     };
-    let limits = PushLimits::from_now(limit.map(|limit| Duration::from_secs(limit.seconds())));
+    let limits = PushTimeLimits::from_now(limit.map(|limit| Duration::from_secs(limit.seconds())));
     job.pusher().stop().await;
     let mut pushed = Ok(0);
     if !job.is_read_only {
@@ -73,7 +73,7 @@ pub(super) async fn run(
 }
 
 /// Explains why there is no job to finish. `has_other` says that a different job is running on the machine.
-fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &JobIdentity, has_other: bool) -> Result<()> {
+fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &CiJobId, has_other: bool) -> Result<()> {
     let is_of_other_user = JobDir::all().iter().any(|other| {
         let job = other.job().ok().flatten();
         job.is_some_and(|job| identity.may_finish(&job.identity))
@@ -112,7 +112,7 @@ fn queue_results(job: &CiJob, results: &[PathBuf]) -> Result<()> {
 }
 
 /// Pushes all that is still queued. Returns the number of paths that the job has built.
-async fn push_remaining(ui: &Ui, job: &CiJob, limits: PushLimits) -> Result<u64> {
+async fn push_remaining(ui: &Ui, job: &CiJob, limits: PushTimeLimits) -> Result<u64> {
     if job.url.is_none() {
         let message = "`ci start` has not run to its end";
         return Err(CliError::Incomplete(message.to_owned()));

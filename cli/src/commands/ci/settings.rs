@@ -17,7 +17,7 @@ use crate::files::is_writable;
 use crate::machine::apply::DaemonRestart;
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::ConfScope;
-use crate::machine::hook::{self, HookState, RunHookScript};
+use crate::machine::hook::{self, HookState, PerRunHookScript};
 use crate::machine::{LockedMachine, daemon, token};
 use crate::nix::LocalStore;
 use crate::nix::settings::NixSettings;
@@ -59,7 +59,7 @@ fn lock_machine(ui: &Ui) -> Result<LockedMachine<'_>> {
 }
 
 /// A cache that the job fetches from.
-pub(super) struct JobCache {
+pub(super) struct JobPullCache {
     pub(super) name: CacheName,
     pub(super) substituter: Substituter,
     pub(super) is_private: bool,
@@ -72,7 +72,7 @@ pub(super) fn add(
     job: &CiJob,
     store: &LocalStore,
     client: &Client,
-    caches: &[JobCache],
+    caches: &[JobPullCache],
 ) -> Result<()> {
     let machine = lock_machine(ui)?;
     let mut desired = machine.setup();
@@ -98,7 +98,7 @@ pub(super) fn add(
     }
     // A daemon that was started by hand keeps its settings, so the hook's script could never be removed again.
     if !job.is_read_only && !daemon::is_run_by_hand() {
-        let hook = RunHookScript {
+        let hook = PerRunHookScript {
             program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
             queue: job.run().queue.dir().to_owned(),
             gcroots: store.gcroots(),

@@ -11,7 +11,7 @@ use attic_node_core::api::cluster::ticket_may_write;
 use attic_node_core::api::{JoinRequest, ticket_cluster};
 use attic_store::CacheName;
 
-use super::settings::JobCache;
+use super::settings::JobPullCache;
 use super::{finish, identity, settings};
 use crate::args::unattended::CiStartArgs;
 use crate::client::Client;
@@ -29,8 +29,8 @@ use crate::steps::private_builds::warn_of_shared_builds;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::CiJob;
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::run::PushRun;
-use crate::unattended::runner::JobIdentity;
+use crate::unattended::run::PerRunQueues;
+use crate::unattended::runner::CiJobId;
 
 pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> Result<()> {
     let ui = &context.ui;
@@ -59,7 +59,8 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
     };
     dir.create()?;
     let user = sudo_user().unwrap_or_default();
-    let (run, _lock) = PushRun::begin(&dir.runs(), &[&user, &destination, args.cache.as_str()])?;
+    let (run, _lock) =
+        PerRunQueues::begin(&dir.runs(), &[&user, &destination, args.cache.as_str()])?;
     let audience = endpoint
         .clone()
         .map(|url| args.audience.clone().unwrap_or(url));
@@ -69,7 +70,7 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
         audience,
         endpoint,
         url: None,
-        identity: JobIdentity::find(),
+        identity: CiJobId::find(),
         mark: None,
         run: run.queue.dir().to_owned(),
         is_read_only: false,
@@ -127,7 +128,7 @@ async fn register_job(ui: &Ui, store: &LocalStore, job: &mut CiJob) -> Result<()
 }
 
 /// Whether the earlier job is over. Its processes may survive a kill, as they are outside the job's process group.
-fn has_ended(earlier: &CiJob, next: &JobIdentity) -> bool {
+fn has_ended(earlier: &CiJob, next: &CiJobId) -> bool {
     let started = earlier.mark.map(|mark| mark.time);
     let is_old = started.is_some_and(|time| unix_now().saturating_sub(time) > JOB_AGE_MAX);
     let has_process = earlier.pusher().is_running() || earlier.node().is_running();
@@ -205,9 +206,9 @@ async fn readable_caches(
     ui: &Ui,
     job: &CiJob,
     args: &CiStartArgs,
-) -> Result<(Client, Vec<JobCache>)> {
+) -> Result<(Client, Vec<JobPullCache>)> {
     let client = job.context(ui).client()?;
-    let mut caches: Vec<JobCache> = Vec::new();
+    let mut caches: Vec<JobPullCache> = Vec::new();
     let mut errors = Vec::new();
     for name in once(&job.cache).chain(&args.pull) {
         if caches.iter().any(|cache| cache.name == *name) {
@@ -235,7 +236,7 @@ async fn readable_caches(
     Ok((client, caches))
 }
 
-async fn look_up_cache(client: &Client, job: &CiJob, name: &CacheName) -> Result<JobCache> {
+async fn look_up_cache(client: &Client, job: &CiJob, name: &CacheName) -> Result<JobPullCache> {
     let cache = client.cache(name).await?;
     if job.has_node() && !cache.shared {
         return Err(CliError::Incomplete(format!(
@@ -246,7 +247,7 @@ async fn look_up_cache(client: &Client, job: &CiJob, name: &CacheName) -> Result
         let message = "Nix needs an http or https endpoint";
         return Err(CliError::Usage(message.to_owned()));
     };
-    Ok(JobCache {
+    Ok(JobPullCache {
         name: name.clone(),
         substituter,
         is_private: !cache.public,

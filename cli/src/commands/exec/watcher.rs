@@ -1,7 +1,7 @@
 //! Detects the builds of the command that `exec` runs, and no others, and queues them for pushing.
 //!
 //! If Nix builds in the command's own process, it gets a post-build-hook through the environment. Otherwise the command
-//! reaches the Nix daemon through a proxy socket, which observes the builds. They go into the [`PushRun`], the on-disk
+//! reaches the Nix daemon through a proxy socket, which observes the builds. They go into the [`PerRunQueues`], the on-disk
 //! queue of this `exec`. They are also *reserved* with any CI job on the machine, so that the job does not push them.
 
 use std::collections::BTreeSet;
@@ -23,14 +23,14 @@ use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::chain;
 use crate::machine::daemon;
-use crate::machine::hook::{self, RunHookScript};
+use crate::machine::hook::{self, PerRunHookScript};
 use crate::nix::daemon_proxy::{self, BuildReportChannels, EndedBuild};
 use crate::nix::settings::NixSettings;
 use crate::nix::{LocalStore, QueryExtent};
 use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::dir::JobDir;
-use crate::unattended::run::PushRun;
+use crate::unattended::run::PerRunQueues;
 
 pub(super) struct ExecBuildWatcher {
     exec_dir: ExecDir,
@@ -59,7 +59,7 @@ impl ExecBuildWatcher {
         ui: &Ui,
         command: &mut Command,
         store: &LocalStore,
-        run: &PushRun,
+        run: &PerRunQueues,
         begun: Option<UnboundedSender<String>>,
     ) -> Result<Self> {
         let settings = NixSettings::of_user().map_err(CliError::NixSettings)?;
@@ -90,7 +90,7 @@ impl ExecBuildWatcher {
             Self { exec_dir, method }
         } else {
             let exec_dir = ExecDir::for_hook(store)?;
-            let hook = RunHookScript {
+            let hook = PerRunHookScript {
                 program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
                 queue: run.queue.dir().to_owned(),
                 gcroots: store.gcroots(),
@@ -165,7 +165,7 @@ fn daemon_socket_for(store_url: &str, store: &LocalStore) -> Option<PathBuf> {
 struct BuildQueuer {
     ui: Ui,
     store: LocalStore,
-    run: PushRun,
+    run: PerRunQueues,
     reservations: Vec<ExecReservations>,
 }
 

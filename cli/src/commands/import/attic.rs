@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::args::import::ImportAtticArgs;
 use crate::client::ClientError;
-use crate::commands::import::target::TargetCache;
+use crate::commands::import::target::TargetCacheState;
 use crate::commands::import::{ImportDestination, ImportRun};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -83,7 +83,7 @@ impl ImportRun<'_> {
         self.begin_cache(&cache.name, target.label(), objects.len() as u64)?;
         let destination = ImportDestination {
             cache: cache.name.clone(),
-            exists: target != TargetCache::New || !self.how.dry_run,
+            exists: target != TargetCacheState::New || !self.how.dry_run,
             // A public cache gets only paths that were public in attic.
             may_disclose: false,
             store_dir: cache.store_dir.clone(),

@@ -13,7 +13,7 @@ use crate::import::attic::AtticCache;
 
 /// State of the node's cache that an attic cache is imported into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TargetCache {
+pub(super) enum TargetCacheState {
     /// Missing; will be created.
     New,
     /// Has no paths on any member; receives attic's key and settings.
@@ -22,7 +22,7 @@ pub(super) enum TargetCache {
     Existing,
 }
 
-impl TargetCache {
+impl TargetCacheState {
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::New => "new",
@@ -41,17 +41,17 @@ impl ImportRun<'_> {
         &self,
         cache: &AtticCache,
         known: &[PublicKey],
-    ) -> Result<TargetCache> {
+    ) -> Result<TargetCacheState> {
         let mut settings = cache.settings(known);
         let target = match self.client.cache(&cache.name).await {
-            Err(error) if error.is(ErrorKind::NoSuchCache) => TargetCache::New,
+            Err(error) if error.is(ErrorKind::NoSuchCache) => TargetCacheState::New,
             view => {
                 let view = view?;
                 settings.public = Some(cache.public && view.public);
                 self.choose_target(cache, &view).await?
             }
         };
-        if target != TargetCache::Existing {
+        if target != TargetCacheState::Existing {
             if !self.how.dry_run {
                 self.set_up(cache, target, &settings).await?;
             }
@@ -60,15 +60,19 @@ impl ImportRun<'_> {
         Ok(target)
     }
 
-    async fn choose_target(&self, cache: &AtticCache, view: &CacheView) -> Result<TargetCache> {
+    async fn choose_target(
+        &self,
+        cache: &AtticCache,
+        view: &CacheView,
+    ) -> Result<TargetCacheState> {
         let has_key = view.public_key == cache.key.public().to_string();
         let target = if !has_key && self.is_empty(view).await? {
-            TargetCache::Empty
+            TargetCacheState::Empty
         } else {
-            TargetCache::Existing
+            TargetCacheState::Existing
         };
         self.check_visibility(cache, view, target)?;
-        if target == TargetCache::Existing && !has_key {
+        if target == TargetCacheState::Existing && !has_key {
             self.check_other_key(cache, view)?;
         }
         Ok(target)
@@ -99,7 +103,7 @@ impl ImportRun<'_> {
         &self,
         cache: &AtticCache,
         view: &CacheView,
-        target: TargetCache,
+        target: TargetCacheState,
     ) -> Result<()> {
         let name = &cache.name;
         if cache.public == view.public {
@@ -113,7 +117,7 @@ impl ImportRun<'_> {
         }
         let hint = if view.shared {
             "a cluster's cache stays public, so import it under another name (see docs/guides/from-attic.md)".to_owned()
-        } else if target == TargetCache::Existing {
+        } else if target == TargetCacheState::Existing {
             format!("first run `attic-node cache configure {name} --private`")
         } else {
             self.ui.warn(format_args!(
@@ -148,7 +152,7 @@ impl ImportRun<'_> {
     async fn set_up(
         &self,
         cache: &AtticCache,
-        target: TargetCache,
+        target: TargetCacheState,
         settings: &CachePatch,
     ) -> Result<()> {
         let name = &cache.name;
@@ -156,7 +160,7 @@ impl ImportRun<'_> {
             secret_key: cache.key.to_text(),
             keep_old_seconds: None,
         };
-        if target == TargetCache::Empty {
+        if target == TargetCacheState::Empty {
             self.client.patch_cache(name, settings).await?;
             self.client.import_key(name, &key).await?;
             return Ok(());

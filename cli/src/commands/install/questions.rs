@@ -6,7 +6,7 @@ use attic_node_core::data_dir::DataDir;
 use attic_node_core::nix_store::saved_offer;
 
 use crate::args::setup::InstallArgs;
-use crate::args::share::ShareArgs;
+use crate::args::share::ShareConsentArgs;
 use crate::commands::install::rights::{is_keyless, may_write};
 use crate::context::Context;
 use crate::exit::Result;
@@ -16,7 +16,7 @@ use crate::steps::sharing;
 
 /// The options, with the operator's answers in place of those that were left out.
 pub(super) struct InstallAnswers {
-    pub(super) share: ShareArgs,
+    pub(super) share: ShareConsentArgs,
     pub(super) follows: Option<bool>,
 }
 

@@ -11,7 +11,7 @@ use attic_node_core::nix_conf::syntax::is_value;
 use crate::args::unattended::QueueHookArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::machine::conf::{SystemConf, sudo_user};
+use crate::machine::conf::{SystemConfKind, sudo_user};
 use crate::machine::hook::{self, script};
 use crate::nix::settings::NixSettings;
 use crate::queue::PushQueue;
@@ -63,13 +63,13 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
     ));
     let settings = NixSettings::of_user().unwrap_or_default();
     if settings.get(hook::SETTING) != Some(hook_path) {
-        let hint = match SystemConf::find() {
-            SystemConf::Managed => {
+        let hint = match SystemConfKind::find() {
+            SystemConfKind::Managed => {
                 format!(
                     "set nix.settings.post-build-hook = \"{hook_path}\" in the configuration of this machine"
                 )
             }
-            SystemConf::File(conf) => conf.command(&format!("post-build-hook = {hook_path}")),
+            SystemConfKind::File(conf) => conf.command(&format!("post-build-hook = {hook_path}")),
         };
         ui.hint(format_args!("Nix does not call it yet: {hint}"));
     }

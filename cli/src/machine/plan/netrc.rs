@@ -1,7 +1,7 @@
 //! Plans the steps for the netrc files in which Nix finds tokens. A file is *named* if Nix's settings lead to it.
 //! Order matters: Determinate Nix, which merges the files that its configuration lists, fails if one is missing.
 
-use crate::machine::netrc::{NEW_FILE, TokenUser};
+use crate::machine::netrc::{NEW_FILE, NetrcLogin};
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile, with_source};
 use crate::machine::observe::MachineState;
 use crate::machine::setup::{MachineSetup, NetrcTokens};
@@ -20,7 +20,7 @@ pub(super) fn write(
         };
         steps.push(edit_step(old, new, Some(contents)));
         for (login, host) in new.entries.keys() {
-            if *login == TokenUser::Machine
+            if *login == NetrcLogin::Machine
                 && old.machine_token(host) != new.machine_token(host)
                 && observed.netrc(&new.file).has_other_entry(host)
             {

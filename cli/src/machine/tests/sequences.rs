@@ -8,10 +8,10 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::world::{CONF, FakeMachine, NETRC, STORE};
-use crate::machine::build_hook::BuildHookSetup;
+use crate::machine::build_hook::BuildOnceSetup;
 use crate::machine::caches::NodeCaches;
 use crate::machine::hook::HookState;
-use crate::machine::netrc::TokenUser;
+use crate::machine::netrc::NetrcLogin;
 use crate::machine::setup::{MachineSetup, ServiceGoal};
 use crate::machine::step::SetupStep;
 use crate::nix_conf::Substituter;
@@ -66,14 +66,14 @@ impl SetupCommand {
             }
             (Self::Uninstall, 0) => {
                 desired.clear_nix();
-                desired.netrcs[0].set(TokenUser::Machine, HOST, None);
+                desired.netrcs[0].set(NetrcLogin::Machine, HOST, None);
             }
             (Self::Uninstall, _) => desired.service = Some(ServiceGoal::Purged),
             (Self::Use(index), _) => {
                 desired.use_cache(&cache(index).name, &cache(index).substituter);
                 desired.has_current_defaults = true;
                 node.correct(desired, is_abandoned);
-                desired.netrcs[0].set(TokenUser::Machine, HOST, Some("of-the-machine"));
+                desired.netrcs[0].set(NetrcLogin::Machine, HOST, Some("of-the-machine"));
             }
             (Self::Unuse(index), _) => {
                 for url in desired.urls(&cache(index).name) {
@@ -81,16 +81,16 @@ impl SetupCommand {
                 }
             }
             (Self::BuildOnce { is_on: false, .. }, _) => {
-                desired.build_hook = BuildHookSetup::default()
+                desired.build_hook = BuildOnceSetup::default()
             }
             (Self::BuildOnce { has_variable, .. }, _) => {
                 let hook = HookState::running("build".to_owned());
-                desired.build_hook = BuildHookSetup { hook, has_variable };
+                desired.build_hook = BuildOnceSetup { hook, has_variable };
             }
             (Self::StartJob(index), _) => {
                 desired.job_caches = job_caches(index);
                 desired.job_hook = HookState::running("job".to_owned());
-                desired.netrcs[0].set(TokenUser::Job, HOST, Some("of-the-job"));
+                desired.netrcs[0].set(NetrcLogin::Job, HOST, Some("of-the-job"));
             }
             (Self::FinishJob, _) => desired.end_job(),
             (Self::Follow, _) => {

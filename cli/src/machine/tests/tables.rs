@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::world::{CONF, FakeMachine, STORE};
 use crate::machine::hook::HookState;
-use crate::machine::netrc::TokenUser;
+use crate::machine::netrc::NetrcLogin;
 use crate::machine::netrc_file::NetrcFile;
 use crate::machine::service::COPIED_PROGRAM;
 use crate::machine::service_manager::ServiceManager;
@@ -203,8 +203,8 @@ fn a_token_that_determinate_nix_does_not_read_is_reported_on_each_try() {
     world.system.netrcs = vec![NetrcFile::Determinate];
     world.system.is_determinate_config_generated = true;
     for _ in 0..2 {
-        let steps =
-            world.apply(|desired| desired.netrcs[0].set(TokenUser::Machine, "host", Some("token")));
+        let steps = world
+            .apply(|desired| desired.netrcs[0].set(NetrcLogin::Machine, "host", Some("token")));
         assert!(
             matches!(steps.last(), Some(SetupStep::LeaveToOperator(_))),
             "{steps:?}"
@@ -218,7 +218,7 @@ fn each_new_token_restarts_determinate_nix() {
     world.system.netrcs = vec![NetrcFile::Determinate];
     for token in ["first", "second"] {
         let steps =
-            world.apply(|desired| desired.netrcs[0].set(TokenUser::Machine, "host", Some(token)));
+            world.apply(|desired| desired.netrcs[0].set(NetrcLogin::Machine, "host", Some(token)));
         assert!(
             matches!(steps.last(), Some(SetupStep::RestartDaemon(_))),
             "{steps:?}"

@@ -1,7 +1,7 @@
 //! The kinds of change that a directory watch can wait for, and the events that it returns.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WatchedChange {
+pub(crate) enum WatchedChangeKind {
     /// A file that was written to has been closed.
     Written,
     /// The lock file of a store path has been removed, which Nix does once the path is valid. The removal of other

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
 use crate::ui::unix_now;
-use crate::unattended::watch::event::{WatchEvents, WatchedChange};
+use crate::unattended::watch::event::{WatchEvents, WatchedChangeKind};
 
 #[derive(Debug)]
 pub(crate) struct InotifyWatch {
@@ -23,10 +23,10 @@ impl InotifyWatch {
     /// Watches `dir`. Needs a runtime.
     ///
     /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
-    pub(super) fn new(dir: &Path, change: WatchedChange) -> io::Result<Self> {
+    pub(super) fn new(dir: &Path, change: WatchedChangeKind) -> io::Result<Self> {
         let flags = match change {
-            WatchedChange::Written => WatchFlags::CLOSE_WRITE,
-            WatchedChange::Unlocked => WatchFlags::DELETE,
+            WatchedChangeKind::Written => WatchFlags::CLOSE_WRITE,
+            WatchedChangeKind::Unlocked => WatchFlags::DELETE,
         };
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         inotify::add_watch(&inotify, dir, flags | WatchFlags::ONLYDIR)?;
@@ -105,7 +105,7 @@ mod tests {
             fs::write(dir.path().join(name), "").unwrap();
             fs::remove_file(dir.path().join(name)).unwrap();
         };
-        let mut watch = InotifyWatch::new(dir.path(), WatchedChange::Unlocked).unwrap();
+        let mut watch = InotifyWatch::new(dir.path(), WatchedChangeKind::Unlocked).unwrap();
         unlock("first.lock");
         let events = watch.next().await.unwrap();
         assert_eq!(events.names, ["first.lock"]);

@@ -12,7 +12,7 @@ use attic_node_core::sys::stamp::FileStamp;
 use tokio::time::{Instant, sleep_until};
 
 use crate::ui::unix_now;
-use crate::unattended::watch::event::{LOCK_SUFFIX, WatchEvents, WatchedChange};
+use crate::unattended::watch::event::{LOCK_SUFFIX, WatchEvents, WatchedChangeKind};
 
 #[derive(Debug)]
 pub(crate) struct PollingWatch {
@@ -30,13 +30,13 @@ enum DirSnapshot {
 
 impl PollingWatch {
     /// Watches `dir`. Blocks on the disk.
-    pub(super) fn new(dir: &Path, change: WatchedChange) -> io::Result<Self> {
+    pub(super) fn new(dir: &Path, change: WatchedChangeKind) -> io::Result<Self> {
         let snapshot = match change {
-            WatchedChange::Written => DirSnapshot::Files {
+            WatchedChangeKind::Written => DirSnapshot::Files {
                 at: unix_now(),
                 stamps: stamps_in(dir)?,
             },
-            WatchedChange::Unlocked => DirSnapshot::Store(StoreListing::read(dir)?),
+            WatchedChangeKind::Unlocked => DirSnapshot::Store(StoreListing::read(dir)?),
         };
         Ok(Self {
             dir: dir.to_owned(),
@@ -174,7 +174,7 @@ mod tests {
     async fn a_write_is_reported_once_and_so_is_the_end_of_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("queue"), "a").unwrap();
-        let mut watch = PollingWatch::new(dir.path(), WatchedChange::Written).unwrap();
+        let mut watch = PollingWatch::new(dir.path(), WatchedChangeKind::Written).unwrap();
         fs::write(dir.path().join("queue"), "ab").unwrap();
         assert!(watch.next().await.unwrap().missed_since.is_some());
         assert_eq!(watch.try_next().unwrap(), None);
@@ -190,7 +190,7 @@ mod tests {
         add(dir, "old", 0o444);
         add(dir, "begun.lock", 0o600);
         add(dir, "begun", 0o444);
-        let mut watch = PollingWatch::new(dir, WatchedChange::Unlocked).unwrap();
+        let mut watch = PollingWatch::new(dir, WatchedChangeKind::Unlocked).unwrap();
 
         add(dir, "quick", 0o444);
         add(dir, "Cargo.lock", 0o444);
@@ -214,7 +214,7 @@ mod tests {
         let store = tempfile::tempdir().unwrap();
         let dir = File::open(store.path()).unwrap();
         dir.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        let mut watch = PollingWatch::new(store.path(), WatchedChange::Unlocked).unwrap();
+        let mut watch = PollingWatch::new(store.path(), WatchedChangeKind::Unlocked).unwrap();
         add(store.path(), "hidden", 0o444);
         dir.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         assert_eq!(watch.try_next().unwrap(), None);
