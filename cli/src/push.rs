@@ -80,8 +80,7 @@ mod window;
 pub struct UploadOptions {
     /// The number of batches of paths that are in flight at once. At most 64 are used.
     pub jobs: NonZeroUsize,
-    /// Encoder threads, which compress for a remote node and only copy for a local node. `None` is
-    /// one per processor.
+    /// Encoder threads, which compress for a remote node and only copy for a local node. `None` is one per processor.
     pub compress_threads: Option<NonZeroUsize>,
     /// Where Nix keeps build logs. With `None`, no logs are sent.
     pub logs: Option<BuildLogs>,

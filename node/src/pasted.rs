@@ -1,8 +1,7 @@
 //! Extracts signing keys, access tokens, path lists and *tickets* (passwords for joining a cluster) from pasted text.
 //!
-//! Mail clients wrap long words and prefix lines with `>`. Chats and web pages add quotes, brackets
-//! and invisible characters. Files add labels. The text is therefore searched, and must contain
-//! exactly one ticket, key or token.
+//! Mail clients wrap long words and prefix lines with `>`. Chats and web pages add quotes, brackets and invisible
+//! characters. Files add labels. The text is therefore searched, and must contain exactly one ticket, key or token.
 
 use std::fs::File;
 use std::io;

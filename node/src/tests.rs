@@ -117,8 +117,7 @@ async fn local_chunks_are_not_fetched() {
     assert!(arrived < 3 << 20, "{arrived}");
 }
 
-/// If local chunks may not be reused, the whole NAR is fetched, and only chunks received from
-/// peers are served.
+/// If local chunks may not be reused, the whole NAR is fetched, and only chunks received from peers are served.
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_that_may_not_be_reused_are_refetched() {
     let contents = noise("others", 4 << 20);

@@ -103,8 +103,7 @@ pub struct BulkSender {
 }
 
 impl BulkSender {
-    /// Sends one frame, which is `head` then `body`: two slices save a copy where the frame is a
-    /// header and a chunk.
+    /// Sends one frame, which is `head` then `body`: two slices save a copy where the frame is a header and a chunk.
     ///
     /// Waits while the peer reads, however slowly. No flush is needed.
     ///
@@ -177,9 +176,8 @@ impl BulkReceiver {
     ///
     /// **Cancellation**: may be dropped and called again; no byte is lost.
     ///
-    /// **Errors**: [`BulkError::Length`] for an oversized frame, before allocating;
-    /// [`BulkError::Io`] when the peer or the connection is gone or the
-    /// stream ends mid-frame. The stream is unusable after any error.
+    /// **Errors**: [`BulkError::Length`] for an oversized frame, before allocating; [`BulkError::Io`] when the peer or
+    /// the connection is gone or the stream ends mid-frame. The stream is unusable after any error.
     pub async fn receive(&mut self) -> Result<Option<Bytes>, BulkError> {
         loop {
             if let Some(frame) = self.advance()? {

@@ -37,12 +37,11 @@
 //!
 //! # Versions
 //!
-//! A keeper's condemnations are its highest version ([`Condemnations`]), or the union if several
-//! objects have that number. A new number is one above the highest listed or acknowledged. A late
-//! write (its response was lost and the keeper has restarted) is thus at most one ahead of a
-//! listing. A restarting keeper therefore first writes a version that repeats the current state. No
-//! late write can equal or exceed its second version, and no pack is saved or deleted before that.
-//! No state is needed outside the bucket.
+//! A keeper's condemnations are its highest version ([`Condemnations`]), or the union if several objects have that
+//! number. A new number is one above the highest listed or acknowledged. A late write (its response was lost and the
+//! keeper has restarted) is thus at most one ahead of a listing. A restarting keeper therefore first writes a version
+//! that repeats the current state. No late write can equal or exceed its second version, and no pack is saved or
+//! deleted before that. No state is needed outside the bucket.
 
 use std::collections::BTreeSet;
 
@@ -74,8 +73,7 @@ mod writer;
 
 /// The state of a collecting keeper between two requests.
 ///
-/// After any failed request, whether or not it took effect, drop the collector and restart with
-/// [`Collector::resume`].
+/// After any failed request, whether or not it took effect, drop the collector and restart with [`Collector::resume`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Collector {
     /// Nothing is condemned.

@@ -22,10 +22,9 @@
 //! - the [`gate`] admits connections, using the messages of [`hello`];
 //! - [`sealing`] hides a cache's secrets from everybody but the nodes they are for.
 //!
-//! **Consent.** A certificate proves that an authorised issuer admitted a key, not that the key's
-//! owner agreed. The holder of an open ticket can issue one for any node, with its own sealing key.
-//! A certificate therefore counts only if its node presents it, on a channel authenticated by the
-//! node's key or in a log signed by that key.
+//! **Consent.** A certificate proves that an authorised issuer admitted a key, not that the key's owner agreed. The
+//! holder of an open ticket can issue one for any node, with its own sealing key. A certificate therefore counts only
+//! if its node presents it, on a channel authenticated by the node's key or in a log signed by that key.
 //!
 //! **Time.** Expiry is checked only when nodes connect, so nodes with the same records agree on the
 //! members regardless of their clocks. This module is pure: the caller supplies time, randomness

@@ -6,10 +6,8 @@
 //!
 //! **Outsiders**, members without read access, can see:
 //!
-//! - the cache's id, which is derived from its name *and* a random nonce, so it cannot confirm a
-//!   guessed name;
-//! - the author, time, number and size of its records, and which are removed (a removal reveals
-//!   only log positions);
+//! - the cache's id, which is derived from its name *and* a random nonce, so it cannot confirm a guessed name;
+//! - the author, time, number and size of its records, and which are removed (a removal reveals only log positions);
 //! - which nodes its owner gave the key to read it or to sign its paths, and when its key changed;
 //! - the patterns in certificates. An invitation that names a cache reveals the name to all
 //!   members; a `*` pattern or a meaningless name avoids this.
@@ -19,11 +17,10 @@
 //! chunks are served to readers of *any* cache that has the NAR. Content that is also in a public cache is thus not
 //! secret, and knowing a hash grants no access.
 //!
-//! **Readers** can do anything with data they have read. A removed reader keeps that data but
-//! cannot open records sealed with the next key. Only the owner's node makes keys, and it rotates
-//! the key when it sees that a reader lost access. Until then, including while that node is
-//! offline, records use the old key. They reach the former reader only through a misbehaving
-//! member, since no other member talks to it.
+//! **Readers** can do anything with data they have read. A removed reader keeps that data but cannot open records
+//! sealed with the next key. Only the owner's node makes keys, and it rotates the key when it sees that a reader lost
+//! access. Until then, including while that node is offline, records use the old key. They reach the former reader only
+//! through a misbehaving member, since no other member talks to it.
 //!
 //! **Keys.** A cache's keys form a one-way chain ([`EpochKey`]): each key yields all older keys but not the next, so a
 //! reader needs only the newest, which its [`Keyring`] keeps. It arrives in a [`KeyGrant`] sealed to the reader

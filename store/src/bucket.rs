@@ -116,8 +116,7 @@ pub async fn for_each_object(
 pub struct ListPage {
     /// Objects by ascending key.
     pub objects: Vec<ListedObject>,
-    /// Whether this is the last page. If not, this page is non-empty and the next one starts after
-    /// its last key.
+    /// Whether this is the last page. If not, this page is non-empty and the next one starts after its last key.
     pub is_last: bool,
 }
 

@@ -37,9 +37,8 @@ impl ChunkerParams {
 
 /// Cuts a byte stream into chunks.
 ///
-/// The cuts depend on the bytes and the parameters alone, never on how the bytes were split over
-/// calls. A chunk is passed on as soon as its end is certain, or 32 KiB later. At most four chunks of the maximum
-/// length are buffered.
+/// The cuts depend on the bytes and the parameters alone, never on how the bytes were split over calls. A chunk is
+/// passed on as soon as its end is certain, or 32 KiB later. At most four chunks of the maximum length are buffered.
 pub struct Chunker {
     params: ChunkerParams,
     pending: Vec<u8>,

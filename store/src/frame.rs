@@ -287,8 +287,7 @@ mod tests {
         }
     }
 
-    /// One input, one frame, on every machine. A change here is a change of the format and
-    /// needs a new [`FrameCodec`].
+    /// One input, one frame, on every machine. A change here is a change of the format and needs a new [`FrameCodec`].
     #[test]
     fn same_chunk_gives_the_same_frame_bytes_everywhere() {
         let text: Vec<u8> = (0u32..20_000)

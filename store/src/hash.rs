@@ -18,9 +18,8 @@ macro_rules! sha256_newtype {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         ///
-        /// **Shape** 32 bytes; text is `sha256:` and 52 characters of Nix base 32. Parses
-        /// `sha256:` followed by Nix base 32, hex or base64, and SRI `sha256-<base64>`.
-        /// In postcard 32 bytes, in JSON the text.
+        /// **Shape** 32 bytes; text is `sha256:` and 52 characters of Nix base 32. Parses `sha256:` followed by Nix
+        /// base 32, hex or base64, and SRI `sha256-<base64>`. In postcard 32 bytes, in JSON the text.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name([u8; 32]);
 

@@ -12,11 +12,10 @@
 //! - A deleted pack's entries are skipped at once and left out of the next merge; there are no
 //!   tombstones. Copies of a chunk in several packs are all kept, so a live one is always found.
 //!
-//! At 10⁷ chunks: 480 MiB on disk, 14 MiB for filters and fences, at most 15 MiB for recent
-//! entries, and one 4 KiB read per hit. At that size, on two cores, it answered 397,000 hits a
-//! second and opened 0.02 s after a crash. redb 4.6 answered 173,000, opened after 2.7 s, and took
-//! six minutes to fill instead of 32 s; fjall 3.1 answered 139,000 with its filters in memory; sled
-//! 0.34 needed 11 GiB of memory for six million keys.
+//! At 10⁷ chunks: 480 MiB on disk, 14 MiB for filters and fences, at most 15 MiB for recent entries, and one 4 KiB read
+//! per hit. At that size, on two cores, it answered 397,000 hits a second and opened 0.02 s after a crash. redb 4.6
+//! answered 173,000, opened after 2.7 s, and took six minutes to fill instead of 32 s; fjall 3.1 answered 139,000 with
+//! its filters in memory; sled 0.34 needed 11 GiB of memory for six million keys.
 //!
 //! The table need not be durable. A torn, damaged or unrecognised run is deleted at open, or when a lookup or merge
 //! hits the damage. [`ChunkLocator::covered_packs`] then omits its packs, and the caller reinserts them immediately or
@@ -164,10 +163,9 @@ impl ChunkLocator {
     /// Runs one maintenance step: writes a run, or deletes dead runs and merges others. Returns
     /// `true` if more work is ready.
     ///
-    /// Merging 10⁷ entries takes seconds but blocks neither lookups nor inserts. To bound memory,
-    /// call this once per completed pack, or periodically. Steps are serialised. A damaged run is
-    /// skipped and reported by the lookups that need it.
-    /// After an error, the table is as before.
+    /// Merging 10⁷ entries takes seconds but blocks neither lookups nor inserts. To bound memory, call this once per
+    /// completed pack, or periodically. Steps are serialised. A damaged run is skipped and reported by the lookups that
+    /// need it. After an error, the table is as before.
     pub(crate) fn maintain(&self) -> Result<bool, LocatorError> {
         let _maintenance = self.lock_maintenance();
         if self.is_memory_full() {
@@ -195,9 +193,8 @@ impl ChunkLocator {
 }
 
 impl ChunkLocator {
-    /// Searches newest run first. An unreadable run is an error only if no other run has the chunk.
-    /// Sets `outdated` on meeting a copy that is hidden or in a deleted pack, or a damaged run that is no longer
-    /// needed.
+    /// Searches newest run first. An unreadable run is an error only if no other run has the chunk. Sets `outdated` on
+    /// meeting a copy that is hidden or in a deleted pack, or a damaged run that is no longer needed.
     fn find_in_runs(
         &self,
         runs: &[Arc<SortedRun>],

@@ -1,8 +1,7 @@
 //! NAR, Nix's archive format: a strict streaming reader, the `.ls` listing, and a writer.
 //!
-//! A NAR is a tree of regular files, directories and symbolic links, written so that equal trees
-//! give equal bytes. Everything is a *string*: a 64-bit little-endian length, that many bytes, and
-//! zeros up to a multiple of 8.
+//! A NAR is a tree of regular files, directories and symbolic links, written so that equal trees give equal bytes.
+//! Everything is a *string*: a 64-bit little-endian length, that many bytes, and zeros up to a multiple of 8.
 //!
 //! ```text
 //! nar   = "nix-archive-1" node

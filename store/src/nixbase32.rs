@@ -1,8 +1,7 @@
 //! Nix's base 32: how hashes look in store paths and narinfos.
 //!
-//! The alphabet leaves out `e`, `o`, `t` and `u`. A digit holds five bits, the first byte's lowest
-//! bits come first, and the whole string is written backwards: the last character is the lowest
-//! five bits of the first byte.
+//! The alphabet leaves out `e`, `o`, `t` and `u`. A digit holds five bits, the first byte's lowest bits come first, and
+//! the whole string is written backwards: the last character is the lowest five bits of the first byte.
 
 use std::sync::LazyLock;
 

@@ -232,8 +232,7 @@ impl TrustedKeys {
 
     /// The first key with a valid signature over `fingerprint`. Invalid signatures are ignored.
     ///
-    /// Tries at most [`TrustedKeys::CHECKS_MAX`] pairs with matching names, to bound the cost of
-    /// untrusted input.
+    /// Tries at most [`TrustedKeys::CHECKS_MAX`] pairs with matching names, to bound the cost of untrusted input.
     pub fn verify(
         &self,
         fingerprint: &PathFingerprint,

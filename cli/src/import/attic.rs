@@ -1,8 +1,7 @@
 //! Reads the database and storage of an attic server in place, as a source for `import attic`.
 //!
-//! Attic records caches, paths (`object`), NARs and chunks in an SQL database, and stores each
-//! chunk as a separately compressed file. A NAR hash may have several copies, some with missing
-//! chunks; any complete copy will do.
+//! Attic records caches, paths (`object`), NARs and chunks in an SQL database, and stores each chunk as a separately
+//! compressed file. A NAR hash may have several copies, some with missing chunks; any complete copy will do.
 //!
 //! The importer signs paths with the cache's key, as attic does for every response. Ed25519 is
 //! deterministic, so the signatures are identical.

@@ -6,10 +6,9 @@ use std::path::{Component, Path, PathBuf};
 
 /// Follows `argument` link by link and returns the first match of `find`.
 ///
-/// As in `nix path-info`, only the last component is followed, and only until `find` matches. A
-/// program in a profile thus resolves to its own package, and a store path that is a symlink is not
-/// followed. A file under a symlinked directory, like `result/bin/x`, is tried at its canonical
-/// path.
+/// As in `nix path-info`, only the last component is followed, and only until `find` matches. A program in a profile
+/// thus resolves to its own package, and a store path that is a symlink is not followed. A file under a symlinked
+/// directory, like `result/bin/x`, is tried at its canonical path.
 ///
 /// **Errors**: the argument does not exist, or its links lead nowhere.
 ///

@@ -34,8 +34,7 @@ pub(crate) fn read_all(state_dir: &Path) -> Vec<Realisation> {
     all
 }
 
-/// The schema up to Nix 2.34, which identifies a derivation by a hash that ignores how its inputs
-/// are addressed.
+/// The schema up to Nix 2.34, which identifies a derivation by a hash that ignores how its inputs are addressed.
 ///
 /// **Source**: `Realisation::toJSON` in Nix's `realisation.cc`, `ca-specific-schema.sql`.
 fn by_hash(connection: &Connection) -> rusqlite::Result<Vec<Realisation>> {

@@ -169,8 +169,7 @@ impl NixSettings {
 
 /// The daemon's messages about settings it ignores from this user; empty without a daemon.
 ///
-/// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. A client sends its settings as it
-/// connects.
+/// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. A client sends its settings as it connects.
 fn refused_settings(options: &[&str]) -> Result<String, NixRunError> {
     let mut command = nix("nix-command");
     // Before 2.24, messages about keys are logged at debug level.

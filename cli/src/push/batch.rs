@@ -1,8 +1,7 @@
 //! Groups the paths of a push into batches, the units of transfer. Does no I/O.
 //!
-//! A large NAR gets its own batch; small NARs share a round trip and a commit. A path's references
-//! are in the same or an earlier batch, and each batch lists its dependencies, so a cache never
-//! serves a path before its references.
+//! A large NAR gets its own batch; small NARs share a round trip and a commit. A path's references are in the same or
+//! an earlier batch, and each batch lists its dependencies, so a cache never serves a path before its references.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

@@ -1,9 +1,8 @@
 //! Opens push *sessions*, in which the node keeps uploaded chunks until they are committed, and tracks the sent chunks.
 //!
-//! The node requires proof of possession for chunks not sent in the session, so both sides must
-//! agree on which were sent. [`SentChunks`] is the client's record. Chunks of an interrupted
-//! request may or may not have arrived; they are marked *unsure* and resent, which restores
-//! agreement.
+//! The node requires proof of possession for chunks not sent in the session, so both sides must agree on which were
+//! sent. [`SentChunks`] is the client's record. Chunks of an interrupted request may or may not have arrived; they are
+//! marked *unsure* and resent, which restores agreement.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::AtomicBool;
@@ -402,8 +401,7 @@ mod tests {
         );
     }
 
-    /// An interrupted request may have been executed, so including its chunks in a proof could be
-    /// wrong.
+    /// An interrupted request may have been executed, so including its chunks in a proof could be wrong.
     #[test]
     fn chunks_of_a_dropped_assignment_are_resent() {
         let (sent_chunks, a, _) = empty_and_two_ids();

@@ -1,9 +1,8 @@
 //! Watches a push queue's directory or the local Nix store for new entries, so that they can be pushed at once.
 //!
-//! Nix holds `<path>.lock` while creating a path and removes it once the path is valid. Inotify
-//! reports the removal, or an overflow beyond `fs.inotify.max_queued_events` unread events. A
-//! [`StoreRescan`] of the directory then finds the missed paths by their ctime. Without inotify, two listings of the
-//! directory are compared.
+//! Nix holds `<path>.lock` while creating a path and removes it once the path is valid. Inotify reports the removal, or
+//! an overflow beyond `fs.inotify.max_queued_events` unread events. A [`StoreRescan`] of the directory then finds the
+//! missed paths by their ctime. Without inotify, two listings of the directory are compared.
 //!
 //! **Source**: `PathLocks` in Nix's `pathlocks.cc`; inotify(7).
 

@@ -100,8 +100,7 @@ impl Rights {
 ///
 /// An exact name match applies, else the first matching pattern. Entries are never combined.
 ///
-/// **Shape** in a token: an ordered map from pattern to [`Rights`]; at most
-/// [`CacheRights::LEN_MAX`] entries.
+/// **Shape** in a token: an ordered map from pattern to [`Rights`]; at most [`CacheRights::LEN_MAX`] entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheRights(Vec<(CachePattern, Rights)>);
 

@@ -89,8 +89,7 @@ impl ClusterFiles {
 
     /// Loads the credentials. Returns `None` if this node is not in a cluster.
     ///
-    /// **Errors**: a file is missing or damaged. The node must not start, as it would be mistaken
-    /// for a different node.
+    /// **Errors**: a file is missing or damaged. The node must not start, as it would be mistaken for a different node.
     pub(crate) fn load(&self) -> Result<Option<Credentials>> {
         let certificate = |text: &str| Signed::decode(&decode(text)?).ok();
         let Some(certificate) = self.read(CERTIFICATE, read_file, certificate)? else {

@@ -127,7 +127,11 @@ impl JournalWriter {
             identity: local.identity(),
             next: number.saturating_add(1),
             journaled: journaled.collect(),
-            entry_count,
+            entry_count: if is_lost {
+                0
+            } else {
+                saved_entries.unwrap_or(0)
+            },
             has_lost_references: is_lost,
         })
     }

@@ -1,9 +1,8 @@
 //! Handles the `PUT` requests of a plain `nix copy --to http://…`.
 //!
-//! A NAR in any compression is stored under its content hash as it streams in, and stays invisible.
-//! Its upload file name is recorded, because Nix checks for that name before sending. The narinfo,
-//! which may come hours later, is parsed, checked against the stored bytes, signed and published.
-//! Neither is served verbatim.
+//! A NAR in any compression is stored under its content hash as it streams in, and stays invisible. Its upload file
+//! name is recorded, because Nix checks for that name before sending. The narinfo, which may come hours later, is
+//! parsed, checked against the stored bytes, signed and published. Neither is served verbatim.
 
 use std::sync::Arc;
 

@@ -1,8 +1,7 @@
 //! Writes the NAR of a file-system tree, as `nix-store --dump` does.
 //!
-//! Names are sorted bytewise, the owner's execute bit marks executables, links are not followed,
-//! and other metadata is ignored. Memory use is one read buffer plus the listings of the current
-//! file's ancestor directories.
+//! Names are sorted bytewise, the owner's execute bit marks executables, links are not followed, and other metadata is
+//! ignored. Memory use is one read buffer plus the listings of the current file's ancestor directories.
 //!
 //! With `use-case-hack`, Nix adds a suffix to names on disk that differ only in case, and leaves it out of the NAR.
 //! Whether the process that wrote a path had this setting is unknown here. So when a name has the suffix, the NAR size

@@ -107,8 +107,7 @@ impl WriterPair {
         }
     }
 
-    /// Waits until both members have only a new record by `author`, and checks that `author` stores
-    /// the path.
+    /// Waits until both members have only a new record by `author`, and checks that `author` stores the path.
     async fn check_stays(&self, author: &TestMember) {
         let is_new = |dots: &[RecordId]| match dots {
             [dot] => dot.node == author.cluster().context.me && !self.first.contains(dot),

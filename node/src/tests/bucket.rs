@@ -659,8 +659,7 @@ async fn damaged_packs_are_rewritten_and_deleted() {
     }
 }
 
-/// A keeper rewrites a pack that a read-only member finds damaged. A later keeper does not
-/// prefer the damaged pack.
+/// A keeper rewrites a pack that a read-only member finds damaged. A later keeper does not prefer the damaged pack.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keeper_repairs_damage_found_by_a_reader() {
     let (keeper, path, announced) = TestKeeper::with_path(500_000).await;
@@ -784,8 +783,7 @@ async fn an_outage_of_the_bucket_queues_and_replays() {
     keeper.check_nothing_lost_or_leaked(&during);
 }
 
-/// Small paths need few requests and at most 250 bytes of gossip each, in batches
-/// of 100.
+/// Small paths need few requests and at most 250 bytes of gossip each, in batches of 100.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_small_paths_take_few_requests() {
     let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;

@@ -193,8 +193,7 @@ async fn two_readers() -> (TestMember, TestMember) {
     (founder, reader)
 }
 
-/// The founder publishes a version, and the reader fetches and stores it. Returns the bytes that
-/// travelled.
+/// The founder publishes a version, and the reader fetches and stores it. Returns the bytes that travelled.
 async fn publish_and_fetch(
     founder: &TestMember,
     reader: &TestMember,

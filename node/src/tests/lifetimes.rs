@@ -182,8 +182,7 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     assert_eq!(evicted, 0);
 }
 
-/// Reads are not announced without a retention period, so after setting one, expiry waits
-/// until they are.
+/// Reads are not announced without a retention period, so after setting one, expiry waits until they are.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_expires_by_a_period_that_is_new() {
     let (one, two, id) = pair().await;

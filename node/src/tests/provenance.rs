@@ -150,8 +150,7 @@ async fn a_forged_record_opens_no_private_nar() {
     assert_eq!(founder.access(&reader, &secret).await, ObjectAccess::Full);
 }
 
-/// If the member really has the bytes, they are fetched from it despite the local copy, and then
-/// belong to both caches.
+/// If the member really has the bytes, they are fetched from it despite the local copy, and then belong to both caches.
 #[tokio::test(flavor = "multi_thread")]
 async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
     let ([founder, _reader, outsider], _) = with_writing_outsider(&["den"]).await;

@@ -9,8 +9,7 @@ use crate::service::caches::manage::patch_cache;
 use crate::tests::lifetimes::{main_cache, pair};
 use crate::tests::world::noise;
 
-/// Each node sets its own quota, regardless of cache ownership. It limits pushes, not
-/// replicas.
+/// Each node sets its own quota, regardless of cache ownership. It limits pushes, not replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
     let (one, two, id) = pair().await;

@@ -46,11 +46,9 @@ const PIN: &str = "geheimnadel-3k";
 const SUBJECT: &str = "geheimbote-9z";
 const LOG: &str = "log/11111111111111111111111111111111-geheimplan.drv";
 
-/// Routes whose numbers are totals without names, or change by themselves. Everything but the
-/// digits must be the same.
+/// Routes whose numbers are totals without names, or change by themselves. Everything but the digits must be the same.
 const TOTALS: [&str; 3] = ["/metrics", "/_node/v1/status", "/_node/v1/about"];
-/// Routes that answer with random values or the free space, and the fields that hold them. `None`
-/// is the whole body.
+/// Routes that answer with random values or the free space, and the fields that hold them. `None` is the whole body.
 const VARYING: [(&str, Option<&[&str]>); 2] = [
     ("/_node/v1/push", Some(&["session", "room"])),
     ("/_node/v1/caches/main/sample", None),

@@ -59,9 +59,8 @@ impl RequestId {
 /// An input to a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchEvent {
-    /// A peer announced its sections, replacing its earlier announcement. A peer that is still
-    /// fetching sends [`SectionAvailability::Partial`], even if empty. A bitmap of the wrong length disqualifies
-    /// the peer.
+    /// A peer announced its sections, replacing its earlier announcement. A peer that is still fetching sends
+    /// [`SectionAvailability::Partial`], even if empty. A bitmap of the wrong length disqualifies the peer.
     SourceAnnounced {
         /// The source.
         node: NodeId,

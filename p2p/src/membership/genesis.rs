@@ -110,9 +110,8 @@ impl TryFrom<String> for ClusterName {
 
 /// The secret key of a cluster, which controls membership.
 ///
-/// **Shape** of the text form: `attic-node-cluster-key-1:` and the 32 bytes of the seed in padded
-/// base64. `Debug` shows the public half only, there is no `Display`, and the bytes are wiped when
-/// dropped.
+/// **Shape** of the text form: `attic-node-cluster-key-1:` and the 32 bytes of the seed in padded base64. `Debug` shows
+/// the public half only, there is no `Display`, and the bytes are wiped when dropped.
 #[derive(Clone)]
 pub struct ClusterKey(SigningKey);
 

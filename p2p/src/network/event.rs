@@ -21,8 +21,7 @@ pub enum NetworkEvent {
         /// The side that dialed.
         direction: ConnectionDirection,
     },
-    /// The last connection to a node closed. Never dropped, but an undelivered up and down may
-    /// cancel out.
+    /// The last connection to a node closed. Never dropped, but an undelivered up and down may cancel out.
     PeerDown {
         /// The peer.
         node: NodeId,

@@ -1,8 +1,7 @@
 //! The interface through which the transport admits or refuses a connection.
 //!
-//! The transport handshake authenticates the remote. The gate then authorises it with one message
-//! each way, before the multiplexer or any protocol starts, so a refused node never reaches them.
-//! The messages are opaque to the transport.
+//! The transport handshake authenticates the remote. The gate then authorises it with one message each way, before the
+//! multiplexer or any protocol starts, so a refused node never reaches them. The messages are opaque to the transport.
 
 use std::fmt::Display;
 

@@ -172,8 +172,7 @@ fn unknown_types_are_skipped_by_length() {
     }
 }
 
-/// Older decoders skip the cache frame and read the same request. The cache does not carry over to
-/// later requests.
+/// Older decoders skip the cache frame and read the same request. The cache does not carry over to later requests.
 #[test]
 fn cache_frame_applies_only_to_the_next_request() {
     let [of_cache, of_none] = [object(1).cache, None].map(|cache| {

@@ -63,8 +63,7 @@ impl BucketIndex {
 
     /// Looks up the location of `key`. `None` if it is not indexed.
     ///
-    /// **Errors**: [`LocatorError`]. The caller must re-add any pack now missing from
-    /// [`packs`](Self::packs).
+    /// **Errors**: [`LocatorError`]. The caller must re-add any pack now missing from [`packs`](Self::packs).
     pub fn find(&self, key: &[u8; 32]) -> Result<Option<BucketLocation>, LocatorError> {
         let found = self.locator.lookup(&ChunkId::from_bytes(*key))?;
         Ok(found.map(|at| to_bucket_location(&at)))

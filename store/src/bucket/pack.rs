@@ -211,8 +211,7 @@ pub(super) fn locations(
     })
 }
 
-/// Decompresses a whole pack and returns the records that do not match their keys. `None` if the
-/// object is not a pack.
+/// Decompresses a whole pack and returns the records that do not match their keys. `None` if the object is not a pack.
 pub fn damaged_copies(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], BucketLocation)>> {
     let ParsedPackEnd::Complete(contents) = read_pack_end(bytes.len() as u64, bytes) else {
         return None;

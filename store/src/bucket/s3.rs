@@ -403,8 +403,7 @@ impl S3Bucket {
 enum ListResponse {
     /// Some objects, or the end.
     Page(ListPage),
-    /// An empty page that is not the last. Some servers scan a fixed number of keys per page and
-    /// skip the deleted ones.
+    /// An empty page that is not the last. Some servers scan a fixed number of keys per page and skip the deleted ones.
     EmptyPage { continuation: String },
 }
 

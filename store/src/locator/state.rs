@@ -264,8 +264,7 @@ impl LocatorState {
         }
     }
 
-    /// Marks a run as damaged, and the packs indexed only there as absent. Returns `false` if no
-    /// pack is affected.
+    /// Marks a run as damaged, and the packs indexed only there as absent. Returns `false` if no pack is affected.
     ///
     /// The run's intact entries stay visible until all its packs are reinserted.
     pub(super) fn set_damaged(&mut self, run: &SortedRun) -> bool {

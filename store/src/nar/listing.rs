@@ -28,8 +28,7 @@ pub enum NoListingReason {
     /// The text would be longer than [`NarLimits::listing_len_max`](super::NarLimits).
     #[error("listing too long")]
     TooLong,
-    /// A name or link target is not UTF-8, which JSON cannot carry: old Nix writes broken JSON
-    /// there, newer Nix fails.
+    /// A name or link target is not UTF-8, which JSON cannot carry: old Nix writes broken JSON there, newer Nix fails.
     #[error("name or link target is not UTF-8")]
     NotUtf8,
 }

@@ -97,8 +97,7 @@ impl NarParser {
 
     /// Ends the NAR.
     ///
-    /// **Errors** [`NarError::Truncated`] when more bytes should have come, or the error that an
-    /// earlier push returned.
+    /// **Errors** [`NarError::Truncated`] when more bytes should have come, or the error that an earlier push returned.
     pub fn finish(self) -> Result<NarListing, NarError> {
         let offset = self.offset;
         match (self.failed, self.expect) {

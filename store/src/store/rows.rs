@@ -45,8 +45,7 @@ impl Store {
     ///
     /// References that were never stored are ignored, as they may be missing on purpose.
     ///
-    /// **Errors**: [`StoreError::ReferenceEvicted`], and then no row is published; else as
-    /// [`Store::publish`].
+    /// **Errors**: [`StoreError::ReferenceEvicted`], and then no row is published; else as [`Store::publish`].
     pub fn publish_with_references(
         &self,
         rows: Vec<PathRow>,

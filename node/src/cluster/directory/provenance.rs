@@ -10,10 +10,9 @@
 //!   for that cache. Local chunks and the S3 bucket qualify only if the announcer could read all their contents, or if
 //!   a *keeper* (a member that writes the bucket, by the same rule) has announced the path as *durable* (stored there).
 //!
-//! So a cache's readers get only data that a contributor had or could read. This needs no extra
-//! requests but costs bandwidth: if the announcer may not read every private cache on this node,
-//! even local chunks are fetched again. Proofs of possession would save the transfer, but both
-//! sides would have to read the chunks.
+//! So a cache's readers get only data that a contributor had or could read. This needs no extra requests but costs
+//! bandwidth: if the announcer may not read every private cache on this node, even local chunks are fetched again.
+//! Proofs of possession would save the transfer, but both sides would have to read the chunks.
 //!
 //! Public data is not protected. Leftover chunks of a destroyed private cache are protected until collection only if
 //! the node has another private cache. Older releases name no cache in requests, so they remain open to this attack.

@@ -58,9 +58,8 @@ pub(crate) enum LocalPublishOutcome {
 }
 
 impl LocalPublishOutcome {
-    /// The result for each path, in input order. Waits for the signers, so the caller must hold
-    /// nothing that other tasks wait for. Signing starts at the first poll and continues if the
-    /// future is dropped.
+    /// The result for each path, in input order. Waits for the signers, so the caller must hold nothing that other
+    /// tasks wait for. Signing starts at the first poll and continues if the future is dropped.
     pub(crate) async fn results(self) -> Vec<Result<(), PublishError>> {
         match self {
             Self::Done(results) => results,
@@ -82,9 +81,8 @@ impl Services {
         results
     }
 
-    /// Publishes the caller's paths like
-    /// [`Publisher::publish`](crate::caches::publish::Publisher::publish). Without the cache's key, defers
-    /// to other members. Blocks, but never on another node.
+    /// Publishes the caller's paths like [`Publisher::publish`](crate::caches::publish::Publisher::publish). Without
+    /// the cache's key, defers to other members. Blocks, but never on another node.
     pub(crate) fn publish(
         self: &Arc<Self>,
         caller: &Caller,

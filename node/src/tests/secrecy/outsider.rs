@@ -138,8 +138,7 @@ impl UnauthorisedMember {
         PeerReply::decode(&self.0.try_send_query(member, &query).await?)
     }
 
-    /// Fails if `member` answers a question about a private path otherwise than one about a path
-    /// that nobody has.
+    /// Fails if `member` answers a question about a private path otherwise than one about a path that nobody has.
     pub(super) async fn check_replies(&self, member: &TestMember, groups: &[&PathGroup]) {
         let cache = self.0.cache_id("main");
         let queries = |hash| {

@@ -431,8 +431,7 @@ proptest! {
                 (false, false) => prop_assert_eq!(*state == PackState::Unreferenced, is_old),
             }
         }
-        // The collector's own check agrees with the plan. If all packs are condemned, there are no
-        // replacements.
+        // The collector's own check agrees with the plan. If all packs are condemned, there are no replacements.
         prop_assert_eq!(doomed(&garbage, &references, liveness, &others, &there), garbage);
         let all: BTreeSet<PackId> = (0..24).map(pack).collect();
         let kept: BTreeSet<PackId> = living.values().flatten().flat_map(|(needs, _)| needs).copied().collect();

@@ -168,9 +168,8 @@ impl DirectoryApplier {
         }
     }
 
-    /// Finds the local cache that was detached from `id` when this node left, if it can be
-    /// reattached. Visibility, store directory and key must be unchanged, except for a key change
-    /// that this node can announce as the owner.
+    /// Finds the local cache that was detached from `id` when this node left, if it can be reattached. Visibility,
+    /// store directory and key must be unchanged, except for a key change that this node can announce as the owner.
     pub(crate) fn find_detached(
         &self,
         id: CacheId,

@@ -33,8 +33,7 @@ pub(super) struct LogFile {
     file: Option<Arc<File>>,
     /// A segment that is written after the last entry, but stays out of `entries` until it is synced and appended.
     pub(super) ahead: Option<Bytes>,
-    /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in
-    /// a compacted log.
+    /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in a compacted log.
     pub(super) entries: BTreeMap<u64, SegmentSpan>,
     pub(super) len: u64,
 }
