@@ -74,7 +74,7 @@ impl<L: LogStore> MemoryFallbackLog<L> {
         if segment.head().kind.begins_checkpoint() {
             return self.write_back();
         }
-        // For each log, this is the last segment that must be on the disk and is not there yet.
+        // For each log, this is the last segment that must be on the disk, whether only received or *folded* (applied).
         let mut needs = BTreeMap::new();
         for (node, dependency) in log_dependencies(segment) {
             needs.insert(node, dependency.received.max(dependency.folded));
@@ -140,6 +140,7 @@ impl<L: LogStore> LogStore for MemoryFallbackLog<L> {
         Ok(())
     }
 
+    /// Writes a new segment of this node's own log to the disk, after the buffered segments that it relies on.
     fn stage(&mut self, segment: &Segment, relies_on_others: bool) -> Poll<Result<(), LogError>> {
         if relies_on_others && self.has_unwritten() {
             self.write_dependencies(segment)?;

@@ -6,7 +6,8 @@
 //! Does no I/O. Each state names the next bucket request, and only its response leads to the next state. This enforces
 //! the order that safety depends on:
 //!
-//! - a [`DurabilityStateMachine`] writes a reference *and then* checks the condemnations and that the packs exist;
+//! - a *writer* ([`DurabilityStateMachine`]) writes a reference *and then* checks the condemnations and that the packs
+//!   exist. If all is well, it declares the record *durable*, that is, safely stored;
 //! - a [`Collector`] condemns packs *and then* looks for references. It deletes unreferenced packs *and then* confirms
 //!   that they are gone before it stops listing them.
 //!
@@ -27,8 +28,8 @@
 //! was condemned later than A's. Its keeper then read the journals, found B (written before A's keeper read the
 //! condemnations), and relied on a third reference. Each condemnation in this chain is later than the previous one, so
 //! the chain has no cycle and must end at a reference that loses nothing. The guarantee for the reference with which a
-//! [`DurabilityStateMachine`] declared the record durable thus extends to the record. B itself need not have been declared
-//! durable: its packs existed, and only a later condemnation can threaten them.
+//! [`DurabilityStateMachine`] declared the record durable thus extends to the record. B itself need not have been
+//! declared durable: its packs existed, and only a later condemnation can threaten them.
 //!
 //! Journals are read before condemnations so that a keeper that condemns B later is sure to find B.
 //!
@@ -127,7 +128,7 @@ pub struct ReadCondemnationsStep {
     reader: CondemnationReader,
 }
 
-/// The next step is checking that the replacement packs exist.
+/// The next step is checking that the *replacements* exist: the packs of the records' other, uncondemned references.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckReplacementsStep {
     review: PacksUnderReview,

@@ -5,8 +5,8 @@
 //! Each member publishes its changes as records in a *log*, which all others read. A copy counts only while a member
 //! *promises* it by such a record. Announcements of stored NARs are only hints at where to download.
 //!
-//! - Every member that stores a path repairs its [`ShortfallReasons`]. It requests copies from the members in rank order
-//!   until enough have promised ([`PromiseSearch`]). All use the same order, so nothing is copied twice.
+//! - If a path has too few copies ([`ShortfallReasons`]), every member that stores it requests more from the others,
+//!   until enough have promised ([`PromiseSearch`]). All ask the members in the same order, so nothing is copied twice.
 //! - A member promises only what it has verified and has [`StorageCapacity`] for. It refuses before any bytes are
 //!   transferred ([`EvaluatedKeepRequest::next_step`]).
 //! - A member withdraws a promise only after another has confirmed its own ([`handover`](crate::handover)).

@@ -95,7 +95,8 @@ pub const SHARDS: usize = 256;
 /// Increase it whenever the same logs fold to different rows.
 pub const FOLD_VERSION: u64 = 7;
 
-/// In-memory indexes of the records of all logs. The rows number nodes as `u32` and caches as `u16`.
+/// In-memory indexes of the records of all logs. Their entries (*rows*) number nodes as `u32` and caches as `u16`, and
+/// shorten the hashes of NARs and paths to *tags* of 8 bytes.
 ///
 /// Every row names the log that it came from, so one log can be taken out and folded again. Only
 /// forks, revocations and the lists of ended CI jobs outlast their log.
@@ -144,7 +145,7 @@ pub struct Directory {
     forks: PermanentStatements<NodeId, ForkProof>,
     revocations: PermanentStatements<(RevokeTarget, [u8; 32]), Signed<Revocation>>,
     forgotten: ForgottenJobs,
-    /// Set when a new revocation or fork may require truncating or removing a log.
+    /// Set when a new revocation or fork may require truncating a log at its *cut*, or removing it.
     has_new_cut: bool,
     /// The authors whose checkpoint may be waiting for other logs.
     pending_checkpoints: BTreeSet<u32>,

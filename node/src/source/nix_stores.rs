@@ -9,7 +9,7 @@
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A lookup queries at
 //! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`, and the
-//! source is off without `nix-store.take`. Every entry of an `ExpiringMap` is inserted (`keep`) with the weight 1.
+//! source is off without `nix-store.take`. A member is *silent* while a reply is overdue, and lookups then skip it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -70,7 +70,7 @@ pub(crate) struct NixStoreSource {
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Ends when the members' offers have been fetched for the first time, or the deadline for that has passed.
     sync: StartupSync,
-    /// Counts all members' overdue pieces. While there are any, silence may just mean that this node's line is full.
+    /// Counts all members' overdue *pieces* (parts of NARs). Any of them suggests that this node's own line is full.
     late_pieces: Arc<AtomicUsize>,
     /// The paths that a member has just built, and that may still be missing from its filter.
     expected: Mutex<ExpiringMap<StorePathHash, NodeId>>,

@@ -139,7 +139,8 @@ impl RaceFinder {
         })
     }
 
-    /// Returns the nearest holder's tier, or `Paused` if all are absent. The bucket is far, even through a neighbour.
+    /// Returns the nearest holder's tier. It is the last, `Paused`, if all holders are absent or paused (they then work
+    /// for others only as a last resort). The bucket's tier, `Origin`, applies even if a neighbour reads it.
     fn nearest_tier(&self, path: &RemotePath) -> SourceTier {
         if path.origin == Origin::S3 {
             return SourceTier::Origin;
@@ -225,7 +226,7 @@ impl RaceFinder {
     }
 }
 
-/// Returns whether the path is removed or quarantined. This blocks the thread.
+/// Returns whether the path is removed from the cache, or *quarantined* (removed as bad). This blocks the thread.
 fn is_withdrawn(finder: &PathFinder, cache: CacheId, hash: &StorePathHash) -> bool {
     finder.is_hidden(cache, hash) || is_barred_from_stores(&finder.context.view, cache, hash)
 }

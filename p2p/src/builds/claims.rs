@@ -2,7 +2,8 @@
 //! building it too. A *claim* says that a member is building one. The *audience* is the members that read its cache.
 //!
 //! A member that builds sends a [`ClaimReport`] with all its claims to the readers of its cache, and each reader
-//! replies with its own report. The next report thus repairs a lost one, and nothing is stored on disk.
+//! replies with its own report. The next report thus repairs a lost one, and nothing is stored on disk. A claim lapses
+//! unless it is reported again within a *lease* of ten seconds. A node is *idle* after a lease without any claim.
 //!
 //! A claim starts as a proposal. It is confirmed once the others have replied without a claim of their own; of two
 //! proposals, the lower node id wins. A proposer does not wait for the reply of a silent member, nor for that of an
@@ -168,7 +169,7 @@ impl ClaimTable {
     /// Returns the members of `audience` that must be sent the report now. Each needs a [`Self::record_reply`] later.
     /// Call this after each change, and every [`OBJECTION_TIME`] until the node is idle.
     pub fn take_due_recipients(&mut self, audience: &[NodeId], now: UnixMillis) -> Vec<NodeId> {
-        // A finished build is reported for one more lease. After a lease without any claim, the node becomes idle.
+        // A finished build is reported for one more lease.
         self.own
             .retain(|_, own| own.stage != ClaimStage::Built || now.since(own.at) < LEASE);
         if !self.own.is_empty() {

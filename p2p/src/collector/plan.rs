@@ -201,7 +201,7 @@ impl CollectionPlan {
         let indexes = input.references.packs.values.iter().map(index_of).collect();
         let listing = PackListing { listed, indexes };
 
-        // The first pass counts all references, which shows the packs that are worth rewriting.
+        // The first pass counts all references of each record (`dot` is its id), to find the packs worth rewriting.
         let mut unreliable: HashSet<PackId> = input.damaged_packs.iter().copied().collect();
         let mut usage = listing.empty_tallies();
         let mut livenesses = Vec::new();
@@ -304,7 +304,7 @@ struct PackReferenceSummary {
 /// The packs of the bucket, ascending.
 struct PackListing {
     listed: Vec<ListedPack>,
-    /// The index into `listed` of each referenced pack, by its number.
+    /// The index into `listed` of each referenced pack, by its number in the `ReferenceIndex`. `None` if it is missing.
     indexes: Vec<Option<usize>>,
 }
 
@@ -330,7 +330,7 @@ impl PackListing {
         packs.filter(|pack| !unreliable.contains(pack)).count() == needs.len()
     }
 
-    /// Adds the needs of one record. Each pack counts once, with its largest need.
+    /// Adds the *needs* of one record: its packs and the bytes used of each. A pack counts once, with its largest need.
     fn add_needs(
         &self,
         tallies: &mut [PackReferenceSummary],

@@ -280,7 +280,7 @@ impl CacheMembers {
         copies.promised_by.len() < self.target_copies()
     }
 
-    /// Returns whether this node must keep its copy: it has promised it, or the version is live and no member has.
+    /// Returns whether this node must keep its copy: it has promised it, or nobody has and the version is not removed.
     pub fn must_keep(&self, directory: &Directory, copies: &PromisedCopies) -> bool {
         if copies.promised_by.is_empty() {
             let live_versions = directory.versions(self.cache, copies.hash);
@@ -302,6 +302,7 @@ impl CacheMembers {
         hash: StorePathHash,
         nar: NarTag,
     ) -> bool {
+        // A *dot* is the id of a record that announces the version.
         let mut dots = directory.dots_of_version(self.cache, hash, nar).into_iter();
         dots.any(|dot| directory.is_durable(dot))
     }

@@ -115,7 +115,7 @@ fn resolve_mismatch(
         }
         // The next segment may bring a later push, which would overrule a removal.
         _ if is_bound && path.sync_state == LogSyncState::CatchingUp => vec![PathAction::Wait],
-        // Neither a use nor a pin undoes `rm` or `quarantine`.
+        // Neither a use nor a *pin* (which protects a closure from expiry) undoes the commands `rm` and `quarantine`.
         PathMismatch::Removed => vec![PathAction::Delete(PathStatus::Removed)],
         // The member that let it expire had not seen this use or pin.
         PathMismatch::Expired { is_needed } if path.may_write && is_needed => {
@@ -155,8 +155,8 @@ fn plan_replaced(path: &PathState, replacement: &ReplacedVersion, is_bound: bool
         dot, record, rival, ..
     } = replacement;
     let may_overrule = is_bound && path.may_write && path.sync_state == LogSyncState::CaughtUp;
-    // If no member has the rival, this node makes its own version win. Otherwise it switches once the rival is in
-    // reach.
+    // If nobody has the rival, this node makes its own version win, by removing the rival's record (`dot` is its id) or
+    // announcing its own. Otherwise it switches once the rival is *in reach*, that is, can be fetched now.
     if !rival.is_kept && may_overrule {
         if replacement.is_announced {
             PathAction::RemoveRival(*dot)
@@ -174,6 +174,7 @@ fn plan_replaced(path: &PathState, replacement: &ReplacedVersion, is_bound: bool
     }
 }
 
+/// Plans more copies of each version that has too few (a *shortfall*), and the handover of an unwanted stored one.
 fn plan_copies(path: &PathState) -> Vec<PathAction> {
     let intact = path.stored.as_ref().filter(|stored| stored.is_intact);
     let mut actions = Vec::new();

@@ -101,6 +101,7 @@ impl CacheMembers {
         order
     }
 
+    /// Returns the push in the version's record with the lowest id (*dot*), so that all members choose the same one.
     fn first_push(
         &self,
         directory: &Directory,

@@ -5,8 +5,7 @@
 //! and the hashes are summed. This detects corruption and bugs, but not crafted rows.
 //!
 //! Nodes also have different keys. If an author has sealed (encrypted) records for a cache, which every node can see,
-//! all its rows for that cache are left out. Digests thus match regardless of keys and cannot be used to guess sealed
-//! rows.
+//! all its rows for that cache are left out. Digests thus match regardless of keys, and reveal no sealed row.
 
 use crate::directory::{Directory, PathRow};
 use crate::ids::CacheId;
@@ -65,7 +64,10 @@ impl Directory {
         author.is_some_and(|author| author.derived.sealed_caches.contains(cache))
     }
 
-    /// Sums the hashes of all rows that belong to no shard. Each loop covers one index of the directory.
+    /// Sums the hashes of the rows outside the shards. Each loop covers one index. A *tombstone* dates a removal, a
+    /// *note* adds signatures, an *attachment* is a build log or realisation, a *touch* dates a read, a *grant* gives a
+    /// member a key, and a *pin* prevents expiry. *Durable* means in the bucket, and *forgotten* are ended CI jobs. The
+    /// `rank` of a signed statement is its version and hash, and its *carriers* are the logs that contain it.
     fn unsharded_sum(&self) -> u128 {
         let name = |number: &u32| self.nodes.name(*number);
         let mut sum = 0u128;

@@ -1,5 +1,6 @@
 //! Decides when the log of a CI job may be dropped. Each job joins as a short-lived member with a log of its own, which
-//! every node would otherwise keep for ever. A *dot* is a record's id, and a *keeper* writes the bucket.
+//! every node would otherwise keep for ever. A log is a series of *segments* (batches of records), and the *directory*
+//! indexes all logs. A *dot* is a record's id, a *live* record still has an effect, and a *keeper* writes the bucket.
 //!
 //! An administrator, the *heir*, repeats the job's live records in its own log. The job's log is dropped only when the
 //! directory shows all of them there. A live record that cannot be repeated with the same effect keeps the log.
@@ -190,11 +191,12 @@ impl<L: LogStore> JobLogReview<'_, L> {
                 self.may_drop_removals(dots, reason)?
             }
             Record::Unpin(dots) => self.may_drop_removals(dots, RemovalReason::Removed)?,
-            // A repeat would outlive a concurrent `unpin`.
+            // A live *pin* (a protection from expiry) keeps the log, as a repeat would outlive a concurrent `unpin`.
             Record::Pin(pin) => {
                 let dot = directory.dot(self.job, position);
                 directory.pins(pin.cache).iter().all(|live| live.dot != dot)
             }
+            // *Notes* add signatures to paths. They are not repeated, so live ones keep the log.
             Record::Notes(mut notes) => {
                 !directory.retain_live_notes(self.job, position, &mut notes)
             }
@@ -236,11 +238,11 @@ impl<L: LogStore> JobLogReview<'_, L> {
     fn may_drop_path(
         &mut self,
         position: RecordPosition,
-        may_drop_path: &PathRecord,
+        path: &PathRecord,
     ) -> Result<bool, LogError> {
         let directory = self.directory;
-        let hash = *may_drop_path.info.path.hash();
-        let Some((cache, config)) = directory.live_cache(may_drop_path.cache) else {
+        let hash = *path.info.path.hash();
+        let Some((cache, config)) = directory.live_cache(path.cache) else {
             return Ok(true);
         };
         let row_of = |author| {
@@ -260,24 +262,20 @@ impl<L: LogStore> JobLogReview<'_, L> {
             return Ok(false);
         }
         let job = *directory.nodes.name(self.job).as_bytes();
-        let pushers = directory.pushers(
-            self.log,
-            (may_drop_path.cache, hash),
-            &may_drop_path.info.nar_hash,
-        )?;
+        let pushers = directory.pushers(self.log, (path.cache, hash), &path.info.nar_hash)?;
         let inherited = directory.first_trusted_record(
             self.log,
             config,
             row_of(self.heir).into_iter().collect(),
             |own| {
-                own.manifest == may_drop_path.manifest
-                    && own.pushed_at() >= may_drop_path.pushed_at()
-                    && own.used_at >= may_drop_path.used_at
+                own.manifest == path.manifest
+                    && own.pushed_at() >= path.pushed_at()
+                    && own.used_at >= path.used_at
                     && (own.pushers.contains(&job) || !pushers.contains(&job))
             },
         )?;
         let Some((own, _)) = inherited else {
-            self.repeats.paths.insert((may_drop_path.cache, hash));
+            self.repeats.paths.insert((path.cache, hash));
             return Ok(false);
         };
         // The bucket keeps data per record, so a *durable* record (its data is there) stays until its repeat is too.

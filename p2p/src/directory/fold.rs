@@ -68,8 +68,8 @@ impl Directory {
         self.finish_fold(log)
     }
 
-    /// Fork proofs and revocations that must be published because no log carries them: they were
-    /// detected locally, or their only log no longer counts.
+    /// Returns the fork proofs, revocations and lists of ended CI jobs that must be published because no log carries
+    /// them: they were detected locally, or their only log no longer counts.
     pub fn uncarried_records(&self) -> Vec<Record> {
         let forks = self.forks.uncarried().cloned().map(Record::Fork);
         let revocations = self.revocations.uncarried().cloned().map(Record::Revoke);
@@ -304,7 +304,8 @@ impl Directory {
         opened
     }
 
-    /// Folds a record other than a removal. `None` if it is invalid or over a limit.
+    /// Folds a record other than a removal. `None` if it is invalid or over a limit. `Presence` is a heartbeat, `Notes`
+    /// add signatures to paths, `Touch` reports reads, `Tombstones` date removals, and a `Pin` prevents expiry.
     fn fold(
         &mut self,
         author: u32,

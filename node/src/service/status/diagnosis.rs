@@ -107,7 +107,7 @@ pub(crate) async fn diagnose(
         diagnosis.expired = reason.map(|reason| reason == RemovalReason::Expired);
         diagnosis.quarantined = reason == Some(RemovalReason::Quarantine);
         let queue = services.local.data.queue();
-        // Only the admin may learn what was built here.
+        // `--packages-only` makes automatic pushes skip some builds. Only the admin may learn which were skipped here.
         let is_admin = *caller == Caller::Admin;
         diagnosis.packages_only = blocking(move || {
             is_packages_only(&queue)
@@ -118,7 +118,8 @@ pub(crate) async fn diagnose(
     Ok(diagnosis)
 }
 
-/// Finds out why a path was removed. Outside a cluster, only removals on request are remembered. Blocks on the disk.
+/// Finds out whether a path was removed on request, has expired, or is *quarantined* (removed as bad). A cache that is
+/// not shared with a cluster remembers only removals on request. Blocks on the disk.
 fn removal_reason(
     services: &Services,
     cache: &Cache,
@@ -167,6 +168,7 @@ pub(crate) fn is_outsider(caller: &Caller, cache: &Cache) -> bool {
 }
 
 /// Adds to `diagnosis` the holders that are unreachable, and whether each member's Nix store offers the path.
+/// `audience` lists the members that may learn of the path. Those that give no explanation are listed as `unasked`.
 async fn query_members(
     cluster: &Arc<Cluster>,
     cache: CacheId,

@@ -1,6 +1,6 @@
-//! Turns a node's status into problems, each made by `Severity::of(title, detail, hint)`. No I/O. A *keeper* is a
-//! member that may write the bucket, and a *durable* path is in the bucket. A path should have `mesh.replicas`
-//! *copies*.
+//! Turns a node's status into the problems that `status` lists, each made by `Severity::of(title, detail, hint)`.
+//! A *keeper* is a member that may write the bucket, a *durable* path is in the bucket, and a *pack* is a file of
+//! chunks. A *ticket* is an invitation to join. A path should have `mesh.replicas` *copies*. This module does no I/O.
 
 use attic_store::clock_offset::ClockOffset;
 
@@ -275,6 +275,7 @@ fn check_keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
     (cluster.paths_not_kept > 0).then(|| Notice.of(title, detail, hint))
 }
 
+/// Reports kept paths whose *record*, their announcement to the cluster, is lost, and that this node may not announce.
 fn check_unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "The cluster has lost the records of paths that this member keeps";
     let detail = format!("{} paths, which get no copies", cluster.unrecorded_paths);
@@ -282,6 +283,7 @@ fn check_unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
     (cluster.unrecorded_paths > 0).then(|| Warning.of(title, detail, hint))
 }
 
+/// Reports a failing *handover*, in which a nearly full member passes its copies to others so that it can drop them.
 fn check_handover(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "This member cannot make room, because the members that have room may only read";
     let hint = "On an administrator, run `sudo attic-node member set NODE --write CACHE` for one of them, or raise `store.size-cap` here.";
@@ -290,6 +292,7 @@ fn check_handover(cluster: &ClusterStatus) -> Option<Problem> {
         .then(|| Warning.of(title, "", hint))
 }
 
+/// Reports unreachable members, except CI jobs (`temporary`) and those that a large cluster dials only when needed.
 fn check_absent_members(peers: &[PeerView]) -> Option<Problem> {
     let peers: Vec<&PeerView> = peers
         .iter()
@@ -392,17 +395,14 @@ fn check_waiting_paths(bucket: &BucketView) -> Option<Problem> {
     (bucket.waiting_for_member > 0).then(|| Notice.of(title, detail, hint))
 }
 
-/// Reports an upstream whose requests are failing.
-fn check_upstream(check_upstream: &UpstreamStatus) -> Option<Problem> {
-    let cause = check_upstream
-        .failing_since
-        .and(check_upstream.last_error.as_ref())?;
-    let hint = if check_upstream.refuses_node {
+fn check_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
+    let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
+    let hint = if upstream.refuses_node {
         "Check its URL, and the credentials in its `netrc-file`, `token-file` or key files."
     } else {
         "Check the node's network and its log. The node keeps trying."
     };
-    let detail = format!("{}: {cause}", check_upstream.url);
+    let detail = format!("{}: {cause}", upstream.url);
     Some(Warning.of("An upstream cache fails", detail, hint))
 }
 

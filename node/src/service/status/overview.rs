@@ -43,7 +43,8 @@ use crate::sys::file::read_file;
 use crate::sys::task::blocking;
 
 /// Gathers the node's status, including all its problems. `own_builds` are those that would be lost with this machine;
-/// the members that keep all paths (*servers*) are queried briefly for why they do not have them yet.
+/// the members that keep all paths (*servers*) are queried briefly for why they do not have them yet. `freshness` says
+/// how old the probes of the bucket and the clocks may be. `stayed_builds` are those that `--packages-only` left out.
 pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshness) -> NodeStatus {
     let metrics = &services.local.metrics;
     let mut stalls = StalledWork::find(services).await;
@@ -318,7 +319,7 @@ fn count_members(cluster: &Cluster) -> u64 {
     known.len() as u64 + u64::from(!is_counted)
 }
 
-/// Shared caches renamed on this node, ordered by local name.
+/// Lists the cluster's caches that have another name here, because their original one (`founded_as`) was taken.
 fn renamed_caches(services: &Services) -> Vec<RenamedCache> {
     let snapshot = services.local.caches.snapshot();
     let renamed = snapshot.values().filter_map(|cache| {
@@ -339,7 +340,7 @@ fn shadowed_caches(services: &Services) -> Vec<RenamedCache> {
     caches
 }
 
-/// Evidence of this node's revocation. Claims by non-members are ignored.
+/// Returns the evidence that this node is revoked: a signed revocation, or reports by members. Others' are ignored.
 fn revocation_evidence(cluster: &Cluster) -> Option<RevocationEvidence> {
     let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
     let reporters = cluster.members.revocation_reporters();
@@ -373,7 +374,8 @@ async fn probe_bucket(services: &Arc<Services>, freshness: ProbeFreshness) -> Op
     Some(view)
 }
 
-/// The bucket's last known status, without a request. Scans the directory.
+/// Returns the bucket's last known status, without a request. Scans the directory. `losses` tracks the objects that
+/// should be in the bucket but are missing. `is_other` means that `[s3]` may then name the wrong bucket.
 fn bucket_state(services: &Services) -> Option<BucketView> {
     let (remote, name) = services.local.open_bucket("")?;
     let cluster = services.cluster.get();

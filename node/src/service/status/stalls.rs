@@ -93,7 +93,7 @@ impl StalledWork {
             .into_iter()
             .chain(self.held_back)
             .chain(lost_settings_problems(self.lost))
-            .chain(dropped(self.dropped))
+            .chain(dropped_builds_problem(self.dropped))
             .chain(reserved_builds_problem(self.dropped.reserved))
             .chain(self.logs)
     }
@@ -124,7 +124,7 @@ fn lost_settings_problems(lost: LostSettings) -> Vec<Problem> {
 }
 
 /// Reports builds that were dropped from the queue. It is only a notice, since no action would clear it.
-fn dropped(dropped: DroppedCounts) -> Option<Problem> {
+fn dropped_builds_problem(dropped: DroppedCounts) -> Option<Problem> {
     let causes = [
         (
             dropped.collected,
@@ -186,6 +186,7 @@ fn held_back_problem(services: &Services, queue: &QueueHealth) -> Option<Problem
 }
 
 /// Reports why queued builds are not pushed. A `blocker` is named as the cause, unless the queue has no worker at all.
+/// `NoSigner` means that this node does not have the cache's signing key, and no member that has it is connected.
 fn unpushed_problem(
     queue: &QueueHealth,
     blocker: Option<PushBlocker>,

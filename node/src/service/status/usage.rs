@@ -19,7 +19,7 @@ pub(crate) fn node_usage(
     let mut caches = Vec::new();
     for cache in local.caches.snapshot().values() {
         let totals = local.store.totals(&cache.name)?;
-        let reasons = with_reasons.then(|| reasons(services, cache, totals.paths));
+        let reasons = with_reasons.then(|| sum_usage(services, cache, totals.paths));
         caches.push(CacheUsage {
             name: cache.name.clone(),
             paths: totals.paths,
@@ -43,7 +43,7 @@ enum StorageReason {
 }
 
 /// Sums up a cache's `paths` by the reason for which they are stored. A large cache is sampled, and the sums scaled up.
-fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReason, StoreError> {
+fn sum_usage(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReason, StoreError> {
     let store = &services.local.store;
     let upstream = UpstreamKeys::all_for_cache(&cache.view());
     let mut reasons = UsageByReason::default();
@@ -58,7 +58,7 @@ fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReas
         after = Some(*last.info.path.hash());
         seen += rows.len() as u64;
         for row in &rows {
-            let totals = match reason(services, cache, &upstream, row) {
+            let totals = match storage_reason(services, cache, &upstream, row) {
                 StorageReason::Pushed => &mut reasons.pushed,
                 StorageReason::Fetched => &mut reasons.fetched,
                 StorageReason::Copy => &mut reasons.copies,
@@ -81,7 +81,7 @@ fn reasons(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReas
     Ok(reasons)
 }
 
-fn reason(
+fn storage_reason(
     services: &Services,
     cache: &Cache,
     upstream: &UpstreamKeys,

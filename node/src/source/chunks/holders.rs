@@ -1,5 +1,6 @@
 //! Tells a chunk transfer which peers have a NAR (its *holders*) or parts of it, and which local data it may reuse. A
-//! *tier* is a source's distance, in the order `Lan`, `Crowded`, `Wireless`, `Site`, `Wan`, `Origin` (the bucket).
+//! *tier* is a source's distance. The order is `Lan` (wired), `Crowded` (wired, but serving many nodes), `Wireless`,
+//! `Site` (direct, but not near), `Wan` (relayed) and `Origin` (the bucket). All but `Lan` and `Origin` count as *far*.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -52,7 +53,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
         false
     }
 
-    /// Copies those of `chunks` that it finds in this machine's Nix store into the store. This blocks on the disk.
+    /// Copies the `chunks` that this machine's Nix store has into the node's store, where `lease` keeps them. Blocks.
     fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
 
     /// Finds an older version of the NAR that this node and one of `peers` have, so that only differences are sent.
@@ -75,6 +76,7 @@ pub(crate) struct ClusterHolders {
     pub(crate) context: ClusterContext,
     pub(crate) slow_holders: SlowHolderDetector,
     pub(crate) finder: Arc<PathFinder>,
+    /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data.
     pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
@@ -85,7 +87,7 @@ impl ClusterHolders {
         bucket.is_some_and(|bucket| bucket.is_reachable())
     }
 
-    /// Returns a store path that has the NAR. This blocks the thread.
+    /// Returns a store path that has the NAR, from a peer's recent reply or from the directory. This blocks the thread.
     fn path_of(&self, nar: &AnnouncedNar) -> Option<StorePath> {
         match self.finder.nar_found_by_query(nar.cache, nar.nar) {
             Some(record) => Some(record.info.path.clone()),

@@ -32,8 +32,8 @@ pub(super) struct TransferPeer {
     /// Whether the peer could not send a chunk of those sections.
     pub(super) has_lost_chunk: bool,
     scheduler_sync: SchedulerSyncState,
-    /// The sections that the peer fetches from a far source, so that this node need not. They are kept here until the
-    /// scheduler is told.
+    /// The peer's *intent*: the sections that it fetches from a far source, so that this node can get them from it
+    /// instead. They are kept here until the scheduler is told.
     intent: Option<Vec<u32>>,
     link: PeerLink,
     queried_at: Instant,
@@ -97,9 +97,8 @@ impl TransferPeer {
             && (self.scheduler_sync == SchedulerSyncState::Stale || self.intent.is_some())
     }
 
-    /// Returns the events that update the scheduler of a NAR with `len` sections. A neighbour that `shares_work`
-    /// (fetches the same far NAR) or has an intent is reported as an empty source, so that the scheduler does not
-    /// forget it.
+    /// Returns the events that update the scheduler of a NAR with `len` sections. The scheduler forgets a peer that has
+    /// `Nothing`, so one that has an intent or `shares_work` (fetches the same far NAR) is reported with an empty set.
     pub(super) fn take_updates(
         &mut self,
         node: NodeId,
@@ -123,7 +122,7 @@ impl TransferPeer {
         events
     }
 
-    /// Returns whether this peer's reply is worth waiting for before a source of `tier` is used.
+    /// Returns whether a far source of `tier` must wait, because this peer is nearer and may yet report its sections.
     pub(super) fn is_blocking(&self, tier: SourceTier) -> bool {
         if self.have.is_some() || self.tier >= tier || !tier.is_far() {
             return false;

@@ -44,9 +44,9 @@ pub(super) struct ChunkScheduler {
     pub(super) gained: Vec<u32>,
     /// The sections on their way from a far source, until the neighbours are told that they need not fetch them too.
     pub(super) intent: Option<Vec<u32>>,
-    /// Whether the scheduler needs more sources.
+    /// Whether the state machine has asked the transfer to search for more peers.
     pub(super) needs_sources: bool,
-    /// Chunks before this index are no longer needed.
+    /// A pass-through's reader is past the chunks before this index, so they are marked as stored and not requested.
     skipped_until: u32,
     pub(super) outcome: Option<Result<(), FetchError>>,
 }
@@ -295,7 +295,8 @@ impl ChunkScheduler {
 }
 
 impl Drop for ChunkScheduler {
-    /// Releases the in-flight counts in the peer table. Requests cancel themselves on drop.
+    /// Adds the bytes that arrived or were *hedged* (requested from a second peer) to the node's totals, and releases
+    /// the in-flight counts in the table of peers that all transfers share. Requests cancel themselves on drop.
     fn drop(&mut self) {
         let stats = self.fetch.stats();
         let mut totals = self.context.totals.lock();

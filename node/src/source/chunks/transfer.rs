@@ -113,12 +113,13 @@ struct RunningChunkTransfer {
     has_sought_base: bool,
     /// Whether the provider knows of this transfer.
     is_reported: bool,
-    /// Checks frames, one batch at a time.
+    /// At most one task, which verifies a batch of received frames against the manifest.
     batch: JoinSet<Result<Vec<FetchEvent>, DownloadError>>,
 }
 
 impl RunningChunkTransfer {
-    /// Gets the manifest, and then the chunks: with it for a small NAR, or else from the store and from peers.
+    /// Gets the manifest, and then the chunks. Those of a small NAR follow on the manifest's request. Otherwise, or if
+    /// that fails, the node's store supplies what it has, and the scheduler requests the rest from peers.
     async fn run(mut self) -> Result<(), DownloadError> {
         let holders = Arc::clone(&self.context.holders);
         let nar = self.nar.clone();
@@ -244,8 +245,8 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Reuses the chunks that the store already has. If the NAR is damaged, each chunk is verified, because more than
-    /// one may be corrupt.
+    /// Reuses the chunks that the node's store already has, or that `seed` copies into it from this machine's Nix
+    /// store. If the stored NAR is damaged, each chunk is verified, because more than one may be corrupt.
     async fn reuse_local_chunks(
         &mut self,
         scheduler: &mut ChunkScheduler,
@@ -400,7 +401,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Returns whether `peer` is far, and a nearer peer has yet to report what it has. That wait lasts 3 s at most.
+    /// Returns whether `peer` is far, and a nearer peer has yet to report what it has. That wait has a time limit.
     fn is_blocked(&self, peer: &TransferPeer) -> bool {
         let mut others = self.peers.values();
         others.any(|other| other.is_blocking(peer.tier))
@@ -431,7 +432,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Starts checking the next batch, unless one is running.
+    /// Starts verifying the next batch of received frames, unless a batch is being verified.
     fn check_arrivals(&mut self, scheduler: &mut ChunkScheduler) {
         let len = scheduler.arrivals.len().min(BATCH_MAX);
         if len > 0 && self.batch.is_empty() {
@@ -445,7 +446,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Lets readers begin once every section is local or has a source.
+    /// Lets the download's clients begin to read once every section is local, or some peer has reported it.
     fn report_available(&self, scheduler: &ChunkScheduler) {
         if self.download.is_available() {
             return;
@@ -481,7 +482,8 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Handles a reply to the open query for a peer's sections. Other replies go to the scheduler, if it has started.
+    /// Handles a reply to the open query for a peer's sections: those that it has, has `Gained` since, or is fetching
+    /// from a far source (`Intent`). `Gone` means a broken stream. Other replies go to the scheduler, if one exists.
     fn on_reply(&mut self, response: ExchangeReply, scheduler: Option<&mut ChunkScheduler>) {
         let node = response.node;
         let mut known = self.peers.get_mut(&node);

@@ -177,6 +177,7 @@ struct PieceFetcher {
     bases: Option<Arc<DeltaBaseFinder>>,
     /// This is set once a base has been sought, and contains `None` if there is none.
     decoder: OnceCell<Option<Arc<DeltaDecoder>>>,
+    /// The members that have sent pieces after checking only the size of their copy, which may thus be damaged.
     unhashed: UnhashedCopySenders,
     cache: CacheId,
     info: PathInfo,
@@ -330,7 +331,7 @@ impl PieceFetcher {
         permits.collect::<FuturesUnordered<_>>().next().await
     }
 
-    /// Returns the member, the region that a delta would be against, and the reply.
+    /// Requests one piece. Returns the member, the *region* (byte range) of the base that a delta uses, and the reply.
     async fn request_piece(
         &self,
         peer: Arc<MemberStore>,
@@ -445,7 +446,7 @@ impl PieceFetcher {
     }
 }
 
-/// This many pieces are fetched ahead of the download.
+/// At most this many pieces are being fetched, or wait to be appended to the download.
 const PIECES_AHEAD: usize = 16;
 /// A connected member is given up after this many failed requests for one piece.
 const RETRIES_MAX: u32 = 3;

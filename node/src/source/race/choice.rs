@@ -69,7 +69,7 @@ pub(super) fn should_fetch(side: RaceSide, inputs: &ChoiceInputs) -> bool {
     if ranking.is_in_speed_test || side == ranking.leader {
         return true;
     }
-    // The leader begins at the first byte, so the slower side goes on if its bytes left over its rate are less.
+    // A new leader starts at the NAR's first byte, so the slower side goes on if it would still finish sooner.
     match (bytes_left[side], bytes_left[other]) {
         (Some(own), Some(leaders)) => {
             (own as f64) * ranking.rates[other] < (leaders as f64) * ranking.rates[side]
@@ -103,11 +103,11 @@ pub(super) struct ProgressSample {
 pub(super) struct SpeedMeter {
     distance: HolderDistance,
     ranking: SpeedRanking,
-    /// The totals of the running speed test, or else of the latest period in which clients waited.
+    /// The current *window*: the totals of the running speed test, or else of the latest period of waiting by clients.
     window: ProgressTotals,
     /// The totals of all windows since the last speed test.
     total: ProgressTotals,
-    /// The length of a window between speed tests: that of the last test, times `queue_len`. Members deliver in pieces
+    /// The length of a window between speed tests: that of the last test, times `queue_len`. Members deliver in parts
     /// of 512 KiB, and a shorter window would mistake the pause between two for a stall.
     speed_test_time: Option<Duration>,
     /// How long the side that does not lead has taken to its first byte in this speed test.
@@ -272,7 +272,7 @@ impl SpeedMeter {
         let mut rates = PerSide::from_fn(|side| self.window.rate(side));
         if self.queue_len > 1 {
             rates[RaceSide::PublicCache] /= f64::from(self.queue_len);
-            // If many nodes share the members, an entire speed test may fall between two pieces.
+            // If many nodes share the members, a speed test may fall between two parts, so the overall rate counts too.
             rates[RaceSide::Members] =
                 rates[RaceSide::Members].max(self.total.rate(RaceSide::Members));
         }
@@ -355,7 +355,7 @@ const DELTA_YIELD: u64 = 24;
 const YIELD_KNOWN_LEN: u64 = 16 << 10;
 /// Members with this many NAR bytes per second need no speed test, because xz decodes no faster.
 const RATE_AMPLE: f64 = 100e6;
-/// One side must deliver this many bytes in a speed test: four pieces, since only complete ones count.
+/// One side must deliver this many bytes in a speed test: four parts of 512 KiB, since only complete ones count.
 const SPEED_TEST_LEN: u64 = 2 << 20;
 const SPEED_TEST_TIME_MIN: Duration = Duration::from_millis(300);
 const WARM_UP_MAX: Duration = Duration::from_secs(1);

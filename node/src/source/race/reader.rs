@@ -123,7 +123,7 @@ impl RaceReader {
         let state = self.race.state.borrow();
         for side in RaceSide::BOTH {
             let input = &mut self.inputs[side];
-            let handle = state.side_downloads[side].as_ref().map(|lane| &lane.handle);
+            let handle = state.side_downloads[side].as_ref().map(|side| &side.handle);
             let Some(handle) = handle.filter(|handle| !handle.has_failed()) else {
                 *input = None;
                 continue;

@@ -76,7 +76,7 @@ impl RaceSources {
         }
     }
 
-    /// Joins the queue at the nearest holders (`JoinSpeedTestQueue`). The meter gets the first position that has others in it.
+    /// Joins the queue at the nearest holders. The meter gets the first reported position that has other nodes in it.
     fn query_queue_position(&self) -> impl Future<Output = ()> + use<> {
         let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);

@@ -169,15 +169,11 @@ impl NarinfoFinder {
     }
 
     /// Returns a cached hit with this NAR, if there is one.
-    pub(super) fn cached_nar(
-        &self,
-        cache: &Cache,
-        cached_nar: &NarHash,
-    ) -> Option<Arc<FoundNarinfo>> {
+    pub(super) fn cached_nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<FoundNarinfo>> {
         if self.upstreams_of(cache).is_empty() {
             return None;
         }
-        let key = (cache.serial, *cached_nar);
+        let key = (cache.serial, *nar);
         let now = Instant::now();
         let found = self.state().nars.find(&key, now).cloned();
         found.filter(|found| may_show(cache, &found.info))

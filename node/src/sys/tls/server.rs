@@ -1,4 +1,4 @@
-//! Reads a server's certificate and its key.
+//! Reads the certificate chain and the private key with which the node serves HTTPS.
 
 use std::fs::File;
 use std::io;

@@ -91,7 +91,8 @@ impl Directory {
         is_new
     }
 
-    /// The segments with the `Forget` records for `node` and for later jobs, for a peer that has missed them.
+    /// Returns the segments with the `Forget` records for `node` and for later jobs, for a peer that has missed them.
+    /// Each record is a list of jobs, and its `carriers` are the logs that contain it, by their authors' numbers.
     pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = LogFrontier> {
         let segments = self.forgotten.lists_from(node).iter().filter_map(|list| {
             let (author, position) = list.carriers.first_key_value()?;
