@@ -1,8 +1,7 @@
-//! Signed statements with domain separation.
+//! Signs and verifies *statements*: the values, such as membership certificates, that nodes pass on to one another.
 //!
-//! A statement is stored and forwarded as the signed bytes and never re-encoded, so unknown fields
-//! from newer versions survive. The signature covers a domain unique to each kind of statement, so
-//! one kind cannot be passed off as another.
+//! A statement is stored and forwarded as the signed bytes and never re-encoded, so unknown fields from newer versions
+//! survive. The signature also covers a *domain*, a text unique to each kind, so one kind cannot pass as another.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -23,7 +22,7 @@ pub trait Statement: Serialize + DeserializeOwned {
 
 /// A signing key: of a node, a cluster, an invitation or a cache's owner.
 pub trait StatementSigner {
-    /// The public key that verifies.
+    /// The ed25519 public key. It has the type of a node's id, which is such a key, even if the signer is not a node.
     fn public(&self) -> NodeId;
     /// Signs these bytes as they are.
     fn sign(&self, bytes: &[u8]) -> [u8; 64];

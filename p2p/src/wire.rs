@@ -33,7 +33,8 @@
 //! | 18 | [`Frame::Delta`] | responder | chunk `u32`, the delta; flag 1: last of the request |
 //! | 19 | [`Frame::Intent`] | responder | sections, `u32` each |
 //!
-//! An object is a NarHash and a manifest id, 64 bytes. Older versions skip frames 16 and 17, which precede a request.
+//! An *object* is a NarHash and a manifest id, 64 bytes. A bare number after a field is its length in bytes. Frames 16
+//! and 17 add fields to the request that follows them; they are separate frames so that older versions skip them.
 
 mod credit;
 mod decoder;

@@ -7,11 +7,12 @@
 /// A fill level, in percent of the size cap. Eviction itself begins just below the cap: see `EvictLimits`.
 #[derive(Clone, Copy, Debug)]
 pub enum CapThreshold {
-    /// A member accepts copies of others' paths while the paths that it may not evict stay within this level.
+    /// A member accepts copies of other members' paths only while the paths that it may not evict fit in this level.
     Promises = 60,
-    /// Above this level a member hands promised paths over, down to `Promises`. The gap keeps them from moving back.
+    /// When the paths that it may not evict exceed this level, a member hands promises over until those paths fit in
+    /// `Promises`. The gap between the two levels keeps paths from moving back and forth.
     Handover = 70,
-    /// Above this store size, idle uploads are dropped sooner, so that fewer paths are evicted.
+    /// Above this store size, the data of idle uploads is released sooner, so that fewer paths are evicted.
     ShortOfSpace = 75,
     /// A push waits for a handover if its size plus that of the paths that may not be evicted exceeds this level.
     PushFits = 80,
@@ -45,7 +46,8 @@ pub(crate) struct EvictLimits {
 
 #[cfg(feature = "backends")]
 impl EvictLimits {
-    /// The limits for a cap of `cap` bytes. Two packs fit above `start`, as a pack may exceed `pack_len` by a record.
+    /// The limits for a cap of `cap` bytes. Rewriting a pack needs space for a copy of it, and a pack may exceed its
+    /// target length `pack_len`. So `start` leaves space for two packs, but at most an eighth of the cap.
     pub(crate) fn for_cap(cap: u64, pack_len: u64) -> EvictLimits {
         // Leaves a margin for pack footers and for index growth between measurements.
         const UNMEASURED_MAX: u64 = 1 << 20;

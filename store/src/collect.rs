@@ -1,12 +1,13 @@
 //! Local garbage collection: deletes unreferenced data and enforces the size cap.
 //!
 //! Store paths refer to NARs, a NAR's *manifest* lists its chunks, and all are records in append-only *pack* files. An
-//! upload or download protects what it uses with a *lease*. A *pin* protects a path's closure. The steps are:
+//! upload or download protects what it uses with a *lease*. A *pin* protects a path's closure. A NAR that no path has
+//! used yet is spared for the *upload grace period*, as its narinfo may still arrive. The steps are:
 //!
 //! 1. **Evict** (only near the size cap) the least recently used paths, referrers before their references. Pinned
 //!    closures and guarded paths ([`Store::set_eviction_guard`]) are exempt, and existing garbage counts as freed.
 //! 2. **Drop** unreferenced NARs: at once if a path was published with them, otherwise after the upload grace period.
-//! 3. **Condemn** packs with enough dead bytes, unless a lease pins them, so that no new lease uses them. *Then*
+//! 3. **Condemn** (close to new leases) the packs with enough dead bytes, unless a lease needs the whole pack. *Then*
 //!    re-read the live and leased data, so concurrent lookups and publishes are not missed ([`crate::lease`]).
 //! 4. **Rewrite**: copy live records into a new pack, make it durable, delete the old pack.
 //!
@@ -138,7 +139,7 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Shrinks the store below the target size, as far as pins and leases allow, so that `len` more bytes fit.
+    /// Shrinks the store to `thresholds.target`, as far as pins and leases allow, so that `len` more bytes fit.
     pub(crate) fn shrink(&self, thresholds: EvictLimits, len: u64) -> Result<()> {
         let _housekeeping = self.housekeeping.lock();
         self.measure_size();
@@ -265,8 +266,8 @@ impl StoreInner {
 
     /// Frees garbage, then evicts until the target is reached or eviction stops freeing space.
     ///
-    /// Garbage in packs being written or read counts as freed, so the store may temporarily exceed the target by that
-    /// much. This applies only up to a quarter of the way from `start` to the cap; disk usage never exceeds the cap.
+    /// Garbage in packs being written or read can only be freed later. It counts as freed, so that no path is evicted
+    /// in its place, unless the store is so close to its cap that it cannot wait. Disk usage never exceeds the cap.
     fn free_space(
         &self,
         thresholds: EvictLimits,
@@ -577,6 +578,7 @@ struct PathScanResult {
     rows: LiveHashSet,
 }
 
+/// The outcome of `clear_garbage`, in bytes.
 struct ClearedGarbage {
     /// Garbage bytes left in packs that are in use.
     deferred_garbage: u64,

@@ -11,7 +11,7 @@ use crate::frame::check_frame;
 use crate::hash::ChunkId;
 use crate::manifest::ManifestEntry;
 
-/// The longest region: the longest chunk, or piece (512 KiB of a NAR from a Nix store), with its margins.
+/// The longest region. NARs are transferred in parts of at most 512 KiB, and a region adds a margin on both sides.
 pub const REGION_LEN_MAX: u32 = 768 << 10;
 
 /// A byte range of the base's uncompressed NAR, against which one delta is made.
@@ -69,8 +69,8 @@ pub fn decode(region: &[u8], delta: &[u8], len: usize) -> Option<Vec<u8>> {
 
 /// For each of a NAR's chunks, the region of the base that probably has its older version.
 ///
-/// `offset_in_base` finds the chunks that occur once in the base. They are anchors, as are both ends, and the offset of
-/// any other chunk is interpolated between the two anchors around it.
+/// `offset_in_base` finds the chunks that occur exactly once in the base. These and both ends of the NAR are *anchors*,
+/// whose offsets in the base are known. The offset of any other chunk is interpolated between the anchors around it.
 pub fn chunk_regions(
     chunks: &[ManifestEntry],
     base_size: u64,

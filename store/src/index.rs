@@ -5,8 +5,8 @@
 //! (named roots, with one *generation* for each path that the name was set to) and the file names of uploads.
 //!
 //! Only this module uses sled. Every row carries its sequence number (`seq`) and every removal leaves a numbered
-//! tombstone, so applying rows is idempotent and order-independent. sled keeps a prefix of its history over a crash.
-//! Rows are applied before their pack is [marked](StoreIndex::mark_applied), so a marked pack is never read again.
+//! tombstone, so applying rows is idempotent and order-independent. A crash loses only sled's latest writes, and a pack
+//! is [marked](StoreIndex::mark_applied) after its rows are applied, so recovery can skip every marked pack.
 
 mod families; // Lists the newest versions of each package.
 mod keys; // Builds the byte keys.
@@ -61,6 +61,7 @@ pub struct NarRow {
     pub imported_at: u64,
     /// Whether a path was published with it since.
     pub published: bool,
+    /// The sequence number of the import. The fields after it locate the manifest's record.
     pub(crate) seq: u64,
     pub(crate) pack: PackId,
     pub(crate) offset: u32,
@@ -128,7 +129,7 @@ pub(crate) struct StoreIndex {
     uploads: Tree,
     /// Keys of removed rows and the sequence numbers of their removal.
     removed: Tree,
-    /// Sealed packs whose rows are all applied.
+    /// Finished packs whose rows are all applied.
     packs: Tree,
     /// When each path was last served.
     accessed: Tree,
@@ -142,13 +143,15 @@ pub(crate) struct StoreIndex {
     reserve: LogSpaceReserve,
     /// Writes a checksum of the files when dropped. It must be declared after the database, which is then closed first.
     _seal: IndexChecksumGuard,
+    /// The *summary* of each cache: its running totals and the referrers of its paths, kept in memory.
     summaries: CacheSummaryTable,
+    /// The newest paths of each *family* (the versions of one package). Transfers may send differences from them.
     families: Mutex<DeltaBaseTable>,
 }
 
 impl Drop for StoreIndex {
     fn drop(&mut self) {
-        // Summaries must not be ahead of the rows on disk.
+        // Summaries are saved when they are dropped, so they are discarded if the rows behind them may not be on disk.
         if !self.is_writable() || self.db.flush().is_err() {
             self.summaries.by_cache.lock().clear();
         }
@@ -169,7 +172,7 @@ impl StoreIndex {
         }
         catch_panic(|| {
             let index = Self::open_files(dir, reserve, seal)?;
-            // Without a seal, as after a crash, nothing vouches for the files.
+            // The *seal* is the checksum written at a clean close. Without one, as after a crash, every row is checked.
             if sealed == IndexChecksumStatus::Absent {
                 index.read_all()?;
             }
@@ -524,8 +527,7 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// Whether the key has no write, removal or purge of its cache newer than `seq`. `prefix` is the tree's tombstone
-    /// tag.
+    /// Whether the key has no write, removal or purge of its cache newer than `seq`. `prefix` tags its tombstones.
     fn is_newest(
         &self,
         tree: &Tree,
@@ -866,8 +868,7 @@ impl StoreIndex {
         self.bad_copies.iter().map(row).collect()
     }
 
-    /// Records when the index was rebuilt, in seconds since 1970. Access times are not in the packs, and were lost
-    /// then.
+    /// Records when the index was rebuilt, in seconds since 1970. A rebuild loses access times, as no pack has them.
     pub(crate) fn set_rebuilt_at(&self, at: u64) -> Result<()> {
         self.accessed.insert(REBUILT_AT_KEY, &at.to_be_bytes())?;
         Ok(())

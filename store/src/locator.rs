@@ -86,7 +86,7 @@ impl ChunkLocator {
         })
     }
 
-    /// The fully indexed packs. The caller must insert the entries of all other live packs.
+    /// The *covered* packs, whose entries are all in the table. The caller must insert those of all other live packs.
     ///
     /// After opening, these are the packs in runs; a crash loses the in-memory entries.
     pub(crate) fn covered_packs(&self) -> BTreeSet<PackId> {
@@ -127,8 +127,7 @@ impl ChunkLocator {
             };
             let mut outdated = false;
             let found = self.find_in_runs(&snapshot.runs, id, &mut outdated)?;
-            // Since the snapshot, a new copy may have been inserted and the old one dropped. `removals` counts such
-            // drops.
+            // The chunk may have moved since the snapshot, so a miss on a dropped copy is retried if `removals` grew.
             if found.is_some() || !outdated || self.read().removals() == snapshot.removals {
                 return Ok(found);
             }
@@ -155,7 +154,7 @@ impl ChunkLocator {
         self.write().hide_copy(*id, at);
     }
 
-    /// Clears the bad marks of a pack's copies.
+    /// Undoes `hide_copy` for all copies in a pack.
     pub(crate) fn restore_copies(&self, pack: PackId) {
         self.write().restore_copies(pack);
     }
@@ -339,8 +338,7 @@ fn open_runs(dir: &Path) -> Result<Vec<Arc<SortedRun>>, LocatorError> {
             }
         }
     }
-    // A run's *span* is the range of flushes in it. The longest sorts first, so a merged run precedes those it
-    // replaced.
+    // Among runs that start at the same flush, the longest span sorts first, so a merged run precedes its inputs.
     runs.sort_by_key(|run| (run.tail.span.first, u64::MAX - run.tail.span.last));
     let mut current: Vec<Arc<SortedRun>> = Vec::new();
     for run in runs {

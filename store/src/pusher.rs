@@ -1,4 +1,5 @@
-//! Records which members (nodes of a cluster) pushed a store path first, to show what depends on trust in one member.
+//! Records which *members* (nodes of a cluster) first *pushed* a store path, that is, brought it into the cluster. If
+//! a member turns out to be untrustworthy, this tells which paths rest on its word alone.
 //!
 //! Stored paths carry this, as do the signed records in which members announce paths. A member that reports another's
 //! push is only a *witness*: it could have made the push up, so the claim depends on trust in it too.
@@ -12,7 +13,7 @@ pub struct PathPusher {
     pub node: [u8; 32],
     /// The name that the member gave itself at the time. Empty if that is not known.
     pub name: String,
-    /// Whether it was the node of a CI job.
+    /// Whether the member was a temporary one, which joined for one CI job.
     pub is_job: bool,
     /// The subject (the client's name) in the access token with which it was pushed. Empty without a token.
     pub subject: String,

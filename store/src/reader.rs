@@ -3,8 +3,8 @@
 //!
 //! A [`NarReader`] locates every chunk of its NAR up front. Its [`NarBlockReader`]s yield blocks of about [`BLOCK_LEN`]
 //! bytes, with one read for each *run* of adjacent chunks. Every frame is checked against the manifest, so corrupt
-//! bytes are never served: lookups skip that copy from then on, and without another the block fails and the NAR is
-//! hidden.
+//! bytes are never served. Lookups skip a corrupt copy from then on. If there is no other copy, the block fails and the
+//! NAR is *hidden*: marked as damaged, and reported as missing until it is pushed again.
 //!
 //! Opening also checks that every required pack exists and is long enough. Bit rot is detected only when its block is
 //! read: the downloads in flight (or else the next one) are cut short, and later requests find the NAR missing.
@@ -30,8 +30,7 @@ use crate::store::located_nar::{LocatedNar, record_end};
 /// Target block size in bytes.
 pub const BLOCK_LEN: usize = 1 << 20;
 
-/// A NAR whose chunks have all been located. Its *lease* keeps garbage collection from deleting the packs that it
-/// reads.
+/// A NAR whose chunks have all been located. Its *lease* pins their packs, so that garbage collection spares them.
 #[derive(Clone)]
 pub struct NarReader {
     store: Arc<StoreInner>,
@@ -344,8 +343,7 @@ impl StoreInner {
         Ok(None)
     }
 
-    /// Hides the NAR's chunk copies in deleted or truncated packs, so lookups find others. Returns whether there were
-    /// any.
+    /// Hides the NAR's chunk copies in deleted or truncated packs, so lookups find others. Returns whether it hid any.
     fn hide_lost_copies(&self, nar: &LocatedNar) -> Result<bool> {
         let mut lost = false;
         for (pack, end) in &nar.packs {

@@ -46,7 +46,7 @@ pub const BODY_LEN_MAX: usize = 128 << 20;
 pub enum RecordKind {
     /// A frame; the key is its [`ChunkId`].
     Chunk = 1,
-    /// An [`ManifestRecordBody`]; the key is the NarHash.
+    /// A [`ManifestRecordBody`]; the key is the NarHash.
     Manifest = 2,
     /// A [`MetadataRow`]; the key is zero.
     MetadataRow = 3,
@@ -244,8 +244,8 @@ impl MetadataChange {
 
 /// A path as a cache publishes it.
 ///
-/// **Shape**: the unknown narinfo lines of [`PathRow::info`], `pushed_at` and `pushers` come last. The encoding is by
-/// position, so each is written if it or a later one differs from its default. Older releases read none of them.
+/// **Shape**: three optional fields, which older releases ignore, come last: the unknown narinfo lines of `info`,
+/// `pushed_at` and `pushers`. Fields have no tags, so each is written if it or a later one differs from its default.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "RawPathRow")]
 pub struct PathRow {

@@ -3,8 +3,8 @@
 //! table of chunk positions are derived from the packs. Under a *size cap*, least recently used paths are *evicted*.
 //!
 //! All calls block; asynchronous callers run them on blocking threads. A [`Store`] is a cheap handle, safe to share.
-//! Write order: chunk durable → manifest → path row → return to the caller. A crash at any point leaves garbage for
-//! [`Store::collect`], never a path without its chunks.
+//! Chunks and manifests are made durable before the row that *publishes* their path (makes it visible in a cache). A
+//! crash at any point therefore leaves garbage for [`Store::collect`], never a path without its chunks.
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
@@ -67,7 +67,8 @@ impl Store {
         let lock = lock_dir(dir)?;
         check_format(dir)?;
         let packs = PackDirectory::open(&dir.join("packs"), options.pack_len_target)?;
-        // The index's reserve and the emergency space count towards the cap, so a small cap shrinks them.
+        // Two kinds of space are set aside for a full disk: the index's preallocated *reserve*, and the *emergency
+        // space*, a file that is deleted when needed. Both count towards the cap, so a small cap shrinks them.
         let reserve = INDEX_RESERVE.min(options.size_cap.unwrap_or(u64::MAX) / 32);
         let emergency_space = EmergencySpaceFile::new(dir, reserve / 2);
         let index =
@@ -137,7 +138,7 @@ impl Store {
         self.evicted_paths() + self.inner.losses.load(Ordering::Acquire)
     }
 
-    /// A lease: chunks seen or written under it survive collection until it is dropped.
+    /// Starts a *lease*: the chunks that are found or written under it survive garbage collection until it is dropped.
     pub fn lease(&self) -> Lease {
         self.inner.lease()
     }

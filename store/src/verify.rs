@@ -136,8 +136,8 @@ impl Store {
         Ok(false)
     }
 
-    /// Whether a NAR reads back with its hash. A wrong damage mark is corrected, but cleared only with `repair`, and
-    /// only if the NAR was not imported again during the check.
+    /// Whether a NAR reads back with its hash. If it does not, it is marked as damaged. If it does, `repair` clears an
+    /// earlier mark. Neither happens if the NAR was imported again during the check.
     fn verify_nar(
         &self,
         hash: &NarHash,
@@ -187,8 +187,7 @@ impl StoreInner {
 
     /// Counts damaged records by whether something needs them.
     ///
-    /// A damaged row cannot be identified, so all damaged rows count as needed while the index has a row that is in no
-    /// pack.
+    /// A damaged row's number is unreadable, so all such rows count as needed if the index has a row that no pack has.
     fn assess_damage(&self, scan: &PackScanResult, report: &mut VerifyReport) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());
@@ -208,7 +207,7 @@ impl StoreInner {
         Ok(())
     }
 
-    /// Commits the rows that only the index still has again, then rewrites the damaged packs without their bad records.
+    /// Writes the rows that survive only in the index to a pack, then rewrites damaged packs without their bad records.
     /// Skips packs that an upload or download is using.
     fn drop_damaged_records(&self, scan: &PackScanResult) -> Result<()> {
         if scan.damaged.is_empty() {

@@ -13,6 +13,7 @@ use libp2p::relay::client;
 
 pub(crate) struct RelayTransport {
     client: client::Transport,
+    /// The address that each listener was started with, which names its relay.
     listeners: HashMap<ListenerId, Multiaddr>,
 }
 
@@ -63,7 +64,7 @@ impl Transport for RelayTransport {
                 TransportEvent::NewAddress { .. } | TransportEvent::AddressExpired { .. } => {
                     continue;
                 }
-                // The caller must know the relay, but libp2p names it only if this node has dialed it by its id.
+                // The address must tell which relay was used, but libp2p's does so only if the relay was dialed by id.
                 TransportEvent::Incoming {
                     listener_id,
                     local_addr,

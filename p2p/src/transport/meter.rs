@@ -1,5 +1,7 @@
-//! Reports a connection's traffic to the peer's [`PeerLink`], which tracks whether the peer is alive. It reports the
-//! bytes received, and each blocked write that resumes, whose wait shows that this node's uploads fill a slow line.
+//! A hook on a connection's socket that reports traffic to the peer's [`PeerLink`], which tracks whether it is alive.
+//!
+//! Received bytes show that the peer is alive. A write that blocks and later resumes is reported too, with the time at
+//! which it blocked: the wait shows that this node's own uploads are saturating a slow network link.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -18,7 +20,7 @@ pub(crate) struct ActivityReporter {
 }
 
 impl ActivityReporter {
-    /// Sets the link for all clones, once the peer is admitted.
+    /// Starts reporting, for all clones. The hook is installed before the handshake, when the peer is still unknown.
     pub(crate) fn report_to(&self, link: PeerLink) {
         self.link.get_or_init(|| link);
     }

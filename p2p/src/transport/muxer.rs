@@ -140,7 +140,7 @@ impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for YamuxMuxer<C> {
 
 type MuxerPoll<T> = Poll<Result<T, ConnectionError>>;
 
-/// The most streams that wait to be accepted; further ones are reset. Yamux opens no more without an acknowledgement.
+/// The most streams that wait to be accepted; further ones are reset. A correct peer has no more unacknowledged ones.
 const INBOUND_MAX: usize = 256;
 /// The longest yamux frame. Each costs a task switch and a system call, so it nearly fills a 64 KiB encrypted message.
 const SEND_LEN_MAX: usize = 60 << 10;

@@ -24,7 +24,7 @@ use libp2p::{Multiaddr, PeerId, relay};
 
 /// Circuits on one connection.
 pub(crate) const CIRCUITS_PER_PEER_MAX: usize = 128;
-/// The limit for a peer of version 0.2.0, which accepts only 64 streams for all protocols together.
+/// The limit for a peer that runs attic-node 0.2.0, which accepts only 64 streams for all protocols together.
 pub(crate) const CIRCUITS_PER_OLDER_PEER_MAX: usize = 12;
 /// The most nodes that can be reached through one relay. Each keeps a connection to it.
 pub(crate) const RESERVATIONS_MAX: u32 = 1024;
@@ -38,7 +38,7 @@ pub(crate) struct RelayServer {
     /// Circuit requests that have not been passed to `relay` yet, oldest first.
     waiting: Vec<CircuitRequest>,
     limits: HashMap<PeerId, usize>,
-    /// Read by the rate limiter of `relay`, to grant or deny the request that is being passed to it.
+    /// Whether `relay` may grant the request that is being passed to it. It reads this through a custom rate limiter.
     has_capacity: Arc<AtomicBool>,
 }
 
@@ -49,8 +49,8 @@ struct CircuitRequest {
 }
 
 impl RelayServer {
-    /// Raises libp2p's limits, which suit public relays. This relay serves only members, and a whole office of them may
-    /// share one address.
+    /// Raises libp2p's limits, which suit public relays. This relay serves only the members of its cluster, and a whole
+    /// office of them may share one IP address.
     pub(crate) fn new(local_peer: PeerId) -> Self {
         let has_capacity = Arc::new(AtomicBool::new(true));
         let decision = Arc::clone(&has_capacity);
@@ -83,7 +83,7 @@ impl RelayServer {
         }
     }
 
-    /// Sets a peer's circuit limit. Until then, it has the limit of an older version.
+    /// Sets a peer's circuit limit once its version is known. Until then, `CIRCUITS_PER_OLDER_PEER_MAX` applies.
     pub(crate) fn set_limit(&mut self, peer: PeerId, circuits: usize) {
         self.limits.insert(peer, circuits);
     }
@@ -92,7 +92,8 @@ impl RelayServer {
         self.circuits.iter().any(|ends| ends.contains(peer))
     }
 
-    /// Counts a request even if it is denied, because the denial's event removes it like any circuit that ends.
+    /// Opens, queues or denies a requested circuit. Even a denied one is added to `circuits`, because `relay` reports
+    /// the denial with an event, on which `poll` removes an entry.
     fn receive(&mut self, request: CircuitRequest) {
         let has_capacity = request.ends.iter().all(|end| self.has_capacity_at(end));
         self.circuits.push(request.ends);
@@ -137,7 +138,7 @@ impl RelayServer {
         for request in self.waiting.extract_if(.., is_obsolete) {
             remove_one(&mut self.circuits, request.ends);
         }
-        // No event ends an attempt whose connection has closed.
+        // libp2p reports no outcome for a circuit whose connection closed while it was being opened.
         self.opening.retain(|ends| !ends.contains(&closed.peer_id));
         self.circuits.retain(|ends| !is_gone(ends));
         if closed.remaining_established == 0 {

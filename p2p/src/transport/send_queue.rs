@@ -1,8 +1,9 @@
 //! Keeps the send queues of a connection short, so that a small reply does not wait behind a NAR.
 //!
 //! Yamux takes one frame from each stream in turn. In the layers below it nothing can overtake, and noise (the
-//! encryption) and the kernel would buffer many seconds of data on a slow line. So a frame may have only an eighth, and
-//! the kernel a quarter, of what was sent within [`DECAY_TIME`]. A fast connection still gets large writes.
+//! encryption) and the kernel would buffer many seconds of data on a slow line. So one write hook on each layer limits
+//! its queue by the bytes sent within the last [`DECAY_TIME`]: a yamux frame may have an eighth of those bytes, noise
+//! about one frame, and the kernel a quarter of them. A fast connection still gets large writes.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! A TCP transport for machines that change networks and sit behind NAT routers.
 //!
-//! libp2p's transport listens. Dials are made here, since libp2p would punch holes from the listen port, which all
-//! machines behind a router have in common and only one of them can keep. A connection also fails as soon as this
-//! machine loses its local address ([`AddressLossFuture`]), instead of waiting for a timeout.
+//! Listening is left to libp2p's transport, but dialing is not, because libp2p punches holes from the listen port. The
+//! nodes behind a router usually listen on the same port, and the router can preserve that number for only one of them.
+//! A connection also fails as soon as this machine loses its local address ([`AddressLossFuture`]), without a timeout.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -128,8 +128,8 @@ impl<T: AsyncWrite + Unpin> StreamHook<T> for AddressLossFuture {
     }
 }
 
-/// Whether a private address would be dialed from a public one. Such packets go to the hosting
-/// provider, which may take them for a scan. Only looks the route up, and sends nothing.
+/// Whether a private address would be dialed from a public one. Such packets go to the hosting provider, which may take
+/// them for a scan. The route is looked up by connecting a UDP socket, which sends nothing.
 pub(crate) fn would_leak_to_provider(address: &Multiaddr) -> bool {
     !is_public(address)
         && remote_address(address)

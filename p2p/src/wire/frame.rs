@@ -1,5 +1,6 @@
 //! The frames of the bulk stream protocol, with which peers exchange the chunks of NARs, and their limits. A *manifest*
-//! lists a NAR's chunks, and a *section* is a run of them. *Credit* is the bytes that a requester allows to be sent.
+//! lists a NAR's chunks, and a *section* is a run of them. An *object* is a NAR with one particular manifest. *Credit*
+//! is the bytes that a requester allows to be sent. The parent module documents the encoding.
 
 use std::time::Duration;
 
@@ -141,14 +142,14 @@ pub enum Frame {
         /// The stored sections.
         have: SectionAvailability,
     },
-    /// Announces further stored sections.
+    /// Announces the sections that were stored since the last announcement. It is unrelated to `Frame::Delta`.
     HaveDelta {
         /// Number of the request.
         req: RequestNumber,
         /// At most [`DELTA_MAX`].
         sections: Vec<u32>,
     },
-    /// Sections that the responder is fetching from a far source, so that its neighbours need not.
+    /// Sections that the responder is fetching from a distant source, so that nodes near it need not fetch them too.
     Intent {
         /// Number of the request.
         req: RequestNumber,
@@ -208,7 +209,7 @@ pub enum Frame {
         /// The delta.
         bytes: Bytes,
     },
-    /// The responder has no free slot, and rejects the whole request.
+    /// The responder is serving too many requests, and rejects this one entirely.
     Busy {
         /// Number of the request.
         req: RequestNumber,

@@ -52,11 +52,11 @@ pub(super) fn len_max(kind: u8) -> Option<usize> {
 /// Decodes a frame of a known type. `None` unless the payload fits exactly.
 pub(super) fn read_frame(
     header: FrameHeader,
-    prefixes: RequestPreamble,
+    preamble: RequestPreamble,
     payload: &mut Bytes,
 ) -> Option<Frame> {
     let (kind, flags, req) = header;
-    let object = |payload: &mut Bytes| read_object(payload, prefixes.cache);
+    let object = |payload: &mut Bytes| read_object(payload, preamble.cache);
     let frame = match kind {
         kind::HELLO => Frame::Hello(StreamHello {
             protocol: payload.try_get_u16().ok()?,
@@ -90,7 +90,7 @@ pub(super) fn read_frame(
             },
             deadline: read_millis(payload)?,
             ranges: read_list(payload, read_range)?,
-            base: prefixes.base.map(Box::new),
+            base: preamble.base.map(Box::new),
         },
         kind::GET_MANY => Frame::GetMany {
             // Object `i` gets the request number `req + i`, which must not overflow.

@@ -1,5 +1,6 @@
 //! A local on-disk index of an S3 bucket's contents, rebuilt from the bucket if lost. The bucket's objects are *packs*
 //! of NAR chunks and *manifests* (lists of chunks), each keyed by its hash. A key may have *copies* in several packs.
+//! The index reuses the *locator*, the table in which the local store finds its own chunks.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -51,7 +52,7 @@ impl BucketIndex {
             .hide_copy(&ChunkId::from_bytes(*key), &to_locator_location(at));
     }
 
-    /// Restores the individually forgotten copies in a pack.
+    /// Makes the copies in a pack that `forget_copy` has hidden visible again.
     pub fn restore_copies(&self, pack: PackId) {
         self.locator.restore_copies(pack);
     }
@@ -90,7 +91,7 @@ impl BucketIndex {
     }
 }
 
-/// The locator points at a record's header, and a [`BucketLocation`] at the body after it, which is all that is read.
+/// In a pack, a header precedes each chunk or manifest. The locator points at it, and a [`BucketLocation`] past it.
 fn to_locator_location(location: &BucketLocation) -> ChunkLocation {
     ChunkLocation {
         pack: location.pack,

@@ -3,7 +3,7 @@
 //!
 //! A *pack* is an append-only file of chunks, *manifests* (the chunk list of a NAR) and numbered metadata *rows*. It is
 //! *sealed* once finished. A *lease* protects what an upload or download uses, and no new lease may use a *condemned*
-//! pack. A *quarantined* copy of a chunk is damaged, and hidden from lookups.
+//! pack. A *quarantined* copy of a chunk is damaged, and hidden from lookups. A *victim* is a pack chosen for deletion.
 
 use std::collections::BTreeSet;
 
@@ -194,9 +194,8 @@ impl StoreInner {
 
     /// Whether there is space below the cap to copy a pack's live records.
     ///
-    /// A pack or store that is larger than the cap permits was written before the cap was set, and there may never be
-    /// space below the cap. Such a pack is rewritten if the disk has any space for it, since that frees more than it
-    /// takes.
+    /// An oversized pack, or a store above its cap, was written before the cap was set, so there may never be space
+    /// below the cap. The pack is then rewritten if the disk has any space for it, since that frees more than it takes.
     fn may_copy_from(&self, victim: &PackUsage) -> bool {
         if victim.live_bytes == 0 {
             return true;
@@ -267,7 +266,7 @@ impl StoreInner {
         let mut usage = PackUsage::empty(file.id, len);
         let oldest_elsewhere = self.oldest_seq_outside(file.id)?;
         for entry in entries {
-            // The scans have seen most live manifests and rows, which saves a slow random lookup in the index.
+            // `live` and `scan` already list most live manifests and rows, which saves a slow lookup in the index.
             let was_seen = match entry.kind {
                 RecordKind::Manifest => live.contains_record(LiveRecord::Manifest {
                     pack: file.id,
@@ -357,8 +356,7 @@ impl StoreInner {
                 self.throttle_rewrite(&mut throttle, entry.record_len())?;
             }
         }
-        // Sync the copies, point the index at them, flush it, and only then delete the originals, so a crash loses
-        // nothing.
+        // The copies and the index's pointers to them must be durable before the originals go, or a crash loses data.
         self.sync()?;
         let index = self.writable_index()?;
         index.reserve_space_for_removal(moved.len() as u64 * MANIFEST_MOVED_LEN)?;

@@ -1,8 +1,8 @@
 //! Remembers the newest paths of each [family](crate::StorePath::family) (the versions of one package), in at most 20
 //! MiB of memory. They are candidate bases for *deltas*, which transfer a NAR as its difference from an older one.
 //!
-//! After its first use, the index fills the table with batches of its path rows, and reports every change to it. The
-//! entries are hints: one may name a path that is gone, and old ones are dropped for newer.
+//! The store's index (its database of paths) starts to fill this table, in batches, when it is first queried, and then
+//! reports every change to it. Entries are hints: one may name a path that is gone, and old ones are dropped for newer.
 
 use std::collections::HashMap;
 
@@ -33,7 +33,7 @@ pub(super) enum DeltaBaseScanState {
 
 struct DeltaBaseEntry {
     key: u64,
-    /// The low 32 bits of the time, which are enough for ordering.
+    /// When the path was added to its cache, in seconds since 1970. The low 32 bits are enough for ordering.
     published_at: u32,
     hash: StorePathHash,
 }

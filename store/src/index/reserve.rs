@@ -42,8 +42,7 @@ impl LogSpaceReserve {
         self.ensure_beyond(len, self.len / 2)
     }
 
-    /// Like [`ensure`](Self::ensure), but leaves only a quarter, so that removals still work when additions are
-    /// refused.
+    /// Like [`ensure`](Self::ensure), but leaves only a quarter, so that removals work even when additions are refused.
     pub(super) fn ensure_for_removal(&self, len: u64) -> Result<()> {
         self.ensure_beyond(len, self.len / 4)
     }

@@ -1,8 +1,8 @@
-//! Running totals and the referrers of each cache's paths, so that no request scans a cache.
+//! The in-memory *summary* of each binary cache: its totals and its paths' referrers, so that no request scans a cache.
 //!
-//! The index counts a summary once, in batches in the order of path hashes, and then reports every change to it. At a
-//! clean close, large ones are saved in the file `summaries` with the index's [seal](super::seal), the checksum of its
-//! files. They are loaded only for an index with the same seal.
+//! The store's *index*, its database of paths, builds a summary by *counting* the paths in batches, in hash order, and
+//! then reports every change to it. At a clean close, large summaries are saved in the file `summaries` with the
+//! index's [seal](super::seal), the checksum of its files. They are loaded only for an index with the same seal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -46,8 +46,7 @@ pub(super) struct CacheSummary {
 pub(super) type PathWithFileSize<'a> = (&'a PathInfo, Option<u64>);
 
 impl CacheSummary {
-    /// Whether the count has passed this path. Only then must a change be applied, as the count finds later paths
-    /// itself.
+    /// Whether counting has passed this path. A change to a later path is not applied, because counting will find it.
     pub(super) fn covers(&self, hash: &StorePathHash) -> bool {
         self.is_complete || self.counted.is_some_and(|last| *hash <= last)
     }

@@ -1,5 +1,5 @@
-//! A blocked Bloom filter over chunk ids. It lets a lookup skip the files of the location table that do not have a
-//! chunk.
+//! A blocked Bloom filter over the ids of *chunks*, the parts in which NARs are stored. Each file of the table that
+//! locates chunks on disk has one, so that a lookup can skip the files that do not list its chunk.
 //!
 //! An id is the output of a cryptographic hash, so its own bits serve as the filter's hashes: bytes 8 to 15 choose a
 //! block of one cache line, bytes 16 to 23 the bits in it. About one id in a hundred that was never inserted passes.

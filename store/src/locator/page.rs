@@ -1,8 +1,9 @@
-//! The pages of a *run* (a sorted file of the chunk location table): entries of fixed width, and a checksum.
+//! Encodes and searches the pages of a *run*, a sorted file of the table that tells where each chunk of a NAR lies in
+//! the store's data files (*packs*). A page is the unit that a lookup reads and verifies.
 //!
-//! **Shape** 4096 bytes (little endian): 85 entries of 48 bytes – chunk id (32), number of the pack within the run,
-//! offset, raw length, frame length (4 each) –, XXH3 of them seeded with the run's [seed](super::run::FlushSpan::seed)
-//! (8), 8 zero bytes. The last page of a run is padded with zeros.
+//! **Shape**: 4096 bytes, little endian: 85 entries, their XXH3 (8 bytes), and 8 zero bytes. The hash uses the run's
+//! [seed](super::run::FlushSpan::seed), so a page of another run fails it. An entry is a chunk id (32 bytes), then the
+//! pack's number, the offset, and the raw and compressed lengths (4 each). A run's last page is padded with zeros.
 
 use std::ops::Range;
 

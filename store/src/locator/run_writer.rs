@@ -24,8 +24,8 @@ pub(super) struct RunWriter {
 }
 
 impl RunWriter {
-    /// Starts a run of these packs. `span`, the range of flushes from memory in it, names the file and seeds its
-    /// checksums.
+    /// Starts a run of these packs. Each write of the table's in-memory entries to disk has a number, and `span` is the
+    /// range of those in this run. It names the file and seeds its checksums. `entries_max` sizes the Bloom filter.
     pub(super) fn create(
         dir: &Path,
         span: FlushSpan,

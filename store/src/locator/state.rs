@@ -23,14 +23,14 @@ pub(super) struct LocatorState {
     frozen: Option<Arc<FlushBatch>>,
     /// Oldest first. Copy-on-write, so readers can keep a snapshot.
     runs: Arc<Vec<Arc<SortedRun>>>,
-    /// Every pack seen since opening, 40 bytes each.
+    /// Every pack seen since opening, even deleted ones. Each takes 40 bytes of memory.
     packs: HashMap<PackId, PackStatus>,
     /// Damaged copies that lookups skip, by chunk, pack and offset.
     hidden_copies: HashSet<(ChunkId, PackId, u32)>,
     next_age: u32,
     /// Sequence number of the next flush.
     next_flush: u64,
-    /// Counts changes that removed entries or runs. A lookup that missed in an older snapshot of `runs` may then retry.
+    /// Counts changes that removed entries or runs. If it grew during a lookup that missed, the chunk may have moved.
     removals: u64,
 }
 

@@ -74,8 +74,7 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Closes the open file without passing its remaining bytes to the sink, for callers that need only the NAR's
-    /// layout.
+    /// Closes the open file without passing its remaining bytes to the sink, for callers that need only the layout.
     pub fn skip_contents(&mut self) -> Result<(), NarWriteError> {
         let WriterState::Contents { left } = self.expect else {
             return Err(OUT_OF_SEQUENCE);

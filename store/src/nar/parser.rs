@@ -133,8 +133,7 @@ impl NarParser {
         }
     }
 
-    /// Expects `left` zeros after a file's contents. Contents start at a multiple of 8, so the offset gives that
-    /// number.
+    /// Expects `left` more zeros after a file's contents, which pad the offset to a multiple of 8.
     fn expect_padding(&mut self, left: u64) {
         self.expect = match left {
             0 => ExpectedToken::NodeClose,

@@ -1,8 +1,8 @@
 //! Appends records to *packs*, the store's data files, and updates its size and its *locator* of chunks. A record is a
 //! *frame* (a compressed chunk of a NAR), a *manifest* (a NAR's chunk list) or a numbered metadata *row*.
 //!
-//! *Sealing* finishes a pack and marks it as *applied* to the index, so that recovery skips it. All its rows must be in
-//! the index by then, and an idle writer may be sealed at any time.
+//! *Sealing* finishes a pack and marks it as *applied*: the index, the database of metadata, has all its rows, so crash
+//! recovery skips it. A writer that is checked in may be sealed at any time, so its rows must be applied before that.
 
 use crate::error::Result;
 use crate::hash::ChunkId;
@@ -77,7 +77,7 @@ impl<'a> RecordAppender<'a> {
     /// Stores a manifest and records it in the index.
     pub(crate) fn manifest(&mut self, manifest: &Manifest) -> Result<()> {
         self.store.writable_index()?.reserve_space(NAR_ROW_LEN)?;
-        // The clock's history must know that a stored timestamp comes from its current setting.
+        // `timeline` tracks jumps of the system clock. It must know that a stored time comes from the current setting.
         self.store.timeline.mark_used();
         let imported = ManifestRecordBody {
             seq: self.store.seq.next()?,
@@ -129,7 +129,8 @@ impl<'a> RecordAppender<'a> {
         Ok((pack, entry))
     }
 
-    /// Records the number of a row about to be stored. Collection needs each pack's range to tell obsolete removals.
+    /// Adds the number of a row about to be stored to its pack's range. Garbage collection keeps a removal row only
+    /// while the range of another pack shows that an older row may still exist.
     fn record_seq(&mut self, seq: u64) -> Result<()> {
         let pack = self.writer()?.file().id;
         self.store.packs.record_seq(pack, seq);

@@ -79,8 +79,8 @@ impl Store {
         }
     }
 
-    /// Bytes of the NARs that pins or the caller's [guard](Store::set_eviction_guard) keep from eviction. Scans all
-    /// paths.
+    /// Bytes of the NARs that pins (named roots) or the caller's [guard](Store::set_eviction_guard) keep from eviction.
+    /// It scans all paths.
     pub fn protected_bytes(&self) -> Result<u64> {
         self.inner.protected_bytes()
     }
@@ -90,8 +90,8 @@ impl Store {
         self.inner.disk_space()
     }
 
-    /// Runs a small `write` outside the store that removing data depends on. If the disk is full, the emergency space
-    /// is released and `write` runs again.
+    /// Runs `write`, and if the disk is full, releases the emergency space and runs it again. It is meant for small
+    /// files outside the store that must be written before data can be removed.
     pub fn with_emergency_space<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         self.inner.emergency_space.with_release_for_file(write)
     }

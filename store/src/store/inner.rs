@@ -48,16 +48,18 @@ pub(crate) struct StoreInner {
     pub(crate) damaged: RwLock<HashSet<NarHash>>,
     /// For each cache, the paths that are hidden because their removal could not be written, with their NARs.
     pub(super) withheld: RwLock<BTreeMap<CacheName, BTreeMap<StorePathHash, NarHash>>>,
-    /// Counts events that may hide paths (damage, expiry, a reopened index), so that callers drop cached results.
+    /// Counts events that may hide paths (damage, expiry, a reopened index). Callers drop cached results when it grows.
     pub(super) losses: AtomicU64,
     /// Packs with needed data that had vanished when the store was opened.
     pub(super) lost_packs: u64,
     pub(super) seq: SequenceAllocator,
     pub(crate) timeline: ClockHistory,
     pub(super) commits: CommitQueue,
+    /// The callbacks that may veto an *eviction*, the removal of a path to keep the store below its size cap.
     pub(crate) guard: OnceLock<EvictionGuard>,
     pub(super) touches: PendingAccessTimes,
-    /// Held shared while paths are published or pinned, and exclusively by eviction, expiry and the dropping of NARs.
+    /// Held shared while paths are added to a cache or pinned as roots, and exclusively while unused paths or NARs are
+    /// removed, so that nothing is removed just as it comes into use.
     pub(crate) publishing: RwLock<()>,
     /// Admits one garbage collection or verification at a time.
     pub(crate) housekeeping: Mutex<()>,

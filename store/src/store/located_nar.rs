@@ -36,8 +36,8 @@ impl LocatedNar {
 /// An LRU cache of located NARs, bounded by total chunk count.
 #[derive(Default)]
 pub(crate) struct LocatedNarCache {
-    /// Each with the sequence number of its import, which tells a re-import, and its chunk count. Most recently used
-    /// last.
+    /// Entries are (sequence number of the import, chunk count, NAR), the most recently used last. A NAR that is
+    /// imported again gets a new number, so its stale entry no longer matches.
     nars: Mutex<VecDeque<(u64, usize, Arc<LocatedNar>)>>,
 }
 

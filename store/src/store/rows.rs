@@ -60,7 +60,7 @@ impl Store {
     }
 
     fn publish_locked(&self, rows: Vec<PathRow>) -> Result<()> {
-        // The clock's history must know that stored timestamps come from its current setting.
+        // `timeline` tracks jumps of the system clock. It must know that stored times come from the current setting.
         self.inner.timeline.mark_used();
         for row in &rows {
             let nar = self.nar(&row.info.nar_hash)?;
@@ -490,15 +490,15 @@ impl StoreInner {
         Ok(())
     }
 
-    /// Persists access times. One that is within `granularity` seconds of both the stored time and now stays pending.
+    /// Writes the pending access times to the index. To save writes for a path in constant use, a time stays pending
+    /// while it is within `granularity` seconds of both the stored time and the present.
     pub(crate) fn flush_access_times(&self, granularity: u64) -> Result<()> {
         // Defer access times when space is short.
         let index = self.index()?;
         if index.reserve_space(0).is_err() {
             return Ok(());
         }
-        // Entries stay pending until they are written, so that readers still see them. One that changed meanwhile
-        // stays.
+        // Readers must still see the entries, so each is removed only after it is written, and only if it is unchanged.
         let pending = self.touches.lock().clone();
         let mut done = Vec::new();
         let now = now();

@@ -10,12 +10,10 @@ use crate::lock::Mutex;
 /// Issues numbers that are never reused, even after a crash.
 ///
 /// A new number must exceed every number in the store's index and data files (*packs*), and either may have numbers
-/// that the other lost. Numbers are therefore reserved in blocks in a small durable file, and each start uses a new
-/// block.
+/// that the other lost. So numbers are reserved in blocks in a small durable file, and each start uses a new block.
 pub(super) struct SequenceAllocator {
     path: PathBuf,
-    /// Numbers to skip after the highest known one: [`GAP`] if the file was damaged, as more may have been issued, else
-    /// 0.
+    /// Numbers to skip after the highest known one: 0, or [`GAP`] if the file was damaged and more may be in use.
     gap: u64,
     state: Mutex<ReservedNumbers>,
 }

@@ -198,14 +198,13 @@ impl SteadyClockSpans {
     fn time_before(&self, now: ClockSample, period: Duration) -> u64 {
         let signed = |seconds: u64| i64::try_from(seconds).unwrap_or(i64::MAX);
         let period = signed(period.as_secs());
-        // `then` is the start of the period in elapsed time, and `steady` what the clock showed then if it never
-        // jumped.
+        // `then` is the period's start in elapsed time. `steady` is what the clock showed then if it has not jumped.
         let then = signed(now.passed).saturating_sub(period);
         let steady = signed(now.shown).saturating_sub(period);
-        // For each ended span that reaches into the period, this is the clock's time when it entered the period.
+        // Each span that overlaps the period contributes the earliest time that its clock showed within the period.
         let ended = self.0.windows(2).enumerate().filter_map(|(number, pair)| {
             let since = then.saturating_sub(signed(pair[0].begun.passed));
-            // Assume the clock was correct before the first span.
+            // The first span is extended backwards, on the assumption that the clock did not jump before it.
             let since = if number == 0 { since } else { since.max(0) };
             let is_young = signed(pair[1].begun.passed) > then;
             is_young.then(|| signed(pair[0].begun.shown).saturating_add(since))

@@ -58,8 +58,8 @@ impl AttemptFailure {
         !matches!(self, Self::BreakerOpen(_) | Self::Permanent(_))
     }
 
-    /// Whether a renewed access key may help. `Other` counts, because the response to a HEAD has no body, so an expired
-    /// token is a bare 400 there.
+    /// Whether a renewed access key may help. That includes `Other`, because the response to a HEAD has no body with an
+    /// error code, so an expired token appears there as a bare status 400.
     pub(super) fn may_be_access_key_error(&self) -> bool {
         use BucketError::{ClockSkew, Denied, Other};
         matches!(
@@ -200,7 +200,7 @@ impl ErrorResponse {
         }
     }
 
-    /// Whether the bucket is full. S3 has no quotas, so each server reports this its own way; Garage only as text.
+    /// Whether the bucket is full. S3 defines no error for that, so servers differ. Garage says it only in its message.
     fn is_full(&self) -> bool {
         self.status == 507
             || self.code.ends_with("QuotaExceeded")

@@ -53,7 +53,7 @@ impl ConcurrencyLimiter {
 }
 
 impl RequestPermit<'_> {
-    /// Records a response that was not throttled. As many of them as the window is long add one permit.
+    /// Records a response that was not throttled. The window grows by one permit after every `len` such responses.
     pub(super) fn record_success(&self) {
         let mut window = self.limiter.window.lock();
         if self.halvings != window.halvings || window.len >= WINDOW_MAX {
