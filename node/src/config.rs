@@ -72,7 +72,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// `mesh.copies`
+    /// Which copies of paths this node takes for other members (`mesh.copies`). `[mesh]` is the cluster's section.
     pub fn copies(&self) -> CopyPolicy {
         self.cluster.copies
     }
@@ -82,7 +82,7 @@ impl Config {
         self.store.size_cap
     }
 
-    /// Whether the node runs as a service for all users of the machine. Only such a node has a guest socket.
+    /// Whether the node is a service for all local users. Only such a node has a *guest* socket, which needs no token.
     pub(crate) fn is_system_service(&self) -> bool {
         self.http.guest_socket.is_some()
     }

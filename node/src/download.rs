@@ -3,10 +3,11 @@
 //! A *source* (members, the S3 bucket or an upstream cache) describes a NAR as a [`RemoteNar`]. All requests for it
 //! share one [`active`] download in the [`table`], and each has a [`DownloadHandle`]. A download has three steps:
 //!
-//! 1. The source's [`NarTransfer`](remote::NarTransfer) delivers [`block`]s, which wait on disk in the [`spool`].
+//! 1. The source's [`NarTransfer`](remote::NarTransfer) delivers parts ([`block`]s) to temporary files (the [`spool`]).
 //! 2. [`verify`] checks the blocks. Clients read meanwhile, but a [`DownloadReader`](reader::DownloadReader) withholds
 //!    the end until the complete NAR is verified.
-//! 3. If the NAR is to be kept, the [`store_queue`] stores it and [`publish`] adds its paths. No client waits for that.
+//! 3. If the NAR is to be *kept* (`keep_as` names a cache and a path), the [`store_queue`] stores it and [`publish`]
+//!    adds its paths to their caches. No client waits for that.
 //!
 //! A *pass-through* skips the spool and the third step: its blocks stay in memory until its only reader has taken them.
 //! It serves NARs for which there is no disk space, and large NARs from members that are not to be kept.

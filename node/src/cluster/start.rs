@@ -2,7 +2,8 @@
 //!
 //! Each member writes its changes as records to its own signed *log*. The *replica* stores all logs, exchanges them in
 //! batches called *segments*, and derives the cluster's state from them, the *directory* (read through a `view`). The
-//! *reactor* is the event loop that reacts to the directory's changes and to peers' requests.
+//! *reactor* is the event loop that reacts to the directory's changes and to peers' requests. A member's credentials
+//! are the *genesis*, the cluster's founding record, and its own certificate. A *temporary* member is a CI job's node.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU64;
@@ -141,10 +142,9 @@ impl LogComponents {
 
 /// The reason why a node starts its cluster components.
 pub(crate) enum StartReason {
-    /// The node has just founded the cluster.
     Founded,
-    /// The node has never caught up with the logs, and knows these addresses of members. It does not *adopt* the
-    /// cluster's caches, that is, create them locally, until [`DirectoryApplier::start_adopting`] is called.
+    /// The node has never caught up with the logs, and has these addresses from its *ticket* (invitation). It does not
+    /// *adopt* the cluster's caches, that is, create them locally, until [`DirectoryApplier::start_adopting`].
     Joining(Vec<Multiaddr>),
     /// The node has restored all logs from the S3 bucket. As with `Joining`, it adopts no caches yet.
     Rebuilt,

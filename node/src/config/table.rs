@@ -9,6 +9,7 @@ use crate::sys::text::unquote;
 
 pub(super) const ENV_PREFIX: &str = "ATTIC_NODE_";
 
+/// One configuration key as `keys.rs` declares it. `field` is its Rust name, and `doc` the description that users see.
 pub(super) struct KeyDefinition {
     /// Empty for keys above the first section.
     pub(super) section: &'static str,
@@ -35,7 +36,7 @@ impl KeyDefinition {
         full_name(self.section, &self.name())
     }
 
-    /// As in `ATTIC_NODE_HTTP_LISTEN`.
+    /// Returns the environment variable that sets this key, such as `ATTIC_NODE_HTTP_LISTEN`.
     pub(super) fn env_name(&self) -> String {
         let name = self.full_name().replace(['.', '-'], "_");
         format!("{ENV_PREFIX}{}", name.to_ascii_uppercase())

@@ -80,7 +80,7 @@ impl Download {
         !self.is_pass_through() && self.storage.is_kept(&self.spec)
     }
 
-    /// Returns whether the NAR is too small to be worth the spool, another thread or a delta.
+    /// Returns whether the NAR is too small to be worth the spool, another thread or a delta against a similar NAR.
     pub(crate) fn is_tiny(&self) -> bool {
         self.spec.nar_size <= TINY_LEN_MAX
     }
@@ -141,12 +141,12 @@ impl Download {
         self.state.borrow().is_available
     }
 
-    /// Withholds all bytes from readers until the NAR is verified. A restart undoes this.
+    /// Withholds all bytes until the NAR is verified, so that wrong ones can still be replaced. `restart` undoes this.
     pub(crate) fn withhold_everything(&self) {
         self.update(|state| state.withheld = WithheldBytes::Everything);
     }
 
-    /// Lets readers begin before the NAR is verified. A restart undoes this.
+    /// Lets readers begin before the NAR is verified. `restart` undoes this.
     pub(crate) fn withhold_only_the_end(&self) {
         self.update(|state| state.withheld = WithheldBytes::RangeEnd);
     }
@@ -187,7 +187,7 @@ impl Download {
         }
     }
 
-    /// Returns the compressed frame of a chunk, if it has arrived. This blocks on the disk.
+    /// Returns the zstd frame of the chunk at this position, if it has arrived. This blocks on the disk.
     pub(crate) fn frame(&self, chunk: u32) -> Result<Option<Bytes>, DownloadError> {
         let block = self.state.borrow().block(chunk as usize).cloned();
         let frame = block.map(|block| self.storage.read(&block, NarEncoding::Frames));
@@ -274,7 +274,7 @@ impl Download {
         }
     }
 
-    /// Discards all blocks, unless a reader has already taken some. Returns whether they were discarded.
+    /// Discards all blocks for a retry, unless a reader has already taken some. Returns whether they were discarded.
     pub(super) fn restart(&self) -> bool {
         self.update(|state| {
             if !state.was_read {

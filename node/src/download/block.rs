@@ -40,7 +40,7 @@ enum BlockLocation {
 }
 
 impl Block {
-    /// Creates a block for a chunk that is already in the store. The download's lease must protect that chunk.
+    /// Creates a block for a chunk that is already in the store. The download must protect it from garbage collection.
     pub(crate) fn stored(entry: &ManifestEntry) -> Self {
         Self {
             origin: Origin::Local,
@@ -77,7 +77,7 @@ pub(super) struct SharedBlockStorage {
     spool: Arc<Spool>,
     /// Limits the memory cache of uncompressed blocks, with one permit for each byte.
     cache: Arc<Semaphore>,
-    /// The time at which a client last requested a download or read bytes of one.
+    /// When a client last requested a download or read bytes of one. Storing NARs pauses while clients are active.
     client_active_at: Mutex<Option<Instant>>,
 }
 

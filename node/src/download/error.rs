@@ -27,6 +27,7 @@ pub(crate) enum DownloadError {
     /// The node stops or has left its cluster, or no request needs the download any more.
     #[error("the download was cancelled")]
     Cancelled,
+    /// Reading or writing the *spool*, the temporary files that buffer downloads, has failed.
     #[error("use the spool")]
     Spool(#[source] Arc<io::Error>),
     #[error("store")]

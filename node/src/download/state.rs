@@ -23,8 +23,9 @@ pub(super) struct DownloadState {
     /// The sections (runs of chunks) that have arrived completely, once the manifest is known.
     pub(super) sections: Option<SectionSet>,
     is_pass_through: bool,
+    /// The bytes that no reader gets before the NAR is verified.
     pub(super) withheld: WithheldBytes,
-    /// Whether every block has arrived or has a source.
+    /// Whether readers may begin, because every block has arrived or has a *source* (a peer or server that sends it).
     pub(super) is_available: bool,
     /// Whether a source is sending chunks, so that this download only waits for its turn.
     pub(super) is_queued: bool,
@@ -92,7 +93,6 @@ impl DownloadState {
         }
     }
 
-    /// Makes an empty slot for each chunk.
     pub(super) fn create_slots(&mut self, map: &ChunkMap) {
         let mut plain_end = 0;
         let mut frames_end = 0;
@@ -145,7 +145,7 @@ impl DownloadState {
         self.checked += count;
     }
 
-    /// Discards all blocks.
+    /// Discards all blocks, so that the transfer can be retried from the beginning.
     pub(super) fn restart(&mut self, withheld: WithheldBytes) {
         self.slots.clear();
         self.checked = 0;
@@ -219,7 +219,7 @@ impl DownloadState {
         readers.map(|(encoding, position)| self.index_at(*encoding, *position))
     }
 
-    /// Frees the memory of the blocks that are checked and read.
+    /// Frees the memory of the blocks that are checked and that every reader, including an expected one, has passed.
     pub(super) fn release_memory(&mut self) {
         let unread = if self.is_awaiting_reader() {
             0

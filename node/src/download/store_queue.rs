@@ -4,6 +4,7 @@
 //! [their source is trusted](RemoteNar::has_trusted_frames). The rest is compressed here, which costs processor time.
 //!
 //! So storing pauses while clients read downloads, unless a caller waits for it (`is_urgent`) or the queue grows long.
+//! A *block* is a received part of a NAR, a *manifest* lists its chunks, and a *lease* keeps them from being collected.
 
 use std::collections::HashSet;
 use std::io::{self, Read};
@@ -161,8 +162,8 @@ impl StoreTask {
         Ok(())
     }
 
-    /// Stores a NAR that arrived in chunks. The store calls `frame_at` only for chunks that it does not have. Untrusted
-    /// ones are recompressed and stored first, so such a call then means that a chunk was lost.
+    /// Stores a NAR that arrived in chunks. The store calls `frame_at` for each chunk that it does not have. Untrusted
+    /// frames must not be stored as they are, so they are recompressed beforehand, and a call then means a lost chunk.
     fn import_chunks(
         &self,
         source: &dyn RemoteNar,

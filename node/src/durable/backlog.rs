@@ -208,7 +208,6 @@ pub(crate) const RETRY_BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(60),
 };
-/// The maximum number of queued paths.
 const WAITING_MAX: usize = 200_000;
 /// How long a shutdown or a change of keys waits for the journal.
 const JOURNAL_WAIT_MAX: Duration = Duration::from_secs(3);

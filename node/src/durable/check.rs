@@ -1,5 +1,6 @@
 //! Tests whether the bucket's S3 server gives the consistency guarantees that garbage collection relies on: on every
-//! connection, a written object is at once readable and listed, and a deleted one is neither.
+//! connection, a written object is at once readable and listed, and a deleted one is neither. A *collection* is one run
+//! of the bucket's garbage collection. The probing itself is in `attic_store`; this file turns it into API results.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -69,7 +70,7 @@ impl BucketChecker {
         })
     }
 
-    /// Runs a check. Also returns the bucket's name.
+    /// Runs a check over several connections, and remembers whether it has passed. Also returns the bucket's name.
     async fn run_check(&self) -> Result<(ConsistencyReport, String), Failure> {
         let (remote, name) = self.local.bucket.get().cloned().ok_or_else(no_bucket)?;
         let clients: Option<Vec<_>> = (0..CHECK_CLIENTS)

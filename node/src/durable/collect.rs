@@ -86,7 +86,7 @@ impl BucketCollector {
         outcome
     }
 
-    /// Queues the paths whose packs have vanished for another upload. Returns false if the call has to be repeated.
+    /// Queues the *broken* paths, whose packs are gone or damaged, for upload. Returns false if it has to be repeated.
     pub(super) async fn requeue_broken_paths(&self) -> bool {
         let writer = &self.writer;
         let broken = match run::find_broken_paths(writer, &mut *self.journals.lock().await).await {
@@ -108,7 +108,7 @@ impl BucketCollector {
             .await
     }
 
-    /// Reports what a collection would delete if the paths in `without` were gone.
+    /// Reports what a collection would delete if the paths in `without` were gone. `dots` are their log records' ids.
     pub(crate) async fn dry_run(
         self: &Arc<Self>,
         force: bool,

@@ -34,6 +34,7 @@ pub(super) enum LogUpdateRoute {
 }
 
 impl LogUpdateRoute {
+    /// Determines the route from the open connections. A keeper never relies on others to read the journals for it.
     pub(super) fn current(context: &ClusterContext) -> Self {
         let keepers = context.view.other_keepers_with_bucket();
         let present = keepers.iter().filter(|node| context.is_open(node)).count();

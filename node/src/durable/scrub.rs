@@ -90,6 +90,7 @@ impl Worker for BucketScrubber {
             self.vanished = vanished;
         }
         let pause = match (repair_damage(shared, &self.collector).await, examined) {
+            // The counts still differ if the search for the paths of vanished packs has to be repeated.
             (true, VerificationOutcome::Complete) if vanished != self.vanished => READ_AGAIN_AFTER,
             (true, VerificationOutcome::Complete) => self.schedule.pause(),
             (true, VerificationOutcome::RetryNeeded) => READ_AGAIN_AFTER,
@@ -131,7 +132,6 @@ impl ScrubSchedule {
         files.save_text(SCHEDULE_FILE, text).await
     }
 
-    /// Returns how long to wait for the next packs.
     fn pause(&self) -> Duration {
         if self.period.is_zero() {
             PAUSE_MAX

@@ -500,7 +500,6 @@ impl BucketUploader {
     }
 }
 
-/// The result of preparing a path for upload.
 pub(super) enum PrepareOutcome {
     Ready(Box<PathToUpload>),
     /// The NAR must be fetched first.

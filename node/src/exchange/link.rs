@@ -96,7 +96,7 @@ pub(crate) enum LinkReply {
     Have(SectionAvailability),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
-    /// The peer is fetching these sections from a far source, so that its neighbours need not do the same.
+    /// The peer is fetching these sections from a far source, so that nodes on its local network need not do the same.
     Intent(Vec<u32>),
     /// These other nodes are fetching the NAR too.
     Downloaders(Vec<NodeId>),
@@ -105,7 +105,6 @@ pub(crate) enum LinkReply {
         chunk: u32,
         bytes: ReceivedFrame,
     },
-    /// A part of a manifest.
     Manifest {
         offset: u32,
         total: u32,
@@ -121,7 +120,7 @@ pub(crate) enum LinkReply {
     Gone,
 }
 
-/// A frame in memory. Dropping it gives the peer credit for the next one.
+/// A chunk's compressed bytes, not a protocol message (`Frame`). Dropping it gives the peer credit for the next one.
 pub(crate) struct ReceivedFrame {
     pub(crate) bytes: Bytes,
     /// Whether `bytes` are a delta against the request's base.
@@ -132,7 +131,7 @@ pub(crate) struct ReceivedFrame {
 }
 
 impl ReceivedFrame {
-    /// Wraps a frame that was read from the bucket, which needs no credit.
+    /// Wraps a frame that was read from the cluster's S3 bucket, which needs no credit.
     pub(crate) fn from_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> Self {
         Self {
             bytes,

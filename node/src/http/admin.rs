@@ -258,7 +258,7 @@ async fn patch(
 ) -> ApiResult<CacheView> {
     let patch: CachePatch = server.read_json(request).await?;
     check_settings(&server.services.rights(&caller, &name), &caller, &patch)?;
-    // The flag marks a cache as an outsider's. A token that is limited to some names may not change it.
+    // `tenant` marks a cache of somebody outside the team. A token that is limited to some names may not change that.
     if patch.tenant.is_some() && !caller.may_create_any_name() {
         return Err(tenant_mark_refusal());
     }
@@ -299,7 +299,6 @@ async fn rotate_key(
     let rotate: KeyRotate = if has_body(request.headers()) {
         server.read_json(request).await?
     } else {
-        // The body is optional.
         KeyRotate::default()
     };
     switch_key(&server, parse_name(&name)?, None, rotate.keep_old_seconds).await

@@ -30,7 +30,6 @@ pub(crate) struct ConnectionActivity {
     is_refused: AtomicBool,
 }
 
-/// Time limits for a client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectionTimeouts {
     /// The time to send the head of a request, from its first byte. For the first request, it counts from connecting.

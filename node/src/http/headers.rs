@@ -38,7 +38,6 @@ pub(crate) fn etag(digits: &str) -> HeaderValue {
     HeaderValue::try_from(format!("\"{digits}\"")).expect("digits make a header value")
 }
 
-/// Whether `If-None-Match` matches `etag`.
 pub(crate) fn client_has_etag(headers: &HeaderMap, etag: &[u8]) -> bool {
     let known = headers.get(IF_NONE_MATCH);
     known.is_some_and(|known| is_etag_listed(known.as_bytes(), etag))

@@ -51,6 +51,7 @@ struct InsightQuery {
     brief: bool,
     /// Whether `about` probes the clocks and the bucket now, rather than reuse a recent result.
     clock: bool,
+    /// The text of a search: a store path, its hash, or words in its name. The page begins behind the hash `after`.
     q: String,
     after: Option<String>,
 }

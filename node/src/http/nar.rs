@@ -48,7 +48,7 @@ pub(crate) struct NarTarget {
     pub(crate) path: Option<StorePathHash>,
 }
 
-/// Handles `GET` and `HEAD` of a NAR.
+/// Handles `GET` and `HEAD` of a NAR. Every failure except overload becomes a 404.
 pub(crate) async fn get(
     server: &Arc<HttpServer>,
     cache: Arc<Cache>,
@@ -184,6 +184,7 @@ impl NarRequest<'_> {
                 }
                 self.open_body(hash, encoding, range, fetch).await
             }
+            // A HEAD request has no body, but must also fail if the store does not have the complete NAR.
             None if response.status().is_success() => {
                 let nar = self.server.read("nar", move |store| store.open_nar(&hash));
                 nar.await.map(|nar| nar.map(|_| Body::empty()))

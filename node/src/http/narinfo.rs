@@ -111,8 +111,9 @@ async fn from_source(
     head: &Parts,
 ) -> Option<Response<Body>> {
     let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
+    // `own` tells whether the paths in this machine's own Nix store are served to this client or hidden from it.
     let own = match own_paths(head) {
-        // This machine's Nix store is no source for a pusher: `nix copy --to` skips a path whose narinfo it gets.
+        // They are hidden from a client that may push, because `nix copy --to` skips a path whose narinfo it gets.
         OwnPathPolicy::Served if may_push() => OwnPathPolicy::Hidden,
         own => own,
     };
@@ -134,7 +135,7 @@ async fn from_source(
     let wants_zstd =
         supports_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
     let narinfo = match path.nar.spec().file {
-        // If the members race an upstream cache (the two `sides`), the plain NAR is offered, which both have.
+        // If either the members or a public cache (the two `sides`) may deliver, only the plain NAR suits both.
         Some(file)
             if wants_zstd
                 && resolver
@@ -166,7 +167,7 @@ fn render(
 ) -> Result<Option<Arc<NarinfoText>>, StoreError> {
     let local = &server.local;
     let key = (cache.serial, *hash);
-    // The epoch is taken before the read, so that `keep` discards the text if the path changes meanwhile.
+    // The epoch, a change counter, is taken first, so that `keep` discards the text if the path changes meanwhile.
     let epoch = local.narinfos.epoch(&key);
     let Some(row) = local.store.path(&cache.name, hash)? else {
         return Ok(None);
@@ -186,7 +187,7 @@ fn render(
     Ok(Some(rendered))
 }
 
-/// The narinfo that offers the stored frames: fewer bytes to send, and nothing to decompress here.
+/// Builds the narinfo that offers the NAR in zstd, as it is stored: fewer bytes to send, and nothing to decompress.
 fn zstd_narinfo(
     server: &HttpServer,
     cache: &Cache,
@@ -207,7 +208,6 @@ fn zstd_narinfo(
     }
 }
 
-/// The narinfo that offers the plain NAR.
 fn plain_narinfo(info: PathInfo) -> NarInfo {
     let file = NarFile {
         hash: *info.nar_hash.as_bytes(),

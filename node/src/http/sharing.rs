@@ -34,7 +34,8 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
         .route("/queue/reservations", post(reserve))
 }
 
-/// Reserves builds for an `attic-node exec`, so that no other automatic pusher sends them to a different cache.
+/// Reserves builds for an `attic-node exec`, which runs a command and pushes what that builds to a private cache. Other
+/// automatic pushes then skip them.
 async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failure> {
     let request: PrivateBuildReservation = server.read_json(request).await?;
     let files = ExecReservations::of_queue(&server.local.data.queue());
@@ -107,6 +108,7 @@ async fn offered_paths(
     paths.await.map(Json).map_err(conflict)
 }
 
+/// Lists the references of the newest builds that members cannot fetch, as they are neither offered nor in the cache.
 async fn missing_references(server: AppState) -> ApiResult<Vec<UnofferedReference>> {
     let local = Arc::clone(&server.local);
     let missing = blocking(move || {

@@ -1,6 +1,7 @@
 //! Attaches uploaded build logs and realisations to their store paths, so that these *attachments* are copied and
-//! deleted with the paths. It also announces debug links (`debuginfo/<build id>`) to the cluster. Later runs skip the
-//! uploads in `orphans`, which names each by its cache's `serial` (a local id) and its key in the store.
+//! deleted with the paths. It also *announces* debug links (`debuginfo/<build id>`): it writes them to this node's log,
+//! which all members read. Later runs skip the uploads in `orphans`: build logs without a path, and links that are
+//! announced already. That set names each by its cache's `serial` (a local id) and its key in the store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

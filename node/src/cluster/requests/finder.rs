@@ -63,7 +63,6 @@ pub(crate) struct FinderState {
     missed_holders: BTreeMap<NodeId, u64>,
 }
 
-/// A path record received from a peer.
 struct CachedPeerRecord {
     record: Arc<PathRecord>,
     from: NodeId,
@@ -202,7 +201,8 @@ impl PathFinder {
         holders
     }
 
-    /// Returns whether a holder has a connection (`is_open`) that cannot carry NARs, like an older release via a relay.
+    /// Returns whether a holder has a connection (`is_open`), but none that can carry NARs (`is_connected`). That is
+    /// the case for a member of an older release behind a relay.
     pub(crate) fn is_out_of_reach(&self, nar: &NarHash) -> bool {
         let context = &self.context;
         context
@@ -217,7 +217,7 @@ impl PathFinder {
         !self.filter_responsive(nar, self.holders(nar)).is_empty()
     }
 
-    /// Returns the holders that are worth dialing in a cluster too large for a full mesh, paused and Wi-Fi ones last.
+    /// Returns the holders to dial in a cluster too large for a full mesh. Those on Wi-Fi or in `share pause` go last.
     /// Each node ranks them in its own fixed order, so a closure needs few connections, and the load is spread.
     pub(crate) fn holders_to_dial(&self, nar: &NarHash) -> Vec<NodeId> {
         let context = &self.context;

@@ -1,5 +1,6 @@
-//! Queries other members for which paths belong to private caches, and replies to such queries. A node cannot tell that
-//! itself while it has not read the cluster's records yet, or is still missing the key that decrypts a private cache's.
+//! Queries other members for which paths and signing keys belong to private caches, and replies to such queries. A push
+//! to a public cache uses this to omit private paths. A node cannot tell by itself while it has not read the cluster's
+//! records yet, or is still missing the key that decrypts the records of a private cache.
 //!
 //! A path is named only to a *trusted* member, one that may read everything that the requester may. A reply covers only
 //! the caches that the requester may read, so a member without that right learns nothing from it.

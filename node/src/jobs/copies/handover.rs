@@ -150,7 +150,8 @@ fn find_handover_candidates(
     let context = &promises.context;
     let capacity = &promises.capacity;
     let store = &context.local.store;
-    // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them.
+    // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them. A
+    // *standalone* node, with neither a bucket nor another member, evicts without any handover.
     let can_wait = promises.bucket_copies.is_bucket_unreachable() && !capacity.is_push_waiting();
     if can_wait || is_standalone(context) || context.connected().is_empty() {
         return Ok(None);
@@ -213,7 +214,7 @@ pub(super) async fn hand_over_batch(
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
-    // While a path is marked, this node confirms it to nobody, so that two full members cannot rely on each other.
+    // Until `end_handover`, this node confirms these paths to nobody, so two full members cannot rely on each other.
     let versions = promises.begin_handover(id, versions);
     let requester = PromiseRequester::new(Arc::clone(responder), id, goal);
     let searches = requester.search(&versions).await;

@@ -46,7 +46,8 @@ impl ReplicationMonitor {
         }
     }
 
-    /// Counts if the schedule says so, and then starts a repair. Other jobs hasten both by requesting a `Copies` sweep.
+    /// Counts if the schedule says so, and then starts a repair. Other jobs hasten both by requesting a `Copies`
+    /// *sweep*, which means a scan of all paths for their number of copies.
     pub(super) async fn run_if_due(&mut self) {
         let members = self.promises.context.view.with_directory(lasting_members);
         self.schedule.set_members(members);
@@ -109,14 +110,14 @@ impl ReplicationMonitor {
         let (done, result) = oneshot::channel();
         let repair = self.repair.clone();
         self.tasks.spawn(async move {
-            // The node may be stopping.
+            // Nobody receives the result if the node is stopping.
             let _ = done.send(repair.run(paths).await);
         });
         self.running_repair = Some(result);
     }
 }
 
-/// Returns the members that can keep copies: those whose presence record says that they are not short-lived CI jobs.
+/// Returns the members that can keep copies: those whose own record (`presence`) says that they are not CI jobs.
 fn lasting_members(directory: &Directory) -> BTreeSet<NodeId> {
     directory
         .current_members()

@@ -1,7 +1,8 @@
 //! Frees a CI job's disk of *pulled* paths: those that Nix has fetched from a cache other than the job's own.
 //!
 //! The job pushes them along with the outputs that refer to them, and needs to store them only until members have
-//! *promised* to keep them. Eviction only drops a path. A collection frees its bytes, by rewriting the pack files.
+//! *promised* to keep them. Eviction only drops a path. Garbage collection then frees its bytes, by rewriting the
+//! *packs*, the files in which the store bundles chunks of NARs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

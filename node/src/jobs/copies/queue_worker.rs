@@ -1,5 +1,6 @@
-//! Takes changed paths from the queue, and has the planner compare each with the cluster's *directory* of paths. The
-//! planner executes the local [`PathAction`]s itself. This worker executes those that need other members.
+//! Takes changed paths from a queue. The *planner* compares each with the cluster's *directory* of paths, and chooses
+//! [`PathAction`]s. It executes the local ones itself. This worker executes the others, which need members to *promise*
+//! (commit) to keep a path, or to send data.
 //!
 //! A *rival* is a version of a path (the same path with another NAR) that wins over the stored one. *Attachments* are a
 //! path's build log and realisations. A *sweep* is a scan of all paths, which finds the work that is not in the queue.

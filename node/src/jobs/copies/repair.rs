@@ -1,4 +1,4 @@
-//! Requests more copies from members for the paths that a count has found with too few.
+//! Requests more copies from members for the paths that have too few. Such a run is called a *repair*.
 //!
 //! A member replies only once it has started the downloads, which paces the repair. It replies `Working` until it has
 //! the path, and then *promises* to keep it. A *search* collects the replies for one path. A *server* is a member that
@@ -27,7 +27,7 @@ use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::copies::shortfalls::{PathsByCache, SOLE_MAX, sole_paths};
 
-/// Runs repairs. The replication monitor starts one after a count, and the node runs a short one before it stops.
+/// Runs repairs. The replication monitor starts one after it has counted copies, and a stopping node runs a short one.
 #[derive(Clone)]
 pub(crate) struct CopyRepair {
     pub(super) planner: Arc<PathPlanner>,
@@ -83,7 +83,8 @@ impl CopyRepair {
         PromiseRequester::new(Arc::clone(&self.responder), id, SearchReason::Repair)
     }
 
-    /// Plans paths and requests their copies, leaving other actions to the queue. Returns whether any is in transfer.
+    /// Has the planner decide anew what each path needs, and requests the missing copies. Its other decisions are left
+    /// to the queue of changed paths. Returns whether any path is in transfer.
     async fn request(
         &self,
         id: CacheId,

@@ -1,5 +1,5 @@
-//! Runs the periodic scans of all paths: the [`StoreReconciler`] finds stored paths that differ from what the members'
-//! logs say, and the [`ReplicationMonitor`] finds paths with too few copies.
+//! Runs the periodic scans of all paths. A *sweep* by the [`StoreReconciler`] finds stored paths that differ from the
+//! members' *logs* (their replicated lists of changes), and the [`ReplicationMonitor`] finds paths with too few copies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ pub(super) struct PathScanWorker {
     planner: Arc<PathPlanner>,
     sweeper: StoreReconciler,
     monitor: ReplicationMonitor,
-    /// Whether the first step has run. It waits for this node's log, and completes the removals of older releases.
+    /// Whether the first step has run. That step waits until this node's queued records are written, and completes the
+    /// removals of paths that members of older releases have left unfinished.
     has_started: bool,
 }
 

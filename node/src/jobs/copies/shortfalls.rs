@@ -62,7 +62,7 @@ pub(crate) fn find_shortfalls(promises: &PromiseLedger) -> ShortfallSummary {
     shortfalls
 }
 
-/// Samples the pushes that are only here or on no server, without those that the bucket or an upstream has.
+/// Samples, for `status`, the pushes that are only here or on no server, except those in the bucket or an upstream.
 fn sample_unreplicated_pushes(
     context: &ClusterContext,
     copies: &SoleCopyFinder<'_>,
@@ -110,7 +110,6 @@ pub(super) fn sole_paths(promises: &PromiseLedger) -> PathsByCache {
     paths
 }
 
-/// A path version with a shortfall.
 struct FoundShortfall {
     cache: CacheId,
     version: PathVersion,

@@ -25,8 +25,8 @@ use crate::local::LocalNode;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 
-/// Expires paths, then collects garbage. Also returns the paths that have expired, or would in a dry run. With
-/// `by_turn`, it leaves work on shared caches to the member whose turn it is.
+/// Expires the paths unused for their retention period, then collects garbage. Also returns the paths that expire. With
+/// `by_turn`, it skips work that one member does for the whole cluster, unless that member is currently this node.
 ///
 /// **Errors**: the store or the log has failed. The work that was finished before the error stays consistent.
 pub(crate) async fn run_collection(

@@ -1,7 +1,7 @@
 //! Removes the logs of CI jobs that have ended. A *log* is a member's signed list of changes, of which every member has
 //! a copy. Each job joins as a temporary member, so these logs would pile up. An administrator first *repeats* the
-//! job's records that still apply in its own log, and then writes a `Forget` record that makes all members drop the
-//! job's.
+//! job's records that still apply, by copying them to its own log. It then writes a `Forget` record, signed with the
+//! *cluster key* that only administrators have, which makes all members drop the job's log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +60,7 @@ pub(super) async fn forget_ended_ci_jobs(
         .await
 }
 
+/// Lists the disconnected jobs whose logs are due to be dropped. It lists none if it is another administrator's turn.
 fn due_ci_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeId> {
     let context = &cluster.context;
     let view = &context.view;
