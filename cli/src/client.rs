@@ -141,7 +141,6 @@ impl Client {
         &self.endpoint
     }
 
-    /// The token that this client sends.
     pub(crate) fn token_text(&self) -> Option<&str> {
         let BearerToken(header) = self.token.as_ref()?;
         header.to_str().ok()?.strip_prefix("Bearer ")

@@ -266,7 +266,7 @@ pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &NixSettings) -> Ve
     trusted.map(notice).collect()
 }
 
-/// Whether a tenant's cache is the caller's own. A token with rights on any cache of the team is not a tenant's.
+/// Whether a tenant's cache is the caller's own: the caller's token has rights on it, and on no cache of the team.
 fn is_callers_cache(about: &NodeSummary, cache: &CacheView) -> bool {
     let mut granted = about.caches.iter().filter(|cache| cache.rights.has_any());
     granted.clone().all(|cache| cache.view.tenant) && granted.any(|own| own.view == *cache)
@@ -316,7 +316,7 @@ pub(crate) fn unused_private_caches(
     unused.map(notice).collect()
 }
 
-/// Prints the warnings and errors with which other commands end. Skips caches that the caller has reported on itself.
+/// Runs a short check at the end of `use` or `join`, and prints its warnings and errors. Skips `is_reported` caches.
 pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
     // A node of an older version has no such route.
     if let Ok(about) = client.about().await {

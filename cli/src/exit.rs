@@ -100,6 +100,7 @@ pub(crate) enum CliError {
     },
     #[error("not confirmed; nothing was changed")]
     NotConfirmed,
+    /// A *ticket*, the password for joining a cluster, is malformed.
     #[error("{0}")]
     Ticket(String),
     #[error("this node is in cluster \"{0}\", and the ticket is for another one")]

@@ -126,7 +126,7 @@ pub(crate) fn pending_key_updates(scope: ConfScope, node: &NodeCaches) -> Result
 }
 
 /// Updates the caches and keys in this user's nix.conf after the node has joined or left a cluster. Root also updates
-/// the system's, or on NixOS and nix-darwin the file that it includes. For others, `doctor` names that command.
+/// the system's, or on NixOS and nix-darwin the file that it includes. Other users learn from `doctor` how to do that.
 pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -> Result<()> {
     let mut scopes = Vec::new();
     scopes.extend(home::nix_conf().map(ConfScope::User));

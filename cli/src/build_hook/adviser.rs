@@ -129,7 +129,7 @@ impl BuildAdviser {
         }
 
         let claim = self.when_to_claim(request, &outputs);
-        let advice = self.command().and_then(|command| {
+        let advice = self.calling_nix().and_then(|command| {
             let request = BuildAdviceRequest {
                 command,
                 outputs: outputs.clone(),
@@ -148,9 +148,9 @@ impl BuildAdviser {
         result
     }
 
-    /// Decides when to claim a build. Small builds that bypass the hook can take the free slot again and again, so a
-    /// claim could block members in vain. The count of builds ahead may be too high, and a late claim risks a duplicate
-    /// build. So the count is used only for a build that Nix has already failed to give a slot.
+    /// Decides when to claim a build. Normally that is at once, since a late claim risks a duplicate build. But builds
+    /// that bypass the hook can take the free slot again and again, and members would then wait in vain. So if Nix has
+    /// already denied this build a slot, and the builds ahead of it may fill all slots, it is claimed only once begun.
     fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> ClaimTrigger {
         if !self.running.was_passed_over(&request.derivation) {
             return ClaimTrigger::Now;
@@ -257,15 +257,15 @@ impl BuildAdviser {
     fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<OfferedOutputs>> {
         let report = BuildHookReport {
             events: std::mem::take(&mut self.events),
-            command: self.command()?,
+            command: self.calling_nix()?,
             running: self.running.claimed_builds(),
             waiting,
         };
         self.call(async |client| client.report_builds(&report).await.ok())
     }
 
-    /// Tells which caches this Nix trusts and pushes to, so that the node knows whose builds it can use and share.
-    fn command(&mut self) -> Option<CallingNixProcess> {
+    /// Describes which caches this Nix trusts and pushes to, so that the node knows whose builds it can use and share.
+    fn calling_nix(&mut self) -> Option<CallingNixProcess> {
         if self.command.is_none() {
             let caches = self.call(async |client| client.caches().await.ok())?;
             let is_used = |cache: &CacheView| {
@@ -274,7 +274,7 @@ impl BuildAdviser {
             };
             let filter = push_filter();
             let mut pushes_to = pushed_cache(&self.settings);
-            // The builds of an `exec` for a private cache are kept from the service's pusher.
+            // Under `attic-node exec` for a private cache, the builds are kept out of the machine's automatic pushes.
             if hook::is_exclusive(&self.settings) {
                 pushes_to = None;
             }

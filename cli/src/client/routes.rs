@@ -50,7 +50,7 @@ use serde_json::Value;
 
 use super::{ApiRequest, BytesWritten, Client, ClientError, Result};
 
-/// Routes about the node itself.
+/// Routes about the node itself. *Sharing* lets other members fetch from this machine's Nix store without a push.
 impl Client {
     pub(crate) async fn status(&self) -> Result<NodeStatus> {
         self.get("status").await?.json()
@@ -166,7 +166,7 @@ impl Client {
     }
 }
 
-/// Routes about caches. The names of caches and pins need no escaping in a URL.
+/// Routes about caches and their *pins*, names that protect a path from removal. Neither name needs escaping in a URL.
 impl Client {
     pub(crate) async fn caches(&self) -> Result<Vec<CacheView>> {
         self.get("caches").await?.json()
@@ -345,7 +345,7 @@ impl Client {
         self.call(call).await.map(drop)
     }
 
-    /// Tells the node which builds belong to an `exec`, so that the machine's automatic pusher leaves them out.
+    /// Names the builds that `attic-node exec` pushes to a private cache, so that automatic pushes leave them out.
     pub(crate) async fn reserve(&self, reservations: &PrivateBuildReservation) -> Result<()> {
         let call = ApiRequest::post("queue/reservations", reservations).fail_fast();
         self.call(call).await.map(drop)
@@ -435,7 +435,8 @@ impl Client {
     }
 }
 
-/// Routes about the cluster and its bucket.
+/// Routes about the cluster and its S3 bucket. A *ticket* is a password for joining, and a path is *durable* once it is
+/// in the bucket. To *refound* moves all caches into a new cluster with new keys, and to *adopt* switches buckets.
 impl Client {
     pub(crate) async fn cluster(&self) -> Result<ClusterView> {
         self.get("cluster").await?.json()
@@ -664,7 +665,7 @@ fn put_object(cache: &CacheName, name: &str) -> ApiRequest {
     }
 }
 
-/// With a `hint`, the node also looks for the chunks in that path of its own Nix store.
+/// Builds the query for missing chunks. With a `hint`, the node also looks for them in that path of its own Nix store.
 fn missing(session: &str, hint: Option<&StorePath>, body: Vec<u8>) -> ApiRequest {
     let mut route = format!("push/{session}/missing");
     if let Some(path) = hint {

@@ -1,5 +1,5 @@
 //! `build-once on | off | status`: adds a build hook to the system's nix.conf, or removes it. With the hook, Nix waits
-//! for a build that another cluster member is running, and fetches the result.
+//! for a build that another cluster member is running, and fetches the result. `set` makes the change to nix.conf.
 
 use serde_json::json;
 
@@ -23,6 +23,7 @@ pub(super) async fn run(context: &Context, subcommand: BuildOnceCommand) -> Resu
         BuildOnceCommand::Off { dry_run } => (false, dry_run),
     };
     let scope = service::scope();
+    // On NixOS and nix-darwin, nix.conf is generated and cannot be edited.
     if matches!(scope, ConfScope::Generated) {
         return Err(CliError::Incomplete(format!(
             "this system is built from a configuration: set services.attic-node.buildOnce = {is_on} there, and rebuild"

@@ -45,8 +45,8 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
         return Ok(());
     };
     let context = job.context(ui);
-    // The observer prints text and not JSON, and reports each failure as it happens.
     let args = job.send_args();
+    // The observer prints text and not JSON, and reports each failure as it happens.
     let observer = new_observer(ui, false, false);
     let mut pusher = job.batch_pusher(&context, &args, observer)?;
     // The run holds the job's queue, and the mark is the state of Nix's database when the job started.

@@ -26,6 +26,7 @@ pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
     let changes = ChangeReporter::as_root(&context.ui, false)?;
     let started = Instant::now();
     let mut connected = None;
+    // The node's list of caches and keys as it was last written to nix.conf, so that only a change causes an edit.
     let mut applied = None;
     loop {
         // The client talks only to the process that holds the service's data directory.

@@ -5,7 +5,8 @@
 //! which a service sends them. `build_hook` makes Nix wait for a member that runs the same build ("build once"). To
 //! *share* is to offer the Nix store to members, and a *ticket* is the password for joining a cluster.
 //!
-//! `rights` and `questions` check and ask before the first change, and `summary` prints the result.
+//! `rights` and `questions` check and ask before the first change, and `summary` prints the result. `follows` is the
+//! answer to whether Nix should also trust the public caches that the cluster gains later.
 
 use std::env;
 use std::path::{Path, PathBuf};

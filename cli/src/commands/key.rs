@@ -1,4 +1,5 @@
-//! `key show | import | rotate | retire`: manages the signing keys of a cache.
+//! `key show | import | rotate | retire`: manages the signing keys of a cache, and then prints its public keys.
+//! `import` and `rotate` replace the current key. The old one stays valid until `--keep-old` runs out or it is retired.
 
 use attic_node_core::api::{KeyImport, KeyRetire, KeyRotate};
 

@@ -1,4 +1,4 @@
-//! `login`: stores, lists and removes the addresses and tokens of remote nodes.
+//! `login`: stores, lists and removes *logins*: a remote node's address and token, under the NAME of `NAME:CACHE`.
 
 use std::path::{self, Path};
 

@@ -147,7 +147,7 @@ async fn reset_backlog(queue: &PushQueue, refusal: Option<String>) -> Result<()>
     .await?
 }
 
-/// Pushes the currently queued paths.
+/// Pushes the currently queued paths. `--wait` adds retries, and `--wait=copied` waits until they are with the team.
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     rerun_as_queue_owner(&PushQueue::new(context.queue_dir(&args.run.queue)?))?;
     let queue = open_queue(context, &args.run.queue)?;

@@ -16,7 +16,7 @@ pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
     let mut node = RunningNode::start(&context).await?;
     node.print_welcome(&context.ui)?;
     node.print_addresses(&context.ui);
-    // `decide` may wait for the user's answer, and a signal must stop the node during that wait too.
+    // `ask_and_set` may wait for the user's answer, and a signal must stop the node during that wait too.
     tokio::select! {
         decided = sharing::ask_and_set(&context, args.share) => if let Err(error) = decided {
             node.stop().await?;

@@ -196,7 +196,8 @@ impl NixConfTarget {
     }
 }
 
-/// Adds the lines and the token; without a token for Nix, changes nothing. `as_root` is the sudo command for hints.
+/// Adds the lines and the token to a copy of the machine's setup (`desired`), and applies the difference. Changes
+/// nothing if a private cache gets no token for Nix. `as_root` is the sudo command for hints.
 async fn add_cache(
     changes: ChangeReporter<'_>,
     client: &Client,
@@ -210,6 +211,7 @@ async fn add_cache(
         NixConfTarget::AddTo(ConfScope::Generated) if !geteuid().is_root() => return Ok(()),
         NixConfTarget::AddTo(scope) => scope.clone(),
         NixConfTarget::AlreadyIn(_) if cache.public => return Ok(()),
+        // Only the token is missing, and this scope edits no nix.conf.
         NixConfTarget::AlreadyIn(_) => ConfScope::Generated,
     };
     let machine = LockedMachine::lock(changes, scope.clone())?;

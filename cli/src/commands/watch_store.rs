@@ -308,7 +308,6 @@ const NOT_LOCAL: &str =
     "Nix's store has no directory on this machine to watch: name a local one with --store";
 /// Idle time that ends a burst, as in the `watch-store` of attic, the cache server that this program can replace.
 const IDLE_MAX: Duration = Duration::from_secs(2);
-/// Maximum duration of a burst.
 const BURST_MAX: Duration = Duration::from_secs(10);
 /// Backlog limit, about 10 MiB. Further paths are found by scanning the store once the backlog has shrunk.
 const WAITING_MAX: usize = 50_000;

@@ -22,6 +22,7 @@ pub(crate) fn check_settings() -> Option<Problem> {
         let title = "Nix fails every build, as its build hook is missing";
         return Some(Error.of(title, script, hint()));
     }
+    // If the daemon gets the hook through an environment variable, it does not matter that it ignores nix.conf's line.
     let is_ignored = !build_hook::has_variable()
         && matches!(service::scope(), ConfScope::System(_))
         && NixSettings::of_system()

@@ -1,4 +1,4 @@
-//! Checks whether the lines for a cache in a nix.conf take effect, and prints what to do if they do not.
+//! For `use` and `join`: checks whether a cache's lines in a nix.conf take effect, and otherwise prints what to do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,4 +1,5 @@
 //! The checks of `doctor` for this machine: proxy variables, free space in the Nix store, and the service's setup.
+//! *The service* is the node that `install` has set up, or that *the module* for NixOS or nix-darwin has.
 
 use std::env;
 
@@ -51,7 +52,8 @@ pub(super) fn check_store_disk() -> Option<Problem> {
     (free < 256 << 20).then(|| Warning.of(title, detail, "Run `nix-collect-garbage`."))
 }
 
-/// Finds a module's settings that Nix does not read, abandoned data directories, and globs written as regexes.
+/// Finds settings of the module that Nix does not read, abandoned data directories, and `--exclude` globs that look
+/// like regular expressions.
 pub(super) fn service_problems() -> Vec<Problem> {
     let mut problems = Vec::new();
     if let Some(command) = service::missing_include() {

@@ -268,7 +268,8 @@ impl NixPlanCheck<'_> {
     }
 }
 
-/// Reports a cache that the daemon does not list, if it distrusts this user, as its ignoring of `netrc-file` shows.
+/// Reports a cache that only the user's settings list, if the daemon does not trust this user. The sign of that is that
+/// the daemon ignores the user's `netrc-file`, a setting that only trusted users may change.
 fn unknown_to_daemon(cache: &CacheView, url: &str) -> Option<Problem> {
     let system = NixSettings::of_conf_dir("/etc/nix").ok()?;
     let is_allowed = system.has_substituter(url)

@@ -3,7 +3,8 @@
 //! The node *serves* a path if Nix can fetch it there. A member *offers* a path straight from its Nix store, without a
 //! push; a *holder* stores a pushed copy. Each cache returns a [`PathDiagnosis`], with the offers of the node's machine
 //! (`own_store`) and of the members (`stores`). *Findings* are the lines printed as passed checks. *Here* means in the
-//! local Nix store. Reading a path *renews* it, which delays its expiry, so a dry run avoids that.
+//! local Nix store. Reading a path *renews* it, which delays its expiry, so a dry run avoids that. A path is *withheld*
+//! if a Nix store has it but does not offer it. A *guest* is a local user who reaches the node without a token.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -126,7 +127,8 @@ impl<'a> PathDiagnoser<'a> {
         Ok((findings, problems))
     }
 
-    /// Reports a local path whose closure is not "with the team": it is unavailable while all laptops are turned off.
+    /// Reports a local build that is not "with the team" yet. It is once the S3 bucket or a *server* (a member that
+    /// keeps every path) has its closure. If there is no other server, any other member will do.
     async fn check_only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
         if !is_here(path) || !self.client.is_on_this_machine() {
             return None;

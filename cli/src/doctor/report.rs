@@ -1,5 +1,6 @@
 //! Runs the checks of `doctor`, and collects and prints their results. `install` ends with the same report.
-//! A *tenant* is a remote user outside the team, who has caches on the node but cannot change its setup.
+//! A *tenant* is a remote user outside the team, who has caches on the node but cannot change its setup. `about` is the
+//! node's description of itself, `viewer` is a read-only client, and `shell` fits the commands in hints to this user.
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};

@@ -2,6 +2,7 @@
 //!
 //! A job pushes either to a remote node or to a temporary node of its own, which has joined the cluster. Its state is
 //! on disk: `job.run()` is the queue of its builds, and `job.pusher()` and `job.node()` are its background processes.
+//! `job.mark` is the state of Nix's database at its start, and `job.identity` tells it from other jobs on the machine.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -129,6 +129,7 @@ pub(super) fn add(
     }
 }
 
+/// Undoes `add`. The job's `url` is saved just before `add` runs, so a job without one has changed no settings.
 pub(super) fn remove(ui: &Ui, job: &CiJob) -> Result<()> {
     let Some(url) = &job.url else {
         return Ok(());
@@ -137,7 +138,7 @@ pub(super) fn remove(ui: &Ui, job: &CiJob) -> Result<()> {
     let mut desired = machine.setup();
     desired.end_job();
     if job.mark.is_none() {
-        // Only older versions wrote no `mark`. They stored a job's settings together with the machine's own.
+        // A job record without a `mark` is from an older version, which mixed a job's settings with the machine's own.
         desired.unuse_cache(&job.cache, url);
         desired.push_hook = HookState::default();
         let data_dir = job.global_args().data_dir;

@@ -17,7 +17,7 @@ pub(super) struct ImportReport<'a> {
     pub(super) imported: u64,
     /// Paths that the source has, in the caches that were begun so far.
     source_paths: u64,
-    /// Paths that were already cached.
+    /// Paths that the node's cache had already.
     pub(super) cached: u64,
     /// Paths that are skipped because somebody has removed them from the node's cache, with `rm` or `quarantine`.
     removed: u64,
@@ -38,6 +38,7 @@ impl<'a> ImportReport<'a> {
         }
     }
 
+    /// Announces the next cache. `status` is a word for the user that says whether the node had that cache before.
     pub(super) fn begin_cache(
         &mut self,
         cache: &CacheName,

@@ -1,7 +1,7 @@
 //! The output of `status` for a terminal: a headline, the problems, and the fields, with the most important first.
 //!
 //! `own_builds` would be lost with this machine, and `stayed_builds` were kept from pushes by `--packages-only`. A path
-//! is *durable* once it is in the cluster's S3 bucket.
+//! is *durable* once it is in the cluster's S3 bucket, and an *upstream* is an external cache that the node reads.
 
 use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::sharing::ShareState;
@@ -125,6 +125,7 @@ fn source_fields(status: &NodeStatus, now: u64) -> Vec<StatusField> {
     fields
 }
 
+/// Shows whether members may fetch from the Nix store, and whether Nix waits for their builds ("build once").
 fn sharing_fields(ui: &Ui, snapshot: &StatusSnapshot) -> Vec<StatusField> {
     let (nix_store, builds) = (&snapshot.status.nix_store, &snapshot.status.builds);
     let mut fields = Vec::new();

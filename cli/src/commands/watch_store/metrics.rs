@@ -12,7 +12,6 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::ui::Ui;
 
-/// Writes the metrics file periodically.
 pub(super) struct MetricsFileWriter {
     file: PathBuf,
     cache: CacheName,
