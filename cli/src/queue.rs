@@ -125,7 +125,7 @@ impl PushQueue {
         for _ in 0..OPENS_MAX {
             let open = private_file().append(true).open(&path);
             let mut file = open.map_err(failed("open", &path))?;
-            if !is_locked(file.try_lock_shared(), &path)? {
+            if !got_lock(file.try_lock_shared(), &path)? {
                 continue;
             }
             let metadata = file.metadata().map_err(failed("read", &path))?;
@@ -186,7 +186,7 @@ impl PushQueue {
     pub(crate) fn try_lock(&self) -> Result<Option<LockedQueue>, QueueError> {
         let path = self.dir.join(LOCK_FILE);
         let lock = private_file().open(&path).map_err(failed("open", &path))?;
-        if !is_locked(lock.try_lock(), &path)? {
+        if !got_lock(lock.try_lock(), &path)? {
             return Ok(None);
         }
         let mut locked = LockedQueue {
@@ -217,7 +217,7 @@ impl PushQueue {
         let file = File::open(&taken).map_err(failed("open", &taken))?;
         // Hooks that opened it before it was renamed may still write to it.
         for _ in 0..WAITS_MAX {
-            if is_locked(file.try_lock(), &taken)? {
+            if got_lock(file.try_lock(), &taken)? {
                 return read_records(&taken, backlog);
             }
             thread::sleep(WAIT);
@@ -283,8 +283,7 @@ fn private_file() -> OpenOptions {
     options
 }
 
-/// Whether an attempt to lock a file has succeeded.
-fn is_locked(attempt: Result<(), TryLockError>, path: &Path) -> Result<bool, QueueError> {
+fn got_lock(attempt: Result<(), TryLockError>, path: &Path) -> Result<bool, QueueError> {
     match attempt {
         Err(TryLockError::Error(source)) => Err(failed("lock", path)(source)),
         attempt => Ok(attempt.is_ok()),

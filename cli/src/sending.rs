@@ -1,5 +1,6 @@
 //! Code shared by all commands that push: turns their options into a plan, and prints reports and warnings about it.
-//! A *plan* is the decision, made with the node, on which paths to send. An *upstream* is another cache that Nix uses.
+//! A *plan* is the decision, made with the *node* (the cache server), on which paths to send. An *upstream* is another
+//! cache that Nix uses. A *private* cache needs a token to read, so its paths must not reach a public one by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

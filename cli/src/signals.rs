@@ -1,4 +1,4 @@
-//! Handles the signals that stop a command: SIGINT, SIGTERM and SIGHUP.
+//! Lets a command stop in an orderly way on SIGINT or SIGTERM. Commands that also handle SIGHUP call `hangups`.
 
 use std::fs;
 

@@ -8,7 +8,8 @@ use attic_node_core::nix_conf::syntax::lines;
 use crate::machine::offline;
 use crate::nix_conf::{KEYS_SETTING, NixConf, SettingsBlockKind, Substituter, URLS_SETTING};
 
-/// Writes the defaults, which stay as long as any cache does. `is_offline` also turns Nix's use of cache.nixos.org off.
+/// Writes our default settings (a short time for which Nix remembers a miss), which stay as long as any cache does.
+/// `is_offline` also empties `substituters`, since the node (the cache server) then queries cache.nixos.org for Nix.
 pub(super) fn set_defaults(conf: &mut NixConf, is_offline: bool) {
     conf.set_settings(&OLD_DEFAULTS, None);
     let has_caches = !conf.caches().is_empty();
@@ -50,7 +51,7 @@ pub(super) fn set_job_caches(conf: &mut NixConf, caches: &[Substituter]) {
     let mut text: String = caches.iter().map(Substituter::nix_conf_lines).collect();
     // Otherwise Nix before 2.32 fails all builds once the job's node has been killed.
     text += "fallback = true\n";
-    conf.set_last_settings(&JOB, &text.replace('\n', &format!(" {OF_JOB}\n")));
+    conf.set_last_settings(&JOB, &text.replace('\n', &format!(" {JOB_TAG}\n")));
 }
 
 /// In container images nix.conf is a link, which we replace by a file. This is its target, for restoring the link.
@@ -90,10 +91,10 @@ const OLD_DEFAULTS: SettingsBlockKind = SettingsBlockKind {
         .contains(&line)
     },
 };
-const OF_JOB: &str = "# until `attic-node ci finish`";
+const JOB_TAG: &str = "# until `attic-node ci finish`";
 const JOB: SettingsBlockKind = SettingsBlockKind {
     name: "(cache of a job)",
-    is_ours: |line| line.ends_with(OF_JOB),
+    is_ours: |line| line.ends_with(JOB_TAG),
 };
 const WAS_LINK: &str = "# This file was a link to ";
 const LINK: SettingsBlockKind = SettingsBlockKind {

@@ -1,5 +1,5 @@
 //! Works out how this machine's Nix can be made to call the build hook of `build-once`, and whether it does.
-//! That hook makes Nix wait while another member runs the same build, and otherwise relays to Nix's own build hook.
+//! That hook makes Nix wait while another machine of the cluster runs the same build, or else relays to Nix's own hook.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -82,7 +82,7 @@ pub(super) fn drop_in(script: &Path) -> String {
     format!("# {SIGNATURE}\n[Service]\nEnvironment=\"NIX_CONFIG={SETTING} = {script}\"\n")
 }
 
-/// Whether Nix is set to call the hook. `doctor` finds out whether it does.
+/// Whether Nix is set to call the hook. Only the command `attic-node doctor` tests whether Nix really calls it.
 pub(crate) fn is_on() -> bool {
     script_in_use().is_some() || has_variable()
 }

@@ -1,5 +1,6 @@
 //! A node's caches with their URLs and keys, and how a machine's Nix settings are updated to match them.
-//! The methods edit a [`MachineSetup`], which describes nix.conf. A *shared* cache belongs to the whole cluster.
+//! A *node* is a cache server, and a *shared* cache is common to all nodes of its cluster. The methods only edit a
+//! [`MachineSetup`], the desired contents of nix.conf, which the caller then applies.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -49,7 +50,7 @@ impl NodeCaches {
         Ok(Self::new(admin.endpoint(), &admin.caches().await?, true))
     }
 
-    /// The caches that the caller of `about` may see.
+    /// Takes the caches from a node's description of itself. It lists all of them only for the admin token.
     pub(crate) fn of(endpoint: &Endpoint, about: &NodeSummary) -> Self {
         let views = about.caches.iter().map(|cache| &cache.view);
         Self::new(endpoint, views, about.admin)
@@ -90,8 +91,8 @@ impl NodeCaches {
 
     /// Gives the caches in use their current keys, and drops those that were destroyed.
     ///
-    /// Lines with another address are recognised by their keys. They move to this node if `is_abandoned` is true for
-    /// their URL, as it is after a change of `http.listen`.
+    /// A cache that nix.conf has at another address is recognised by its keys. It gets this node's URL if nothing
+    /// listens at the old one (`is_abandoned`), as after a change of the node's setting `http.listen`.
     pub(crate) fn correct(&self, setup: &mut MachineSetup, is_abandoned: impl Fn(&str) -> bool) {
         for used in setup.caches.clone() {
             let url = &used.substituter.url;
@@ -124,7 +125,7 @@ impl NodeCaches {
                 } else {
                     substituter.url.clone_from(url);
                 }
-                // Another node's lines get our keys only for a shared cache: after `leave`, its keys differ from ours.
+                // Another node's URL gets our keys only for a shared cache: once we leave the cluster, the keys differ.
                 if cache.is_shared || substituter.url != *url {
                     setup.use_cache(&used.name, &substituter);
                 }

@@ -12,12 +12,12 @@ use crate::machine::daemon;
 use crate::nix_conf::NixConf;
 use crate::shell::quote;
 
-/// The settings that a command changes.
+/// Which nix.conf a command changes, and so what else it may set up.
 #[derive(Clone, Debug)]
 pub(crate) enum ConfScope {
     /// The system's nix.conf, with hooks and services.
     System(DaemonConfFile),
-    /// A system whose nix.conf is generated, so that only tokens can change.
+    /// A system whose nix.conf is generated, as on NixOS, so that only the access tokens in Nix's netrc can change.
     Generated,
     /// A file that a generated nix.conf includes, such as [`FOLLOWED_FILE`].
     Included(PathBuf),
@@ -41,7 +41,7 @@ impl ConfScope {
         }
     }
 
-    /// Reads the file without taking the lock. A file that cannot be read counts as missing.
+    /// Reads the file without the lock that commands take to change it. A file that cannot be read counts as missing.
     pub(crate) fn read(&self) -> NixConf {
         NixConf::parse(self.conf_file().and_then(|path| fs::read(path).ok()))
     }

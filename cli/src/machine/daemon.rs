@@ -1,4 +1,5 @@
-//! Finds the Nix daemon, how to restart it, and whether it is busy. It reads its configuration only when it starts.
+//! Finds the Nix daemon, how to restart it, and whether it is busy. The daemon reads nix.conf only when it starts, so
+//! the commands that edit that file restart it, and wait for a moment at which that ends no build.
 
 use std::env;
 use std::fs::{self, File};
@@ -141,7 +142,7 @@ fn is_building() -> bool {
 }
 
 /// Waits until no Nix command is running, and returns whether that happened. It gives up at once during a build, and
-/// otherwise after 12 seconds, which covers the time for which the node itself keeps a connection to the daemon.
+/// otherwise after 12 seconds, which covers the time for which our own cache server stays connected to the daemon.
 ///
 /// **Source**: every process that has the store open shares `big-lock`; see `local-store.cc` of Nix.
 pub(super) fn await_no_commands(changes: ChangeReporter) -> bool {

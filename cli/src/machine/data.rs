@@ -1,4 +1,5 @@
-//! Inspects, creates and removes the service's data directory, which the operator may have put on another disk.
+//! Inspects, creates and removes the data directory of the system service that runs the *node* (the cache server).
+//! It has the node's identity key and cached paths. The operator may move it out of the service's home, `DATA_DIR`.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -24,7 +25,7 @@ pub(super) struct DataDirState {
     pub(super) queue: PathBuf,
     /// Where the data really is, if a setting or a link leads out of [`DATA_DIR`].
     pub(super) moved_to: Option<PathBuf>,
-    /// A directory above `moved_to` that another user owns. The post-build-hook would write its `queue` as that user.
+    /// A directory above `moved_to` that another user owns. The hook would act as that user, and could not queue.
     pub(super) foreign_parent: Option<PathBuf>,
     /// Whether the directory `moved_to` is missing or empty.
     pub(super) is_empty: bool,

@@ -1,4 +1,4 @@
-//! Edits a netrc file so that the edit can be undone byte for byte.
+//! Edits the netrc file from which Nix takes its tokens for private caches, so that edits can be undone byte for byte.
 //!
 //! Our entries have a login name of their own, and come first because curl takes the first entry for a host.
 

@@ -1,4 +1,4 @@
-//! Whether this machine's operator lets Nix use caches that the cluster gains later, and which caches are not new.
+//! Stores the operator's answer at `install` on whether the cluster's future caches go into nix.conf automatically.
 //!
 //! **Shape** of the file: `yes`, `no` or `unasked`, then the caches that have been seen, one on each line. So a cache
 //! that the operator has refused, or removes again, stays out.
@@ -46,6 +46,6 @@ impl NewCachePolicy {
     }
 }
 
-/// This is outside the data directory, so that the node cannot change the answer.
+/// This is outside the cache server's data directory, so that the unprivileged server cannot change the answer.
 pub(super) const DIR: &str = "/var/lib/attic-node-follow";
 pub(super) const FILE: &str = "/var/lib/attic-node-follow/new-caches";

@@ -25,7 +25,7 @@ use crate::machine::system_state::SystemState;
 use crate::machine::{blocks, offline, unit};
 use crate::nix_conf::NixConf;
 
-/// All that a plan depends on.
+/// The snapshot. The *plan*, the list of steps that lead to a desired setup, is computed from it without further I/O.
 pub(super) struct MachineState {
     pub(super) scope: ConfScope,
     pub(super) system: SystemState,

@@ -1,4 +1,5 @@
 //! Computes the ordered steps that take a machine from one [`MachineSetup`] to another. Does no I/O.
+//! A *setup* describes what this program has installed: caches and hooks in nix.conf, tokens, and system services.
 //! `services` plans the units, `netrc` the tokens for private caches, and `nix_conf` the edit of Nix's settings.
 
 use std::path::Path;
@@ -48,7 +49,7 @@ pub(super) fn plan(observed: &MachineState, desired: &MachineSetup) -> Vec<Setup
     steps.extend(netrc::remove(observed, &current, desired));
     steps.extend(record_new_caches(&current, desired));
     steps.extend(services::take_down(observed, &current, desired));
-    // The daemon reads those only when it starts. It is stale if it has missed an earlier change.
+    // The Nix daemon reads its settings only when it starts. It is stale if it has missed an earlier change.
     if let Some(daemon) = &observed.system.daemon
         && (is_changed || daemon.is_stale)
     {

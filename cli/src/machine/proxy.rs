@@ -1,4 +1,5 @@
-//! Finds the proxy variables that Nix may have, even if this process does not have them.
+//! Reads the environment variables of the Nix daemon and of this process's ancestors. The main use is to find out
+//! whether Nix may have an HTTP proxy that this process does not have, before the machine is declared offline.
 
 use std::collections::BTreeMap;
 use std::{env, fs, iter};

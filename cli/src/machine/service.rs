@@ -1,4 +1,5 @@
-//! The paths and accounts of the node's system service, and whether `install`, a package or a Nix module set it up.
+//! The paths and accounts of the system service that runs the *node* (the cache server), and whether `install`, the
+//! Debian package or our NixOS or nix-darwin *module* set it up. The *pusher* is a second service that uploads builds.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -59,7 +60,7 @@ pub(crate) fn is_config(file: &Path) -> bool {
     file == Path::new(CONFIG) || real(file).is_some_and(|file| real(CONFIG.as_ref()) == Some(file))
 }
 
-/// The hint for using a cache under the NixOS or nix-darwin module. It names no key, which would never expire there.
+/// The hint for using a cache under the module. It names no key, since one that is written there is never updated.
 pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
     let option = if is_public {
         "followCaches"

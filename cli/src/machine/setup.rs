@@ -1,5 +1,6 @@
 //! A plain-data description of all that this program has set up on a machine, or is to set up.
-//! A command edits a copy of the current [`MachineSetup`], and `plan` turns the differences into steps.
+//! A command edits a copy of the current [`MachineSetup`], and `plan` turns the differences into steps. The *service*
+//! runs the *node*, this machine's cache server. A *token* is the password with which Nix reads a private cache.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The steps of which a plan for changing the machine consists. `plan` produces them, and `apply` executes them.
+//! The actions by which commands such as `install` set up Nix and the system service of the cache server (the *node*).
+//! The module `plan` computes a list of them without I/O, and `apply` executes it, or only prints it in a dry run.
 
 use std::fmt::{self, Display, Formatter};
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Gathers what a plan must know of the machine besides the contents of its files: daemon, services, users and links.
+//! Gathers the state of the Nix daemon, of our system services, and of their user and links. Together with the contents
+//! of files, it is the input for the *plan*: the list of steps by which a command such as `install` changes a machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -27,7 +28,7 @@ use crate::nix::settings::NixSettings;
 pub(super) struct SystemState {
     /// `None` unless a Nix daemon is running.
     pub(super) daemon: Option<DaemonState>,
-    /// The files from which Nix takes tokens, or would if they were named.
+    /// The netrc files from which Nix takes tokens for private caches, or would if its settings named them.
     pub(super) netrcs: Vec<NetrcFile>,
     pub(super) is_determinate_config_generated: bool,
     /// Whether Nix's `allowed-users` leaves the services out.

@@ -1,5 +1,5 @@
-//! Queries Nix's database for the paths that were built after a checkpoint (a *mark*), so that `exec` and CI jobs also
-//! push the builds that no hook has reported. All functions block.
+//! Queries Nix's database for the paths that were built after a checkpoint (a *mark*). CI jobs and `attic-node exec`,
+//! which pushes what a command builds, thus also find builds that no post-build-hook has reported. All functions block.
 //!
 //! **Source**: `schema.sql` of Nix, whose ids only grow, and `registerOutputs`, which marks local builds as `ultimate`.
 

@@ -10,7 +10,7 @@ use attic_store::store_path::StorePath;
 /// A progress event. Each path gets exactly one of `Pushed`, `Cached`, `Upstream`, `Excluded` and `Failed`.
 #[derive(Debug)]
 pub enum PushEvent<'a> {
-    /// How far the upload is, and the first path that it has not finished. Emitted twice a second, if the observer
+    /// How far the upload is, and a path that it is working on. Emitted twice a second, if the observer
     /// [requests it](PushObserver::shows_progress).
     Progress(PushProgress, Option<&'a StorePath>),
     /// The upload has ended. The node has accepted this many bytes of chunks, compressed as they were sent.

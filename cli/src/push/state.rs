@@ -25,7 +25,7 @@ struct PushStateInner {
 }
 
 impl PushState {
-    /// Marks the paths `failed_earlier` as already failed, without listing them in `failures`.
+    /// Starts with paths that have failed before this upload. They block their referrers, but `failures` omits them.
     pub(super) fn with_failed(failed_earlier: BTreeSet<StorePath>) -> Self {
         let state = Self::default();
         state.lock().failed_names = failed_earlier;
@@ -71,7 +71,7 @@ impl PushState {
         self.lock().stop_reason.get_or_insert(reason);
     }
 
-    /// Stops the push because the node is full. Fully uploaded paths are still committed.
+    /// Stops the push because the node (the cache server) is full. Fully uploaded paths are still committed.
     pub(super) fn stop_as_full(&self, reason: String) {
         let mut state = self.lock();
         state.stop_reason.get_or_insert(reason);

@@ -228,7 +228,7 @@ impl BatchUploader {
         uploads: &mut [PathUpload],
     ) -> Result<(), RoundError> {
         let mut sending = JoinSet::new();
-        let transferred = self.transfer_by(&mut sending, session, todo, uploads).await;
+        let transferred = self.send_chunks(&mut sending, session, todo, uploads).await;
         match transferred {
             Err(RoundError::SessionLost) => Err(cause_of_loss(sending).await),
             Err(RoundError::Client(error)) if is_full(&error) => {
@@ -243,7 +243,7 @@ impl BatchUploader {
 
     /// Implements `transfer`. For each window, it queries the node and spawns a task that sends the missing chunks. On
     /// failure, the requests in flight remain in `sending`.
-    async fn transfer_by(
+    async fn send_chunks(
         self: &Arc<Self>,
         sending: &mut JoinSet<Result<(), RoundError>>,
         session: &Arc<UploadSession>,

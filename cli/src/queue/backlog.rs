@@ -1,4 +1,4 @@
-//! Tracks paths waiting to be pushed and their retry times. Does no I/O.
+//! The in-memory contents of a push queue: the store paths that wait for upload, with their retry times. Does no I/O.
 //!
 //! Times are Unix seconds supplied by the caller. Paths are deduplicated. The retry delay doubles
 //! up to an hour, and a failing path is dropped after a week. The backlog is unbounded: callers
@@ -70,7 +70,7 @@ impl Backlog {
         }
     }
 
-    /// Requeues a batch that failed through no fault of its paths, so they neither count a failure nor are held back.
+    /// Requeues a batch that failed through no fault of its paths. It counts no failure, and clears `hold_back`'s mark.
     pub(crate) fn put_back_because(&mut self, mut batch: QueueBatch, reason: &str) {
         for entry in batch.values_mut() {
             entry.reason = Some(reason.to_owned());

@@ -33,8 +33,8 @@ impl PushQueue {
         let _ = fs::remove_file(self.root_of(path));
     }
 
-    /// Removes the root of a path after an attempt to push it. The root stays if the path is still queued (`entry`), is
-    /// less than a day old, and is not held back for needing a private or quarantined path, which may last long.
+    /// Removes a path's root after an attempt to push it, unless the path is still queued (`entry`) and less than a day
+    /// old. A path that waits because it needs a private or bad one (`hold`) loses its root, since that may last long.
     pub(crate) fn review_root(&self, path: &StorePath, entry: Option<&QueueEntry>) {
         let is_spared = entry.is_some_and(|entry| {
             entry.hold.is_none() && unix_now().abs_diff(entry.since) < roots::AGE_MAX

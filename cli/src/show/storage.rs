@@ -1,4 +1,5 @@
-//! Prints the state of the node's disk and of the cluster's S3 bucket. Both store the chunks of NARs in *packs*.
+//! Prints the state of the node's disk and of the cluster's S3 bucket. Both store NARs as deduplicated *chunks*, many
+//! to a file called a *pack*. Garbage collection deletes whole packs, after rewriting the paths that still use them.
 
 use attic_node_core::api::StoreUsage;
 use attic_node_core::api::bucket::{BucketGcReply, BucketView, PackTotals};

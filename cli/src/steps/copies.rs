@@ -1,5 +1,5 @@
-//! Implements `--wait=copied`: waits until pushed paths are safe without this machine ("with the team"), because other
-//! members or the cluster's S3 bucket have copies.
+//! Implements `--wait=copied`: polls the *node* (the cache server) until pushed paths are safe without its machine, or
+//! "with the team", because the cluster's other nodes (its *members*) or its S3 bucket have copies.
 
 use std::time::{Duration, Instant};
 

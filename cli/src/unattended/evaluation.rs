@@ -3,7 +3,8 @@
 //! A path is *held back* (it stays queued) if it refers to, or was built with, a path that is *private* (from a private
 //! cache) or *quarantined* (removed as bad). *Tooling* is a small generated text, such as a wrapper script, which holds
 //! back no build even if it is private. A path that an *upstream* (a public cache) has signed is not private. A
-//! *package* is a build of source code; any other build, such as a dotfile, may contain secrets.
+//! *package* is a build of source code; any other build, such as a dotfile, may contain secrets. So may a *shell*, the
+//! variables that `nix develop` records. A *batch* is the paths that are taken from the push queue for one push.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ use crate::push::plan::PlannedPushPath;
 
 /// Paths are identified by index. The first indices, those in `planned`, are the batch's closure; build inputs follow.
 pub(super) struct BatchEvaluation {
-    /// The node's response to a dry run.
+    /// The response of the node (the cache server) to a dry run of the push, which says which paths it is missing.
     pub(super) reply: PushPlanReply,
     pub(super) planned: Vec<PlannedPushPath>,
     /// Has all paths with their attributes. A path's `valid` is `None` if Nix has deleted or replaced it.
@@ -50,7 +51,7 @@ impl BatchEvaluation {
             .collect()
     }
 
-    /// Returns the paths that are worth looking up in the upstreams, because finding them there would free others: the
+    /// Returns the paths that are worth looking up in the upstreams, since finding them there would unblock others: the
     /// private paths that block a push, and the deleted inputs that keep such a path from counting as tooling.
     pub(super) fn upstream_candidates(&self) -> BTreeSet<usize> {
         let kept_out = (0..self.planned.len()).filter(|index| {

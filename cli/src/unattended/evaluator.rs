@@ -2,6 +2,7 @@
 //! [`push_policy`](attic_node_core::nix_store::push_policy). A build is *held back* if it needs, or was built with, a
 //! path that is *private* (from a private cache) or *quarantined* (removed as bad). So the node is queried in *rounds*:
 //! first about the batch's closure, and then about the build inputs of each path that is not *published* (public) yet.
+//! A *batch* is some paths of the push queue. The *gatherer* collects their attributes, and chooses each round's paths.
 
 use std::collections::{BTreeMap, BTreeSet};
 

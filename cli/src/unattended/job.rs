@@ -52,7 +52,7 @@ pub(crate) struct CiJob {
     pub(crate) identity: CiJobId,
     /// The state of Nix's store at the start, from which later builds are found. Older versions did not write it.
     pub(crate) mark: Option<StoreMark>,
-    /// The path of its [`PerRunQueues`], relative to the job's directory.
+    /// The path of its [`PerRunQueues`], relative to the job's directory. Older versions always used `queue`.
     #[serde(default = "queue_of_released_versions")]
     pub(crate) run: PathBuf,
     /// Whether the job only fetches from the cache, and pushes nothing.
@@ -136,7 +136,7 @@ impl CiJob {
         }
     }
 
-    /// Creates the pusher for the job's queue. `context` and `args` must be those that this job has provided.
+    /// Creates the uploader for the job's queue. `context` and `args` must be this job's `context()` and `send_args()`.
     pub(crate) fn batch_pusher<'a>(
         &'a self,
         context: &'a Context,

@@ -1,4 +1,4 @@
-//! Pushes the batches of a queue as the push policy allows, and backs off while the node is unavailable.
+//! Pushes batches of queued builds as the push policy allows. Backs off while the *node* (the server) is unavailable.
 //!
 //! The policy keeps secrets out of public caches. A path is *held back* (it stays queued) if it needs a *bad* path: one
 //! that is *private* (from a private cache) or *quarantined* (removed as bad). A path that is *left out* leaves the
@@ -50,7 +50,6 @@ pub(crate) struct BatchPusher<'a> {
     last_warning: Option<String>,
     /// Whether the hint about paths that were skipped for an upstream cache's signature was shown.
     hinted_left_out: bool,
-    /// Whether the warning about missing derivations was shown.
     warned_of_missing_derivation: bool,
     /// The private tooling that the log has named.
     named_tooling: BTreeSet<StorePath>,
@@ -74,7 +73,7 @@ pub(crate) struct UnsentPaths {
     pub(crate) gone: BTreeSet<StorePath>,
     /// The reserved paths. Development shells are not listed, since the command that has reserved them may omit them.
     pub(crate) reserved: Vec<StorePath>,
-    /// Paths that `--packages-only` keeps on this machine. They count as `excluded` too.
+    /// Paths that `--packages-only` keeps on this machine, such as dotfiles. They count as `excluded` too.
     pub(crate) stayed: Vec<StorePath>,
     /// How many other paths of the batch are left out.
     pub(crate) excluded: u64,

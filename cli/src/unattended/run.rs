@@ -1,4 +1,5 @@
-//! A *run*: the on-disk record of the builds of one `exec` or CI job, from their end until they are in the cache.
+//! A *run* is the on-disk record of the builds of one CI job or `attic-node exec` (which pushes what a command builds),
+//! from their end until they are in the cache. A path is *held back* if pushing it might publish a private one.
 //!
 //! ```text
 //! DESTINATION-RANDOM/          a push queue, with roots that keep its paths from Nix's garbage collector

@@ -1,6 +1,7 @@
 //! The worker loops that push a queue's paths: continuously, or once for all that is queued at the start. A worker
 //! locks the on-disk queue, pushes one batch of its *backlog* (the waiting paths), and saves the rest. *Roots* are the
-//! links that keep queued paths from Nix's garbage collector. The node *postpones* pushes that would reach no member.
+//! links that keep queued paths from Nix's garbage collector. The *node* (the cache server) *postpones* pushes that
+//! would reach no other node of its cluster. A path is *held back* in the queue if it needs a private or bad one.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -1,5 +1,6 @@
 //! Admin API types for changing administrators and the rights of members, and for backing a cluster up.
-//! An *administrator* is a member that has the cluster key. A *ticket* is the password with which a machine joins.
+//! A *member* is a node of the cluster. An *administrator* is one that has the *cluster key*, which signs memberships.
+//! A *ticket* is the password with which a machine joins. To *refound* is to replace the cluster by one with new keys.
 //!
 //! ```text
 //! PUT    peers/{node}/admin                   -> MemberRightsReply

@@ -1,4 +1,5 @@
-//! The names of errors, each with its status and meaning.
+//! The errors of a node's HTTP API, each with its status and its text for the manual. A *ticket* is the password with
+//! which a node joins a cluster, a *token* gives a client rights on caches, and the *bucket* is the cluster's S3 store.
 
 /// Declares [`ErrorKind`], whose variants are also the names that clients see.
 macro_rules! kinds {

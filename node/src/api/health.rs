@@ -73,7 +73,7 @@ impl SubstitutionSavings {
     }
 }
 
-/// A member's report on its own health, which it sends to an administrator.
+/// The health report that a *member* (a node of a cluster) sends to an *administrator* (one that has the cluster key).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealthReport {

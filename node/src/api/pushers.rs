@@ -1,4 +1,4 @@
-//! API types that say which members have pushed a path, and which paths a member has pushed.
+//! API types that say which *members* (nodes of the cluster) have pushed a path, and which paths a member has pushed.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ pub struct MemberPushes {
     pub pushed: Vec<StorePath>,
     /// Paths that both this member and another have pushed.
     pub also_pushed_by_others: Vec<StorePath>,
-    /// Paths that only this member's own records attribute to another pusher, so that it may have pushed them itself.
+    /// Paths that only this member itself attributes to another pusher. That is unconfirmed, so they may be its own.
     pub attributed_to_others: Vec<StorePath>,
     /// Paths whose pusher no record names.
     pub unknown_origin: Vec<StorePath>,

@@ -1,5 +1,5 @@
-//! Describes a path's quarantine, a removal that automatic pushes must not undo, to code that is about to publish the
-//! path or something built from it.
+//! A *quarantine* removes a bad store path from a cache, and keeps automatic pushes from bringing it back. The types
+//! here describe one to code that is about to publish the path, or something built from it, and must decide whether to.
 
 use attic_p2p::record::NarTag;
 use attic_store::StorePathHash;

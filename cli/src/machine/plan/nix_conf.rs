@@ -1,5 +1,6 @@
 //! Plans the edit of nix.conf, and of the *record*, a saved copy of our lines. A line that is only in the record is
-//! *lost*: something else, such as a Nix upgrade, has removed it. The node reports that, and `install` restores it.
+//! *lost*: something else, such as a Nix upgrade, has removed it. The node (the cache server) reports that, and
+//! `install` restores it. `observed` is a snapshot of the machine, `current` is what it has set up, `desired` the goal.
 
 use std::path::{Path, PathBuf};
 
@@ -75,6 +76,7 @@ fn render_record(
     desired: &MachineSetup,
     hooks: &[HookChange],
 ) -> Option<Vec<u8>> {
+    // `new_caches`, the operator's choice about future caches, is set only once `install` has finished.
     if desired.new_caches.is_none() && !observed.system.services.of(&NODE).is_enabled {
         return None;
     }

@@ -48,6 +48,7 @@ impl JobDir {
         self.0.join("runs")
     }
 
+    /// The builds that an `attic-node exec` inside the job pushes itself, so that the job must skip them.
     pub(crate) fn reservations(&self) -> ExecReservations {
         ExecReservations(self.0.join("claims"))
     }
