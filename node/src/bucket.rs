@@ -136,7 +136,6 @@ impl SharedBucket {
         })
     }
 
-    /// Runs `work` on the blocking thread pool.
     pub(crate) async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
@@ -169,8 +168,8 @@ impl SharedBucket {
         self.refresh_due.notify_one();
     }
 
-    /// Drops a pack that no longer exists from the index. A keeper may have collected it, so this does not count as a
-    /// loss until the workers find a path that needs it.
+    /// Drops a pack that no longer exists from the index. A keeper may have deleted it as garbage, so this does not
+    /// count as a loss until the workers find a path that needs it.
     fn forget_vanished_pack(&self, pack: PackId) {
         tracing::debug!(%pack, "a pack is not in the bucket any more");
         self.index.forget(pack);
@@ -185,7 +184,7 @@ impl SharedBucket {
         self.forget_vanished_pack(pack);
     }
 
-    /// Whether the bucket can be read, as far as recent requests tell.
+    /// Whether the bucket can be read: recent reads work, and the client's circuit breaker is not pausing requests.
     pub(crate) fn is_reachable(&self) -> bool {
         let health = self.remote.health();
         let open_until = health.breaker_open_until;
@@ -338,7 +337,6 @@ impl SharedBucket {
         self.blocking(add).await.unwrap_or_else(warn_unwritten);
     }
 
-    /// Indexes a pack that this node has uploaded.
     pub(crate) async fn index_written_pack(self: &Arc<Self>, pack: BuiltPack) {
         self.packs_written.fetch_add(1, Ordering::Relaxed);
         self.record_pack_len(pack.id, pack.bytes.len() as u64);

@@ -1,6 +1,7 @@
-//! Implements `build-once`: tells Nix's build hook whether to build a derivation, wait for another member that is
-//! building it, or fetch its outputs. Members send each other a *claim* for each build that they start. A claim is
-//! first proposed, and is confirmed if no other member objects. The submodule `own` tracks this machine's claims.
+//! Implements `build-once`, which keeps the members of a cluster from building a derivation twice. It tells Nix's build
+//! hook whether to build, to wait for another member's build, or to fetch the outputs that a finished build *offers*.
+//! Members send each other a *claim* for each build that they start. A claim is first proposed, and is confirmed if no
+//! other member objects. The submodule `own` tracks this machine's claims.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

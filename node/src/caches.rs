@@ -59,7 +59,7 @@ mod sharing;
 pub(crate) mod signatures;
 pub(crate) mod upload_check;
 
-/// All caches of this node, by name. `Local` has the only instance, and shares it behind an `Arc`.
+/// All caches of this node, by name. `LocalNode` has the only instance, and shares it behind an `Arc`.
 pub(crate) struct CacheRegistry {
     dir: DataDir,
     snapshot: RwLock<Arc<CachesByName>>,
@@ -374,7 +374,7 @@ impl CacheRegistry {
             .and_then(SharedCache::from_cache)
     }
 
-    /// The local caches that were `cache` of `cluster` before this node left, ordered by name.
+    /// The local caches that were `cache` of `cluster` before this node left it (`settings.left`), ordered by name.
     pub(crate) fn find_left(&self, cluster: ClusterId, cache: CacheId) -> Vec<Arc<Cache>> {
         let was_it = |local: &&Arc<Cache>| {
             let left = local.settings.left;

@@ -7,7 +7,7 @@
 //! | [`paths`] | this node's records about paths: announcements, promises to keep a copy, pins, reads, removals |
 //! | [`requests`] | lookups and other requests to members |
 //! | [`replica`] | the task that replicates the logs, and the writer of this node's log |
-//! | [`membership`] | certificates, tickets, revocations, and the keys of private caches |
+//! | [`membership`] | certificates, tickets (passwords for joining), revocations, and the keys of private caches |
 //! | [`network`] | the connected members, their addresses, and the messages between them |
 //! | [`directory`] | the logs on disk, queries on them, and signals of their changes |
 //!

@@ -286,7 +286,6 @@ fn sign(identity: &Identity, claims: &impl Serialize) -> Result<String, TokenSig
     Ok(format!("{message}.{}", BASE64URL_NOPAD.encode(&signature)))
 }
 
-/// The error for a node key that cannot sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("this node's key cannot sign tokens")]
 pub(crate) struct TokenSigningError;

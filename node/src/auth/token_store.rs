@@ -117,7 +117,6 @@ impl TokenStore {
         tokens
     }
 
-    /// All local revocations.
     pub(crate) fn revocations(&self) -> Vec<(TokenId, u64)> {
         self.contents().revoked.clone().into_iter().collect()
     }

@@ -1,4 +1,4 @@
-//! Reads the clock of the S3 bucket's server, so that a wrong local clock does not make a collection delete too early.
+//! Reads the clock of the S3 bucket's server, so that a wrong local clock cannot make garbage collection delete early.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

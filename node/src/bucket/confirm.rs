@@ -35,7 +35,7 @@ impl SharedBucket {
             self.read_damage_marks().await?;
         }
         let mut unreadable = BTreeSet::new();
-        // If a pack is gone, it leaves the index and the lookup is repeated: a collection may have moved its chunks.
+        // A missing pack leaves the index, and the lookup is repeated: garbage collection may have moved its chunks.
         let packs_by_nar = loop {
             let manifests = Arc::clone(&manifests);
             let packs_by_nar = self

@@ -51,7 +51,7 @@ pub(crate) async fn find_journal_end(
         from = low + step.min(high.saturating_sub(low) / 2);
         step = step.saturating_mul(4);
     }
-    // The last number is known now, but several entries can have it, so the rest is listed in full.
+    // The last number is known now. A retried upload may have left several entries with it, so the rest is listed.
     let after = last.clone().unwrap_or_else(|| before_entry(keeper, 0));
     let mut rest = list_entries_after(remote, keeper, &after, usize::MAX).await?;
     let last = rest.objects.pop().map(|entry| entry.key).or(last);

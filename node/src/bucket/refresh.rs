@@ -2,7 +2,8 @@
 //!
 //! Each keeper (a member that writes the bucket) appends entries to its *journal* there, and never deletes one. An
 //! entry names new packs, and carries *segments* (parts) of the logs in which members announce their changes. A refresh
-//! reads the new entries, or lists all packs if that is cheaper. Progress is kept after an error.
+//! reads the new entries, or lists all packs if that is cheaper. Progress is kept after an error. `self.read` has the
+//! key of the last entry that was read in each journal, and `self.losses` counts the *signs* that objects were lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -153,18 +154,18 @@ impl SharedBucket {
             self.probe().await?;
         }
         // Only a full listing covers the unread entries of a former keeper, or shows what is left after a data loss.
-        let has_lost_keeper = self.read.lock().keys().any(|node| !keepers.contains(node));
-        if has_lost_keeper || !self.losses.is_index_current() {
+        let has_former_keeper = self.read.lock().keys().any(|node| !keepers.contains(node));
+        if has_former_keeper || !self.losses.is_index_current() {
             return self.reindex_skipping_journals(keepers).await;
         }
         let started_at = Instant::now();
         let mut known = self.blocking(|shared| shared.index.packs()).await;
-        let too_many = SKIPPED_ENTRIES_MIN + known.len() / LISTED_PACKS_PER_ENTRY;
+        let unread_max = SKIPPED_ENTRIES_MIN + known.len() / LISTED_PACKS_PER_ENTRY;
         for keeper in keepers {
             let mut position = self.journal_end(keeper);
             // The listing starts at the last known entry. If that is gone, the bucket has lost data.
             let from = before_entry(keeper, position.as_deref().map_or(0, entry_number));
-            let page = list_entries_after(&*self.remote, keeper, &from, too_many + 1).await?;
+            let page = list_entries_after(&*self.remote, keeper, &from, unread_max + 1).await?;
             let mut unread = page.objects;
             if let Some(position) = &position {
                 if unread.iter().all(|entry| entry.key != *position) {
@@ -173,10 +174,10 @@ impl SharedBucket {
                 }
                 unread.retain(|entry| entry.key > *position);
             }
-            if unread.len() >= too_many {
+            if unread.len() >= unread_max {
                 return self.reindex_skipping_journals(keepers).await;
             }
-            for entries in batches(&unread) {
+            for entries in batches_by_size(&unread) {
                 let (span, packs) = self.read_entries(*keeper, position, entries).await?;
                 self.index_named_packs(packs, &mut known).await?;
                 self.read.lock().insert(*keeper, span.last.clone());
@@ -200,7 +201,7 @@ impl SharedBucket {
         let mut skipped = page.objects;
         skipped.retain(|entry| Some(&entry.key) <= end.as_ref());
         skipped.truncate(SKIPPED_BATCH_LEN);
-        let Some(entries) = batches(&skipped).next() else {
+        let Some(entries) = batches_by_size(&skipped).next() else {
             return Ok(None);
         };
         let (span, _) = self.read_entries(keeper, after, entries).await?;
@@ -274,13 +275,13 @@ impl SharedBucket {
 
     /// Indexes `(pack, length)` pairs by their tables of contents. Unreadable packs wait for the next full listing.
     async fn index_packs(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
-        let mut unreadable = self.read_ends(packs).await;
+        let mut unreadable = self.index_trailers(packs).await;
         // Retry once, in case of a brief outage.
         let failed = unreadable
             .extract_if(.., |unread| !unread.error.is_object_specific())
             .map(|unread| (unread.pack, unread.len))
             .collect();
-        unreadable.extend(self.read_ends(failed).await);
+        unreadable.extend(self.index_trailers(failed).await);
         let Some(first) = unreadable.first() else {
             return Ok(());
         };
@@ -301,7 +302,7 @@ impl SharedBucket {
     }
 
     /// Indexes packs from the tables of contents at their ends, and returns the packs that cannot be read.
-    async fn read_ends(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<UnreadablePack> {
+    async fn index_trailers(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Vec<UnreadablePack> {
         let mut ends = fan_out(self, packs, |shared, (pack, len)| async move {
             shared.read_trailer(pack, len).await
         });
@@ -337,8 +338,8 @@ impl SharedBucket {
     }
 }
 
-/// Groups entries that fit in memory together.
-fn batches(entries: &[ListedObject]) -> impl Iterator<Item = &[ListedObject]> {
+/// Splits `entries` into consecutive batches of about `BATCH_BYTES_MAX` bytes, which are read into memory together.
+fn batches_by_size(entries: &[ListedObject]) -> impl Iterator<Item = &[ListedObject]> {
     let mut len = 0;
     entries.split_inclusive(move |entry| {
         len += entry.len;

@@ -67,7 +67,7 @@ impl SharedBucket {
             .all(|pack| damage.packs.contains(pack) || damage.suspects.contains_key(pack))
     }
 
-    /// Verifies each suspect once. Ends a long round early if damage was confirmed, so that its repair can begin.
+    /// Verifies each suspect once (a *round*). A long round ends early on confirmed damage, so that repair can begin.
     /// It pauses nine tenths of the time (`CpuShare::Awaited`), because members could report the whole bucket.
     pub(crate) async fn verify_suspects(self: &Arc<Self>) -> VerificationOutcome {
         let round: Vec<PackId> = self.damage().suspects.keys().copied().collect();
@@ -75,8 +75,8 @@ impl SharedBucket {
         let mut outcome = VerificationOutcome::Complete;
         for pack in round {
             let began = Instant::now();
-            let found = match self.verify_pack(pack).await {
-                Ok(found) => found,
+            let bad_copies = match self.verify_pack(pack).await {
+                Ok(bad_copies) => bad_copies,
                 // A server that cannot read its own disk returns arbitrary errors. If a test object works, the server
                 // is up and the entire pack is bad.
                 Err(error)
@@ -90,7 +90,7 @@ impl SharedBucket {
                     return VerificationOutcome::BucketUnreachable;
                 }
             };
-            match found {
+            match bad_copies {
                 None => {
                     self.damage().record_verified(pack);
                     self.index.restore_copies(pack);

@@ -2,7 +2,8 @@
 //! then wait. A claim must finish when they can fetch the outputs, and must be released when they never will.
 //!
 //! Nix's build hook reports the running builds. Their outputs reach the members in one of two ways: they are offered
-//! straight from the Nix store if that is shared with its builds, and otherwise go through the push queue to a cache.
+//! straight from the Nix store if this node shares its builds from there, and otherwise go through the push queue to a
+//! cache. The push's *filter* excludes paths by name or size, and the node's *push policy* may withhold others.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -281,6 +282,7 @@ impl ClaimedBuilds {
         let is_on_its_way = || {
             may_push_any(&local.data.queue(), &own.outputs) || own.outputs.iter().all(is_offered)
         };
+        // Just after the last report, the outputs may not be queued yet, so only later must they be on their way.
         let may_be_pushed = || {
             own.is_pushed
                 && own.is_withheld != Some(true)

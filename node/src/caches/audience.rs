@@ -5,7 +5,7 @@
 //!
 //! | caller | for [`Audience::Unknown`] |
 //! |---|---|
-//! | filters, and paths offered from the Nix store | leaves the path out |
+//! | paths that this node offers to cluster members from its Nix store, and summaries of them | leaves the path out |
 //! | lookups, replies to members, bases for delta compression | names it only to members that read all private caches that this node may read |
 //! | a path that a member offers, a claim to be building a path | proceeds: the member that shares the store decides |
 //! | automatic pushes | queries members that may know. Without a reply, only a CI job's own builds are sent |
@@ -38,12 +38,13 @@ impl PrivateCache {
 /// What this node knows about a path's privacy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AudienceInputs {
-    /// Whether a public cache, other than a tenant's, has these contents now, or a key like that of cache.nixos.org has
-    /// signed them. Our public caches' signatures do not count: they also sign builds that members only share.
+    /// Whether a public cache has these contents now, or a key like that of cache.nixos.org has signed them. The cache
+    /// of a *tenant* (a user outside the team) does not count. Nor do our public caches' signatures, because their keys
+    /// also sign paths that members only offer from their Nix stores.
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
     pub(crate) stored_in: Vec<PrivateCache>,
-    /// Likewise, the caches of tenants (outsiders) that this machine does not use. They do not make the path private.
+    /// The tenants' caches that have had the path, but that this machine does not use. They do not make it private.
     pub(crate) in_tenant_caches: Vec<PrivateCache>,
     /// The private caches that have signed the path, even with a key that is retired.
     pub(crate) signed_by: Vec<PrivateCache>,

@@ -41,7 +41,7 @@ impl CacheSettings {
         Ok(self)
     }
 
-    /// Copies the cluster-wide settings into `config`, except the keys and the tenant mark, which the caller sets.
+    /// Copies the cluster-wide settings into `config`. The caller sets the keys, and `tenant` (an outsider owns it).
     pub(crate) fn copy_to(&self, config: &mut CacheConfig, default_retention: Duration) {
         let retention = self.retention(default_retention);
         config.priority = self.priority.cast_unsigned();
@@ -78,7 +78,7 @@ impl CacheSettings {
 }
 
 impl CachePatch {
-    /// Whether the patch changes the configuration of a shared cache.
+    /// Whether the patch changes a setting that all members share, and not only settings of this node.
     pub(crate) fn is_for_all_members(&self) -> bool {
         self.priority.is_some()
             || self.store_dir.is_some()

@@ -48,7 +48,6 @@ impl NarFile {
         }
     }
 
-    /// Reads a file name; `None` for anything else.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (digits, ending) = text.split_once(".nar")?;
         let mut suffixes = [Plain, Zstd, Xz, Bzip2, Br].into_iter();

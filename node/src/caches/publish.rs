@@ -220,8 +220,8 @@ impl Publisher {
         let hash = row.info.path.hash();
         let came_from_member = was_in_cache || !row.pushers.is_empty();
         match push {
-            // A member that only fetched the path from the cluster does not vouch for it, so it is recorded as a
-            // witness of the earlier pushers. There are none if the path came from a member's Nix store.
+            // A member that only fetched the path from the cluster does not vouch for it, so it is recorded as merely
+            // passing on the earlier pushers' names. There are none if the path came from a member's Nix store.
             Some(push) if push.references.contains(hash) && came_from_member => {
                 row.pushers = std::mem::take(&mut row.pushers).stated_by(&push.by.node);
             }

@@ -1,6 +1,6 @@
-//! Manages this node's membership of the cluster. [`join`] gets it admitted with a ticket, and [`server_probe`]
-//! explains a failed dial. [`members`] keeps its certificate and admits other nodes, [`reader_keys`] has the keys that
-//! decrypt private caches, and [`clones`] detects a second process with this node's identity.
+//! Manages this node's membership of the cluster. [`join`] gets it admitted with a *ticket* (a password for joining),
+//! and [`server_probe`] explains a failed dial. [`members`] keeps its certificate and admits other nodes,
+//! [`reader_keys`] has the keys that decrypt private caches, and [`clones`] detects a second process with its identity.
 
 pub(crate) mod clones;
 pub(crate) mod join;

@@ -1,6 +1,7 @@
 //! Updates this node's caches, keys and pins to match the *directory*: the state that follows from the logs in which
 //! all members publish their changes. `step_runner` runs the steps, `adopt` mirrors the cluster's caches locally,
 //! `keys` installs signing keys, `private` remembers private paths, and `rejoin` reconciles paths after an absence.
+//! A *pin* protects a path from deletion. Any other path expires if it is unused for the cache's *retention period*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ pub(crate) mod step_runner;
 
 /// Brings the local caches, their keys and their pins in line with the directory.
 ///
-/// The reactor (`service/members/reactor.rs`) calls it after each change of the directory. Commands and jobs call it to
+/// The event loop in `service/members/reactor.rs` calls it when the directory has changed. Commands and jobs call it to
 /// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed step stays due until it succeeds. The
 /// methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct DirectoryApplier {

@@ -5,7 +5,7 @@
 //! *staged*: written and synced before they count as appended and are published. Other nodes' segments can be fetched
 //! again, and are synced only when this node relies on them.
 //!
-//! Every CI job adds a log, so at most two files stay open: this node's log, and the last other log that grew.
+//! Every CI job joins as a member with a log, so only two files stay open: this node's, and the last other that grew.
 //!
 //! Queries need the same lock as writes, so a write only marks its log as unsynced. [`LogFiles::sync_due`] and
 //! [`LogFiles::sync_all`] do the syncing later, and release the lock while they wait for the disk.
@@ -32,7 +32,8 @@ mod file;
 pub(crate) mod reserve;
 mod sync;
 
-/// The on-disk implementation of [`LogStore`]. The replica owns it, and `DirectoryView` reads and syncs it.
+/// The on-disk implementation of [`LogStore`]. The *replica*, the state machine that exchanges logs with peers, owns
+/// it. `DirectoryView`, which queries the cluster's state, reads and syncs it.
 ///
 /// Its methods read and write files, but only `open` and `sync` wait for an fsync.
 pub(crate) struct LogFiles {
@@ -42,8 +43,8 @@ pub(crate) struct LogFiles {
     /// The free disk space that only this node's own records and removals may use.
     pub(crate) reserve: DiskReserve,
     logs: BTreeMap<NodeId, LogFile>,
-    /// The other node whose file stays open until the next sync. Applying a segment to the directory reads its log
-    /// back, and must not fail halfway because no file descriptor is free.
+    /// The other node whose file stays open until the next sync. Applying a segment's records to the cluster's state
+    /// reads its log back, and must not fail halfway because no file descriptor is free.
     open: Option<NodeId>,
     /// Counts the changes of all logs, and so gives each change a number.
     change_count: u64,

@@ -17,7 +17,8 @@
 //! Public data is not protected. Leftover chunks of a destroyed private cache are protected until collection only if
 //! the node has another private cache. Older releases name no cache in requests, so they remain open to this attack.
 //!
-//! A *dot* is the id of a record in its author's log, and a *manifest* is the list of a NAR's chunks.
+//! A member *announces* a path with a *record* in its signed log, which all members replicate. A *dot* is the id of
+//! such a record. A *manifest* is the list of a NAR's chunks, and an *object* is a NAR with one particular manifest.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -110,17 +111,17 @@ impl NarProvenance {
         {
             return false;
         }
-        self.is_pushed_to(record, |node| self.view.may_sign_any(node))
+        self.is_announced_by(record, |node| self.view.may_sign_any(node))
     }
 
     /// Returns whether a member that may still sign for the cache has named this manifest in its signed log. A record
     /// from a query is not enough, since Nix's signature does not cover the manifest. This call blocks.
     pub(crate) fn is_vouched_for(&self, record: &PathRecord) -> bool {
-        self.is_pushed_to(record, |node| self.view.may_sign(node, record.cache))
+        self.is_announced_by(record, |node| self.view.may_sign(node, record.cache))
     }
 
     /// Returns whether a trusted member has announced the record's manifest first-hand.
-    fn is_pushed_to(&self, record: &PathRecord, is_trusted: impl Fn(NodeId) -> bool) -> bool {
+    fn is_announced_by(&self, record: &PathRecord, is_trusted: impl Fn(NodeId) -> bool) -> bool {
         let nar = NarTag::of(&record.info.nar_hash);
         let (cache, hash) = key_of(record);
         let dots = self.view.directory().dots_of_version(cache, hash, nar);

@@ -41,7 +41,7 @@ pub(crate) struct DirectoryView {
     pub(crate) me: NodeId,
 }
 
-/// The log files, together with the segments that stay in memory because the disk is full.
+/// The log files, together with the segments (batches of records) that stay in memory because the disk is full.
 pub(crate) type LogStorage = MemoryFallbackLog<LogFiles>;
 
 /// The locked directory. The lock is not reentrant, so do not call a [`DirectoryView`] while this guard lives.

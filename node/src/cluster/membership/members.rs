@@ -4,6 +4,9 @@
 //!
 //! Rights are a role and *scopes*, which name the caches that a member may read and write. Each member publishes such
 //! statements as records in its replicated *log*, and the *directory* is the state that follows from all logs.
+//!
+//! A *counted* ticket has limited uses, which its issuer tracks as an *invite*. An *open* ticket has no such limit. The
+//! *genesis* is the record that founded the cluster. Secrets for a member are encrypted to its public *sealing key*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -405,7 +408,6 @@ impl MemberRegistry {
         })?
     }
 
-    /// Returns the counted tickets (those with a limited number of uses) that this node has printed.
     pub(crate) fn counted_tickets(&self) -> Vec<Invite> {
         self.invites.read().list().cloned().collect()
     }

@@ -56,7 +56,7 @@ impl ClusterContext {
         Some(offline.count() as u64)
     }
 
-    /// Returns the network distance of a member, or `None` unless it is connected and can transfer paths.
+    /// Returns a member's *tier*, its class of network distance. `None` unless it is connected and can transfer paths.
     pub(crate) fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         let status = self.network.status();
         let peer = status.peer(node)?;

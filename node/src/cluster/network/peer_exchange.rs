@@ -127,7 +127,8 @@ async fn query_peer(
 }
 
 /// Returns the unconnected members whose addresses are needed. A large cluster dials most members only on demand, and
-/// those count only if their log has no addresses. Banned members and those with a forked log never count. Blocks.
+/// those count only if they have published no addresses. Banned members never count, nor do those that have *forked*
+/// their replicated log of changes by signing two conflicting versions of it. Blocks.
 fn missing_members(context: &ClusterContext) -> BTreeSet<NodeId> {
     let status = context.network.status();
     let members = context.view.members().into_iter().map(|member| member.node);

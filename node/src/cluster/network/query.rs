@@ -60,7 +60,7 @@ pub(crate) enum PeerQuery {
     },
     /// Requests that the peer signs and publishes a path that was pushed to the sender.
     Sign(SignRequest),
-    /// Requests the paths that the subject of a token has pushed to the peer.
+    /// Requests the paths that a *subject*, the user whom a token names, has pushed to the peer.
     PushedBy(PushedByQuery),
     /// Reports at most [`PACKS_MAX`] damaged packs of the bucket to a keeper.
     Damaged(Vec<PackId>),
@@ -75,11 +75,11 @@ pub(crate) enum PeerQuery {
     Store(StoreQuery),
     /// Requests the path that a [`SignRequest`] names by its hash. Older versions do not reply.
     PathToSign([u8; 32]),
-    /// Requests the cluster key for a new administrator. Older versions reply to none of the variants from here on.
+    /// Requests the cluster's root key, for a new administrator. Older versions reply to no variant from here on.
     ClusterKey,
     /// Queries whether the peer is an administrator and has the cluster key.
     IsAdmin,
-    /// Requests that an administrator gives the sender the rights of this ticket.
+    /// Requests that an administrator gives the sender the rights of this *ticket*, a password for joining the cluster.
     Redeem(SecretText),
     /// Queries whether the peer is about to leave the cluster.
     IsLeaving,
@@ -135,7 +135,7 @@ pub(crate) struct KeepRequest {
     pub(crate) cache: CacheId,
     /// The list has at most [`HASHES_MAX`] entries.
     pub(crate) versions: Vec<PathVersion>,
-    /// Whether the sender is about to give up its copies, so that the peer must check its own.
+    /// Whether this is a *handover*: the sender is about to give up its copies, so the peer must check its own.
     pub(crate) is_handover: bool,
     /// In a handover, the peer must have the logs up to these positions, so that it knows of the pushes.
     pub(crate) frontiers: Vec<LogFrontier>,

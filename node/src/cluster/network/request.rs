@@ -160,7 +160,7 @@ request! {
     receive PeerReply::Renew(next) => next;
 }
 
-/// Carries a ticket whose rights the sender requests. The response tells whether the sender's rights have changed.
+/// Requests the rights of a *ticket*, a password for joining. The response tells whether the sender's rights changed.
 pub(crate) struct RedeemTicket(pub(crate) SecretText);
 request! {
     RedeemTicket => Result<bool, AdmissionRefusal>, DIALING;
@@ -204,6 +204,7 @@ request! {
     receive PeerReply::Paths(messages) => decode_records(messages).pop();
 }
 
+/// Requests a build log or a realisation.
 #[derive(Clone)]
 pub(crate) struct FetchBlob {
     pub(crate) cache: CacheId,
@@ -319,6 +320,7 @@ request! {
     receive PeerReply::InBucket(paths) => paths;
 }
 
+/// Tells a keeper which *packs*, the bucket's objects with NAR chunks, it should verify.
 pub(crate) struct ReportDamagedPacks(pub(crate) Vec<PackId>);
 request! {
     ReportDamagedPacks => (), DIALING;
@@ -366,6 +368,7 @@ request! {
     receive PeerReply::IsLeaving(is_leaving) => is_leaving;
 }
 
+/// Requests a `NotifyPushing` at the member's next push. The response tells whether it has recently received one.
 pub(crate) struct WatchPushes;
 request! {
     WatchPushes => bool, CONNECTED_ONLY;
@@ -380,6 +383,7 @@ request! {
     receive PeerReply::Pushing => ();
 }
 
+/// Joins the queue in which members that share an internet line take turns to test the speed of a public cache.
 #[derive(Clone)]
 pub(crate) struct JoinSpeedTestQueue;
 request! {

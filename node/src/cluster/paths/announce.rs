@@ -8,7 +8,7 @@
 //! Pushing an existing path announces it again, even if this node announced it before. A concurrent removal may cover
 //! all earlier records, and the new push must survive it. So each push gets its own record, unless that of an earlier
 //! push is still unwritten. A record takes 350 to 550 bytes, and supersedes this node's previous one, which the log's
-//! next compaction drops. The paths of one push plan share one outbox write, which is synced before the response, and
+//! next compaction drops. The paths of one request share one outbox write, which is synced before the response, and
 //! their records are written together. A client that pushes faster than the log is written waits.
 //!
 //! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
@@ -222,7 +222,7 @@ impl PathAnnouncer {
         let outbox = self.outbox.lock();
         if outbox.read().cause(cache.id, hash) == Some(AnnounceCause::Repeated) {
             self.clear_locked(outbox, cache.id, &[*hash]);
-            // The planner was waiting for this entry's record, so it must look at the path again.
+            // The planner, which decides whether a stored path stays, was waiting for this record and must look again.
             self.promises.queue.paths.add(key);
         }
         Ok(None)

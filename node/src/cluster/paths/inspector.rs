@@ -97,7 +97,8 @@ impl PathInspector<'_> {
         })
     }
 
-    /// Adds to `status` the inputs that the plan needs for it. A *rival* is another version that has won over this one.
+    /// Describes how a stored path disagrees with the directory: `status`, plus the inputs that the plan needs in that
+    /// case. A *rival* is another version that has won over this one.
     fn mismatch(&self, row: &PathRow, status: PathStatus) -> Result<PathMismatch, StoreError> {
         let cache = self.cache;
         let PathVersion { hash, nar } = PathVersion::of(&row.info);
@@ -113,7 +114,7 @@ impl PathInspector<'_> {
             },
             _ if is_awaiting_record => PathMismatch::AwaitsRecord,
             (PathStatus::Removed, _) => PathMismatch::Removed,
-            // A pin counts as a use here.
+            // A pin, which protects a path from expiry, counts as a use here.
             (PathStatus::Expired, _) => PathMismatch::Expired {
                 is_needed: is_needed(RetentionReason::Use)?,
             },

@@ -1,6 +1,7 @@
 //! Runs [`plan`] on this node's paths, and executes the resulting actions that need no other member. A plan compares a
 //! stored path with the *directory*, the state that follows from the records in all members' replicated logs. A
 //! *promise* is this node's record that it keeps a path, and a *rival* is another NAR of the path that has won.
+//! *Attachments* are a path's build logs and realisations. The *outbox* lists the paths that wait to be announced.
 //!
 //! Call [`PathPlanner::plan_changed_paths`] when paths have changed. It deletes and announces at once, and queues the
 //! paths that need the network. The [jobs](crate::jobs::copies) plan those again, and execute the remaining actions.
@@ -74,7 +75,6 @@ impl PathPlanner {
         }
     }
 
-    /// Handles the directory's report that the records of these paths have changed.
     pub(crate) fn on_records_changed(&self, id: CacheId, hashes: &[StorePathHash]) {
         // Pushes to this node get their copies first. They are picked out before the loop clears their pending state.
         let (pushed, others): (Vec<_>, Vec<_>) = hashes.iter().partition(|hash| {
@@ -84,7 +84,7 @@ impl PathPlanner {
             self.announcer.complete_legacy_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
             self.expected_records.remove((id, *hash));
-            // Older members' confirmations of their copies may predate a removal.
+            // Members of older releases confirm their copies by reply, and such a reply may predate a removal.
             self.promises.older.forget((id, *hash));
         }
         let remaining = self.act(id, &pushed, PlanTrigger::Change);
@@ -98,7 +98,7 @@ impl PathPlanner {
         self.enqueue(id, remaining, AnnounceCause::Repeated);
     }
 
-    /// Plans all stored paths that differ from the directory, and queues those whose attachments differ.
+    /// Scans all stored paths, plans those that differ from the directory, and queues those whose attachments differ.
     ///
     /// **Errors**: the store or a log fails. Changes that were already made remain.
     pub(crate) fn sweep(&self, depth: SweepDepth) -> Result<(), ShareError> {
@@ -229,8 +229,8 @@ impl PathPlanner {
         self.unrecorded.lock().len() as u64
     }
 
-    /// Returns `None` while the cluster ignores this node's log (it has forked, or belongs to an ended CI job), or the
-    /// cache still has to [`rejoin`](Self::rejoin).
+    /// Returns `None` while the cluster ignores this node's log (it has *forked* into conflicting versions, or belongs
+    /// to an ended CI job), or the cache still has to [`rejoin`](Self::rejoin).
     fn cache_to_plan(&self, id: CacheId) -> Option<SharedCache> {
         let ClusterContext { local, view, .. } = &self.context;
         let cache = local.caches.find_shared(&id)?;

@@ -2,7 +2,7 @@
 //! or the S3 bucket has it. Only promised copies count. The *directory* is the state that follows from all logs.
 //!
 //! A promise covers one *version* of a path, which is the path with one particular NAR. In a *handover*, another member
-//! (the *successor*) promises the version, so that this node can withdraw its own promise.
+//! (the *successor*) promises the version, so that this node can withdraw its own promise. A *tag* is a version's id.
 //! A *sweep* is a background scan of all paths, which also finds promises that must be withdrawn.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -289,6 +289,7 @@ impl PromiseLedger {
         let mut unlogged = self.unlogged.lock();
         versions.retain(|version| !unlogged.handovers.contains_key(&(cache, version.hash)));
         for version in &versions {
+            // The handover starts from the state in which this node has promised the path.
             let mut handover = PathHandover::restored(true);
             handover.begin_request();
             unlogged.handovers.insert((cache, version.hash), handover);
@@ -320,8 +321,8 @@ impl PromiseLedger {
                 continue;
             };
             handover.record_reply(*successor);
-            // The successor's promise must still count, which it does not after a long absence. `false` leaves out who
-            // pushed the path, since only the promise binds this node here.
+            // The successor's promise must still count, which it does not after a long absence. The first argument says
+            // whether this node pushed the path. It is false because only the promise binds this node here.
             if !handover.must_keep(false, |node| members.is_counted(node))
                 && unlogged.withdraw(cache.id, version.tag())
             {

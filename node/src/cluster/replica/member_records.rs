@@ -68,7 +68,7 @@ impl MemberAnnouncer {
         }
         let config = &self.local.config.cluster;
         let is_paused = self.local.nix_store.switch.is_paused();
-        // A member that saves its bandwidth is only a last resort as a relay, unless it is configured to be one.
+        // A member that is paused or limits its uploads is a last resort as a relay, unless it is configured to be one.
         let is_limited = is_paused || config.upload_rate_max.is_some();
         let abilities = match self.local.bucket.get() {
             Some(_) => MemberAbilities::CURRENT.with(MemberAbilities::SHARES_BUCKET),
@@ -95,7 +95,6 @@ impl MemberAnnouncer {
         self.writer.append(records).detach();
     }
 
-    /// Publishes that this node has left the cluster.
     pub(crate) fn announce_departure(&self) -> PendingCommit {
         self.has_left.store(true, Ordering::Relaxed);
         self.writer

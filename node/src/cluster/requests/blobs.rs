@@ -62,7 +62,7 @@ impl ClusterContext {
         links.wait(&queried, deadline, first_reply).await.ok()?
     }
 
-    /// Returns the other members that have promised to keep the blob's path, and so also fetch the blob. This blocks.
+    /// Returns the other members that have *promised* (committed) to keep the blob's path, and so the blob too. Blocks.
     fn promisers_of_blob(&self, cache: CacheId, key: &str) -> Vec<NodeId> {
         self.view.read(|directory, log| {
             let mut nodes = Vec::new();

@@ -3,7 +3,8 @@
 //!
 //! A cache is *detached* (made local, with `settings.left` set) when this node leaves, and *reattached* when it
 //! rejoins. The local settings *lead*, that is, override the directory, only on the cache's creator: if an older
-//! release wrote the configuration, or if this node is rejoining and nobody else has changed the cache.
+//! release wrote the configuration, or if this node is rejoining and nobody else has changed the cache. A cache's
+//! *genesis* is the record that founded it, with its original name. Its *tenant mark* says whether an outsider owns it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -114,7 +115,7 @@ impl DirectoryApplier {
         self.configs.without_ended_keys(cache, config)
     }
 
-    /// Returns the live caches that this node may read, with their cluster-wide names.
+    /// Returns the live caches that this node's rights (`scopes`) allow it to read, with their cluster-wide names.
     pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let Some(me) = self.members.effective_certificate() else {
             return Vec::new();
@@ -146,7 +147,7 @@ impl DirectoryApplier {
                 .last_config_authors(id)
                 .contains(&self.view.me);
         let follow = |here: &CacheName, settings: &mut CacheSettings| {
-            // If this node has announced its default period, the local setting stays unset and so follows the default.
+            // If this node has only announced its default retention period, the local setting stays unset to follow it.
             let has_default_period = is_own_change && settings.retention_period.is_none();
             settings.copy_from(config);
             settings.retention_period.take_if(|_| has_default_period);

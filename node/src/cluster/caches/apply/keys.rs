@@ -1,5 +1,6 @@
 //! Installs the caches' signing keys that were granted to this node, and removes the signatures of retired keys. A
-//! *grant* is a record in the cluster's logs with a secret key that is *sealed* (encrypted) to one recipient.
+//! *grant* is a record in the cluster's logs with a secret key that is *sealed* (encrypted) to one recipient: a member,
+//! or the *cluster key*, which all administrators have. A *keyless* member may write, but others sign its pushes.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::sealing::OpeningKey;
@@ -41,7 +42,7 @@ impl DirectoryApplier {
         }
         // Clients trust only the key named in the cache's configuration.
         let is_current_key = |secret: &SecretKey| Some(secret.public()) == cache.public_key();
-        // A grant may date from an earlier membership, so the rights are checked. A *keyless* writer gets no keys.
+        // A grant may date from an earlier membership, so this node's present rights are checked.
         if self.members.may_write(&genesis.name)
             && !self.members.is_keyless(&self.view.directory(), me)
             && !cache.secret.as_ref().is_some_and(is_current_key)

@@ -1,5 +1,6 @@
 //! Runs the [steps](crate::cluster::caches::steps) that update this node's caches, keys and pins from the cluster's
 //! logs (the members' replicated lists of changes). A step that fails or has to wait stays *due*, and is retried.
+//! A *pin* protects a path from deletion, and a *grant* is a log record that sends a cache's key to a member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,6 +148,7 @@ impl DirectoryApplier {
             }
             ApplyStep::AnnounceCaches => self.configs.reannounce_caches()?,
             ApplyStep::Caches => {
+                // This updates the local caches from the logs. The generation grows if any of them changes.
                 let generation = self.local.caches.generation();
                 let adopted = self.adopt_caches();
                 if self.local.caches.generation() != generation {
@@ -164,7 +166,7 @@ impl DirectoryApplier {
             ApplyStep::SigningKeys => {
                 let generation = self.local.caches.generation();
                 let installed = self.install_signing_keys();
-                // The generation counts changes of the caches. Only a node that has a key can grant it to others.
+                // Only a node that has a key can grant it to others, so a new key may make further grants possible.
                 if self.local.caches.generation() != generation {
                     pass.remaining
                         .extend([ApplyStep::MergeConfigs, ApplyStep::Grants]);
@@ -182,7 +184,7 @@ impl DirectoryApplier {
             ApplyStep::Pins(cache) => retention.copy_pins_to_store(cache)?,
             ApplyStep::AllPaths => {
                 events.send(ClusterEvent::HoldersChanged);
-                // The sweep compares all stored paths with their records, and `retry_due` resends announcements.
+                // A *sweep* compares all stored paths with their records. `retry_due` resends pending announcements.
                 let queue = &self.planner.promises.queue;
                 queue.request_sweep(SweepDepth::Records);
                 if self.view.is_writable() {

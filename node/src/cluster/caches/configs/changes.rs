@@ -80,7 +80,7 @@ impl CacheConfigWriter {
     }
 
     /// Appends the cache's next configuration to the log: the current one, merged and then modified by `change`. If
-    /// `change` rotates the signing key, `secret` is the new key.
+    /// `change` rotates the signing key, `secret` is the new key. The key that `owner_seed` yields signs the record.
     pub(crate) fn announce_change(
         &self,
         id: CacheId,

@@ -1,6 +1,8 @@
 //! Grants the keys of caches to members. A grant is a log record with a key that is sealed (encrypted) to one
 //! recipient. Its *epoch* numbers the cache's keys, so that a grant of an older key is known to be outdated. Grants are
 //! signed with the cache's owner key, which `seed` yields. Nobody waits for them to reach the log (`detach`).
+//! A cache's creator *owns* it, and so do the administrators, who share the *cluster key*. Its *escrow* is its owner
+//! key, sealed to the cluster key. Its *genesis* is the record that founded it, and determines its id.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -54,7 +56,6 @@ impl CacheConfigWriter {
         Ok(())
     }
 
-    /// Grants the keys of an owned cache to the nodes entitled to them.
     pub(super) fn grant_keys(
         &self,
         cache: &Cache,

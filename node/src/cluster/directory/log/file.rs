@@ -206,7 +206,6 @@ impl LogFile {
         let entries_max = (next - at) / HEAD_LEN as u64;
         let first = if self.entries.is_empty() {
             // The first header gives the log's first number, unless it is corrupt.
-
             let head = self.read_head(at, next)?.map(|head| parse_head(&head).1);
             let first = head.filter(|first| *first < seq && seq - first <= entries_max);
             first.unwrap_or(seq.saturating_sub(1)).max(1)

@@ -5,7 +5,8 @@ use std::io;
 
 use attic_store::Store;
 
-/// The free space that other members' logs and checkpoints (summaries of a log) must not use. The default is none.
+/// The free space that neither other members' logs nor this node's *checkpoints* (restatements of its entire log) may
+/// use. The default is none.
 #[derive(Clone, Default)]
 pub(crate) struct DiskReserve {
     store: Option<Store>,

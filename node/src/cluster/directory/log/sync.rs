@@ -66,6 +66,7 @@ fn write_staged<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) {
     }
 }
 
+/// Writes and syncs a segment at the end of this node's log file. It counts as appended only after a later `append`.
 fn write_own<G: DerefMut<Target = LogFiles>>(
     lock: &impl Fn() -> G,
     seq: u64,
@@ -86,8 +87,8 @@ fn write_own<G: DerefMut<Target = LogFiles>>(
     Ok(())
 }
 
-/// Syncs all changed files, then installs rewritten copies, then deletes forgotten logs. Returns false if a copy was
-/// rewritten again meanwhile, so that the synced file no longer exists.
+/// Syncs all changed files, then installs rewritten copies, then deletes the files of logs that are no longer kept.
+/// Returns false if a copy was rewritten again meanwhile, so that the synced file no longer exists.
 fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result<bool, LogError> {
     let logs = lock();
     if logs.is_synced() {

@@ -1,5 +1,6 @@
 //! Queries how complete this node's copies of the members' logs are. A log is a member's list of changes, in numbered
-//! *segments*. The *journal* is the copy of all logs in the S3 bucket.
+//! *segments*. The *journal* is the copy of all logs in the S3 bucket. The *replica* stores the logs and exchanges them
+//! with peers, and the *directory* is the cluster's state that follows from them.
 
 use std::collections::BTreeMap;
 
@@ -36,8 +37,8 @@ impl DirectoryView {
         self.replica().is_in_sync_with_any()
     }
 
-    /// Returns whether this node may be missing removals that the cluster has forgotten by now. It then announces only
-    /// new pushes, so that it cannot bring removed paths back.
+    /// Returns whether this node was away for so long that it may have missed removals of paths that the cluster has
+    /// forgotten by now. It then announces only new pushes, so that it cannot bring removed paths back.
     pub(crate) fn may_have_missed_removals(&self) -> bool {
         let replica = self.replica();
         !replica.is_in_sync_with_any()
@@ -67,7 +68,6 @@ impl DirectoryView {
         self.directory().seq(self.me)
     }
 
-    /// Returns whether a node's log exceeds the size limit.
     pub(crate) fn is_too_long(&self, node: NodeId) -> bool {
         self.replica().is_too_long(node)
     }

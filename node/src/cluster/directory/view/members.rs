@@ -25,7 +25,8 @@ impl DirectoryView {
             .collect()
     }
 
-    /// Like `members`, but with the CI jobs that seem killed: one may only have a wrong clock, and still need keys.
+    /// Returns the members that get the keys of caches. Unlike `members`, it includes CI jobs whose heartbeat is
+    /// overdue, because such a job may only have a wrong clock.
     pub(crate) fn key_recipients(&self) -> Vec<Certificate> {
         let directory = self.directory();
         directory

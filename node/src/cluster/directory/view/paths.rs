@@ -46,7 +46,7 @@ impl DirectoryView {
         std::iter::once(winner).chain(others).collect()
     }
 
-    /// Returns a live record of a path by a writer of the cache. Its signature is not checked.
+    /// Returns a path's live record by a present or former writer of the cache. The path's signature is not checked.
     pub(crate) fn unverified_path(
         &self,
         cache: CacheId,
@@ -129,7 +129,7 @@ impl DirectoryView {
         ok_or_log(pushers.map(Some)).unwrap_or_default()
     }
 
-    /// Returns what a member had to do with pushing a path, and the latest time at which it may have pushed it.
+    /// Returns which part a member played in pushing a path, and the latest time at which it may have pushed it.
     pub(crate) fn involvement(
         &self,
         key: PathKey,

@@ -91,7 +91,7 @@ impl ClusterLink for PathAnnouncer {
     }
 
     fn is_awaiting_read_key(&self) -> bool {
-        // An administrator can derive the key of every private cache, and needs no grant.
+        // A cache is *unopened* while this node lacks its key. An administrator can derive the key of each of them.
         if self.view.count_unopened_caches() == 0 || self.members.is_admin() {
             return false;
         }
@@ -99,7 +99,7 @@ impl ClusterLink for PathAnnouncer {
             return false;
         };
         let directory = self.view.directory();
-        // An administrator grants all due keys as soon as it knows of a member. But a temporary member (a CI job)
+        // An administrator sends (*grants*) all due keys once it knows of a member. But a temporary member (a CI job)
         // starts without waiting for them. Keys can be missing only if the node's rights may cover an unreadable cache.
         let has_all_grants =
             directory.is_known_to_admin(self.view.me) && !directory.is_temporary(self.view.me);
