@@ -9,8 +9,8 @@
 //! | `log/<keeper>/<number>-<random>` | that keeper | [`JournalEntry`]: references, and segments of all logs |
 //! | `gc/<keeper>/<version>-<random>` | that keeper | [`Condemnations`]; the highest version counts |
 //!
-//! A reference lists the packs that a path record needs. A writer stores it before reading
-//! condemnations, and a collector condemns before reading references, so one always sees the other.
+//! A reference lists the packs that a path record needs. A keeper that uploads stores it before reading condemnations,
+//! and a keeper that collects garbage condemns before reading references, so at least one of them sees the other.
 //! A path is durable ([`Record::Durable`]) only after the entry was written, the condemnations were
 //! read, and then every pack was seen to exist. Until then a reference may name a deleted pack.
 //!

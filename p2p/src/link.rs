@@ -6,7 +6,7 @@
 //! only the caller can observe with [`PeerLink::expect_reply`], [`PeerLink::measure`] and the `record_…` methods.
 //!
 //! What outlives a peer's connections is stored elsewhere: the abilities of its program are in its signed log, and its
-//! strikes for misbehaviour are in the [`PeerTable`](crate::peer_stats::PeerTable).
+//! bans are in the [`PeerTable`](crate::peer_stats::PeerTable). A *line* is a physical connection that links may share.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -129,7 +129,7 @@ impl PeerLink {
         }
     }
 
-    /// Records that a client has waited for the peer in vain, so that the next client need not wait again.
+    /// Records that a Nix client has waited for the peer in vain, so that the next client need not wait again.
     pub fn record_client_failure(&self) {
         self.peer().record_client_failure(self.links.now());
     }
@@ -184,7 +184,7 @@ impl PeerLink {
         progress.has_delivered_since(since - self.links.epoch)
     }
 
-    /// The time since the last progress, minus the link's expected delay.
+    /// The time since the last progress, minus the *expected delay*: the silence that round trips and queues explain.
     pub fn silence(&self) -> Duration {
         self.progress().silence(self.links.now(), Duration::ZERO)
     }

@@ -1,4 +1,4 @@
-//! The node's interface to the peer-to-peer network: a [`NetworkHandle`] for commands and a [`NetworkInbox`] for events.
+//! The node's interface to the peer-to-peer network: a [`NetworkHandle`] for commands, a [`NetworkInbox`] for events.
 //!
 //! One task owns all connections and never waits for the node. If the node is too slow, events are
 //! dropped as documented on [`NetworkEvent`], except connects and disconnects. The task restarts

@@ -63,7 +63,7 @@ pub struct PeerSnapshot {
     pub(crate) in_flight_max: u64,
     /// Preference for the next request; higher is better.
     pub(crate) score: u64,
-    /// Bytes per second while requests are in flight; 0 when unknown.
+    /// The *goodput*: the measured bytes per second while requests are in flight; 0 when unknown.
     pub(crate) goodput: u64,
     pub(crate) demoted: bool,
     pub(crate) banned: bool,
@@ -153,7 +153,7 @@ impl PeerTable {
         peer.rtt = Some(peer.rtt.map_or(rtt, |known| known.min(rtt)));
     }
 
-    /// Updates the progress of the peer's link. A source without a link is rated by its chunks alone.
+    /// Updates the progress of the peer's link. A source without one, like the bucket, is rated by its chunks alone.
     pub fn observe_link(&mut self, node: NodeId, link: LinkProgress) {
         self.touch(node).link = link;
     }
@@ -278,6 +278,7 @@ impl PeerStats {
         goodput.saturating_mul(SCORE_SCALE) / (SCORE_SCALE + self.outstanding)
     }
 
+    /// The floor of the in-flight limit. It is lower for a slow peer, unless that sends deltas, which are much smaller.
     fn in_flight_min(&self, now: Duration) -> u64 {
         if self.goodput == 0 || self.delta_at.is_some_and(|at| now < at + QUEUE_TIME_MAX) {
             return IN_FLIGHT_MIN;

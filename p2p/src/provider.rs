@@ -15,9 +15,9 @@
 //!
 //! Times are durations since any fixed moment.
 
-mod event;
-mod requester;
-mod watches;
+mod event; // Defines the inputs and outputs.
+mod requester; // Queues one peer's responses, and applies its flow control.
+mod watches; // Tells subscribed peers which sections this node has.
 
 #[cfg(test)]
 mod tests;
@@ -56,7 +56,7 @@ pub const WATCHES_MAX: usize = 256;
 pub const TURN_LEN: u64 = 64 << 20;
 /// The time after which a slow peer does the same.
 pub const TURN_TIME: Duration = Duration::from_secs(10);
-/// The largest NAR that is sent for a [`Frame::GetMany`], in bytes of frames.
+/// The largest NAR, in compressed bytes, that is sent for a [`Frame::GetMany`], a request for several whole NARs.
 pub const SMALL_LEN_MAX: u64 = 4 << 20;
 /// The delay after which a refused peer should try again.
 pub const RETRY: Duration = Duration::from_millis(100);
@@ -181,8 +181,8 @@ impl ProviderScheduler {
         responses.any(|response| response.object == *object)
     }
 
-    fn on_frame(&mut self, now: Duration, peer: NodeId, on_frame: Frame) {
-        match on_frame {
+    fn on_frame(&mut self, now: Duration, peer: NodeId, frame: Frame) {
+        match frame {
             Frame::HaveQuery { req, object } => self.watch(peer, req, object),
             Frame::ManifestQuery { req, object } => {
                 let lookup = PendingLookup::new(peer, req, object, RequestedContent::Manifest);

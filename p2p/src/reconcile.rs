@@ -13,7 +13,7 @@
 //! verify this with [`SyncRequest::Shards`].
 //!
 //! Data flows only to the requester, so a node that receives a differing hello starts its own sync. Tips include the
-//! hash of the last segment, which detects forks of equal length.
+//! hash of the last segment, which detects a *fork* (two versions of one log by its author) even at equal lengths.
 //!
 //! **Shape**: version, then postcard.
 

@@ -98,7 +98,7 @@ pub enum Record {
     Presence(MemberPresence),
     /// A build log or a realisation that goes with a path.
     Attachment(Attachment),
-    /// Drops the logs of ended CI jobs, which were members briefly. The author's log has repeated their live records.
+    /// Drops the logs of ended CI jobs, which were members briefly. The author has copied the records that still count.
     Forget(Signed<EndedJobs>),
     /// A record of a newer version, kept as it is.
     Unknown {
@@ -315,7 +315,7 @@ pub enum RemovalReason {
     Quarantine,
 }
 
-/// A record of a private cache, encrypted with the key of `epoch`.
+/// A record of a private cache, encrypted with the key of `epoch`. Each rotation of the cache's key starts a new epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedRecord {
     /// The cache whose key opens it.

@@ -17,7 +17,7 @@ struct RelaySearch {
     begins_at: Instant,
     tried: BTreeSet<NodeId>,
     pending_relay: Option<NodeId>,
-    /// Whether no relay is left to try. A relay that connects within [`OPEN_FOR`] is still tried.
+    /// Whether no relay is needed or left, or no dial is free. The search can still resume within [`OPEN_FOR`].
     is_idle: bool,
 }
 
@@ -65,7 +65,7 @@ impl RelaySearches {
     }
 
     /// Returns up to `capacity` circuits to request now. `relays_to` lists the usable relays for a node, the best
-    /// first, or `None` if the node needs no relay.
+    /// first, or `None` if the node needs no relay. Each search awaits one relay at a time. Drops the old, idle ones.
     pub(crate) fn take_due_routes<'a>(
         &mut self,
         now: Instant,

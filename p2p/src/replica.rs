@@ -48,22 +48,22 @@ use crate::time::UnixMillis;
 pub use crate::replica::peers::{PeerLag, SyncProgress};
 pub use crate::replica::repair_state::RepairStats;
 
-mod checkpoint;
-mod checkpoint_parts;
-mod lag;
-mod pace;
-mod peers;
-mod pull;
-mod record_queue;
-mod repair;
+mod checkpoint; // Decides when to compact this node's log.
+mod checkpoint_parts; // Divides a checkpoint into segments.
+mod lag; // Estimates how far this node and each peer are apart.
+mod pace; // Sizes requests by a peer's speed.
+mod peers; // Schedules the sessions.
+mod pull; // Fetches missing segments.
+mod record_queue; // Batches the records that wait to be written.
+mod repair; // Finds and replaces damaged segments.
 mod repair_state;
-mod sync;
-mod waiting;
-mod write;
+mod sync; // Compares tips with a peer, and serves its requests.
+mod waiting; // Buffers segments that came too early.
+mod write; // Signs and stores this node's segments.
 
 /// Owns the logs, the directory folded from them, and the records and segments that wait to be added.
 ///
-/// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in `LogWritability::Running`,
+/// A segment is in `log` before `directory` or a peer sees it. This node signs segments only in the `Running` phase,
 /// one at a time. `actions` is empty between events. A segment goes to `waiting` if earlier ones of its own log are
 /// missing (`SegmentRejection::Gap`), or if it depends on a missing part of another log (`SegmentRejection::Waiting`).
 ///
@@ -496,7 +496,7 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Restarts the timeout of `LogWritability::Starting` after a segment of `author` has arrived, if that is this node, or
+    /// Restarts the timeout of the `Starting` phase after a segment of `author` has arrived, if that is this node, or
     /// if this node's log is *blocked*: its next segment has arrived, but waits for another log.
     fn prolong_start(&mut self, now: UnixMillis, author: NodeId) {
         if (author == self.me || self.is_blocked(self.me))

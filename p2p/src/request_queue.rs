@@ -1,5 +1,5 @@
 //! Limits the concurrency and rate of this node's requests to one peer, which would drop any excess.
-//! A request first acquires a *share* of the limit for its kind, then a *turn*: one of the peer's slots, at the pace.
+//! A request acquires a *share* of the limit for its kind, and then a *turn*: a free slot, once the rate limit allows.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -60,7 +60,7 @@ pub struct SegmentHead {
     pub seq: u64,
     /// The segment before it.
     pub prev: SegmentId,
-    /// Hybrid logical clock, in milliseconds. Never decreases within a log. Informational.
+    /// Hybrid logical clock: the author's time in Unix milliseconds, adjusted so that it never decreases within a log.
     pub hlc: u64,
     /// Append or checkpoint.
     pub kind: SegmentKind,
@@ -322,7 +322,7 @@ impl ForkProof {
 }
 
 impl SegmentEntry<'_> {
-    /// The record's id, given that the segment is in the log of `node`.
+    /// The record's id, also called its *dot*, given that the segment is in the log of `node`.
     pub fn dot(&self, node: NodeId) -> RecordId {
         RecordId {
             node,

@@ -1,5 +1,6 @@
-//! Remembers the ended CI jobs whose logs were dropped, so that they are never accepted again. An administrator signs
-//! lists of such jobs and publishes them in its own log. A *carrier* is a log with a list, by author number.
+//! Remembers the ended CI jobs whose logs were dropped, so that those are never accepted again. Each job is a member
+//! with its own log of changes, and the *directory* is the state derived from all logs. An administrator publishes
+//! signed lists of ended jobs in its log. A *carrier* is a log that contains a list, named by its author's `u32` id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +17,9 @@ pub(super) struct ForgottenJobs {
     lists: Vec<EndedJobsEntry>,
     /// Each node with the index of its list.
     nodes: SortedSet<(NodeId, u32)>,
-    /// The nodes of lists that were seen in a segment, but are not applied yet.
+    /// The nodes of lists that have been received, but not applied yet. Other logs already stop waiting for theirs.
     pub(super) announced: BTreeSet<NodeId>,
-    /// The nodes whose logs and rows are still to be dropped.
+    /// The nodes whose logs and index entries are still to be dropped.
     pub(super) to_drop: Vec<NodeId>,
 }
 
@@ -48,7 +49,7 @@ impl ForgottenJobs {
         self.lists.push(EndedJobsEntry { signed, carriers });
     }
 
-    /// The list that names `node`, and all later ones. Empty if none does.
+    /// The list that names `node` and all later ones, which a peer that missed it needs too. Empty if none names it.
     pub(super) fn lists_from(&self, node: NodeId) -> &[EndedJobsEntry] {
         match self.nodes.range_from(&(node, 0)).next() {
             Some((found, index)) if *found == node => &self.lists[*index as usize..],

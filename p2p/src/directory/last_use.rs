@@ -69,7 +69,7 @@ impl Directory {
         UnixTime(last.map_or(0, |hour| (u64::from(hour) + 1) * HOUR))
     }
 
-    /// Whether a pin of this name and path was set and then withdrawn, so that a local copy must not announce it again.
+    /// Whether a *pin* (a name that keeps a path from expiring) was withdrawn, so that it must not be announced again.
     pub fn was_unpinned(&self, cache: CacheId, name: &str, path: &StorePathHash) -> bool {
         let Some(config) = self.cache(cache) else {
             return false;
@@ -80,7 +80,8 @@ impl Directory {
         })
     }
 
-    /// Indexes a touch, keeping the latest hour per path and author. `seal` is set if the record was encrypted.
+    /// Indexes a touch, keeping the latest hour per path and author. `None` means that the record is ignored. `seal` is
+    /// set if it was encrypted. Such records have their own quota, because not every node can read and count them.
     pub(super) fn fold_touch(
         &mut self,
         author: u32,
@@ -119,8 +120,8 @@ impl Directory {
             return false;
         };
         let read_at = u64::from(touch.hour).saturating_mul(HOUR);
-        let counts = period.saturating_mul(2).saturating_add(TOUCH_MARGIN);
-        read_at.saturating_add(counts) < now
+        let kept_for = period.saturating_mul(2).saturating_add(TOUCH_MARGIN);
+        read_at.saturating_add(kept_for) < now
     }
 
     /// The paths of `touch` that a compaction of its author's log must keep: those for which it is the latest touch.
@@ -136,8 +137,8 @@ impl Directory {
         touch.paths.iter().copied().filter(is_last).collect()
     }
 
-    /// Keeps the paths of a CI job's touch that the administrator `heir` has to repeat before the job's log is dropped:
-    /// nobody has read them later, and `heir` has not recorded this touch.
+    /// Before the log of an ended CI job is dropped, the administrator `heir` copies its touches into its own log. This
+    /// keeps the paths of `touch` that need copying: nobody has read them later, and `heir` has not copied them yet.
     pub(super) fn retain_last_touches(&self, heir: u32, touch: &mut PathReads) {
         let Some((cache, _)) = self.live_cache(touch.cache) else {
             touch.paths.clear();
@@ -159,7 +160,7 @@ impl Directory {
             .with_prefix((cache, tag), |row| (row.cache, row.tag))
     }
 
-    /// The valid removals of a record: by its author or by a writer of the cache `name`.
+    /// The valid removals of a record: those by its author, or by a member with the right to write the cache `name`.
     pub(super) fn removals_of(
         &self,
         author: u32,

@@ -4,6 +4,8 @@
 //!
 //! `Have` and `Release` add to and remove from the NARs that the node stores. `Promise` and `Withdraw` do the same for
 //! the paths that it promises to keep. `Touch` reports reads, `Notes` add signatures, and `Durable` names bucket data.
+//! `Tombstones` name removed paths, `Presence` is a heartbeat, and a `Pin` keeps a path from expiring. A *segment* is a
+//! numbered (`seq`) batch of records, and the *directory* is the cluster state that is derived from all logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +51,7 @@ impl LiveNarTags {
         }
     }
 
-    /// Whether a sealed record that adds `tags` must be restated.
+    /// Whether a sealed record that adds `tags` must be restated: it adds a present member that no restated one has.
     fn add(&mut self, tags: Vec<NarTag>) -> bool {
         let mut is_needed = false;
         for tag in &tags {
@@ -61,7 +63,7 @@ impl LiveNarTags {
         is_needed
     }
 
-    /// Whether a sealed record that removes `tags` must be restated.
+    /// Whether a sealed record that removes `tags` must be restated: a restated record would otherwise bring one back.
     fn remove(&mut self, tags: Vec<NarTag>) -> bool {
         let mut is_needed = false;
         for tag in &tags {
@@ -168,7 +170,7 @@ impl Directory {
 }
 
 impl LiveRecordScan<'_> {
-    /// The live part of a record, in wire form.
+    /// The live part of a record, in wire form, or `None`. A restated tag leaves its set, so it is restated only once.
     fn restate(
         &mut self,
         position: RecordPosition,
@@ -262,7 +264,8 @@ impl LiveRecordScan<'_> {
     }
 
     /// The `dots` whose removal must be restated, because their records are still in their authors' logs, or not here
-    /// yet. For a record that a checkpoint has dropped, this checkpoint depends on that one instead.
+    /// yet. If another log's checkpoint (its `base`) has dropped the record, or the ended CI job that wrote it, this
+    /// checkpoint depends on that one instead. An author that has *forked* (signed two logs) has no valid records.
     fn needed_removals(&mut self, dots: &[RecordId]) -> Result<Vec<RecordId>, LogError> {
         let directory = self.directory;
         let mut needed = Vec::new();

@@ -22,7 +22,7 @@ impl Directory {
             .filter(|(_, config)| !config.public)
     }
 
-    /// The private caches whose records this node has no key for. Excludes caches ended by the cluster key.
+    /// The private caches whose records this node has no key for, except those that an administrator has revoked.
     pub fn undecrypted_caches(&self) -> BTreeSet<CacheId> {
         let authors = self.authors.values();
         let sealed = authors.flat_map(|author| &author.derived.sealed_caches);
@@ -123,7 +123,7 @@ impl Directory {
         Some(grant.value().epoch)
     }
 
-    /// An older founder does not announce that it is an administrator. So while no rights are known, anyone may be.
+    /// Signed *rights* name the administrators. Older programs publish none, so while none are known, anyone may be.
     fn may_be_admin(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().admin,

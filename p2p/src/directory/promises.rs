@@ -92,8 +92,8 @@ impl Directory {
             let end = ends.entry(dot.node).or_insert(0);
             *end = dot.seq.max(*end);
         }
-        // A *tombstone* (the trace of a removal) may quarantine a faulty version. A successor that has not seen it
-        // would replace its own version with the quarantined one.
+        // A *tombstone* (the trace of a removal) may mark a version as faulty. A successor that has not seen it would
+        // replace its own version with the faulty one, so the whole known log of the tombstone's author is required.
         let tombstones = |hash: &StorePathHash| self.valid_tombstones(cache, *hash);
         for tombstone in hashes.iter().flat_map(tombstones) {
             let node = self.nodes.name(tombstone.by);
@@ -140,7 +140,7 @@ impl Directory {
         None
     }
 
-    /// The paths that `node` has published after the segment `seq` of its log. Scans the cache.
+    /// The paths that `node` has published after the segment (batch of records) `seq` of its log. Scans the cache.
     pub fn published_since(
         &self,
         cache: CacheId,
@@ -160,6 +160,7 @@ impl Directory {
             .map(|row| row.store_path_hash())
     }
 
+    /// Applies promises, or their withdrawal, by the node with the number `author`. `None` if the record is ignored.
     pub(super) fn fold_promises(
         &mut self,
         author: u32,

@@ -3,6 +3,8 @@
 //! A *dot* is a record's id, and a *row* is its index entry, in which nodes (`u32`) and caches (`u16`) are numbered. A
 //! *holder* stores a NAR, and a *grant* is a cache's key, encrypted for one member. A *keeper* is a member that writes
 //! the bucket, and a record is *durable* once its data is there. A *sealed* record is encrypted, for a private cache.
+//! A record is *published* if a writer of the cache wrote it and no valid removal names it. A *segment* is a numbered
+//! (`seq`) batch of records, a *pin* keeps a path from expiring, and the *cluster key* is the administrators' root key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -349,6 +351,7 @@ impl Directory {
         if dot.seq > known.head.seq || self.has_forked(dot.node) {
             return Ok(RecordLiveness::Unknown);
         }
+        // A record that no segment contains any more was dropped by log compaction.
         let Some(seq) = known.segment_of(position) else {
             return Ok(RecordLiveness::Dead);
         };
@@ -412,7 +415,8 @@ impl Directory {
         (!config.destroyed && !self.is_ended(cache)).then_some((number, config))
     }
 
-    /// Among `rows`, the record with the lowest dot that passes `accepts` and the checks of [`Directory::path`].
+    /// Among `rows`, the record with the lowest dot that passes `accepts` and the checks of [`Directory::path`]. It
+    /// skips *stale* records, which a removal of their path has ended without naming them.
     pub(super) fn first_trusted_record<L: LogStore>(
         &self,
         log: &L,

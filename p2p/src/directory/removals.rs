@@ -8,7 +8,8 @@
 //!
 //! Every stored path and every record has the time of its push. [`Directory::removed_since`] compares that time with
 //! the tombstone for all but a new push: a *renewal* (a record that is written again, and `renews` earlier ones), a
-//! stored path of a member that comes back, and a peer's reply. Records of older programs have the origin `Unstated`.
+//! stored path of a member that comes back, and a peer's reply. A record's `origin` is `Push` for a new push, `Repeat`
+//! for a renewal, and `Unstated` if an older program wrote it. A *segment* is a batch of records in a log.
 //!
 //! A *quarantine* is the removal of a faulty path. It also ends the pushes that it does not name. Only a record whose
 //! author had seen the quarantine *lifts* it. Reasons rise in severity: `Expired`, `Removed`, `Quarantine`.
@@ -43,7 +44,7 @@ impl Directory {
         (u64::from(tombstone.at) >= pushed_at.0).then_some(tombstone.reason)
     }
 
-    /// The time that identifies a push at `now`: after every known removal of the path.
+    /// The time to record for a push at `now`. It follows every known removal of the path, even if clocks disagree.
     pub fn push_time(&self, cache: CacheId, hash: StorePathHash, now: UnixTime) -> UnixTime {
         match self.tombstone(cache, hash) {
             Some(tombstone) => now.max(UnixTime(u64::from(tombstone.at) + 1)),
@@ -172,7 +173,8 @@ impl Directory {
         })
     }
 
-    /// Whether the path has a quarantine that no record of this version lifts.
+    /// Whether the path has a quarantine that no record of this version lifts. Once the version is no longer published,
+    /// a record lifts it only if its push is also later than the quarantine.
     fn is_version_quarantined<L: LogStore>(
         &self,
         log: &L,
@@ -401,7 +403,7 @@ impl Directory {
         Ok(stale)
     }
 
-    /// Why a record has ended although no removal names it.
+    /// Why a record has ended although no removal names it: it only repeats a removed push, or is under quarantine.
     pub(super) fn stale_reason<L: LogStore>(
         &self,
         log: &L,

@@ -13,7 +13,7 @@ use crate::record::Record;
 
 impl Directory {
     /// The ids of the published records that may refer to one of `paths`, in log order. The result can include
-    /// superseded records and false positives.
+    /// superseded records and false positives, since each author's index of `referrers` is only approximate.
     pub fn referrer_candidates(
         &self,
         cache: CacheId,
@@ -28,7 +28,7 @@ impl Directory {
             if author.derived.path_records == 0 || !self.records_count(self.nodes.name(by), name) {
                 continue;
             }
-            // The index of referrers omits paths that are split into parts, so all their `heads` are candidates.
+            // A long path is split into parts and a *head* record. `referrers` omits it, so each head is a candidate.
             let candidates = author
                 .derived
                 .referrers
@@ -58,7 +58,7 @@ impl Directory {
             if !self.records_count(self.nodes.name(by), name) {
                 continue;
             }
-            // Reads a candidate from the log. `None` unless its references count.
+            // Reads a candidate from the log. `None` if it is of another cache, removed, superseded or `ignored`.
             let look_up = |&(record_cache, position): &(u16, RecordPosition)| {
                 if record_cache != number || self.is_removed(by, position, name) {
                     return Ok(None);

@@ -1,5 +1,6 @@
 //! Indexes and applies *notes*: log records that add signatures to paths which were published earlier, so that a cache
-//! can change its key without republishing them. A note also names the *ended* (retired) keys, whose signatures go.
+//! can change its key without republishing them. A note also names *ended* (retired) keys, whose signatures are no
+//! longer served. A *row* is an index entry that locates a record, and a *dot* is a record's id.
 
 use attic_store::{Signature, StorePathHash};
 

@@ -2,7 +2,8 @@
 //!
 //! A *certificate* makes a node a member, with *scopes*: the caches that it may read and write. *Rights*, signed by the
 //! cluster key, replace those later. A *keeper* is a member that may write the bucket. A log *carries* the signed
-//! statements that it contains, and the `u32` in `carriers` is its author's number.
+//! statements that it contains, and the `u32` in `carriers` is its author's number. The *cluster key* is the root of
+//! trust, which administrators have. A certificate's *issuer* is that key, or a member or invitation that it delegated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -93,7 +94,7 @@ impl Directory {
         Some(rights.map_or(certified, |rights| &rights.value().scopes))
     }
 
-    /// Whether `node` must get no signing keys. Only new rights lift this restriction; another ticket does not.
+    /// Whether `node` must get no signing keys. Only new rights lift this; joining with another invitation does not.
     pub fn is_keyless_member(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().scopes.is_keyless(),
@@ -117,7 +118,7 @@ impl Directory {
         !self.is_revoked(node) && self.left_at(node).is_none()
     }
 
-    /// Whether `node` is a CI job.
+    /// Whether `node` is a CI job, according to its last heartbeat record (its `presence`).
     pub fn is_temporary(&self, node: NodeId) -> bool {
         self.presence(node)
             .is_some_and(|presence| presence.is_temporary)

@@ -2,7 +2,8 @@
 //!
 //! Rendezvous hashing ranks the nodes for each section (run of chunks): rank 0 fetches it, and the next takes over if
 //! it stalls. A section is *scarce* until a node of the crowd has it. Neighbours *share a line* (their uplink) if the
-//! nearest complete source is far. Each then announces an *intent* for the sections that it fetches.
+//! nearest complete source is *far*: a peer that is remote, wireless, overloaded or paused. Each then announces an
+//! *intent* for the sections that it fetches, so that the others wait for those instead of fetching them too.
 
 use std::time::Duration;
 

@@ -43,7 +43,7 @@ impl IntentTable {
         self.own.contains(&section)
     }
 
-    /// This node's intent, if it has grown or has to be repeated. One message takes at most `DELTA_MAX` sections.
+    /// This node's intent, if it has grown or has to be repeated. `DELTA_MAX` is the most sections in one message.
     pub(super) fn take_due(&mut self, now: Duration) -> Option<Vec<u32>> {
         if self.own.is_empty() || now < self.renew_at {
             return None;

@@ -2,7 +2,8 @@
 //! of chunks) that a nearer one has, or has announced an *intent* to fetch. *Goodput* is measured bytes a second.
 //!
 //! The *tiers*, nearest first, are `Lan`, `Crowded` (local, but shared by many), `Wireless`, `Site` (direct, but not
-//! near), `Wan` (relayed), `Origin` (the bucket) and `Paused` (a member to be used only as a last resort).
+//! near), `Wan` (relayed), `Origin` (the bucket) and `Paused` (a member to be used only as a last resort). All but
+//! `Lan` and `Origin` count as *far*. The costlier a far source is, the longer the download waits for a busy near one.
 
 use std::time::Duration;
 
@@ -40,8 +41,8 @@ impl FetchScheduler {
             .collect()
     }
 
-    /// Whether a late request may move to a source of `tier`. For a farther member, it must have stalled or waited
-    /// long. The same applies while any source is `Crowded`, because every reply is then queued and would arrive twice.
+    /// Whether a late request may move to a source of `tier`. To move farther, it must have stalled or waited long. The
+    /// same applies while any source is `Crowded`, because every reply is then queued and would arrive twice.
     pub(super) fn may_move_request(
         &self,
         now: Duration,

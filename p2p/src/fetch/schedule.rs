@@ -133,8 +133,8 @@ impl FetchScheduler {
         .collect()
     }
 
-    /// Whether a peer may get a request. An urgent download without any request may exceed the peer's capacity, or a
-    /// large download would keep the peer to itself.
+    /// Whether a peer may get a request. A download that a client needs now (`Client`) or soon (`Ahead`) and that has
+    /// no request in flight may exceed the peer's capacity, or a large download would keep the peer to itself.
     fn has_turn(&self, peer: &PeerSnapshot) -> bool {
         let may_begin = match self.urgency {
             DownloadUrgency::Client => true,
@@ -171,7 +171,7 @@ impl FetchScheduler {
         }
     }
 
-    /// The time after which a request is lost. For a peer this is a last resort, as its link shows a failure sooner.
+    /// The time after which a request counts as lost. For a peer it is long, since stall detection reacts much sooner.
     pub(super) fn request_timeout(&self, node: &NodeId) -> Duration {
         match self.sources.get(node) {
             Some(source) if source.tier == SourceTier::Origin => ORIGIN_DEADLINE,

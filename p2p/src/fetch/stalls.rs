@@ -101,8 +101,8 @@ impl FetchScheduler {
         }
         let in_flight = self.requests.in_flight.values();
         let mut requests = in_flight.filter(|request| request.node == node);
-        // `may_move_request` allows a source that is no farther at once. For a farther member, or while a holder is
-        // crowded, the link must be silent for 1 s or the request 2 s old (20 s for a wireless or paused source).
+        // `may_move_request` allows a source that is no farther at once. For a farther one, or while a local source is
+        // overloaded, the link must be silent for 1 s or the request 2 s old (20 s for a wireless or paused source).
         requests.any(|request| {
             self.sources.iter().any(|(other, source)| {
                 *other != node
@@ -151,7 +151,7 @@ impl FetchScheduler {
         (goodputs.len() >= 2).then(|| goodputs[goodputs.len() / 2])
     }
 
-    /// The requests that are not hedged yet, take longer than usual, and that the reader will need soon.
+    /// The late, unhedged requests that the reading client needs soon, or all of them once nothing is left to request.
     fn late_requests(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
         let head = self.reader_section();
         let is_all_requested = self.is_all_requested();

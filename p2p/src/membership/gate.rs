@@ -1,6 +1,7 @@
 //! Decides whether a connecting node is admitted to the cluster, as a member or with a ticket. The *dialer* sends a
 //! hello, and the *listener* replies. An *issuer* is a node that redeems tickets and renews certificates. With an
-//! *open* ticket, a node issues its own certificate. Secrets for a node are encrypted to its public *sealing key*.
+//! *open* ticket, a node issues its own certificate. Secrets for a node are encrypted to its public *sealing key*. A
+//! *ticket* is the secret with which a node joins. The *cluster key* is the root of trust, and is named in `genesis`.
 //!
 //! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateSnapshot`] of the node's state.
 //! [`MemberGate`] connects them to the transport and does the I/O: it consults the issuer's on-disk invitation table

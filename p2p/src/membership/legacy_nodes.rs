@@ -7,12 +7,12 @@ use crate::membership::{Role, VERSION};
 /// Whether a node that cannot drop logs can still follow the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LegacyNodePolicy {
-    /// Admit them, since no log was dropped.
+    /// Admit older nodes, since no log was dropped.
     #[default]
     Admitted,
-    /// Admit them unless they write the bucket. They would restore dropped logs from it, and serve removed paths.
+    /// Admit them unless they are keepers, which would restore dropped logs from the bucket and serve removed paths.
     NotAsKeepers,
-    /// Refuse them. A path's removal names a record of a dropped log, for which they would wait for ever.
+    /// Refuse them, because some log now refers to a record of a dropped log, for which they would wait for ever.
     Refused,
 }
 

@@ -1,11 +1,11 @@
 //! Revokes nodes, caches, and the *tickets* with which nodes join. With an *open* ticket, a node certifies itself.
 //!
-//! A revocation is signed by the cluster key and is permanent. The set only grows, so nodes
-//! converge regardless of arrival order. A node revoked by mistake must rejoin with a new key.
+//! A revocation is signed by the *cluster key*, the root of trust that `genesis` names, and is permanent. The set only
+//! grows, so nodes converge regardless of arrival order. A node revoked by mistake must rejoin with a new key.
 //!
-//! Certificates issued by a revoked ticket or issuer are also refused, because anyone with that key could have
-//! backdated them. A member that joined with an open ticket survives its revocation once an issuer has renewed its
-//! certificate. A [withdrawal](RevokeTarget::withdrawal) keeps all members.
+//! Certificates from a revoked ticket or *issuer* (a member that certifies others) are also refused, because anyone
+//! with that key could have backdated them. A member that joined with an open ticket survives the ticket's revocation
+//! once an issuer has renewed its certificate. A ticket's [withdrawal](RevokeTarget::withdrawal) keeps all members.
 //!
 //! Caches are included because only the node that created a cache has the owner key that can destroy it. If that node
 //! is revoked, it keeps the cache's signing keys, so the cluster key can *end* the cache instead. This adds no power:

@@ -2,7 +2,7 @@
 //!
 //! libp2p's implementation runs once for each address of the machine. Each instance responds to all others, and all
 //! IPv6 instances send into one network, so the packets grow with the square of the machine's containers. Here, each
-//! responder receives from and sends to its own interface only.
+//! *responder* task uses its own interface only, and reports *sightings*: the addresses that other nodes announce.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -72,7 +72,7 @@ impl MdnsDiscovery {
     }
 
     /// Adapts the response interval to the number of members other than CI jobs. In a large cluster they have published
-    /// their addresses, and send about two packets a second in total. Rounding avoids frequent restarts.
+    /// their addresses, so two responses a second in total suffice. Rounding avoids restarting the responders often.
     pub(crate) fn set_members(&mut self, list: &MemberList) {
         let count = list.lasting().count();
         let gap = if count > list.limits.full_mesh {

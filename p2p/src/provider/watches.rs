@@ -13,7 +13,7 @@ use crate::ids::NodeId;
 use crate::wire::{ChunkedNarId, DELTA_MAX, Frame, OTHERS_MAX, RequestNumber, SectionAvailability};
 
 impl ProviderScheduler {
-    /// Replies to a query and subscribes the peer to the object's new sections.
+    /// Starts or repeats the watch with the request number `req`. An *object* is a NAR with a particular chunking.
     pub(super) fn watch(&mut self, peer: NodeId, req: RequestNumber, object: ChunkedNarId) {
         let watches = &mut self.requester(peer).watches;
         let has_replied = match watches.get(&req) {
@@ -75,14 +75,14 @@ impl ProviderScheduler {
             self.send(peer, Frame::Intent { req, sections });
         }
         self.send(peer, Frame::Have { req, have });
-        self.send_delta(peer, req, &queued_sections);
+        self.send_new_sections(peer, req, &queued_sections);
         let nodes = self.other_watchers(peer, &object);
         if !nodes.is_empty() {
             self.send(peer, Frame::Others { req, nodes });
         }
     }
 
-    /// Refreshes all watches of an object that this node started fetching.
+    /// Repeats the lookup for each watch of an object that this node began to fetch, or marks a running one as stale.
     pub(super) fn on_fetch_started(&mut self, object: &ChunkedNarId) {
         for (peer, req) in self.watchers.get(object).cloned().unwrap_or_default() {
             if let Some(watch) = self.requester(peer).watches.get_mut(&req) {
@@ -124,7 +124,7 @@ impl ProviderScheduler {
             let watch = self.requester(peer).watches.get_mut(&req);
             match watch.and_then(|watch| watch.queued_sections.as_mut()) {
                 Some(queued_sections) => queued_sections.extend_from_slice(sections),
-                None => self.send_delta(peer, req, sections),
+                None => self.send_new_sections(peer, req, sections),
             }
         }
     }
@@ -142,7 +142,7 @@ impl ProviderScheduler {
             .insert(object, (sections, now + INTENT_LIFETIME));
     }
 
-    fn send_delta(&mut self, peer: NodeId, req: RequestNumber, sections: &[u32]) {
+    fn send_new_sections(&mut self, peer: NodeId, req: RequestNumber, sections: &[u32]) {
         for sections in sections.chunks(DELTA_MAX).map(<[u32]>::to_vec) {
             self.send(peer, Frame::HaveDelta { req, sections });
         }

@@ -1,4 +1,5 @@
-//! When each key of a cache became its signing key, and when it ends.
+//! The entries of a cache's key history. A cache signs its paths with one key, and still trusts the earlier ones until
+//! they expire (`until`). The history is in the cache's configuration, whose concurrent changes are merged by it.
 
 use attic_store::PublicKey;
 use serde::{Deserialize, Serialize};

@@ -104,7 +104,7 @@ impl CacheConfig {
     }
 
     /// Merges the lower-ranked `other` into this configuration: its keys, earlier key expiries, a destruction, and a
-    /// later change of the required keys or the tenant mark. The newest key becomes the signing key.
+    /// later change of the `required` signers or the `tenant` flag. The newest key becomes the signing key.
     pub fn merge(&mut self, other: &Self) {
         let required = self.required.iter().chain(&other.required).cloned();
         self.required = required.max_by_key(RequiredKeys::rank);
@@ -123,7 +123,8 @@ impl CacheConfig {
         } else {
             None
         };
-        // Of two periods of one key, the later wins. If they began together, the earlier end and a drop win.
+        // Each value is `(period, key)`, where the key is `None` once it is dropped. Of two periods of one key, the
+        // later wins. If they began together, the earlier end and a drop win.
         for (tag, theirs) in other.keys_with_periods() {
             match keys.get_mut(&tag) {
                 None if Some(theirs.0.since) < remembered_from => {}

@@ -70,8 +70,8 @@ impl PathRecord {
         }
     }
 
-    /// The pushers that the record names, with `author` as their witness. An older program names none, but if the
-    /// record announces a push, then its author is the pusher.
+    /// The pushers that the record names, with `author` as the *witness* on whose word the others rest. An older
+    /// program names none, but if the record announces a push, then its author is the pusher.
     pub fn pushers_stated_by(&self, author: NodeId) -> FirstPushers {
         match self.origin {
             OriginalPush::Push(at) if self.pushers.is_empty() => {

@@ -80,7 +80,7 @@ impl MemberAbilities {
     /// It keeps the build logs and realisations of the paths that it promises.
     pub const ATTACHMENTS: MemberAbilities = MemberAbilities(1);
 
-    /// When it shares its Nix store, it takes queries for many paths at once, and cuts off no slow part of a NAR.
+    /// When it shares its Nix store, it takes queries for many paths at once, and lets a slow part of a NAR finish.
     pub const STORE_PATHS: MemberAbilities = MemberAbilities(1 << 1);
 
     /// It drops the logs of ended CI jobs, and does not wait for those that others have dropped.
@@ -95,7 +95,7 @@ impl MemberAbilities {
     /// It has no S3 bucket, whatever its role. This bit depends on its configuration, not on its program.
     pub const NO_BUCKET: MemberAbilities = MemberAbilities(1 << 7);
 
-    /// It gives a cache's signing key to no member that was invited as keyless.
+    /// It withholds the caches' signing keys from members whose invitation says that they must not get any.
     pub const WITHHOLDS_KEYS: MemberAbilities = MemberAbilities(1 << 8);
 
     /// It reads its bucket for other members. This bit follows its configuration too.

@@ -14,7 +14,7 @@ impl<L: LogStore> Replica<L> {
     /// Signs the next part of a checkpoint, if one is under way or due.
     pub(super) fn next_checkpoint_part(&mut self, now: UnixMillis) -> Option<Segment> {
         if self.checkpoint.is_none() {
-            self.compact();
+            self.begin_checkpoint_if_due();
         }
         let checkpoint = self.checkpoint.as_mut()?;
         let Some(part) = checkpoint.next_part() else {
@@ -36,7 +36,7 @@ impl<L: LogStore> Replica<L> {
 
     /// Begins a checkpoint if that halves the log or, near the size limit, saves an eighth. The next scan comes after
     /// the log grows by half or nears the limit, then after each eighth. So scans cost only a few times the writes.
-    fn compact(&mut self) {
+    fn begin_checkpoint_if_due(&mut self) {
         let is_due_for_ci_jobs = self.is_due_for_ci_jobs();
         if self.bytes_since_scan < self.scan_after && !is_due_for_ci_jobs {
             return;

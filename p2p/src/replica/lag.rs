@@ -49,7 +49,7 @@ impl<L: LogStore> Replica<L> {
     }
 
     /// Whether segments have come from the bucket since the last comparison with a peer. They may be incomplete, since
-    /// a writer of the bucket can withhold segments.
+    /// the member that copies the logs to the bucket can withhold segments.
     pub fn has_new_from_bucket(&self) -> bool {
         self.sync.has_new_from_bucket
     }
@@ -65,7 +65,7 @@ impl<L: LogStore> Replica<L> {
         !self.sync.requested.contains_key(&peer)
     }
 
-    /// How far the fetching of logs has come.
+    /// How far the fetching of logs has come. Sessions that only compare hashes or repair damage are not fetching.
     pub fn sync_progress(&self) -> SyncProgress {
         let sessions = self.sync.sessions.values();
         let is_fetching = sessions.clone().any(|session| match session.step {

@@ -9,7 +9,7 @@
 //!   rebuilt from it (a *refold*). If the digest changes, this node was wrong. Otherwise the peer is, and will detect
 //!   that the same way.
 //!
-//! Copying rows from a peer would be quicker, but rows are unsigned, so the peer could add or restore a path.
+//! Copying the state from a peer would be quicker, but it is unsigned, so the peer could add or restore a path.
 //!
 //! **Bounds.** Mismatches trigger at most one verification and one refold per hour. A peer that still differs two hours
 //! after it was found wrong has had time to repair, and [misbehaves](ReplicaAction::Misbehaved). It is cleared once the
@@ -48,9 +48,9 @@ impl<L: LogStore> Replica<L> {
         let verify_at = *repair.verify_at.get_or_insert(now.plus(VERIFY_EVERY));
         let is_idle = repair.verification.is_none() && repair.damaged.is_empty();
         // Only so many damaged segments are tracked. Once those are repaired, another verification finds the rest.
-        let more = is_idle && repair.more_damaged;
-        if verify_at <= now || more {
-            repair.more_damaged &= !more;
+        let must_find_rest = is_idle && repair.more_damaged;
+        if verify_at <= now || must_find_rest {
+            repair.more_damaged &= !must_find_rest;
             self.begin_verification(now);
         }
         self.continue_verification(now);
@@ -118,7 +118,7 @@ impl<L: LogStore> Replica<L> {
         (fits && segment.verify().is_ok()).then(|| segment.id())
     }
 
-    /// Requests damaged segments from a peer, if that is due and a session is free.
+    /// Requests damaged segments from a peer, if that is due and the limit on *sessions* (running syncs) allows it.
     pub(super) fn request_damaged(&mut self, now: UnixMillis) {
         let directory = &self.directory;
         // Segments past the folded tip are fetched by the normal sync.

@@ -2,7 +2,8 @@
 //! while all its *segments* (batches of records) are here, but it waits for other logs to be *folded* (applied).
 //!
 //! Two checkpoints may depend on each other after their predecessors were deleted everywhere. They must then take
-//! effect together, as the largest set of checkpoints that depend only on folded segments and on each other.
+//! effect together, as the largest set of checkpoints that depend only on folded segments and on each other. The
+//! *directory* is the cluster state that folding builds. An *author* writes a log, and a `number` is its short id.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -14,8 +15,8 @@ use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
 
 impl Directory {
-    /// Drops the logs that no longer count, and folds everything whose dependencies are now met. Returns the changes
-    /// since the last call.
+    /// Drops the logs that no longer count, as after a revocation, and folds everything whose dependencies are now met.
+    /// Returns the changes since the last call, and where each newly applied checkpoint (its log's `base`) starts.
     pub(super) fn finish_fold(&mut self, log: &mut dyn LogStore) -> Result<FoldResult, LogError> {
         let mut has_advanced = true;
         while has_advanced {
@@ -103,7 +104,8 @@ impl Directory {
     }
 
     /// Whether the dependencies of an author's pending checkpoint are met once the checkpoints of the authors in
-    /// `applied_with` take effect too. That list must be sorted.
+    /// `applied_with` take effect too. That list must be sorted. A dependency names how far another log must be
+    /// `received` (the checkpoint removes records in it) and `folded` (its own checkpoint has dropped removed records).
     pub(super) fn may_apply_checkpoint(&self, number: u32, applied_with: &[u32]) -> bool {
         let pending = |number: u32| self.authors.get(&number)?.pending_checkpoint();
         pending(number).is_some_and(|run| {

@@ -93,7 +93,8 @@ impl PeerConnection {
         now.duration_since(self.since) <= YOUNG_CONNECTION_AGE
     }
 
-    /// The peer's distance, from `Lan` over `Site` to `Wan`. A *neighbour*, found by mDNS, is near even if it is slow.
+    /// The peer's distance: `Wan` if relayed, `Site` if direct with a long round trip, and `Lan` if that is short or
+    /// not measured yet. A *neighbour*, found by mDNS, is `Lan` even if it is slow.
     fn tier(&self, is_neighbour: bool) -> SourceTier {
         if self.relay.is_some() {
             SourceTier::Wan

@@ -50,9 +50,9 @@ impl SwarmTask<'_> {
     }
 
     pub(super) fn on_control(&mut self, event: control::ControlEvent) -> Option<()> {
+        // A peer that has sent messages recently counts as busy when surplus connections are closed.
         if let control::ControlEvent::Message { peer, .. } = &event
             && let Some(peer) = self.peers.get_mut(&NodeId::from_peer_id(peer)?)
-        // A peer that has sent messages recently counts as busy when surplus connections are closed.
         {
             peer.last_message_at = Instant::now();
         }

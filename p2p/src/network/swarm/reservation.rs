@@ -7,7 +7,7 @@ use libp2p::core::transport::ListenerId;
 
 #[derive(Default)]
 pub(super) struct RelayReservation {
-    /// Set while the reservation is requested or granted.
+    /// libp2p requests a reservation by listening on the relay's address. Set while it is requested or granted.
     pub(super) listener: Option<ListenerId>,
     pub(super) is_granted: bool,
     pub(super) retry_at: Option<Instant>,
