@@ -1,4 +1,5 @@
-//! The local node: its configuration, identity, store and caches. It works without a network.
+//! The part of a node that needs no network: its configuration, identity, caches (named sets of store paths) and
+//! *store*. That store is not `/nix/store`: it keeps NARs as deduplicated *chunks* in large files called *packs*.
 //!
 //! `rows` iterates over stored paths, and `removals` remembers removed ones. `attachments` tracks uploaded build logs.
 //! `seed` and `delta_base` reuse local data to shorten transfers, and `traffic` keeps statistics across restarts.
@@ -51,9 +52,9 @@ pub(crate) struct LocalNode {
     pub(crate) removals: RemovalLists,
     pub(crate) metrics: Metrics,
     pub(crate) traffic: TrafficFile,
-    /// The shared bucket and its name; set before the node enters a cluster.
+    /// The cluster's S3 bucket and its name, if one is configured. It is set before the node enters a cluster.
     pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
-    /// Notified when a cache's retention period may have changed.
+    /// Notified when a cache's *retention period*, the time for which it keeps unused paths, may have changed.
     pub(crate) period_changed: Notify,
     pub(crate) unattached_uploads: AttachJobState,
 }

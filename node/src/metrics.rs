@@ -157,7 +157,6 @@ impl Route {
 
 const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 
-/// Names and values of a series' labels.
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 
 impl Metrics {
@@ -251,7 +250,7 @@ impl Metrics {
         self.requests[route as usize][usize::from(status / 100).clamp(2, 5) - 2].inc();
     }
 
-    /// Counts the requests so far that a build or a push has waited for. Background copying yields while this grows.
+    /// Returns the number of fetch and push requests so far. Background copying yields to clients while this grows.
     pub(crate) fn client_requests(&self) -> u64 {
         use Route::{Attic, Nar, Narinfo, Push, Upload};
         let routes = [Narinfo, Nar, Upload, Push, Attic];
@@ -333,7 +332,6 @@ const PREREQUISITE_KEYS: [&str; 7] = [
     "upstream",
 ];
 
-/// Resident memory of this process; `None` if unavailable.
 pub(crate) fn rss_bytes() -> Option<u64> {
     memory_stats::memory_stats().map(|stats| stats.physical_mem as u64)
 }

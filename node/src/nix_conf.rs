@@ -167,7 +167,7 @@ fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<SettingAs
 }
 
 pub(crate) const KEY_SETTINGS: [&str; 2] = ["trusted-public-keys", "binary-cache-public-keys"];
-/// This limit ends a cycle of includes.
+/// The depth is limited, so that a cycle of includes ends.
 const INCLUDE_DEPTH_MAX: usize = 8;
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //!
 //! A path is *offered* if members may fetch it from here. It needs the signature of a public upstream or of a cache, or
 //! must be a *local build*, which this node signs on request. Its *audience* says who may see it: everybody, or the
-//! readers of the private caches that have had it. All of this blocks on the disk, and never writes to the Nix store.
+//! readers of the private caches that have had it. The *inventory* lists the offered paths, each for a *scope*: all
+//! members, or one cache's readers. All of this blocks on the disk, and never writes to the Nix store.
 //!
 //! - `catalog` looks up valid paths (`entry`, `reader`) in Nix's `database`, or else at its `daemon` (`session`).
 //! - `switch` turns sharing on, `rules` chooses the paths, and `inventory` lists them in a `filter` for the members.
@@ -74,7 +75,7 @@ pub(crate) struct LocalNixStore {
     /// The number of local builds in the inventory that are known to be offered.
     offered_builds: AtomicU64,
     scan: Mutex<ScanState>,
-    /// The current errors. Only the fields `unreadable` and `shut_out` are set.
+    /// The current errors. Only the fields `unreadable` and `shut_out` (the Nix daemon refuses this user) are set.
     errors: Mutex<OwnStoreStatus>,
 }
 
@@ -180,7 +181,7 @@ impl LocalNixStore {
         self.may_serve(cache, &info).then_some(info)
     }
 
-    /// Whether an automatic push would leave this build out, or it was made with a private or quarantined input.
+    /// Whether an automatic push would leave this build out, or an input was private or *quarantined* (removed as bad).
     fn withholds_build(
         &self,
         rules: &OfferRules,

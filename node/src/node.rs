@@ -137,7 +137,7 @@ impl Node {
             services: Arc::clone(&services),
         };
         let connections_max = http.connections_max.min(connection_limit(open_files));
-        // The listeners open before `resume` has loaded the cluster's state. Until then, the lock keeps `invite` and
+        // The listeners open before `resume` has loaded the cluster's state. Until then, the lock keeps commands like
         // `join` from mistaking this member for a lone node, and `set_starting` makes requests wait a few seconds.
         let membership = services.membership.lock().await;
         services.set_starting();
@@ -181,7 +181,7 @@ impl Node {
         drop(membership);
         let declared = ConfigApplier(Arc::clone(&services));
         // This creates the caches that the configuration declares, now if possible, so that they exist when the node is
-        // ready. A worker does it if the node must join a cluster with a ticket first, or if the attempt fails.
+        // ready. A worker does it if the node must first join a cluster with a *ticket* (invitation), or if it fails.
         if local.config.cluster.ticket_file.is_some() || !declared.apply().await {
             node.workers.spawn(declared);
         }
@@ -277,6 +277,7 @@ impl Node {
         });
     }
 
+    /// Writes the marker file by which later starts know that the first start's details were shown.
     fn mark_served(&self) {
         if self.data.served().exists() {
             return;
@@ -453,7 +454,7 @@ pub enum StopError {
 
 const FIRST_CACHE: &str = "main";
 const GUESTS_MAX: usize = 32;
-/// Descriptors reserved for packs, the index and other files.
+/// The file descriptors that are reserved for the store's data files, its index and other files.
 const RESERVED_DESCRIPTORS: usize = 512;
 /// `sun_path` without its NUL.
 const SOCKET_PATH_LEN_MAX: usize = if cfg!(target_os = "macos") { 103 } else { 107 };

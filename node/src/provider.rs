@@ -1,4 +1,4 @@
-//! Serves NARs to the other members: the counterpart of [`source`](crate::source).
+//! Serves NARs to the other members of the cluster. It is the counterpart of [`source`](crate::source), which fetches.
 //!
 //! [`chunks`] sends NARs from the node's store, and through [`bucket`] from S3. [`nix_store`] sends them from
 //! `/nix/store`, and [`upstream`] from external caches. [`deltas`] encodes data as the difference to an older NAR. All

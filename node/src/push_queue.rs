@@ -73,7 +73,7 @@ impl QueueEntry {
         }
     }
 
-    /// Parses `hold` from `reason`, the only field set by older versions and when the member asked to sign refuses.
+    /// Parses `hold` from `reason`. Only `reason` is set by older versions, and when another member refuses to sign.
     fn fill_hold_from_reason(&mut self) {
         if self.hold.is_none()
             && let Some(reason) = &self.reason

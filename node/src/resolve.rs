@@ -75,8 +75,8 @@ struct RankedSource {
     source: Arc<dyn PathSource>,
     /// How long the earlier sources may look for a narinfo before this one is queried too.
     head_start: Duration,
-    /// Whether the source has the paths pushed to the cache, in the zstd frames that every member stores. Such sources
-    /// return the same result, so the first one wins. The result of any other source waits for the earlier sources.
+    /// Whether the source has the paths pushed to the cache, in the *frames* (zstd-compressed chunks) that every member
+    /// stores. Such sources return the same result, so the first one wins. Any other result waits for earlier sources.
     has_cache_paths: bool,
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct EarlyDownload {
 
 impl PathResolver {
     /// Returns the sources of a cache, best first: the sample paths that test Nix's setup, this machine's Nix store,
-    /// the peers, the bucket, the Nix stores that members share, and the upstreams (external binary caches).
+    /// the peers, the cluster's S3 bucket, the Nix stores that members share, and the upstreams (external caches).
     /// If only members' Nix stores are known to have `path`, they precede the peers, each of which would cost a query.
     async fn sources(
         &self,
@@ -283,7 +283,8 @@ impl PathResolver {
         }
     }
 
-    /// Finds a NAR at its public cache when no member can deliver it. That serves only local clients, uncompressed.
+    /// Finds a NAR at its public cache when no *holder*, a member that stores it, can deliver it. That serves only
+    /// local clients, uncompressed.
     async fn find_without_holder(
         &self,
         query: &NarQuery,
@@ -306,7 +307,7 @@ impl PathResolver {
     ) -> Option<ResolvedNar<T>> {
         let spec = path.nar.spec();
         if spec.len(query.encoding).is_none() {
-            // Only the store can produce the frames that the client's narinfo, served while the NAR was here, names.
+            // The client's narinfo dates from when the NAR was here, and names frames. Only the store can produce them.
             return self.open_stored(path, wait_until).await;
         }
         let (selected, range) = select(&spec, &path.info);

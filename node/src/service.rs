@@ -69,7 +69,6 @@ pub(crate) mod status;
 pub(crate) struct Services {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) jobs: Arc<JobContext>,
-    /// The cluster, while this node is in one.
     pub(crate) cluster: ClusterSlot<Arc<Cluster>>,
     pub(crate) resolver: Arc<PathResolver>,
     pub(crate) fetch_ahead: Prefetcher,
@@ -87,7 +86,6 @@ pub(crate) struct Services {
     /// The pushes that are under way.
     pub(crate) sessions: PushSessionTable,
     pub(crate) authenticator: Authenticator,
-    /// Tokens issued or revoked on this node.
     pub(crate) tokens: TokenStore,
     pub(crate) oidc_providers: OidcProviders,
     /// Records the paths pushed by each token subject.
@@ -296,8 +294,8 @@ impl Services {
         Some(cluster.view.path(shared.id, hash)?.info)
     }
 
-    /// Returns the pins of a cache, or those of one name. The cluster's logs take precedence, since the store's copy
-    /// lags behind them, for a long time if the disk is full. Blocks on the disk.
+    /// Returns a cache's *pins* (names that protect paths from expiry), or those of one name. The cluster's logs take
+    /// precedence, since the store's copy lags behind them, for a long time if the disk is full. Blocks on the disk.
     pub(crate) fn pins(&self, cache: &Cache, name: Option<&str>) -> Result<Vec<Pin>, StoreError> {
         let cluster = self.cluster.get();
         let logged = cluster.and_then(|cluster| cluster.parts.retention.logged_pins(cache, name));

@@ -1,4 +1,4 @@
-//! Remembers how the last garbage collections of the local store and of the bucket ended, and when the next are due.
+//! Remembers how the last garbage collections of the local store and the S3 bucket ended, and when the next are due.
 
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ impl GcHistory {
         self.0.lock().next_at = unix_now() + due.as_secs();
     }
 
+    /// `due` is the delay from now. `None` means that this node does not collect the bucket, and clears its history.
     pub(crate) fn set_next_bucket_run(&self, due: Option<Duration>) {
         let mut status = self.0.lock();
         match due {

@@ -24,6 +24,7 @@ mod pauses;
 mod persist;
 mod renewal;
 
+/// Starts the workers, which end with `tasks`. `StepRetrier` repeats failed attempts to apply other members' changes.
 pub(crate) fn start(
     tasks: &ClusterTasks,
     context: &ClusterContext,

@@ -19,7 +19,7 @@ pub(crate) struct AttachJobState {
     pub(crate) added: Notify,
     /// When the last debug link arrived. Clients upload a link before its path.
     last_link_at: Mutex<Option<Instant>>,
-    /// The keys that the search skips, by [`Cache::serial`](crate::caches::Cache::serial): logs for which a scan has
+    /// The uploads that the search skips, by their cache's local id and their key (URL path): logs for which a scan has
     /// found no path, and debug links that are already announced. The lock is held during the search.
     pub(crate) orphans: Mutex<BTreeSet<(u32, String)>>,
 }
@@ -40,7 +40,7 @@ impl AttachJobState {
         self.added.notify_one();
     }
 
-    /// Records the upload of a debug link, which may have a new target and so is no longer skipped. Waits for a search.
+    /// Records the upload of a debug link, which may have a new target and so is no longer skipped. Blocks in a search.
     pub(crate) fn on_link_added(&self, cache: u32, key: String) {
         self.orphans.lock().remove(&(cache, key));
         *self.last_link_at.lock() = Some(Instant::now());

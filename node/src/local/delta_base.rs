@@ -1,5 +1,6 @@
 //! Opens the *base* of a delta: an older, similar NAR against which a newer one is encoded or decoded. Reads block on
-//! the disk. No rights are checked here: see [`delta_bases`](crate::cluster::requests::delta_bases).
+//! the disk. No rights are checked here: see [`delta_bases`](crate::cluster::requests::delta_bases). The node's store
+//! cuts a NAR into content-defined *chunks*, listed in its *manifest*. A *region* is a range of the uncompressed base.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Remembers the paths that were removed from caches outside a cluster, so that an import does not bring them back. A
-//! *quarantine* is a removal that automatic pushes must not undo either. All methods block on the disk.
+//! Remembers the paths removed from caches that no cluster shares, so that a later import does not bring them back. A
+//! *quarantine* is the removal of a bad path, which automatic pushes must not undo either. Methods block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -131,5 +131,5 @@ fn read(file: &Path) -> Result<String, FileError> {
     read_list(file)
 }
 
-/// The list is limited, because the plan of each push reads all of it.
+/// The list is limited, because the first request of each push reads all of it.
 const PATHS_MAX: usize = 1 << 16;

@@ -15,7 +15,6 @@ pub(crate) fn for_each_row(
     for_each_page(local, cache, |page| page.iter().try_for_each(&mut work))
 }
 
-/// Runs `work` for each page of a cache's rows.
 pub(crate) fn for_each_page<E: From<StoreError>>(
     local: &LocalNode,
     cache: &Cache,
@@ -23,7 +22,7 @@ pub(crate) fn for_each_page<E: From<StoreError>>(
 ) -> Result<(), E> {
     let mut after = None;
     loop {
-        let page = local.store.paths(&cache.name, after, PAGE)?;
+        let page = local.store.paths(&cache.name, after, ROWS_PER_PAGE)?;
         let Some(last) = page.last() else {
             return Ok(());
         };
@@ -32,5 +31,4 @@ pub(crate) fn for_each_page<E: From<StoreError>>(
     }
 }
 
-/// The number of rows in a page.
-const PAGE: usize = 512;
+const ROWS_PER_PAGE: usize = 512;

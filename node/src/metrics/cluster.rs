@@ -1,6 +1,7 @@
 //! The `mesh_…` metrics, which describe this node's membership in a cluster. In the table, a *log* is one member's
 //! signed list of changes (*records*), which all members replicate in *segments*. The *directory* is the index of paths
-//! that is built from the logs. A *promise* is a member's record that it keeps a path until another has it.
+//! that is built from the logs. A *promise* is a member's record that it keeps a path until another has it. NARs travel
+//! as *chunks* on *bulk* streams, and a *flight* is one NAR's download from peers.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +10,7 @@ use prometheus_client::registry::Registry;
 
 use crate::metrics::table::{ScrapedGauge, register};
 
-/// The gauge and counter of each metric, set on scrape and 0 outside a cluster. A `Current` one's counter is unused.
+/// Each metric's gauge, and its counter, which only a `Total` exports. They are set on scrape, and 0 outside a cluster.
 pub(crate) struct ClusterMetrics([(ScrapedGauge, Counter); CLUSTER_METRICS.len()]);
 
 impl ClusterMetrics {

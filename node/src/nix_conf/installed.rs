@@ -100,8 +100,8 @@ fn is_equivalent(present: &SettingAssignment, recorded: &SettingAssignment) -> b
         let mut words = present.value.iter();
         words.any(|other| other.split('?').next() == word)
     };
-    let is_exact = recorded.is_extra || recorded.name == "build-hook";
-    present.name == recorded.name && (!is_exact || recorded.value.iter().all(has))
+    let needs_all_words = recorded.is_extra || recorded.name == "build-hook";
+    present.name == recorded.name && (!needs_all_words || recorded.value.iter().all(has))
 }
 
 fn hooks(lines: &[SettingAssignment]) -> Vec<String> {
@@ -111,7 +111,7 @@ fn hooks(lines: &[SettingAssignment]) -> Vec<String> {
 
 /// The record is outside the data directory, because root relies on it and the node's user can write there.
 pub const RECORD: &str = "/var/lib/attic-node-follow/nix-lines";
-/// The name of the hook of `ci start`, which replaces ours while a job runs.
+/// The name of the hook that `attic-node ci start` installs, which replaces ours while a CI job runs.
 pub const JOB_HOOK: &str = "attic-node-ci-hook";
 const HOOK: &str = "post-build-hook";
 

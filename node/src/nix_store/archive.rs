@@ -40,7 +40,7 @@ enum NarSegment {
 }
 
 impl NarFileMap {
-    /// Lists the files below `root`, and reads none. `nar_size`, Nix's record, tells whether names have its case hack.
+    /// Lists the files below `root`, and reads none. Nix's recorded `nar_size` shows whether `use-case-hack` was on.
     pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<Self, DumpError> {
         let file_map = RefCell::new(Self {
             root: root.to_owned(),

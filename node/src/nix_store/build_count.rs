@@ -25,7 +25,8 @@ impl LocalNixStore {
         {
             let inputs = PolicyStateVersion::new(&self.privacy.now(), id);
             let version = Some((inputs, is_packages_only(&self.builds.queue)));
-            // The results are void if a path may have become private or quarantined, or `--packages-only` has changed.
+            // The results are void if a path may have become private or *quarantined* (removed as bad), or if the push
+            // option `--packages-only`, which sends only builds from source code, has changed.
             if count.version != version {
                 count.version = version;
                 let evaluated = std::mem::take(&mut count.is_offered);

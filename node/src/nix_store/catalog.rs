@@ -23,7 +23,7 @@ pub(super) struct ValidPathCatalog {
     root: PathBuf,
     database: Mutex<DatabaseSlot>,
     session: Mutex<DaemonSession>,
-    /// The entries from the daemon that [`EntryCacheability::Final`] allows to cache, by path. Each would cost a request.
+    /// Caches the entries from the daemon that were marked [`EntryCacheability::Final`], which saves a request each.
     final_entries: Mutex<HashMap<String, CatalogEntry>>,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct ValidPathCatalog {
 /// that the process has on that file.
 #[derive(Default)]
 struct DatabaseSlot {
-    /// The connection, and the version when it was opened. If there was no write-ahead log, it treats the file as
+    /// The connection, and the version when it was opened. If there was no write-ahead log, SQLite treats the file as
     /// immutable, so it is replaced when the version changes. It stays open only while a [`KeepOpenGuard`] lives.
     connection: Option<(Connection, CatalogVersion)>,
     guard_count: usize,
@@ -56,8 +56,8 @@ impl Drop for KeepOpenGuard<'_> {
 pub(super) struct CatalogVersion {
     store: FileStamp,
     database: FileStamp,
-    /// The length and modification time of the write-ahead log, unless it is empty. A [`FileStamp`] would change
-    /// whenever Nix merely opens the database.
+    /// The length and modification time of the write-ahead log, unless it is empty. A [`FileStamp`] (inode, length and
+    /// change time) would change whenever Nix merely opens the database.
     log: Option<(u64, SystemTime)>,
 }
 

@@ -159,8 +159,8 @@ pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<attic_store::PathInfo>
 
 const CLIENT_MAGIC: u64 = 0x6e69_7863;
 const DAEMON_MAGIC: u64 = 0x6478_696f;
-/// A protocol version is 256 × major + minor. We speak 1.35, as Nix 2.18 and Lix do. From the next two versions on, the
-/// daemon's handshake includes its release name and whether it trusts the client.
+/// A protocol version is 256 × major + minor. We speak 1.35, as Nix 2.18 and Lix do. The daemon's handshake includes
+/// its release name from `SENDS_RELEASE` on, and whether it trusts the client from `SENDS_TRUST` on.
 const VERSION: u64 = 256 + 35;
 const SENDS_RELEASE: u64 = 256 + 33;
 const SENDS_TRUST: u64 = 256 + 35;

@@ -137,7 +137,6 @@ struct TreeWalk<'a, 'c, S> {
     contents: ContentsMode<'c>,
 }
 
-/// A walk either reads the contents of files, or skips them.
 enum ContentsMode<'c> {
     /// The contents are read through this buffer.
     Read(Vec<u8>),
@@ -304,7 +303,7 @@ fn describe(kind: FileType) -> &'static str {
     }
 }
 
-/// Nix refuses to unpack deeper trees, and longer names than the next limit, since 2.34.7 and its backports.
+/// Nix refuses to unpack deeper trees, and names longer than `NAME_LEN_MAX`, since 2.34.7 and its backports.
 ///
 /// **Source**: `narMaxDepth` and `narMaxName` in Nix's `archive.cc`.
 const DEPTH_MAX: usize = 64;

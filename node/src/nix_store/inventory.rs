@@ -18,17 +18,17 @@ use crate::nix_store::rules::{OfferRules, OfferScope};
 
 #[derive(Default)]
 pub(crate) struct OfferInventory {
-    /// For each group of members, its set of paths and the keys from which the set's filter was built.
+    /// For each scope, its set of paths and the *keys* (8 bytes of each path's hash) from which its filter was built.
     sets: BTreeMap<OfferScope, (ApproximatePathSet, Arc<[u64]>)>,
     /// All offered paths, sorted by [`StorePath::family`], and in each family from old to new.
     paths: Vec<(u64, StorePathHash)>,
-    /// The paths that are offered only as local builds. One is refused on request unless a push would send it.
+    /// The paths offered only as this machine's builds. A request for one fails unless an automatic push would send it.
     pub(super) local_builds: BTreeSet<StorePathHash>,
 }
 
 impl OfferInventory {
     /// Builds a new inventory from the store. If few paths have changed, the old filter is reused with a list of the
-    /// changes, which saves members a download. But not if a path has become private: both would reveal its key.
+    /// changes, which saves members a download. It is not reused if a path has become private, as that reveals its key.
     pub(super) fn rebuilt(
         &self,
         catalog: &ValidPathCatalog,
@@ -103,7 +103,7 @@ impl OfferInventory {
     }
 }
 
-/// Visits each path that `rules` offer, at least once. `audience_of` says who may see a path, given its keys' names.
+/// Visits each path that `rules` offer, at least once. `audience_of` says who may see a path, given its signers' names.
 pub(super) fn visit_offered(
     catalog: &ValidPathCatalog,
     rules: &OfferRules,

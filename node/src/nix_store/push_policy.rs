@@ -1,6 +1,6 @@
 //! The policy for automatic pushes: decides which paths may leave a machine when no user has named them, so that
 //! nothing private or *quarantined* (removed as bad) is published by accident. It also applies to builds that members
-//! fetch from a shared Nix store, and to `build-once`, in which members wait for each other's builds.
+//! fetch from a shared Nix store, and to `build-once`, in which cluster members wait for each other's builds.
 //!
 //! | module | job |
 //! |---|---|

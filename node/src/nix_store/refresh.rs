@@ -28,7 +28,7 @@ impl LocalNixStore {
             self.catalog.release_session();
             return;
         }
-        // This is not a pause of the sharing, but the rest after each scan that limits the use of the processor.
+        // `is_paused` means the break after each scan, which limits the processor's load, not a pause of the sharing.
         if !scan.is_paused() {
             self.rebuild_inventory(&mut scan, caches);
         }

@@ -1,5 +1,6 @@
 //! The state that decides when `refresh.rs` scans the Nix store again to rebuild the *inventory*, the list of paths
-//! that other members may fetch. A *probe* runs `nix-store.pause-when`, and tests access to the Nix daemon.
+//! that other cluster members may fetch. A *probe* tests access to the Nix daemon, and runs the operator's command
+//! `nix-store.pause-when`, which can pause the sharing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,7 +24,7 @@ pub(super) struct ScanState {
 /// Counts the local builds that members can fetch, for the status. That is slow, so `pending` ones are done in steps.
 #[derive(Default)]
 pub(super) struct OfferedBuildTracker {
-    /// The private paths and quarantines for which the results hold, and whether `--packages-only` was set.
+    /// The results hold only for this state of the private and banned paths, and of the push option `--packages-only`.
     pub(super) version: Option<(PolicyStateVersion, bool)>,
     pub(super) is_offered: BTreeMap<StorePathHash, bool>,
     pub(super) pending: BTreeSet<StorePathHash>,

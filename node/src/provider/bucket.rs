@@ -88,7 +88,8 @@ impl BucketProvider {
             nar: request.nar,
             manifest: request.manifest,
         };
-        // Some member must have announced a path of this cache with this NAR and this manifest (its list of chunks).
+        // Some member must have announced a path of this cache with this NAR and this *manifest* (its list of chunks).
+        // *Dots* are the ids of such announcements.
         let record = view.path_at(view.dots_of_object(cache, &object).pop()?)?;
         let nar = AnnouncedNar::of(&record);
         let was_just_removed = self.finder.is_hidden(cache, record.info.path.hash());

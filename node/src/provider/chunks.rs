@@ -2,8 +2,8 @@
 //! peer *offers* an older NAR that it has, a chunk may be sent as a *delta*: only the difference to that NAR.
 //!
 //! One task owns the [`ProviderScheduler`], which does no I/O and decides what to look up, read and send. Each peer's
-//! `stream` exchanges frames with that task, and `reads` run on blocking threads. NARs in the store or the S3 bucket
-//! are read ahead in large *runs* of chunks. A NAR that this node is still downloading is read chunk by chunk.
+//! `stream` exchanges *frames* (messages) with that task, and `reads` run on blocking threads. NARs in the store or the
+//! S3 bucket are read ahead in *runs* of chunks. A NAR that this node is still downloading is read chunk by chunk.
 //!
 //! The memory for each peer is limited to [`QUEUE_MAX`] short frames plus the scheduler's allowance of unsent data. A
 //! peer that does not read its replies loses its stream. No frames are accepted while [`TASKS_MAX`] lookups and reads
@@ -50,7 +50,7 @@ pub(crate) struct ChunkProviderParts {
     pub(crate) store: Store,
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) bucket: Option<Arc<BucketProvider>>,
-    /// The server bans peers that violate the protocol through this.
+    /// The state that all transfers share: the upload rate limit, the traffic counters and the bans.
     pub(crate) exchange: ChunkExchange,
     pub(crate) permission: Arc<dyn PeerAccessControl>,
     pub(crate) deltas: Arc<DeltaEncoder>,
@@ -102,7 +102,6 @@ struct PeerStream {
     _task: AbortOnDropHandle<()>,
 }
 
-/// The state of the server task.
 struct ChunkServer {
     parts: ChunkProviderParts,
     inbox: mpsc::Sender<StreamMessage>,
@@ -269,7 +268,7 @@ impl ChunkServer {
         }
     }
 
-    /// Completes a read with the chunk's frame, or with a delta if the peer accepts one.
+    /// Completes a read with the chunk's zstd-compressed `bytes`, or with a delta if the peer accepts one.
     fn finish_read(&mut self, task: ProviderTaskId, bytes: Option<Bytes>) {
         let offered = self.offers.remove(&task);
         let (Some((cache, offer)), Some(frame)) = (offered, bytes.clone()) else {

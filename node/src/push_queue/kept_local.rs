@@ -1,4 +1,5 @@
-//! Records, for a week, the builds that automatic pushes skipped under `--packages-only`, so that `status` counts them.
+//! With `--packages-only`, automatic pushes skip the builds that are not made from source code, since those may contain
+//! secrets. This records such builds for a week in the push queue's directory, so that `attic-node status` counts them.
 //!
 //! **Shape** of `stayed/`: a file for each day, named by the days since 1970, with the hash of one build on each line.
 //! A count would not do, because a later package may refer to the build, which is then pushed after all.

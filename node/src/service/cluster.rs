@@ -76,7 +76,7 @@ pub(crate) struct Cluster {
     pub(crate) name: String,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<MemberRegistry>,
-    /// The parts that write this node's log or follow the directory, such as the announcer and the retention.
+    /// The parts that write this node's log or follow the directory, such as those that announce and expire paths.
     pub(crate) parts: LogComponents,
     /// Replies to other members' requests to keep a copy of a path, by *promising* that in this node's log.
     pub(crate) promiser: Arc<PromiseResponder>,
@@ -348,7 +348,6 @@ impl Cluster {
         repair.warn_of_sole_pushes().await;
     }
 
-    /// Stops all tasks and waits for them.
     pub(crate) async fn stop(&self) {
         self.paths().chunks.stop();
         self.exchange.shutdown().await;

@@ -63,7 +63,7 @@ impl From<CommitError> for Failure {
     fn from(error: CommitError) -> Self {
         match error {
             CommitError::Stopped => Self::new(ErrorKind::Busy, error),
-            // These are not `Busy`: clients would retry, and each attempt would wait again for the write to the log.
+            // A *commit* appends to this node's replicated log. `Busy` would make clients retry and wait for it again.
             CommitError::Refused | CommitError::TimedOut => Self::new(ErrorKind::Conflict, error),
         }
     }

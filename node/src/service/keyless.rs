@@ -57,8 +57,8 @@ pub(crate) fn leaking_members(cluster: &Cluster) -> Vec<String> {
     keyless_scopes(cluster).map_or_else(Vec::new, |scopes| older_granters(cluster, &scopes))
 }
 
-/// Returns the union of the scopes of all keyless members, and of the keyless tickets from this node that can still
-/// admit one. A *counted* ticket has a limited number of uses, and an *open* one does not.
+/// Returns the union of the scopes of all keyless members, and of this node's keyless *tickets* (invitations) that can
+/// still admit one. A *counted* ticket has a limited number of uses, and an *open* one does not.
 fn keyless_scopes(cluster: &Cluster) -> Option<Scopes> {
     let mut tickets = cluster.members.counted_tickets();
     tickets.retain(|ticket| ticket.uses_left() > 0);

@@ -1,5 +1,5 @@
-//! Downloads a list of a shared cache's paths into the local store. A node needs their contents before it can announce
-//! them itself, as when it retires a key or founds the cluster anew.
+//! Downloads paths of a cache that the cluster shares into the local store. A node needs their contents before it can
+//! announce them to the other members itself, as when it retires a signing key or founds the cluster anew.
 
 use std::sync::Arc;
 
@@ -31,7 +31,8 @@ pub(crate) async fn fetch_all(
     .await
 }
 
-/// Downloads one path if it is missing and fits into the store. It shares its permits with the copies for members.
+/// Downloads one path if it is missing and fits into the store. It counts against `copy_permits`, the limit on
+/// concurrent downloads of the replicas that other members ask this node to keep.
 async fn fetch(paths: &Arc<PathFetcher>, cache: &SharedCache, hash: StorePathHash) -> Option<()> {
     let store = paths.context.local.store.clone();
     let name = cache.name.clone();

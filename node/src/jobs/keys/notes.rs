@@ -1,5 +1,6 @@
-//! Adds signatures to a shared cache's paths by writing *notes*, which are log records with only signatures. Unlike a
-//! new path record, a note does not require the node to have the NAR, and cannot bring back a removed path.
+//! Adds signatures to paths after a key rotation. Each member of a cluster announces its paths as *records* in its own
+//! *log*, which all members read. A *note* is a record with only signatures. Unlike a new path record, it does not
+//! require the node to have the NAR, and cannot bring back a removed path.
 
 use attic_p2p::record::{PathRecord, Record, SignatureNote, SignatureNotes};
 use attic_store::PathInfo;

@@ -1,8 +1,9 @@
 //! Signs a cache's existing paths after this node receives a new key.
 //!
-//! A scan first signs the stored paths. It then signs the cluster's paths with *notes*, which are records in this
-//! node's log that carry only signatures. An owner of the cache does so for all paths, and any other writer for those
-//! pushed to it. Until then, a path that it signed with a retired key, as during a network partition, is untrusted.
+//! Each member announces paths as *records* in its replicated *log*; the *directory* (`view`) indexes all logs. A scan
+//! first signs the stored paths, and then the directory's with *notes*: records that carry only signatures. An *owner*,
+//! which controls the cache, does so for all paths, and any other writer for those pushed to it. Until then, a path
+//! that a writer has signed with a retired key, as during a network partition, is untrusted.
 //!
 //! `settings.signing` marks the pending work, so it resumes after a restart. Without that marker, no paths are read.
 
@@ -149,7 +150,7 @@ pub(crate) fn sign_page(
         if is_signed(cache, &row.info) {
             due.push(hash);
         } else if is_by(&former, cache, &row.info) {
-            // The stored row may have other contents than the record of this node's push, and then it is not signed.
+            // The stored path may have other contents than the record of this node's push, and then it is not signed.
             let store_dir = &cache.settings.store_dir;
             match cluster.context.view.own_record(cache.id, &hash) {
                 Some(record)
@@ -196,7 +197,7 @@ fn write_notes_page(
     let current = TrustedKeys::new([scan.key.clone()]);
     let former = former_keys(cache);
     let mut due = Vec::new();
-    let mut late = Vec::new();
+    let mut untrusted = Vec::new();
     for hash in hashes {
         if !is_owner && !cluster.parts.announcer.is_announced_here(cache.id, &hash) {
             continue;
@@ -206,7 +207,7 @@ fn write_notes_page(
             .into_iter()
             .map(|record| record.info)
             .collect();
-        // `versions` omits this node's own record if only a former key has signed it, so it is added here.
+        // `versions` lists the path's trusted NARs. It omits this node's record if only a former key has signed that.
         if let Some(own) = view.own_record(cache.id, &hash)
             && versions
                 .iter()
@@ -214,7 +215,7 @@ fn write_notes_page(
             && is_by(&former, cache, &own.info)
         {
             if versions.is_empty() {
-                late.push(hash);
+                untrusted.push(hash);
             }
             versions.push(own.info);
         }
@@ -224,11 +225,11 @@ fn write_notes_page(
     }
     let writer = &cluster.parts.writer;
     write_notes(writer, view, cache, due).wait()?;
-    // Members of older releases read no notes, and trust no record of the `late` paths, so those get a new one. That is
+    // Members of older releases read no notes, so the `untrusted` paths get a complete new record for them. That is
     // skipped after a long absence, when it could bring back a path whose removal this node has missed.
     if view.has_legacy_member() && !view.may_have_missed_removals() {
         let mut commit = PendingCommit::default();
-        for hash in late {
+        for hash in untrusted {
             let renewal =
                 view.read(|directory, log| directory.renewal_record(log, cache.id, hash))?;
             if let Some(Ok(records)) = renewal.map(PathRecord::into_records) {

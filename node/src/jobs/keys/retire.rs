@@ -1,8 +1,9 @@
 //! Retires a cache's old signing keys: removes them from its settings, and their signatures from its paths.
 //!
-//! In a cluster, an owner of the cache does this, and the other members follow its log. The owner first signs the paths
-//! with the current key, by *notes*: log records with only signatures. *Legacy* members, which run an older release,
-//! cannot read notes, so for them each path is *renewed*: it gets a complete new record.
+//! In a cluster, an *owner*, a member that controls the cache, does this. The others follow its *log*, the replicated
+//! list of its changes (*records*). The owner first signs the paths with the current key, by *notes*: records with only
+//! signatures. *Legacy* members run an older release that cannot read notes, so for them each path is *renewed*: it
+//! gets a complete new record.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +45,7 @@ impl Worker for KeyRetirer {
         for cache in caches.values() {
             let due = cache.settings.expired_keys(now);
             let store = jobs.local.store.clone();
-            // Retiring is irreversible, so it waits while the clock is suspect.
+            // Retiring is irreversible, so it waits after the clock has jumped, when the keys may only seem expired.
             if due.is_empty()
                 || blocking(move || store.clock_jumped_within(JUMP_DISTRUSTED_FOR)).await
             {
@@ -279,6 +280,5 @@ fn log_retired(cache: &Cache, keys: &[PublicKey]) {
     }
 }
 
-/// How long the clock is distrusted after a jump.
 const JUMP_DISTRUSTED_FOR: Duration = Duration::from_secs(60 * 60);
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);

@@ -1,4 +1,5 @@
-//! *Announces* this node's paths and reads in the background: writes them to its log, which all members read.
+//! Two background workers that *announce* to the cluster which paths this node has, and which ones its clients have
+//! fetched (*reads*). To announce is to append a *record* to this node's *log*, the list of changes that members read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::cluster::start::LogComponents;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that announces the paths in the *outbox*, the persistent list of stored paths that may not be in the log
-/// yet. It also announces newly shared caches, page by page.
+/// yet. When a cache is newly shared with the cluster, it also announces its existing paths, a page at a time.
 pub(super) struct OutboxAnnouncer {
     announcer: Arc<PathAnnouncer>,
     configs: Arc<CacheConfigWriter>,

@@ -1,4 +1,5 @@
-//! Ensures that this node has the *cluster key*, which signs certificates, exactly while it is an administrator.
+//! Ensures that this node has the *cluster key* exactly while it is an *administrator*, a member that admits and
+//! revokes others. The key signs the members' certificates, and the records that change their rights.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
-/// confirmed that it has the key. It also withdraws the join tickets that revoked nodes have used, so none can rejoin.
+/// confirmed that it has the key. It also withdraws the *tickets* (invitations) of revoked nodes, so none can rejoin.
 pub(super) struct ClusterKeyWorker {
     records: Arc<MemberAnnouncer>,
     context: ClusterContext,
@@ -50,7 +51,7 @@ impl Worker for ClusterKeyWorker {
         let withdrawn = records
             .blocking(|records| records.members.withdraw_tickets_of_revoked())
             .await;
-        let Some(step) = records.blocking(next_step).await else {
+        let Some(step) = records.blocking(due_key_action).await else {
             return withdrawn.map(|_| UNTIL_WOKEN);
         };
         match step {
@@ -72,7 +73,7 @@ impl Worker for ClusterKeyWorker {
     }
 }
 
-fn next_step(records: &MemberAnnouncer) -> Option<KeyCustodyAction> {
+fn due_key_action(records: &MemberAnnouncer) -> Option<KeyCustodyAction> {
     let members = &records.members;
     let me = records.view.me;
     let has_other_admin = records.view.admins().iter().any(|node| *node != me);
@@ -88,7 +89,7 @@ fn next_step(records: &MemberAnnouncer) -> Option<KeyCustodyAction> {
 }
 
 /// Makes this node an administrator with the key that it has, after founding the cluster or when no administrator is
-/// left. It grants itself all caches and the role `Keeper`, which may write the bucket.
+/// left. It grants itself all caches and the role `Keeper`, which may write the cluster's S3 bucket.
 fn claim_admin_rights(records: &MemberAnnouncer) -> Result<(), ClusterFileError> {
     let members = &records.members;
     if let Some(key) = members.cluster_key() {
@@ -106,9 +107,9 @@ async fn fetch_cluster_key(
     context: &ClusterContext,
 ) -> Result<(), ClusterFileError> {
     // Former administrators are queried too, because one of them may be the only member with the key.
-    let gate_view = records.members.view();
+    let membership = records.members.view();
     let mut peers = context.network.peer_ids();
-    peers.retain(|node| gate_view.rights_of(node).is_some());
+    peers.retain(|node| membership.rights_of(node).is_some());
     for node in peers {
         if let Ok(Some(text)) = context.call(node, FetchClusterKey).await
             && let Ok(key) = text.0.parse::<ClusterKey>()

@@ -1,5 +1,6 @@
-//! Publishes this node's name and addresses (its *contact*) in its log, which all members read. Members need it only
-//! above `full_mesh` members, when they no longer all stay connected but dial on demand. It starts at half that size.
+//! Publishes this node's name and addresses (its *contact*) in its *log*, the list of changes that all members read.
+//! Contacts are needed only in a cluster of more than `full_mesh` members, which no longer all stay connected but dial
+//! each other on demand. Publishing starts at half that size, so that the contacts are known by then.
 
 use std::convert::Infallible;
 use std::sync::Arc;

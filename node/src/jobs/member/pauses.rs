@@ -17,7 +17,8 @@ use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// The worker that publishes this member's state in a new presence record (`introduce`) when a pause begins or ends.
+/// When a pause begins or ends, this worker calls `introduce`. That appends a *presence record*, a heartbeat with this
+/// member's state, to its *log*, the list of changes that all members read.
 pub(super) struct PauseAnnouncer {
     records: Arc<MemberAnnouncer>,
     context: ClusterContext,
@@ -51,7 +52,7 @@ impl Worker for PauseAnnouncer {
             self.records.blocking(MemberAnnouncer::introduce).await;
             self.was_paused = is_paused;
         }
-        // The worker polls, because neither the build hook nor the end of a timed pause sends an event.
+        // The worker polls, because neither the command `nix-store.pause-when` nor a timed pause's end sends an event.
         Ok(until_next_second())
     }
 

@@ -19,7 +19,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::worker::Worker;
 
-/// The worker that saves peers' addresses, and calls [`update_records`].
+/// The worker that saves peers' addresses to a file, and keeps this node's membership current with [`update_records`].
 pub(super) struct MembershipSaver {
     records: Arc<MemberAnnouncer>,
     addresses: Arc<AddressBook>,
@@ -69,8 +69,8 @@ impl Worker for MembershipSaver {
         Ok(SAVE_EVERY)
     }
 
-    /// Revocations and new addresses are saved at once. After a restart, a node that was revoked, or
-    /// killed before it saved its peers' addresses, may have no peers.
+    /// Revocations (`unlogged_added`) and new addresses are saved at once. After a restart, a node that was revoked or
+    /// has lost its peers' addresses may have no peer from which to learn them again.
     async fn woken(&mut self) {
         tokio::select! {
             () = self.records.members.unlogged_added.notified() => {}

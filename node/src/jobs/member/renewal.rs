@@ -1,4 +1,5 @@
-//! Renews this node's membership certificate before it expires.
+//! Renews this node's membership certificate before it expires. Only an *administrator*, a member with the cluster's
+//! key, can issue one.
 //!
 //! A node that dials an administrator is renewed in the handshake, but one that stays connected has to send a request.
 //! It tries every peer, because administrators of older versions are not announced. The other peers decline quickly.
@@ -26,7 +27,7 @@ pub(super) struct CertificateRenewer {
     records: Arc<MemberAnnouncer>,
     context: ClusterContext,
     changes: EventSubscription,
-    /// Whether there is a new certificate that is not in the log yet.
+    /// Whether there is a new certificate that is not yet in this node's log, from which the other members learn it.
     is_renewed: bool,
 }
 
@@ -56,7 +57,7 @@ impl Worker for CertificateRenewer {
         }
         let members = &self.records.members;
         if let Some(certificate) = members.certificate_to_renew()
-            && !request(members, &self.context, certificate.encode().into()).await
+            && !request_renewal(members, &self.context, certificate.encode().into()).await
         {
             return Ok(RETRY_AFTER);
         }
@@ -87,7 +88,7 @@ fn time_until_check(members: &MemberRegistry) -> Duration {
 }
 
 /// Requests a renewal from each administrator and peer in turn. Returns whether one has granted it.
-async fn request(
+async fn request_renewal(
     members: &Arc<MemberRegistry>,
     context: &ClusterContext,
     certificate: Bytes,

@@ -9,9 +9,10 @@
 pub enum PushTrigger {
     /// The background service that pushes the queue of this machine's builds, or the command `queue`.
     Queue,
-    /// `watch-store`, which queues sources too.
+    /// `watch-store`, which pushes the paths that appear in the Nix store, and so queues sources too.
     StoreWatcher,
-    /// `exec` or `ci`. Their user names both the build and the cache, so a private input only causes a warning.
+    /// `exec` or `ci`, which push what one command or CI job builds. Their user names both the build and the cache, so
+    /// a private input only causes a warning.
     Job,
 }
 
@@ -39,8 +40,8 @@ pub struct PathAttributes {
     pub is_small_text: bool,
     /// Whether it is an empty file or directory without references, as the result of a test is.
     pub is_empty: bool,
-    /// Whether it is small text with known inputs, such as a setup hook. Unless it was made from other unpublished
-    /// things, it is *tooling*, which many projects share, and which therefore holds no build back for being private.
+    /// Whether it is small text with known inputs, such as a setup hook. If it was made only from such text and public
+    /// paths, it is *tooling*. Many projects share that, so it holds no build back even if a private cache has it.
     pub may_be_tooling: bool,
     /// Whether the derivation of a shell names it, perhaps through other builds that are not packages.
     pub is_used_by_shell: bool,

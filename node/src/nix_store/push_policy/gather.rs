@@ -2,7 +2,7 @@
 //! was made with a private or *quarantined* (removed as bad) path, so inputs are gathered too. Blocks on the Nix store.
 //!
 //! It works in rounds. The caller looks up the paths of a round at the node, by a request or directly, and passes a
-//! [`PathCacheStatus`] for each. The inputs of the paths that are not published yet make the next round.
+//! [`PathCacheStatus`] for each. The next round is the inputs of the paths that are not *published* (in the cache yet).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -38,7 +38,7 @@ pub struct AttributeGatherer {
     pub inputs: InputGraph,
     /// The keys of the public *upstreams*: external binary caches such as cache.nixos.org.
     pub upstream: UpstreamKeys,
-    /// The builds that `exec` or `ci` has reserved to push itself, perhaps to a private cache.
+    /// The builds that the command `exec` or `ci` (a *job*) has reserved to push itself, perhaps to a private cache.
     pub reservations: Option<ExecReservations>,
     push: PushOptions,
     /// The paths at smaller indices are the closure of the push. The rest are only build inputs.
@@ -119,7 +119,7 @@ impl AttributeGatherer {
                 classifier.classify(input);
             }
         }
-        // Otherwise this cannot matter: `exec` and `ci` send a shell's files, and `--packages-only` drops them anyway.
+        // The search is needless for a job, which sends a shell's files, and for `--packages-only`, which drops them.
         if self.push.command != PushTrigger::Job && !self.push.packages_only {
             self.find_files_of_shells(store, classifier)?;
         }
@@ -137,14 +137,15 @@ impl AttributeGatherer {
         }
     }
 
-    /// Returns a decision for each of the paths.
+    /// Decides for each path whether it is sent, left out, or held back in the queue.
     pub fn decide(&self) -> Vec<PushDecision> {
         let paths = self.inputs.paths.iter();
         let attributes: Vec<_> = paths.map(|input| input.attributes.clone()).collect();
         decide(&attributes, self.push)
     }
 
-    /// Marks the queued builds that are not packages and that a development shell uses, so that they are left out too.
+    /// Development shells may contain secrets, and are not pushed. This marks the queued builds that one uses and that
+    /// are not *packages* (built from source code), so that they are left out too.
     fn find_files_of_shells<S: NixStoreReader>(
         &mut self,
         store: &S,

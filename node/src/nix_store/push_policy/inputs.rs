@@ -1,6 +1,7 @@
 //! Finds the paths that builds were made with, so that an automatic push can keep a build in its queue (*hold it back*)
-//! if one was private or quarantined. References are not enough: a linker copies from an input and keeps none. The
-//! search ends at *published* paths, which the cache or an upstream has already. Blocks on the Nix store.
+//! if one was private or *quarantined* (removed as bad). References are not enough: a linker can copy from an input and
+//! keep no reference. The search ends at *published* paths, which the cache or an external *upstream* cache has. It
+//! goes in *rounds*, between which the caller finds out which of the new paths are published. Blocks on the Nix store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -212,7 +213,7 @@ impl InputGraph {
         Ok(())
     }
 
-    /// Adds an input of the build at `user`, and its runtime closure.
+    /// Adds an input of the build whose index is `user`, and the input's runtime closure.
     fn add_input(&mut self, user: usize, path: StorePath, derivation: Option<StorePath>) {
         let used_at = self.paths[user].built_at;
         // An input that became valid after the build may have other contents now, unless it is content-addressed.

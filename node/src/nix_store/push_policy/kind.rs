@@ -40,7 +40,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         let valid = input.valid.as_deref();
         let is_text = match valid {
             Some(valid) => self.is_small_text(&valid.info),
-            // Nix has collected the path, so this guesses from its derivation. Tooling never blocks a build.
+            // Nix has collected the path, so this guesses: a trivial build is text, unless it once held a build back.
             None => {
                 text.as_deref().is_some_and(prefers_local) && !input.attributes.has_blocked_build
             }

@@ -1,6 +1,6 @@
 //! Decides inside the node whether a build of this machine may be published, with the same rules as the service that
-//! pushes the *queue* of new builds. They keep back shells, and builds that were made with a private or *quarantined*
-//! (removed as bad) input. The node needs no requests for that. Blocks on the Nix store.
+//! pushes the *queue* of new builds. They keep back development shells, and builds with a private or *quarantined*
+//! (removed as bad) input. Unlike that service, the node looks the inputs up directly. Blocks on the Nix store.
 
 use std::fs;
 use std::path::Path;
@@ -50,7 +50,7 @@ impl BuildEvaluator<'_> {
         };
         let mut gatherer = AttributeGatherer::new(queued(build), push, upstream);
         if self.route == DeliveryRoute::Queue {
-            // The service leaves out the builds that `exec` has reserved for its own push. A shared store does not.
+            // The service skips the builds that `attic-node exec` has reserved to push itself. A shared store does not.
             gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
         }
         // Each round looks up the inputs that the last one found. The first is the build, which needs no lookup.

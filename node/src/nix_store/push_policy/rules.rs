@@ -122,7 +122,8 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Marks as tooling each candidate that no other kind of unpublished path reaches through unpublished paths.
+    /// Marks the candidates (`may_be_tooling`) as tooling. A candidate is ruled out if it refers to or was built with a
+    /// non-public path that is no candidate, directly or through other non-public paths.
     fn find_tooling(&mut self) {
         let paths = self.paths;
         let is_unpublished = |index: usize| !paths[index].is_public();
@@ -232,7 +233,7 @@ impl DecisionGraph<'_> {
         held_back
     }
 
-    /// Why a path that was built with this one must not be sent. Unknown privacy only prolongs an earlier hold.
+    /// Why a build with this input must not be sent. Unknown privacy counts only if it has held a build back before.
     fn cause_as_input(&self, index: usize) -> Option<HoldBackCause> {
         let path = &self.paths[index];
         match path.hold_back_cause(self.push)? {
@@ -255,7 +256,8 @@ impl DecisionGraph<'_> {
 
     /// Leaves out the paths that nothing needs. A path that is held back stays so only if it is `required`: a queued
     /// path that is meant to be sent needs it. Any other path must be `reachable_by_sent`: it is in the closure of the
-    /// queue and is sent by itself, or a sent path refers to it. So a dropped path's packages go, but not its sources.
+    /// queue and is sent by itself, or a sent path refers to it. So if a path is left out, the packages that it refers
+    /// to are still sent, but its sources are not.
     fn drop_unneeded(&mut self) {
         let paths = self.paths;
         let action = |index: usize| self.decisions[index].action;
@@ -390,7 +392,7 @@ impl PathAttributes {
         }
     }
 
-    /// Whether the path counts as private. A reserved build does for a public cache: its job may push it privately.
+    /// Whether the path counts as private. For a public cache a reserved build does, as its job may push it privately.
     fn is_private(&self, push: PushOptions) -> bool {
         let awaits_private_push = self.is_reserved
             && !self.is_published
@@ -444,5 +446,5 @@ pub fn reachable_from<'a, Next: Iterator<Item = &'a usize>>(
     reached
 }
 
-/// This keeps the time and the queue's file linear if thousands of builds share thousands of private inputs.
+/// Without this limit, the time and the queue's file would grow quadratically if many builds share many private inputs.
 const BAD_INPUTS_MAX: usize = 32;

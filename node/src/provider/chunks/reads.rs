@@ -163,7 +163,6 @@ impl OpenNar {
     }
 }
 
-/// Consecutive chunks that are read together.
 #[derive(Clone)]
 pub(super) struct ChunkRun {
     object: ChunkedNarId,

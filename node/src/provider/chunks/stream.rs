@@ -12,7 +12,6 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use crate::exchange::ChunkExchange;
 use crate::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, greeting, send};
 
-/// A message from a stream to the server task.
 pub(super) enum StreamMessage {
     /// A frame was received or sent.
     Event(StreamId, ProviderEvent),

@@ -23,7 +23,7 @@ pub(super) struct NarinfoResponder {
     grants: Mutex<ExpiringMap<PathAccessKey, Arc<PathInfo>>>,
     /// The narinfos that were sent lately. `add_references` skips them, so only an explicit request gets them again.
     sent: Mutex<ExpiringMap<PathAccessKey, ()>>,
-    /// The replies that are being prepared. In this map and in `sent`, `keep` inserts each entry with a weight of 1.
+    /// The replies that are being prepared. In this map and in `sent`, each entry is inserted with a weight of 1.
     pending: Mutex<ExpiringMap<PathsRequest, Shared<BoxFuture<'static, StoreReply>>>>,
 }
 

@@ -95,7 +95,7 @@ fn search_cache(
         let hashes = cluster.view.directory().paths(shared.id, after, PAGE);
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
-        // A hidden path was just removed. Matching the unverified record first saves `view.path`'s signature check.
+        // `is_hidden` means just removed. Matching the unverified record first saves `view.path`'s signature check.
         let records = hashes
             .iter()
             .filter(|hash| end.is_none_or(|end| **hash <= end))
@@ -250,7 +250,7 @@ pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentP
     let caches = services.local.caches.snapshot();
     let visible = pushes.into_iter().filter_map(|(id, hash, at)| {
         let cache = caches.values().find(|cache| {
-            // The serial number tells a cache from a destroyed one of the same name.
+            // The serial number distinguishes a cache from a destroyed one of the same name.
             cache.serial == id && services.rights(caller, cache.name.as_str()).pull
         })?;
         let info = services.info(cache, &hash).ok()??;

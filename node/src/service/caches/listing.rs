@@ -1,4 +1,5 @@
-//! Lists the paths of a cache page by page, with the members and the bucket that store each. Blocks on the disk.
+//! Lists the paths of a cache page by page, with the cluster members and the S3 bucket that store each. A *row* is a
+//! path's entry in this node's store, and a *record* is a member's announcement of a path. Blocks on the disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! The maintenance operations of the admin API: garbage collection, verification, and waiting for the bucket.
+//! The maintenance operations of the admin API: garbage collection, verification, and waiting for paths to reach the
+//! *bucket*, the cluster's S3 storage. The store and the bucket keep NARs as *chunks* in large files called *packs*.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -29,9 +30,9 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     let options = CollectionOptions { dry_run, full };
     // Finished downloads are stored first, so that a path that was just served counts as used.
     services.store_downloads().await;
-    // With `by_turn` false, this node works on the shared caches even if it is another member's turn.
+    // Members take turns to expire the cluster's paths. `false` makes this node do it even if it is not its turn.
     let (mut reply, expired) = collect::run_collection(&services.jobs, options, false).await?;
-    // `status` previews the next ordinary collection. A dry run gives that preview, and a real run outdates it.
+    // `status` previews the next collection without `full`. A dry run gives that preview, and a real run outdates it.
     if !(dry_run && full) {
         services.gc_preview.set(dry_run.then(|| reply.clone()));
     }
@@ -140,5 +141,5 @@ pub(crate) async fn wait_for_bucket(
     .await
 }
 
-/// Concurrent repairs after a verification.
+/// At most this many NARs are repaired at a time.
 const REPAIRS_MAX: usize = 4;

@@ -63,7 +63,6 @@ pub(crate) fn create_cache(
     })
 }
 
-/// Returns the error for a caller that may not decide whether a cache is a tenant's.
 pub(crate) fn tenant_mark_refusal() -> Failure {
     let message = "only the node's operator decides whether a cache is a tenant's";
     Failure::new(ErrorKind::Forbidden, message)
@@ -120,7 +119,8 @@ pub(crate) fn patch_cache(
                     config.set_tenant_mark(is_set);
                 }
             };
-            // The lock excludes other edits. Pausing adoption keeps the cluster's older settings from undoing `save`.
+            // The lock excludes other edits. *Adoption* copies the cluster's settings to this node. It is paused, so
+            // that older settings cannot undo `save`.
             let _editing = cluster.parts.configs.editing.lock();
             if is_for_all {
                 cluster.parts.applier.change_cache(id, None, change)?;
@@ -165,7 +165,6 @@ fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster
     }
 }
 
-/// Shares a local cache and returns its updated state.
 fn share(services: &Services, cluster: &Cluster, cache: &Cache) -> Result<Arc<Cache>, Failure> {
     cluster.parts.configs.share(cache)?;
     find_cache(services, &cache.name)
@@ -262,7 +261,8 @@ pub(crate) fn replace_key(
     Ok(cache)
 }
 
-/// On a member that writes the bucket, waits until a key change is there, so that a rebuild from it keeps the change.
+/// A *keeper*, a member that writes the S3 bucket, copies the logs to a *journal* there. On a keeper, this waits until
+/// a key change is in the journal, so that a cluster that is rebuilt from the bucket keeps the change.
 pub(crate) async fn journal_keys(services: &Services) {
     if let Some(cluster) = services.cluster.get()
         && let Some(keeper) = cluster.keeper()

@@ -1,6 +1,7 @@
 //! Sets, removes and looks up pins. A pin is a name for a path, and protects its closure from expiry and eviction.
 //! Setting it again adds a *revision*, of which the newest `keep` stay. Only a *published* pin is visible to readers.
-//! In a cache that the cluster shares, a pin takes effect once this node's log reaches those who store the closure.
+//! In a cache that the cluster shares, a pin is written to this node's replicated *log* of changes. It takes effect
+//! once that reaches the members that store the closure (*holders*), or that write the S3 bucket (*keepers*).
 
 use std::cmp::Reverse;
 use std::sync::Arc;

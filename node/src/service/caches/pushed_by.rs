@@ -71,7 +71,7 @@ impl Services {
     }
 }
 
-/// Returns the subject's paths from all members. The reply names those that were `silent`, or whose history is `cut`.
+/// Returns the subject's paths from all members. `silent` ones did not reply, and `cut` ones have dropped old entries.
 pub(crate) async fn find_pushed_paths(
     services: &Arc<Services>,
     cache: Arc<Cache>,
@@ -202,7 +202,6 @@ pub(crate) async fn reply_to_pushed_by(
 const DIALS_MAX: usize = 4;
 /// Least time for each dial, so that connections open no faster than the dialer closes them.
 const DIAL_PAUSE: Duration = Duration::from_millis(100);
-/// The number of paths in one reply.
 const PAGE_LEN: usize = 32 << 10;
 /// Bounds the pages from one node. They hold more paths than its `push_log` can, at 80 or more bytes per line.
 const PAGES_MAX: usize = 96;

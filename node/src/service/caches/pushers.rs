@@ -22,12 +22,12 @@ use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
 impl Services {
-    /// Describes a push that a client of this node makes now.
+    /// Returns the member, token subject and time to record for a push that a client of this node makes now.
     pub(crate) fn own_push(&self, caller: &Caller) -> PushAttribution {
         self.push_by_node(self.local.identity().node_id(), caller)
     }
 
-    /// Describes a push that a client of `node` makes now.
+    /// Like `own_push`, for a client of `node`. A *temporary* node is that of a CI job.
     pub(crate) fn push_by_node(&self, node: NodeId, caller: &Caller) -> PushAttribution {
         let subject = match caller {
             Caller::Token(token) => token.subject.clone(),

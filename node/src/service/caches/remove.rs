@@ -1,5 +1,6 @@
 //! Removes paths from a cache, on all members if the cluster shares it. A *quarantine* also keeps automatic pushes from
-//! bringing a path back. The closure of a pin (a protected name for a path) stays unless the removal is forced.
+//! bringing a path back. The closure of a pin (a protected name for a path) stays unless the removal is forced. A *row*
+//! is a path's entry in this node's store. Members announce paths and removals as *records* in their replicated *logs*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -74,7 +75,7 @@ pub(crate) fn remove_paths(
             services.local.narinfos.invalidate(&(cache.serial, *hash));
         }
         if let Some((shared, cluster)) = services.as_shared(cache) {
-            // The paths are hidden until the announcement is applied. This node's promises to keep them end too.
+            // The paths are hidden until the removal is applied. This node's *promises* to keep copies of them end too.
             cluster.finder.hide(shared.id, &to_remove);
             let reason = if request.quarantine {
                 RemovalReason::Quarantine

@@ -1,4 +1,4 @@
-//! Implements `s3 adopt`, which moves the cluster to another S3 bucket: the one that is now configured.
+//! Implements the command `attic-node s3 adopt`, which moves the cluster to the S3 bucket that is now configured.
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
@@ -9,7 +9,7 @@ use crate::service::members::admins::require_admin;
 use crate::sys::log::chain;
 
 /// Marks the bucket as the cluster's by writing its *genesis* (founding record) there. The members do not fill a bucket
-/// without that mark, so this also wakes the task that waits for it.
+/// without that mark, so this also wakes the task that waits to upload the `backlog` of paths.
 pub(crate) async fn adopt_bucket(services: &Services) -> Result<(), Failure> {
     let cluster = services.require_cluster()?;
     require_admin(&cluster)?;

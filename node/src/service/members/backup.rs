@@ -83,6 +83,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     records
         .blocking(|records| records.members.force_own_renewal())
         .await?;
+    // An *unopened* cache is a private one whose read key this node does not have yet.
     let has_keys = || async {
         let shared = cluster.context.local.caches.shared();
         !cluster.view.has_pending_rights(me)

@@ -1,5 +1,6 @@
-//! Joins a cluster with a ticket: gets admitted by a member, stores the credentials, and starts the membership. Any
-//! member redeems an *open* ticket, but only its issuer a *counted* one. A *temporary* member is a CI job's node.
+//! Joins a cluster with a *ticket*, an invitation with members' addresses: gets admitted by a member, stores the
+//! credentials, and starts the membership. Any member redeems an *open* ticket, but only its issuer a *counted* one,
+//! whose uses are limited. A *temporary* member is a CI job's node. The *first sync* then fetches the cluster's state.
 
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ use crate::service::state::join_state::CacheNameChanges;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
 
-/// Joins the ticket's cluster, and waits for its caches: only for `cache` and `pull`, if the request names them.
+/// Joins the ticket's cluster, and waits for its caches. If the request names caches, it needs only their keys.
 pub(crate) async fn join(
     services: &Arc<Services>,
     request: &JoinRequest,

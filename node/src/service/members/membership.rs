@@ -53,7 +53,7 @@ pub(crate) async fn init(
     })
 }
 
-/// Hands this node's last copies over, and leaves the cluster.
+/// Has other members take over the paths of which this node has the last copy, and then leaves the cluster.
 pub(crate) async fn leave(
     services: &Arc<Services>,
     request: LeaveRequest,
@@ -118,7 +118,7 @@ fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
 /// keep their signing key. The caller holds the membership lock.
 pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
     let announcer = Arc::clone(&cluster.parts.announcer);
-    // The cluster's bans on bad paths must outlast the membership. This may fail, as leaving must work on a full disk.
+    // *Quarantines* (bans on bad paths) must outlast the membership. This may fail: leaving must work on a full disk.
     if let Err(error) = blocking(move || announcer.save_quarantines()).await {
         tracing::warn!(
             cause = chain(&error),
@@ -165,7 +165,7 @@ async fn is_id_shared(cluster: &Cluster) -> bool {
         || blocking(move || clones.has_clone_run()).await
 }
 
-/// Revokes a member, withdraws the tickets that it used, and reports what the operator still has to do.
+/// Revokes a member, withdraws the *tickets* (invitations) that it used, and reports what the operator still has to do.
 pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
     let cluster = services.require_cluster()?;
     let node: NodeId = node

@@ -92,7 +92,6 @@ pub(crate) async fn respond(
     })
 }
 
-/// Handles the queries that need no async work, on a blocking thread.
 fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> Option<PeerReply> {
     match query {
         PeerQuery::Paths { cache, hashes } => {
@@ -136,12 +135,14 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             cluster, from, &ticket.0,
         ))),
         PeerQuery::IsLeaving => Some(PeerReply::IsLeaving(cluster.parts.promises.is_leaving())),
+        // *Claims* say which derivations a member is building, so that none is built twice.
         PeerQuery::Claims(report) => Some(PeerReply::Claims(
             cluster.builds.exchange.respond(from, report),
         )),
         PeerQuery::FindPrivate(hashes) => Some(PeerReply::FindPrivate(
             cluster.context.private_paths_for(from, &hashes),
         )),
+        // A *watcher* skips this node in its lookups until it gets `Pushing`, the notice of a new push.
         PeerQuery::WatchPushes => Some(PeerReply::WatchPushes(
             cluster.finder.notices.add_watcher(from),
         )),
@@ -149,7 +150,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             cluster.finder.notices.receive_notice(from);
             Some(PeerReply::Pushing)
         }
-        // Nearby nodes that fetch publicly signed paths at once queue for speed tests. The sender gets its position.
+        // A *crowd* of neighbours shares an internet line, so they queue to test whether a public cache is faster.
         PeerQuery::EnterCrowd => {
             let position = cluster.exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))
@@ -163,12 +164,12 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::Countersign { cache, hashes } => {
             Some(sign_for_peer(&cluster.context, from, cache, &hashes))
         }
-        // Only a *keeper*, a member that may write the bucket, takes reports of damaged packs there.
+        // Only a *keeper*, a member that may write the S3 bucket, takes reports of damaged *packs* (data files) there.
         PeerQuery::Damaged(packs) => {
             let shared = &cluster.keeper()?.writer.bucket;
             shared.receive_suspects(packs).then_some(PeerReply::Damaged)
         }
-        // These are handled by `respond`, or by the replica.
+        // `respond` handles these, except `Sync`, which belongs to the replication of the members' logs.
         PeerQuery::FromBucket(_)
         | PeerQuery::LegacyFetchPaths { .. }
         | PeerQuery::InBucket { .. }

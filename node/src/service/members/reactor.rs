@@ -1,7 +1,8 @@
 //! The cluster's event loop. Members write their changes to replicated *logs*, which add up to the *directory*. This
 //! loop applies the directory's changes to this node, and passes the members' queries to `peer_requests.rs`.
 //!
-//! A *keeper* is a member that writes paths to the S3 bucket, which makes their records (*dots*) *durable*.
+//! A *dot* is the id of a log record. A *keeper* is a member that writes paths to the S3 bucket, which makes them
+//! *durable*. A *promise* is a member's record that it keeps a copy. An `ApplyStep` updates a part of the local state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,7 +97,7 @@ fn write_due_records(services: &Services, parts: &LogComponents) {
     parts.applier.run_or_retry(steps_at_start());
 }
 
-/// Applies directory changes locally. Caches and pins come first because they determine which paths are needed.
+/// Applies directory changes locally. Caches and *pins* (protected paths) come first: they determine what is needed.
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
     let parts = &cluster.parts;
     let events = &cluster.context.events;
@@ -171,7 +172,6 @@ fn ban_revoked(cluster: &Cluster) {
     }
 }
 
-/// Adds the changed paths to the list of recent pushes.
 fn record_pushes(services: &Services, changes: &[DirectoryEvent]) {
     for change in changes {
         if let DirectoryEvent::Path { cache, hash } = change

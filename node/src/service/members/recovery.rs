@@ -1,6 +1,6 @@
 //! Rebuilds a cluster that has lost all members, from the cluster key and the S3 bucket. Each member had a *log* of its
 //! changes, in batches called *segments*. *Keepers*, the members that write the bucket, copied the logs into *journals*
-//! there. The logs also contain the caches' owner keys *in escrow*, that is, encrypted for the cluster key.
+//! there. The logs also contain the keys that control the caches *in escrow*, that is, encrypted for the cluster key.
 
 use std::sync::Arc;
 
@@ -157,8 +157,9 @@ async fn list_keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Fai
     listed.map_err(|error| bucket_failure(&error))
 }
 
-/// Entitles each path that a keeper wrote to read its NAR from the bucket. Normally a later log record confirms that a
-/// path is there, but that record may be lost. `live_records` tells which ones have it. Blocks on the disk.
+/// Allows the caches to read from the bucket the NARs of the path records whose ids (*dots*) the journals list as
+/// `written`. Normally a keeper's later record allows that, but it may be lost, which `live_records` shows as `false`.
+/// Blocks on the disk.
 fn trust_written(cluster: &Cluster, written: &[RecordId]) {
     let live_records = cluster.view.live_records();
     let is_unannounced = |dot: &&RecordId| live_records.get(*dot) == Some(&false);

@@ -1,5 +1,5 @@
 //! Lists and withdraws the *tickets* with which machines join a cluster. A *counted* ticket admits a set number of
-//! nodes, through the administrator that printed it. An *open* ticket admits any number, through any member.
+//! nodes, through the administrator that printed (issued) it. An *open* ticket admits any number, through any member.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Issues the tickets with which nodes join, and applies a ticket's rights to a node that is already a member. The
+//! Issues *tickets*, the invitations with which nodes join a cluster, and gives a ticket's rights to a member. The
 //! rights are a role and *scopes*: the caches to read and write, without their signing keys if they are *keyless*.
 
 use std::net::SocketAddr;

@@ -7,7 +7,8 @@ use crate::service::state::ticket_file::has_unused_ticket;
 /// The reason why a push to a cache would not reach the other members now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PushBlocker {
-    /// A join is due or under way. The cluster may have a cache of this name, and the pushed paths would stay local.
+    /// The node is joining a cluster, or has an unused *ticket* (invitation) for one. That cluster may have a cache of
+    /// this name, and paths that were pushed now would stay in the local one.
     NotJoined,
     /// This member gets no signing key (`--no-key`), and no *signer*, a member that has the key, is connected.
     NoSigner,

@@ -1,6 +1,7 @@
 //! The last step of a push: assembles NARs from uploaded chunks, verifies the client's claims, and publishes the paths.
 //! The client skips chunks that the node has, but must *prove* that it has their bytes. Otherwise, knowing a hash would
-//! be enough to publish, and then read, a chunk of another cache.
+//! be enough to publish, and then read, a chunk of another cache. The *plan* is the first request of a push, which
+//! lists its paths and opens the *session* that tracks its uploads and proofs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,14 +32,13 @@ pub(crate) struct PushCommitter {
     pub(crate) cache: Arc<Cache>,
 }
 
-/// A path after the check of its NAR.
 pub(crate) struct AssembledPath {
     path: StorePathHash,
     nar_size: u64,
     result: AssemblyResult,
 }
 
-/// A valid NAR, or the outcome to report for a path that is not published.
+/// The hash and sizes of a valid NAR, or the outcome to report for a path that is not published.
 type AssemblyResult = Result<CommittedPath, CommitOutcome>;
 
 impl PushCommitter {
@@ -159,7 +159,7 @@ impl PushCommitter {
         CommitResult { path, outcome }
     }
 
-    /// Joins the chunk ids that were `listed` ahead with `chunks`, and assembles the NAR. A full disk only rejects it.
+    /// Assembles the NAR from the chunk ids `listed` in earlier requests, plus `chunks`. A full disk only rejects it.
     fn check_path(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<AssemblyResult, Failure> {
         let session = &self.session;
         let hash = path.info.path.hash();

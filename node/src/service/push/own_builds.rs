@@ -1,5 +1,5 @@
-//! Finds the builds that would be lost with this machine, and why. A build is safe, or *with the team*, once the
-//! bucket or a *server* (a member with `mesh.copies = "all"`) has it, or any other member if there is no server.
+//! Finds the builds that would be lost with this machine, and why. A build is *safe* (`WithTeam`) once the S3
+//! bucket or a *server* (a member that keeps all paths) has it, or any other member if there is no server.
 //!
 //! A build moves from the queue of automatic pushes to the `announcer`'s outbox, and then into this node's replicated
 //! log and the cluster's `directory`. They are read in that order, so a build that moves on meanwhile is not missed.
@@ -59,7 +59,7 @@ pub(crate) fn find_all(
     (pushes || findings.builds.paths() > 0).then_some(findings)
 }
 
-/// Examines the closure of one path. Returns `None` if all of it is with the team.
+/// Examines the closure of one path. Returns `None` if all of it is safe.
 pub(crate) fn find_for_path(
     services: &Services,
     cache: &Cache,
@@ -84,7 +84,7 @@ pub(crate) fn find_for_path(
     (findings.builds.paths() > 0).then_some(findings)
 }
 
-/// Examines the closures of these paths, or all pushed paths, for a client that waits until they are with the team.
+/// Examines the closures of these paths, or all pushed paths, for a client that waits until they are safe.
 ///
 /// **Errors**: no copy can ever be made.
 pub(crate) fn find_awaited(
@@ -121,14 +121,14 @@ pub(crate) fn find_awaited(
     Ok(findings)
 }
 
-/// The paths of a push that are not with the team.
+/// The paths of a push that are not safe: no other member has them, or no server does.
 #[derive(Default)]
 pub(crate) struct UnreplicatedPaths {
     pub(crate) only_here: Vec<StorePathHash>,
     pub(crate) not_on_server: Vec<StorePathHash>,
 }
 
-/// Sorts out the paths of a push that are not with the team. Finds none if the cache needs no copies.
+/// Finds the paths of a push that are not safe. Finds none if the cache needs no copies.
 pub(crate) fn find_unreplicated(
     services: &Services,
     cache: &Cache,
@@ -185,7 +185,7 @@ pub(crate) fn queue_target(services: &Services) -> Option<QueuePushTarget> {
     local_builds::queue_target(&services.local.data.queue())
 }
 
-/// Counts the paths of one cache that are not with the team, and adds them to `findings`.
+/// Counts the paths of one cache that are not safe, and adds them to `findings`.
 struct UnreplicatedCounter<'a> {
     services: &'a Services,
     cluster: &'a Cluster,
@@ -225,7 +225,8 @@ impl<'a> UnreplicatedCounter<'a> {
     }
 
     /// Counts this node's pushes: those not announced yet, those that the last background count (`shortage`) found
-    /// without a safe copy, and those that were logged after that count.
+    /// without a safe copy, and those logged after that count's `log_end`. The count names only some (`listed`), and
+    /// gives just the number of the rest. So does the announcer for the paths of a newly shared cache (*unpaged*).
     fn add_pushed(&mut self) {
         let id = self.copies.cache.id;
         let context = &self.cluster.context;

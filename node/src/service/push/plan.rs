@@ -1,6 +1,7 @@
 //! The first steps of a push: compares the client's *plan*, its list of paths, with the cache, opens a session, says
 //! which chunks to send, and stores them. `commit.rs` has the last step. A session's *lease* protects its chunks from
-//! collection. A *quarantined* path was removed as bad, and automatic pushes must not bring it back.
+//! collection. A *quarantined* path was removed as bad, and automatic pushes must not bring it back. To *announce* a
+//! path is to tell the cluster of it with a *record* in this node's replicated log. A *temporary* member is a CI job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Read};
@@ -190,7 +191,7 @@ fn partition_paths<'a>(
     Ok(paths)
 }
 
-/// A cache's cluster, as the node of a CI job sees it.
+/// Finds the paths that a CI job need not push, because the cluster has them. It exists only on the node of a CI job.
 struct CiJobCluster {
     cluster: Arc<Cluster>,
     cache: CacheId,
@@ -407,11 +408,11 @@ pub(crate) fn store_chunks(
     Ok(count)
 }
 
-/// Records read and not yet stored.
+/// The chunks that were read from a request and are not stored yet.
 #[derive(Default)]
 struct ChunkBatch {
     headers: Vec<ChunkHeader>,
-    /// Their frames, one after the other.
+    /// Their *frames* (zstd-compressed bytes), one after the other.
     bytes: Vec<u8>,
 }
 
@@ -500,5 +501,4 @@ fn why_full(services: &Services, cache: &CacheName) -> Option<String> {
     ))
 }
 
-/// Frame bytes stored per batch.
 const BATCH_LEN: usize = 1 << 20;

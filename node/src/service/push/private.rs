@@ -1,5 +1,5 @@
 //! Finds the private paths that a push to a public cache would expose, so that the client can leave them out. A path is
-//! *private* if a private cache has signed it or has ever had it, unless it is published already.
+//! *private* if a private cache has signed it or has ever had it, unless it is *published*: a public cache has it too.
 //!
 //! The response must not reveal what a private cache contains. So a caller that may not read that cache learns only of
 //! paths for which it presents the cache's signature. A *tenant* is an outsider with caches of its own on this node.
@@ -57,8 +57,8 @@ pub(crate) async fn find_private(
         .await
 }
 
-/// Returns the paths of which members may know more: this node lacks the key to read some private cache's records, or
-/// is a CI job (a temporary member), which does not know what private caches had earlier. Blocks on the disk.
+/// Returns the paths of which members may know more: this node lacks the *read key* that decrypts some private cache's
+/// list of paths, or is a CI job (a temporary member), which does not know what private caches had earlier. Blocks.
 fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
     let privacy = cluster.context.local.privacy.now();
     let needs_history = cluster.members.files.is_temporary() && privacy.has_private_caches();
@@ -161,7 +161,7 @@ fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCache, info: &Pa
         .any(|pusher| token.subject.as_ref() == Some(&pusher.subject))
 }
 
-/// Whether the caller may find out what a cache has. Push rights suffice, since the plan of a push reveals that too.
+/// Whether the caller may find out what a cache has. Push rights suffice, since any push reveals that too.
 fn may_query(services: &Services, caller: &Caller, cache: &PrivateCache) -> bool {
     let here = cache
         .id

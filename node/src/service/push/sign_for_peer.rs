@@ -124,7 +124,7 @@ fn sign(
     let mut push = services.push_by_node(from, &caller);
     push.build_seconds
         .extend(pushers.build_seconds().map(|seconds| (hash, seconds)));
-    // A record without a pusher is of a path that the client has not built, and sends only as a dependency.
+    // The request names no pusher if the client has not built the path, and sends it only as a dependency.
     if pushers.is_empty() {
         push.references.insert(hash);
     }
@@ -169,7 +169,7 @@ fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<()
     Ok(())
 }
 
-/// Keeps a CI job, whose pushes no person confirms, from pushing a private cache's path to a public one. Older jobs do
+/// Keeps a CI job (a *temporary* member) from pushing a private cache's path to a public one unnoticed. Older jobs do
 /// not check that themselves. The job learns only of caches that it may read, or whose signature it presents.
 fn refuse_private(
     cluster: &Cluster,
@@ -198,7 +198,7 @@ fn refuse_private(
     }
 }
 
-/// Decodes the request's path record. A long one is sent as its 32-byte hash, and this blocks to fetch it from `from`.
+/// Decodes the path's *record* (metadata). A long one is sent as its 32-byte hash, and this blocks to fetch it.
 fn read_path_record(
     cluster: &Cluster,
     from: NodeId,

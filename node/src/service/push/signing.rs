@@ -69,7 +69,7 @@ impl LocalPublishOutcome {
 }
 
 impl Services {
-    /// Like [`LocalPublishOutcome::results`], and also tells distant members of the push, whose records may arrive late.
+    /// Like [`LocalPublishOutcome::results`], and also notifies distant members, which get the records only later.
     pub(crate) async fn finish_push(
         &self,
         publishing: LocalPublishOutcome,
@@ -195,7 +195,6 @@ pub(crate) struct RemoteSigningJob {
     time_max: Duration,
 }
 
-/// A path and its index in the caller's list.
 type PathWithPosition = (usize, PathInfo);
 
 impl RemoteSigningJob {
@@ -427,7 +426,6 @@ impl RemoteSigningJob {
         ))
     }
 
-    /// The error for when there is no signer.
     fn no_key_error(&self) -> PublishError {
         let no_key = PublishError::NoKey(self.cache.name.clone());
         PublishError::NotSigned(format!("{no_key}{}", self.hint()))
@@ -526,7 +524,6 @@ fn build_record(
     })
 }
 
-/// Delay before a request is repeated.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Base time limit for signing one request's paths. The transfer time at [`RATE_MIN`] is added.
 const TIME_MIN: Duration = Duration::from_secs(300);

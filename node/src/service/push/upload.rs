@@ -1,4 +1,4 @@
-//! Stores the NARs and narinfos that `nix copy` uploads.
+//! Stores the NARs that `nix copy` uploads, and keeps the cluster from removing the references of an uploaded path.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -83,6 +83,7 @@ pub(crate) fn store_nar(
     read.map_err(ImportError::Source)?;
     let encoding = detect_encoding(&start, file.suffix)?;
     let store = &local.store;
+    // The lease protects the imported data from garbage collection.
     let lease = store.lease();
     let left = local.publisher.quota_left(cache)?.unwrap_or(u64::MAX);
     let imported = {
@@ -135,7 +136,6 @@ fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<CompressionFormat,
     }
 }
 
-/// A reader that hashes and counts its bytes.
 struct HashingBodyReader<'a> {
     inner: &'a mut BodyReader,
     hasher: Sha256,

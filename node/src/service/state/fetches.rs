@@ -1,5 +1,5 @@
 //! Remembers Nix's latest fetches, so that the savings statistics count retries and range requests as one fetch, and
-//! the outputs of one derivation as one build. Every entry of an `ExpiringMap` is inserted (`keep`) with the weight 1.
+//! the outputs of one derivation as one build. The `1` in each `insert` into an `ExpiringMap` is the entry's weight.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -18,7 +18,6 @@ pub(crate) type ClientIp = Option<IpAddr>;
 pub(crate) struct RecentFetches {
     /// The NARs whose first byte a client has requested.
     begun: Mutex<ExpiringMap<(ClientIp, NarHash), ()>>,
-    /// The paths that were counted.
     counted: Mutex<ExpiringMap<(ClientIp, StorePathHash), ()>>,
     pub(crate) builds: Mutex<SavedBuilds>,
 }

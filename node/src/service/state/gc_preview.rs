@@ -62,7 +62,7 @@ impl GcPreviewRunner {
         joined(spawn(Arc::clone(self).run(running)).await)
     }
 
-    /// Stores the result of a dry run without `full` (rewriting all packs). Pass `None` after a real collection.
+    /// Stores the result of a dry run without `full` (compacting all data files). Pass `None` after a real collection.
     pub(crate) fn set(&self, reply: Option<GcReply>) {
         *self.last.lock() = reply.map(|reply| (Instant::now(), reply));
     }
@@ -70,7 +70,7 @@ impl GcPreviewRunner {
     async fn run(self: Arc<Self>, _running: OwnedMutexGuard<()>) -> Result<GcReply, Failure> {
         let (dry_run, full) = (true, false);
         let options = CollectionOptions { dry_run, full };
-        // `false` also previews the work on shared caches for which it is another member's turn.
+        // Members take turns to expire the cluster's paths. `false` previews that even if it is not this node's turn.
         let (reply, _) = collect::run_collection(&self.jobs, options, false).await?;
         self.set(Some(reply.clone()));
         Ok(reply)

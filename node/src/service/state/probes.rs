@@ -1,4 +1,4 @@
-//! Probes the bucket, the members' clocks and the push queue for the node's health report, and caches the results.
+//! Probes the S3 bucket, the members' clocks and the queue of builds to push for the health report, and caches results.
 
 use std::path::Path;
 use std::sync::Arc;
