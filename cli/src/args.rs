@@ -23,10 +23,10 @@ use self::file::file_parser;
 use self::flags::{CommonPushArgs, ConfirmArgs, JsonArgs};
 use self::import::ImportCommand;
 use self::login::{LoginArgs, parse_cache_name, parse_login_name};
-use self::setup::{DoctorArgs, FollowArgs, InstallArgs, UninstallArgs};
+use self::setup::{DoctorArgs, FollowKeysArgs, InstallArgs, UninstallArgs};
 use self::share::{ShareCommand, ShareConsentArgs};
 use self::token::TokenCommand;
-use self::unattended::{CiCommand, ExecArgs, HookArgs, QueueCommand, WatchArgs};
+use self::unattended::{CiCommand, ExecArgs, PostBuildHookArgs, QueueCommand, WatchStoreArgs};
 use crate::logins::LoginName;
 
 pub(crate) use self::names::{DurationArg, PinName, StorePathArg};
@@ -112,7 +112,7 @@ pub(crate) enum CliCommand {
     Upgraded,
     /// Keep the keys in the system's nix.conf up to date (run as a service, by root)
     #[command(hide = true)]
-    Follow(FollowArgs),
+    Follow(FollowKeysArgs),
     /// Watch three temporary nodes share a package and collect it
     ///
     /// Starts a cluster on loopback, pushes two versions of a package to one node, kills that node,
@@ -143,14 +143,14 @@ pub(crate) enum CliCommand {
     /// Runs until a signal stops it. Derivations and sources are skipped. Failed pushes are retried
     /// with backoff for a week. Paths added while this command is not running are not pushed. To
     /// push every build of a machine, use `install --push`.
-    WatchStore(WatchArgs),
+    WatchStore(WatchStoreArgs),
     /// Queue newly built paths (Nix's post-build-hook)
     ///
     /// `queue hook` writes the script that calls this command. Reads the paths from OUT_PATHS,
     /// which Nix sets. When run by root, acts as the owner of the queue. Always exits with 0,
     /// because Nix would otherwise stop building; errors go to stderr.
     #[command(hide = true)]
-    Hook(HookArgs),
+    Hook(PostBuildHookArgs),
     /// Push every build from a post-build-hook, like `install --push`
     #[command(subcommand)]
     Queue(QueueCommand),
@@ -483,7 +483,7 @@ pub(crate) struct CacheSettingsArgs {
     /// The keys replace the list, which at first has that of cache.nixos.org. An empty argument empties it.
     /// Each node of a cluster has its own list.
     #[arg(long, value_name = "KEY", alias = "upstream-cache-key", value_parser = parse_optional_key)]
-    pub(crate) skip_signed_by: Vec<OptionalKey>,
+    pub(crate) skip_signed_by: Vec<PublicKeyOrEmpty>,
     /// In pushes to this node, skip no path for its signatures [possible values: true, false]
     ///
     /// Each node of a cluster has its own setting.
@@ -495,7 +495,7 @@ pub(crate) struct CacheSettingsArgs {
     /// An empty argument empties the list. It holds for shared builds too, but not for paths that the
     /// cache has already, or that come from an upstream.
     #[arg(long, value_name = "KEY", value_parser = parse_optional_key)]
-    pub(crate) require_signed_by: Vec<OptionalKey>,
+    pub(crate) require_signed_by: Vec<PublicKeyOrEmpty>,
     /// Store directory of the cache's paths
     #[arg(long, value_name = "DIR")]
     pub(crate) store_dir: Option<StoreDir>,
@@ -786,9 +786,9 @@ pub(crate) enum ConfigCommand {
 }
 
 /// The value of an option that lists public keys. `None` stands for the empty argument, which empties the list.
-pub(crate) type OptionalKey = Option<Box<PublicKey>>;
+pub(crate) type PublicKeyOrEmpty = Option<Box<PublicKey>>;
 
-fn parse_optional_key(text: &str) -> Result<OptionalKey, PastedKeyError> {
+fn parse_optional_key(text: &str) -> Result<PublicKeyOrEmpty, PastedKeyError> {
     if text.is_empty() {
         return Ok(None);
     }

@@ -27,7 +27,7 @@ pub(crate) use self::error::ClientError;
 use self::error::{PLAIN_TEXT_ERROR, Result, error_body, is_web_page, root_cause};
 pub(crate) use self::local_node::{LocalNode, connectable_address, serving_address};
 pub(crate) use self::retry::RetryPolicy;
-pub(crate) use self::service_port::ServicePort;
+pub(crate) use self::service_port::PortOwnerCheck;
 use self::tls::ExtraCertificates;
 
 mod activity;
@@ -50,7 +50,7 @@ pub struct Client {
     /// The only node that may receive the token; `None` allows any listener at the endpoint.
     local_node: Option<LocalNode>,
     /// Set if the endpoint is the port of the machine's service.
-    service_port: Option<ServicePort>,
+    service_port: Option<PortOwnerCheck>,
     /// A client without a token, which repeats the GET requests that the token is not allowed to make.
     guest: Option<Arc<Client>>,
     /// Whether the endpoint and token come from `attic-node login`, which stores them for somebody else's node.
@@ -100,7 +100,7 @@ impl Client {
     }
 
     /// Makes the client check, before it sends its token, that the service itself listens on `port`.
-    pub(crate) fn only_to_service(mut self, port: ServicePort) -> Self {
+    pub(crate) fn only_to_service(mut self, port: PortOwnerCheck) -> Self {
         self.service_port = Some(port);
         self
     }

@@ -17,10 +17,10 @@ use crate::args::GlobalArgs;
 use crate::args::unattended::QueueDirArgs;
 use crate::client::tls::ExtraCertificates;
 use crate::client::{
-    BearerToken, Client, Endpoint, LocalNode, RetryPolicy, ServicePort, connectable_address,
+    BearerToken, Client, Endpoint, LocalNode, PortOwnerCheck, RetryPolicy, connectable_address,
 };
 use crate::exit::{CliError, Result};
-use crate::logins::{LoginLocation, LoginsFile};
+use crate::logins::{LoginsFile, StoredLoginRef};
 use crate::machine::{home, service};
 use crate::ui::Ui;
 
@@ -40,7 +40,7 @@ pub(crate) struct Context {
     is_login: bool,
     login_token: Option<BearerToken>,
     /// The login is read again for each client, so that a long-running command picks up a renewed one.
-    stored_login: Option<LoginLocation>,
+    stored_login: Option<StoredLoginRef>,
     /// Whether these are the service's settings, even if it is not installed yet.
     is_service: bool,
 }
@@ -219,7 +219,7 @@ impl Context {
             if !is_service {
                 return Ok(client);
             }
-            return Ok(client.only_to_service(ServicePort {
+            return Ok(client.only_to_service(PortOwnerCheck {
                 port,
                 data_dir: data.root().to_owned(),
                 guest_socket: service::guest_socket(),

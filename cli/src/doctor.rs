@@ -99,7 +99,7 @@ pub(crate) async fn prove(
 }
 
 /// The outcome of having Nix fetch a test path.
-pub(crate) enum TrialFetch {
+pub(crate) enum TestFetchOutcome {
     Fetched,
     Failed(Problem),
     /// The trial proves nothing, for this reason. No problem with the cache was found.
@@ -107,10 +107,10 @@ pub(crate) enum TrialFetch {
 }
 
 /// Like [`prove`], but without Nix's other substituters, which may be slow or down.
-pub(crate) async fn try_cache_alone(client: &Client, cache: &CacheView) -> TrialFetch {
+pub(crate) async fn try_cache_alone(client: &Client, cache: &CacheView) -> TestFetchOutcome {
     let name = &cache.name;
     if cache.store_dir != store_dir() {
-        return TrialFetch::Failed(Error.of(
+        return TestFetchOutcome::Failed(Error.of(
             format!("Nix ignores \"{name}\", which is for another store directory"),
             format!("{}, and not {}", cache.store_dir, store_dir()),
             "Use a cache that was created for this store directory.",
@@ -118,21 +118,21 @@ pub(crate) async fn try_cache_alone(client: &Client, cache: &CacheView) -> Trial
     }
     let settings = match NixSettings::of_user() {
         Ok(settings) => settings,
-        Err(error) => return TrialFetch::Undecided(chain(&error)),
+        Err(error) => return TestFetchOutcome::Undecided(chain(&error)),
     };
     let Some(url) = url_in_use(&settings, client.endpoint(), name) else {
-        return TrialFetch::Undecided("it is not among this user's substituters".to_owned());
+        return TestFetchOutcome::Undecided("it is not among this user's substituters".to_owned());
     };
     let sample = match client.create_sample_path(name).await {
         Ok(sample) => sample,
-        Err(error) => return TrialFetch::Undecided(chain(&error)),
+        Err(error) => return TestFetchOutcome::Undecided(chain(&error)),
     };
     let path = format!("{}/{sample}", cache.store_dir);
     let Err(problem) = nix::substitute(cache, &path, &["--option", "substituters", url]) else {
-        return TrialFetch::Fetched;
+        return TestFetchOutcome::Fetched;
     };
     if !cache.public && netrc_file::is_merge_pending(&settings) {
-        return TrialFetch::Undecided(format!(
+        return TestFetchOutcome::Undecided(format!(
             "Determinate Nix takes the token when its daemon starts; restart that, and run `attic-node doctor {name}`"
         ));
     }
@@ -140,21 +140,23 @@ pub(crate) async fn try_cache_alone(client: &Client, cache: &CacheView) -> Trial
     let mut is_there = BTreeSet::new();
     for _ in 0..BALANCER_PROBES {
         match client.narinfo(name, sample.hash()).await {
-            Err(error) if error.status().is_none() => return TrialFetch::Undecided(chain(&error)),
+            Err(error) if error.status().is_none() => {
+                return TestFetchOutcome::Undecided(chain(&error));
+            }
             response => is_there.insert(response.is_ok()),
         };
     }
     if is_there.len() > 1 {
-        return TrialFetch::Undecided(
+        return TestFetchOutcome::Undecided(
             "several nodes answer in turn; have the load balancer keep a client on one node"
                 .to_owned(),
         );
     }
-    TrialFetch::Failed(problem)
+    TestFetchOutcome::Failed(problem)
 }
 
 /// Says how commands that bypass the daemon get a private cache's token, if this user or sudo's caller cannot read it.
-pub(crate) fn token_of_daemon(settings: &NixSettings, cache: &CacheView) -> Option<Problem> {
+pub(crate) fn check_netrc_readable(settings: &NixSettings, cache: &CacheView) -> Option<Problem> {
     let netrc = settings.get("netrc-file")?;
     let is_closed =
         File::open(netrc).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
@@ -242,7 +244,7 @@ pub(crate) async fn check_trusted_keys(client: &Client) -> Vec<Problem> {
 }
 
 /// Reports the tenants' caches whose keys Nix trusts. Nix may have got a key before its cache was marked as a tenant's.
-pub(crate) fn trusted_tenants(about: &NodeSummary, settings: &NixSettings) -> Vec<Problem> {
+pub(crate) fn check_tenant_keys(about: &NodeSummary, settings: &NixSettings) -> Vec<Problem> {
     let is_trusted = |cache: &CacheView| {
         let mut keys = cache.old_public_keys.iter().chain([&cache.public_key]);
         keys.any(|key| settings.has_key(key))

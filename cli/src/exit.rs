@@ -175,7 +175,7 @@ impl CliError {
     }
 
     /// The request that has failed, if that is the cause.
-    pub(crate) fn of_client(&self) -> Option<&ClientError> {
+    pub(crate) fn client_error(&self) -> Option<&ClientError> {
         match self {
             Self::Client(error)
             | Self::Push(PushError::Client(error))
@@ -206,7 +206,9 @@ impl CliError {
     /// What the user can do about the error, if that is known.
     pub(crate) fn hint(&self, shell: &ShellContext) -> Option<String> {
         if let NodeLocation::Login(name) = &shell.location
-            && let Some(hint) = self.of_client().and_then(|error| login_hint(error, name))
+            && let Some(hint) = self
+                .client_error()
+                .and_then(|error| login_hint(error, name))
         {
             return Some(hint);
         }

@@ -7,7 +7,7 @@ use std::io::Read;
 use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
 
 use crate::build_hook::protocol::HookInput;
-use crate::nix::daemon_proxy::BuildScanner;
+use crate::nix::daemon_proxy::BuildMessageScanner;
 
 /// Checks that our build hook keeps every byte that Nix sends, even if parsing fails, to replay it to Nix's own hook.
 pub fn hook_input(bytes: &[u8]) {
@@ -29,7 +29,7 @@ pub fn hook_input(bytes: &[u8]) {
 /// Checks that the scan of the Nix daemon's output finds the same builds, however its bytes are split into reads.
 pub fn daemon_output(bytes: &[u8]) {
     let scan = |part_len: usize| {
-        let mut builds = BuildScanner::default();
+        let mut builds = BuildMessageScanner::default();
         let mut ended = Vec::new();
         for part in bytes.chunks(part_len) {
             builds.scan(part, |path| ended.push(path));

@@ -35,7 +35,7 @@ pub(crate) struct Login {
 
 /// Where a command's login is stored, so that it can be read again.
 #[derive(Clone, Debug)]
-pub(crate) struct LoginLocation {
+pub(crate) struct StoredLoginRef {
     pub(crate) dir: PathBuf,
     pub(crate) name: LoginName,
     /// The value of `--ca-file`, which overrides the login's.

@@ -22,7 +22,7 @@ use self::caches::NodeCaches;
 use self::changes::ChangeReporter;
 use self::conf::{ConfScope, FOLLOWED_FILE, SystemConfKind};
 use self::lock::MachineLock;
-use self::observe::MachineState;
+use self::observe::MachineSnapshot;
 use self::setup::MachineSetup;
 use self::step::SetupStep;
 use crate::client::Client;
@@ -67,7 +67,7 @@ pub(crate) mod unit;
 pub(crate) struct LockedMachine<'a> {
     changes: ChangeReporter<'a>,
     lock: MachineLock,
-    observed: MachineState,
+    observed: MachineSnapshot,
 }
 
 impl<'a> LockedMachine<'a> {
@@ -77,7 +77,7 @@ impl<'a> LockedMachine<'a> {
         Ok(LockedMachine {
             changes,
             lock,
-            observed: MachineState::take(scope)?,
+            observed: MachineSnapshot::take(scope)?,
         })
     }
 
@@ -119,7 +119,7 @@ impl<'a> LockedMachine<'a> {
 
 /// Plans the steps that would give Nix the node's current keys and address, without taking them.
 pub(crate) fn pending_key_updates(scope: ConfScope, node: &NodeCaches) -> Result<Vec<SetupStep>> {
-    let observed = MachineState::take(scope)?;
+    let observed = MachineSnapshot::take(scope)?;
     let mut desired = observed.setup();
     node.correct(&mut desired, caches::is_abandoned);
     Ok(plan::plan(&observed, &desired))

@@ -53,7 +53,7 @@ use crate::push::measure::recheck_compressed_size;
 use crate::push::meter::ProgressMeter;
 use crate::push::objects::NonPathObjectSource;
 use crate::push::plan::{PlannedPushPath, SendDecision, decide};
-use crate::push::session::{SessionSequence, UploadSession, request_dry_run, request_session};
+use crate::push::session::{RenewableSession, UploadSession, request_dry_run, request_session};
 use crate::push::state::PushState;
 use crate::push::upload::{BatchUploader, InFlightLimit};
 use crate::push::window::WindowPool;
@@ -280,7 +280,7 @@ impl PlannedPush {
     }
 
     /// Returns the paths of private caches that this push makes public. The node says if there can be any.
-    pub(crate) async fn disclosed(&self) -> Result<Vec<&StorePath>, ClientError> {
+    pub(crate) async fn disclosed_private_paths(&self) -> Result<Vec<&StorePath>, ClientError> {
         if !self.reply.check_private {
             return Ok(Vec::new());
         }
@@ -461,7 +461,7 @@ impl PlannedPush {
             .compress_threads
             .or_else(|| available_parallelism().ok());
         let upload = Arc::new(BatchUploader {
-            sessions: SessionSequence::new(client.clone(), plan, self.reply.quarantined, first),
+            sessions: RenewableSession::new(client.clone(), plan, self.reply.quarantined, first),
             meter: ProgressMeter::new(paths.iter().map(|path| path.info.nar_size).collect()),
             client,
             paths,

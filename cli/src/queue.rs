@@ -160,7 +160,7 @@ impl PushQueue {
     }
 
     /// Records, for `status`, the builds that `--packages-only` keeps on this machine. A failure is ignored.
-    pub(crate) fn record_stayed<'a>(&self, builds: impl Iterator<Item = &'a StorePath>) {
+    pub(crate) fn record_kept_local<'a>(&self, builds: impl Iterator<Item = &'a StorePath>) {
         let builds: Vec<&StorePath> = builds.collect();
         let _ = kept_local::add(&self.dir, &builds, unix_now());
     }

@@ -177,7 +177,11 @@ pub(crate) async fn report_private_push(context: &Context, plan: &PlannedPush) {
 
 /// Names the private paths that a push makes public.
 pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &PlannedPush) -> Result<()> {
-    for path in plan.disclosed().await.map_err(PushError::Client)? {
+    for path in plan
+        .disclosed_private_paths()
+        .await
+        .map_err(PushError::Client)?
+    {
         ui.warn(format_args!(
             "{path} comes from a private cache: in \"{}\" it is public",
             plan.cache

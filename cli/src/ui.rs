@@ -238,7 +238,7 @@ impl Ui {
         if let Some(hint) = hint {
             self.hint(hint);
         }
-        if matches!(error.of_client(), Some(ClientError::NotRunning(_))) {
+        if matches!(error.client_error(), Some(ClientError::NotRunning(_))) {
             self.suggest_login();
         }
     }

@@ -11,15 +11,15 @@ pub(crate) enum AdminCommand {
     ///
     /// It can then invite and revoke members, and read and change every cache. A member that is away
     /// gets the key when it next meets an administrator.
-    Add(AdminArgs),
+    Add(AdminChangeArgs),
     /// Make an administrator an ordinary member, which deletes its copy of the key
     ///
     /// It keeps reading and writing all caches until `member set` says otherwise.
-    Remove(AdminArgs),
+    Remove(AdminChangeArgs),
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct AdminArgs {
+pub(crate) struct AdminChangeArgs {
     /// Id or name of the member, as shown by `peers`
     pub(crate) node: String,
     #[command(flatten)]

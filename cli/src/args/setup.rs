@@ -69,7 +69,7 @@ pub(crate) enum BuildOnceCommand {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct FollowArgs {
+pub(crate) struct FollowKeysArgs {
     /// Write this file, which nix.conf includes, in place of nix.conf
     #[arg(long, value_name = "FILE", value_parser = file_parser())]
     pub(crate) file: Option<PathBuf>,

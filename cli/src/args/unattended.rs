@@ -73,7 +73,7 @@ pub(crate) struct CiStartArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct HookArgs {
+pub(crate) struct PostBuildHookArgs {
     #[command(flatten)]
     pub(crate) queue: QueueDirArgs,
     /// Nix's directory of roots; the queue is then that of `exec` or of a job
@@ -85,7 +85,7 @@ pub(crate) struct HookArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct WatchArgs {
+pub(crate) struct WatchStoreArgs {
     /// Cache to push to, or NAME:CACHE for that of a login
     #[arg(value_parser = parse_cache_name)]
     pub(crate) cache: CacheName,
@@ -136,7 +136,7 @@ pub(crate) enum QueueCommand {
     /// The script uses the full paths of this program and the queue. It always exits with 0,
     /// because Nix would otherwise stop building. Run this as the user who runs `queue run`: each
     /// user has a queue.
-    Hook(QueueHookArgs),
+    Hook(WriteHookScriptArgs),
     /// List the queued paths
     List {
         #[command(flatten)]
@@ -147,7 +147,7 @@ pub(crate) enum QueueCommand {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct QueueHookArgs {
+pub(crate) struct WriteHookScriptArgs {
     /// Output file; `-` prints the script
     #[arg(default_value = "/etc/nix/attic-node-hook", value_parser = file_parser())]
     pub(crate) file: PathBuf,

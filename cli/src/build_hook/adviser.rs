@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use crate::args::GlobalArgs;
 use crate::build_hook::fetch::OutputFetches;
 use crate::build_hook::protocol::HookRequest;
-use crate::build_hook::running::{ClaimTrigger, RunningBuilds};
+use crate::build_hook::running::{BuildAnnounceTiming, RunningBuilds};
 use crate::build_hook::slots::{BuildSlots, is_buildable_here};
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
@@ -133,7 +133,7 @@ impl BuildAdviser {
             let request = BuildAdviceRequest {
                 command,
                 outputs: outputs.clone(),
-                would_start: would_start && claim == ClaimTrigger::Now,
+                would_start: would_start && claim == BuildAnnounceTiming::Now,
                 events: std::mem::take(&mut self.events),
             };
             self.call(async |client| client.build_advice(&request).await.ok())
@@ -151,13 +151,13 @@ impl BuildAdviser {
     /// Decides when to claim a build. Normally that is at once, since a late claim risks a duplicate build. But builds
     /// that bypass the hook can take the free slot again and again, and members would then wait in vain. So if Nix has
     /// already denied this build a slot, and the builds ahead of it may fill all slots, it is claimed only once begun.
-    fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> ClaimTrigger {
+    fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> BuildAnnounceTiming {
         if !self.running.was_passed_over(&request.derivation) {
-            return ClaimTrigger::Now;
+            return BuildAnnounceTiming::Now;
         }
         match self.running.count_ahead(self.id, outputs) {
-            Some(ahead) if ahead < self.slots.jobs => ClaimTrigger::Now,
-            Some(_) | None => ClaimTrigger::OnceBegun,
+            Some(ahead) if ahead < self.slots.jobs => BuildAnnounceTiming::Now,
+            Some(_) | None => BuildAnnounceTiming::OnceBegun,
         }
     }
 

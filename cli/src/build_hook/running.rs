@@ -29,7 +29,7 @@ struct RunningBuild {
 
 /// When a build is claimed, which tells the other members that it runs here.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ClaimTrigger {
+pub(super) enum BuildAnnounceTiming {
     /// Before it starts, so that no other member starts it too.
     Now,
     /// Only once Nix has held its lock for a while, because the build will probably get no slot.
@@ -41,11 +41,16 @@ impl RunningBuilds {
         self.builds.len()
     }
 
-    pub(super) fn add(&mut self, derivation: &str, outputs: BuildOutputs, claim: ClaimTrigger) {
+    pub(super) fn add(
+        &mut self,
+        derivation: &str,
+        outputs: BuildOutputs,
+        claim: BuildAnnounceTiming,
+    ) {
         let build = RunningBuild {
             outputs,
             started: Instant::now(),
-            is_claimed: claim == ClaimTrigger::Now,
+            is_claimed: claim == BuildAnnounceTiming::Now,
         };
         self.builds.insert(derivation.to_owned(), build);
         self.added.insert(derivation.to_owned());

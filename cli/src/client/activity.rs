@@ -66,20 +66,20 @@ impl BytesWritten {
 }
 
 /// A part of a body that counts as written when it is dropped: hyper reads ahead, and drops each part once written.
-struct BodyPart {
+struct WriteCountingChunk {
     bytes: Bytes,
     /// The offset in the body at which this part ends.
     end: u64,
     written: BytesWritten,
 }
 
-impl AsRef<[u8]> for BodyPart {
+impl AsRef<[u8]> for WriteCountingChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for BodyPart {
+impl Drop for WriteCountingChunk {
     fn drop(&mut self) {
         self.written.set(self.end);
     }
@@ -125,7 +125,7 @@ impl Body for TrackedBody {
         }
         self.position += part.len() as u64;
         self.activity.record();
-        let part = Bytes::from_owner(BodyPart {
+        let part = Bytes::from_owner(WriteCountingChunk {
             bytes: part,
             end: self.position,
             written: self.written.clone(),

@@ -12,14 +12,14 @@ use crate::client::error::{ClientError, Result};
 
 /// The port of the service, for a user who cannot look into its data directory.
 #[derive(Clone, Debug)]
-pub(crate) struct ServicePort {
+pub(crate) struct PortOwnerCheck {
     pub(crate) port: u16,
     pub(crate) data_dir: PathBuf,
     /// The Unix socket on which the node serves local users who have no token.
     pub(crate) guest_socket: PathBuf,
 }
 
-impl ServicePort {
+impl PortOwnerCheck {
     /// Checks that the port is open, and that only the service's user, root or this user listens on it.
     pub(super) fn check(&self) -> Result<()> {
         let not_running = || ClientError::NotRunning(self.data_dir.clone());

@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::input::members::find_member;
 use crate::show::cluster::{
-    advise_rotation, no_key_suffix, patterns_text, warn_of_unknown, warn_of_unshared,
+    advise_rotation, no_key_suffix, patterns_text, warn_of_unmatched, warn_of_unshared,
 };
 use crate::ui::Ui;
 
@@ -102,7 +102,7 @@ fn print_rights(ui: &Ui, name: &str, reply: &MemberRightsReply) {
     if reply.pending {
         ui.note("It gains the new rights when it next connects to an administrator");
     }
-    warn_of_unknown(ui, &reply.unknown_caches);
+    warn_of_unmatched(ui, &reply.unknown_caches);
     // A member that may no longer sign for a cache still knows its key. With `no_key`, it may still write the cache.
     if !reply.no_key {
         advise_rotation(ui, "NODE", &reply.keys_to_rotate);

@@ -10,7 +10,7 @@ use attic_store::cache_name::CacheName;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::{
-    CacheCommand, CacheConfigureArgs, CacheCreateArgs, CacheSettingsArgs, OptionalKey,
+    CacheCommand, CacheConfigureArgs, CacheCreateArgs, CacheSettingsArgs, PublicKeyOrEmpty,
 };
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -296,7 +296,7 @@ fn retention_text(view: &CacheView) -> String {
     }
 }
 
-fn key_list(keys: &[OptionalKey]) -> Option<Vec<String>> {
+fn key_list(keys: &[PublicKeyOrEmpty]) -> Option<Vec<String>> {
     let given = keys.iter().flatten().map(ToString::to_string).collect();
     (!keys.is_empty()).then_some(given)
 }

@@ -10,7 +10,7 @@ use attic_node_core::api::token::CachePattern;
 use rustix::process::{Pid, test_kill_process};
 use tokio::time::sleep;
 
-use crate::args::setup::FollowArgs;
+use crate::args::setup::FollowKeysArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -21,7 +21,7 @@ use crate::machine::conf::ConfScope;
 use crate::machine::setup::MachineSetup;
 use crate::machine::{LockedMachine, dropped_caches, token};
 
-pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
+pub(super) async fn run(context: &Context, args: &FollowKeysArgs) -> Result<()> {
     let service = context.for_service()?;
     let changes = ChangeReporter::as_root(&context.ui, false)?;
     let started = Instant::now();
@@ -80,7 +80,7 @@ fn is_activation_running() -> bool {
 /// Updates Nix's settings to match `node`. Returns false, and changes nothing, if its caches have changed meanwhile.
 async fn sync_settings(
     changes: ChangeReporter<'_>,
-    args: &FollowArgs,
+    args: &FollowKeysArgs,
     client: &Client,
     node: &NodeCaches,
 ) -> Result<bool> {
@@ -126,7 +126,7 @@ async fn sync_settings(
 /// not belong to a tenant, an outside user who could otherwise run code on this machine.
 async fn select_caches(
     changes: ChangeReporter<'_>,
-    args: &FollowArgs,
+    args: &FollowKeysArgs,
     client: &Client,
     node: &NodeCaches,
     desired: &mut MachineSetup,

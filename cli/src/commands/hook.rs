@@ -20,7 +20,7 @@ use attic_store::store_path::StorePath;
 use clap::Parser;
 use thiserror::Error;
 
-use crate::args::unattended::HookArgs;
+use crate::args::unattended::PostBuildHookArgs;
 use crate::args::{Cli, GlobalArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -73,11 +73,11 @@ struct HookCommandLine {
     #[command(flatten)]
     global: GlobalArgs,
     #[command(flatten)]
-    args: HookArgs,
+    args: PostBuildHookArgs,
 }
 
 /// Queues the built paths. Errors are printed, never propagated.
-pub(crate) fn run(context: &Context, args: &HookArgs) {
+pub(crate) fn run(context: &Context, args: &PostBuildHookArgs) {
     if let Err(error) = queue_built_paths(context, args) {
         let ui = &context.ui;
         ui.warn(format_args!("not queued to be pushed: {}", chain(&error)));
@@ -118,7 +118,7 @@ enum HookError {
     Queue(#[from] QueueError),
 }
 
-fn queue_built_paths(context: &Context, args: &HookArgs) -> Result<(), HookError> {
+fn queue_built_paths(context: &Context, args: &PostBuildHookArgs) -> Result<(), HookError> {
     let batch = built_paths()?;
     let queue = PushQueue::new(context.queue_dir(&args.queue)?);
     let store = LocalStore::assumed();

@@ -55,7 +55,7 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
     };
     let to = import.client.cache(&args.to).await?;
     let trusted = TrustedKeys::new(args.signed_by);
-    let destination = ImportDestination {
+    let destination = CacheImportJob {
         cache: to.name,
         exists: true,
         may_disclose: true,
@@ -107,7 +107,7 @@ struct ImportRun<'a> {
 }
 
 /// The target cache and the source of its NARs.
-struct ImportDestination {
+struct CacheImportJob {
     cache: CacheName,
     /// False if the cache was not created because of `--dry-run`.
     exists: bool,
@@ -145,7 +145,7 @@ impl<'a> ImportRun<'a> {
     /// Has the node plan which of the found paths it is missing, and uploads those, or lists them in a dry run.
     ///
     /// **Errors**: node errors that affect more than one path.
-    async fn import_paths(&mut self, to: &ImportDestination, found: SourcePaths) -> Result<()> {
+    async fn import_paths(&mut self, to: &CacheImportJob, found: SourcePaths) -> Result<()> {
         for (name, reason) in &found.unusable {
             self.record_unusable(name, reason);
         }
@@ -200,7 +200,7 @@ impl<'a> ImportRun<'a> {
     }
 
     /// Prints the `--dry-run` report for paths missing from the cache.
-    async fn explain(&mut self, to: &ImportDestination, paths: Vec<LocalPath>) -> Result<()> {
+    async fn explain(&mut self, to: &CacheImportJob, paths: Vec<LocalPath>) -> Result<()> {
         let nars = Arc::clone(&to.nars);
         let check = move |path: LocalPath| {
             let checked = nars.check_exists(&path).map_err(|error| chain(&error));

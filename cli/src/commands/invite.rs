@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{count, date};
 use crate::show::cluster::{
-    no_key_suffix, patterns_text, show_port, warn_of_unknown, warn_of_unshared,
+    no_key_suffix, patterns_text, show_port, warn_of_unmatched, warn_of_unshared,
 };
 use crate::ui::{Ui, unix_now};
 
@@ -50,7 +50,7 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
 
     // Warn of patterns that match no cache of the cluster. This follows the invitation, which may create the cluster.
     if let Ok(caches) = client.caches().await {
-        warn_of_unknown(ui, &unknown_caches(&request, &caches));
+        warn_of_unmatched(ui, &unknown_caches(&request, &caches));
         warn_of_unshared(ui, &request.read, &request.write, &caches);
     }
     if args.json {

@@ -10,7 +10,7 @@ use attic_node_core::nix_store::push_policy::inputs::InputGraph;
 use attic_store::{CacheName, StorePath};
 
 use self::selection::{PathSelection, UnusableArguments, may_build, path_arguments, select};
-use self::wait::WaitResult;
+use self::wait::ReplicationWaitResult;
 use crate::args::{PushArgs, PushWaitCondition};
 use crate::client::Client;
 use crate::context::Context;
@@ -19,13 +19,13 @@ use crate::format::count;
 use crate::nix::settings::NixSettings;
 use crate::nix::{Closure, LocalStore};
 use crate::push::plan::{DecisionCounts, SendDecision};
-use crate::push::uses::PushedBuilds;
+use crate::push::uses::BuildInputReporter;
 use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver};
 use crate::sending::{
     is_cache_private, new_observer, report_private_push, report_skipped, report_too_large,
     upstream_skip_hint, warn_of_disclosed, warn_of_quarantined,
 };
-use crate::steps::private_builds::{OtherCachePusher, warn_of_shared_builds};
+use crate::steps::private_builds::{AutoPushToOtherCache, warn_of_shared_builds};
 
 mod report;
 mod selection;
@@ -61,7 +61,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         unusable,
     };
     // Nix marks the paths that it has built locally as "ultimate".
-    let builds = PushedBuilds::of(&closure, |path| path.registration.is_ultimate);
+    let builds = BuildInputReporter::of(&closure, |path| path.registration.is_ultimate);
     let plan = push.make_plan(closure).await?;
     let tally = DecisionCounts::from_plan(plan.as_ref().map_or(&[], PlannedPush::paths));
     report::print_plan(ui, &args, push.client.endpoint(), tally)?;
@@ -80,7 +80,8 @@ async fn warn_of_private_builds(context: &Context, client: &Client, cache: &Cach
         return;
     }
     warn_of_shared_builds(context, cache).await;
-    if let Some(other) = OtherCachePusher::find(&NixSettings::of_user().unwrap_or_default(), cache)
+    if let Some(other) =
+        AutoPushToOtherCache::find(&NixSettings::of_user().unwrap_or_default(), cache)
     {
         let reason = "`push` cannot keep what it builds from the service";
         other.warn(&context.ui, reason);
@@ -145,7 +146,7 @@ impl PushInvocation<'_> {
     async fn send(
         &self,
         plan: Option<PlannedPush>,
-        builds: PushedBuilds,
+        builds: BuildInputReporter,
         tally: DecisionCounts,
     ) -> Result<()> {
         let ui = &self.context.ui;
@@ -172,7 +173,7 @@ impl PushInvocation<'_> {
         let failed = self.upload(plan, builds, &observer).await?;
         awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
         let awaits_any = !awaited.is_empty();
-        let WaitResult {
+        let ReplicationWaitResult {
             is_with_team,
             not_durable,
         } = wait::after_push(ui, &self.client, args, awaited).await?;
@@ -214,7 +215,7 @@ impl PushInvocation<'_> {
     async fn upload(
         &self,
         plan: Option<PlannedPush>,
-        builds: PushedBuilds,
+        builds: BuildInputReporter,
         observer: &Arc<dyn PushObserver>,
     ) -> Result<Vec<(StorePath, String)>> {
         let args = self.args;

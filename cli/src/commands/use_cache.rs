@@ -14,7 +14,7 @@ use crate::args::UseArgs;
 use crate::client::Client;
 use crate::context::{Context, user_nix_conf};
 use crate::doctor;
-use crate::doctor::TrialFetch;
+use crate::doctor::TestFetchOutcome;
 use crate::doctor::in_use::{check_effect, show_success, system_use_command};
 use crate::exit::{CliError, Result, fail_with};
 use crate::machine::apply::DaemonRestart;
@@ -125,19 +125,19 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
 /// Has Nix fetch a test path, and prints the outcome. Returns false only if the fetch has failed.
 async fn try_cache(ui: &Ui, client: &Client, cache: &CacheView, conf: &Path) -> bool {
     match doctor::try_cache_alone(client, cache).await {
-        TrialFetch::Fetched => show_success(ui, &cache.name, conf),
-        TrialFetch::Failed(problem) => {
+        TestFetchOutcome::Fetched => show_success(ui, &cache.name, conf),
+        TestFetchOutcome::Failed(problem) => {
             ui.notes(doctor::describe(&problem));
             return false;
         }
-        TrialFetch::Undecided(reason) => ui.note(format_args!(
+        TestFetchOutcome::Undecided(reason) => ui.note(format_args!(
             "\"{}\" is in {}, but Nix could not try it: {reason}",
             cache.name,
             conf.display()
         )),
     }
     if let Ok(settings) = NixSettings::of_user()
-        && let Some(problem) = doctor::token_of_daemon(&settings, cache)
+        && let Some(problem) = doctor::check_netrc_readable(&settings, cache)
     {
         ui.notes(doctor::describe(&problem));
     }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::args::unattended::WatchArgs;
+use crate::args::unattended::WatchStoreArgs;
 use crate::commands::watch_store::metrics::{MetricsFileWriter, WatcherStatus};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -32,7 +32,7 @@ use crate::unattended::watch::{
 mod metrics;
 
 /// Pushes new paths until a signal arrives, and then those that still wait. A second signal ends it at once.
-pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
+pub(super) async fn run(context: &Context, args: &WatchStoreArgs) -> Result<()> {
     let ui = &context.ui;
     let mut signals = StopSignals::new();
     let observer = new_observer(ui, args.json, false);
@@ -77,7 +77,7 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
 /// Pushes batches until the first signal, and keeps recording events and writing metrics during each push.
 async fn push_all(
     ui: &Ui,
-    args: &WatchArgs,
+    args: &WatchStoreArgs,
     pusher: &mut BatchPusher<'_>,
     new_paths: &mut NewPathTracker,
 ) -> Result<()> {

@@ -10,7 +10,7 @@ use crate::args::login::LoginChoice;
 use crate::client::{Client, ClientError};
 use crate::context::{Context, TOKEN_VARIABLE, token_in_environment};
 use crate::exit::{CliError, Result};
-use crate::logins::{Login, LoginLocation, LoginName, LoginsFile};
+use crate::logins::{Login, LoginName, LoginsFile, StoredLoginRef};
 use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 
@@ -41,7 +41,7 @@ impl Context {
                 (dir, name)
             }
         };
-        self.stored_login = Some(LoginLocation {
+        self.stored_login = Some(StoredLoginRef {
             dir: dir.clone(),
             name: name.clone(),
             ca_file: self.args.ca_file.clone(),
@@ -52,7 +52,7 @@ impl Context {
 
     /// Prints the error of a command. A user who has only a login needs no advice on starting a node.
     pub(crate) fn fail(&self, error: &CliError) {
-        if matches!(error.of_client(), Some(ClientError::NotRunning(_)))
+        if matches!(error.client_error(), Some(ClientError::NotRunning(_)))
             && self.ui.unused_login.is_none()
             && let Some(name) = self.login_without_local_node()
         {
@@ -109,7 +109,7 @@ impl Context {
     /// This context with its login as it is stored now. If that is gone or damaged, the old login stays in use.
     pub(super) fn with_current_login(&self) -> Self {
         let mut current = self.clone();
-        if let Some(LoginLocation { dir, name, ca_file }) = &self.stored_login
+        if let Some(StoredLoginRef { dir, name, ca_file }) = &self.stored_login
             && let Ok(login) = LoginsFile::read(dir).and_then(|mut logins| logins.remove(name))
         {
             current.args.ca_file.clone_from(ca_file);

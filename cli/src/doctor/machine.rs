@@ -9,7 +9,7 @@ use attic_node_core::sys::service_manager::is_launchd;
 
 use crate::client::Endpoint;
 use crate::format::bytes;
-use crate::machine::data::other_nodes;
+use crate::machine::data::dirs_of_other_nodes;
 use crate::machine::unit::push_filter;
 use crate::machine::{daemon, proxy, service};
 
@@ -60,7 +60,7 @@ pub(super) fn service_problems() -> Vec<Problem> {
         let title = "Nix does not read the lines of the module, since `nix.enable` is false";
         problems.push(Warning.of(title, "", format!("Run: {command}")));
     }
-    for other in other_nodes(&service::data_dir()) {
+    for other in dirs_of_other_nodes(&service::data_dir()) {
         let title = "The service was another node before, whose paths and keys it does not use";
         let hint = format!(
             "Name that directory as `data-dir` in {}, and run `sudo attic-node install`. Or delete that node's files.",

@@ -28,7 +28,7 @@ use crate::ui::unix_now;
 
 /// The paths that Nix would have to fetch for one requested path.
 #[derive(Default)]
-pub(super) struct NeededPaths<'a> {
+pub(super) struct PathsToFetch<'a> {
     /// The requested paths themselves.
     pub(super) roots: Vec<StorePath>,
     pub(super) served: Vec<(&'a CacheView, PathInfo)>,
@@ -36,7 +36,7 @@ pub(super) struct NeededPaths<'a> {
     pub(super) unserved: Vec<StorePath>,
 }
 
-impl<'a> NeededPaths<'a> {
+impl<'a> PathsToFetch<'a> {
     pub(super) fn add(&mut self, cache: &'a CacheView, served: &ServedPath) {
         self.served.push((cache, served.info.clone()));
     }
@@ -56,17 +56,17 @@ impl<'a> NeededPaths<'a> {
 }
 
 /// The last check of `doctor PATH`, for paths that the node serves: whether Nix would really fetch them.
-pub(super) struct NixPlanCheck<'a> {
+pub(super) struct NixDryRunCheck<'a> {
     pub(super) shell: &'a ShellContext,
     pub(super) client: &'a Client,
     pub(super) settings: &'a NixSettings,
-    pub(super) needed_paths: &'a NeededPaths<'a>,
+    pub(super) needed_paths: &'a PathsToFetch<'a>,
     pub(super) dry_run: bool,
     /// The flake output that was named, if any.
     pub(super) flake: Option<&'a str>,
 }
 
-impl NixPlanCheck<'_> {
+impl NixDryRunCheck<'_> {
     /// The reason why Nix would not fetch the paths, or why that cannot be determined.
     pub(super) async fn problem(&self) -> Option<Problem> {
         let narinfo_cache = NarinfoCache::open();

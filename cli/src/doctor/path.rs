@@ -25,7 +25,7 @@ use attic_store::{PathInfo, StoreDir, StorePath};
 use crate::client::Client;
 use crate::doctor::nix::enable_cache_hint;
 use crate::doctor::nix_plan::{
-    MISS_TTL, NAMED_MAX, NeededPaths, NixPlanCheck, full_path, is_trusted,
+    MISS_TTL, NAMED_MAX, NixDryRunCheck, PathsToFetch, full_path, is_trusted,
 };
 use crate::doctor::{history, shell};
 use crate::exit::{CliError, Result};
@@ -81,7 +81,7 @@ impl<'a> PathDiagnoser<'a> {
         requested: &RequestedPath,
     ) -> Result<(Vec<String>, Vec<Problem>)> {
         let paths = requested.paths()?;
-        let mut needed_paths = NeededPaths::default();
+        let mut needed_paths = PathsToFetch::default();
         let mut findings = Vec::new();
         let mut problems = Vec::new();
         // This comes first, since the other checks read the paths, which renews them and may copy them here.
@@ -107,7 +107,7 @@ impl<'a> PathDiagnoser<'a> {
             && !supplies_sources
             && problems.iter().all(|problem| problem.severity != Error)
         {
-            let comparison = NixPlanCheck {
+            let comparison = NixDryRunCheck {
                 shell: self.shell,
                 client: self.client,
                 settings,
@@ -179,7 +179,7 @@ impl<'a> PathDiagnoser<'a> {
         &self,
         subject: &StorePath,
         path: &StorePath,
-        needed_paths: &mut NeededPaths<'a>,
+        needed_paths: &mut PathsToFetch<'a>,
     ) -> Result<(Vec<String>, Vec<Problem>)> {
         let mut derivation = derivation_of(subject);
         let (cache, served) = match self.find_serving_cache(path).await? {
@@ -287,7 +287,7 @@ impl<'a> PathDiagnoser<'a> {
         &self,
         path: &StorePath,
         tools: Vec<StorePath>,
-        needed_paths: &mut NeededPaths<'a>,
+        needed_paths: &mut PathsToFetch<'a>,
     ) -> Result<(Vec<String>, Vec<Problem>)> {
         let missing = tools.iter().filter(|tool| !is_here(tool));
         needed_paths.roots.extend(missing.cloned());
@@ -556,7 +556,7 @@ impl<'a> PathDiagnoser<'a> {
         &self,
         root: &StorePath,
         mut todo: Vec<StorePath>,
-        needed_paths: &mut NeededPaths<'a>,
+        needed_paths: &mut PathsToFetch<'a>,
     ) -> Result<Vec<Problem>> {
         let mut seen = BTreeSet::from([root.clone()]);
         // A reference with a known cause gets a problem. The others are summed up as `sources` or `elsewhere`.

@@ -11,10 +11,10 @@ use serde::Serialize;
 use crate::client::Client;
 use crate::doctor::nix::UNTRUSTED_KEY_TITLE;
 use crate::doctor::path::{PathDiagnoser, RequestedPath};
-use crate::doctor::settings::out_of_date;
+use crate::doctor::settings::check_keys_current;
 use crate::doctor::{
-    build_once, check_negative_ttl, describe, examine, is_callers_cache, is_tenant, prove,
-    token_of_daemon, trusted_tenants, unchecked, unreachable, unused, unused_private_caches,
+    build_once, check_negative_ttl, check_netrc_readable, check_tenant_keys, describe, examine,
+    is_callers_cache, is_tenant, prove, unchecked, unreachable, unused, unused_private_caches,
 };
 use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
@@ -72,7 +72,7 @@ impl DoctorReport {
         report.in_cluster = about.in_cluster;
         report.problems = examine(client, &about, &settings, &caches);
         let node = NodeCaches::of(client.endpoint(), &about);
-        report.problems.extend(out_of_date(&node));
+        report.problems.extend(check_keys_current(&node));
         if caches.is_empty() && name.is_none() && report.is_for_tenant {
             let title = "You have no cache on this node yet";
             let hint =
@@ -104,9 +104,9 @@ impl DoctorReport {
                 problems.extend(unused_private_caches(client, &about, settings));
             }
             if !report.is_for_tenant {
-                problems.extend(trusted_tenants(&about, settings));
+                problems.extend(check_tenant_keys(&about, settings));
             }
-            let of_daemon = |cache: &&CacheView| token_of_daemon(settings, cache);
+            let of_daemon = |cache: &&CacheView| check_netrc_readable(settings, cache);
             problems.extend(caches.iter().find_map(of_daemon));
             problems.extend(check_negative_ttl(settings));
         }

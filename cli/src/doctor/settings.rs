@@ -11,7 +11,7 @@ use crate::machine::{home, pending_key_updates, service};
 
 /// Returns one problem for each file whose keys would change, with the command that updates it. The files are that of
 /// the `follow` service, which keeps keys current on NixOS and nix-darwin, the system's nix.conf, and the user's.
-pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
+pub(crate) fn check_keys_current(node: &NodeCaches) -> Vec<Problem> {
     let mut scopes = vec![
         ConfScope::Included(FOLLOWED_FILE.into()),
         ConfScope::of_system(),

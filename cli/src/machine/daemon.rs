@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::files::{is_locked, is_newer};
 use crate::machine::changes::ChangeReporter;
-use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
+use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_started_at};
 use crate::nix::program::{NixRunError, QUERY_TIMEOUT, nix, output_within};
 
 pub(super) struct RunningDaemon {
@@ -33,7 +33,7 @@ impl RunningDaemon {
             Some(ServiceManager::Launchd) => return Some(managed(job_start(launchd_job()))),
             Some(ServiceManager::Systemd) if has_unit() => {
                 if property("ActiveState").is_none_or(|state| state == "active") {
-                    return Some(managed(unit_start(UNIT)));
+                    return Some(managed(unit_started_at(UNIT)));
                 }
                 // The service is inactive, but its socket unit would start a new daemon, so connecting must be avoided.
                 if unit_property("nix-daemon.socket", "ActiveState")? == "active" {

@@ -91,7 +91,7 @@ pub(crate) fn check_access(dir: &Path) -> Result<()> {
 }
 
 /// If `dir` is the service's data directory, returns its former ones that contain another node's identity key.
-pub(crate) fn other_nodes(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn dirs_of_other_nodes(dir: &Path) -> Vec<PathBuf> {
     let identity = |dir: &Path| fs::read(DataDir::new(dir).identity()).ok();
     if dir != service::data_dir() {
         return Vec::new();
@@ -107,7 +107,7 @@ pub(crate) fn has_vanished(dir: &Path) -> bool {
 }
 
 pub(crate) fn warn_of_other_nodes(ui: &Ui, dir: &Path) {
-    for other in other_nodes(dir) {
+    for other in dirs_of_other_nodes(dir) {
         ui.warn(format_args!(
             "the service is a new node in {}: its paths, keys and membership stay behind in {}",
             dir.display(),

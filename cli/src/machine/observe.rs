@@ -26,14 +26,14 @@ use crate::machine::{blocks, offline, unit};
 use crate::nix_conf::NixConf;
 
 /// The snapshot. The *plan*, the list of steps that lead to a desired setup, is computed from it without further I/O.
-pub(super) struct MachineState {
+pub(super) struct MachineSnapshot {
     pub(super) scope: ConfScope,
     pub(super) system: SystemState,
     /// The contents of our files, where they exist.
     files: BTreeMap<PathBuf, Vec<u8>>,
 }
 
-impl MachineState {
+impl MachineSnapshot {
     pub(super) fn take(scope: ConfScope) -> Result<Self> {
         let system = SystemState::gather(&scope);
         Self::read(scope, system, files::read)

@@ -8,7 +8,7 @@ use self::nix_conf::HookChange;
 use self::services::RELOAD;
 use crate::machine::conf::ConfScope;
 use crate::machine::hook::{self, HookDescriptor, HookState};
-use crate::machine::observe::MachineState;
+use crate::machine::observe::MachineSnapshot;
 use crate::machine::service::queue_roots;
 use crate::machine::setup::MachineSetup;
 use crate::machine::step::SetupStep;
@@ -19,7 +19,7 @@ mod nix_conf;
 mod services;
 
 /// Files and services that Nix's settings name are created before them and removed after them, so Nix always works.
-pub(super) fn plan(observed: &MachineState, desired: &MachineSetup) -> Vec<SetupStep> {
+pub(super) fn plan(observed: &MachineSnapshot, desired: &MachineSetup) -> Vec<SetupStep> {
     let current = observed.setup();
     let hooks = hook_changes(observed, &current, desired);
     let mut steps = services::set_up(observed, &current, desired);
@@ -77,7 +77,7 @@ pub(super) fn plan(observed: &MachineState, desired: &MachineSetup) -> Vec<Setup
 }
 
 fn hook_changes<'a>(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &'a MachineSetup,
     desired: &'a MachineSetup,
 ) -> Vec<HookChange<'a>> {
@@ -100,7 +100,7 @@ fn hook_changes<'a>(
 
 /// Plans the systemd drop-in that sets the build hook in `NIX_CONFIG`, for versions of Nix that ignore it in nix.conf.
 fn plan_hook_variable(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &MachineSetup,
     desired: &MachineSetup,
 ) -> Vec<SetupStep> {

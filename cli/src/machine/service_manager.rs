@@ -31,7 +31,7 @@ pub(super) fn unit_property(unit: &str, name: &str) -> Option<String> {
 }
 
 /// When systemd last started the unit.
-pub(super) fn unit_start(unit: &str) -> Option<SystemTime> {
+pub(super) fn unit_started_at(unit: &str) -> Option<SystemTime> {
     let micros = unit_property(unit, "ExecMainStartTimestampMonotonic")?;
     let started = Duration::from_micros(micros.parse().ok()?);
     let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).ok()?;

@@ -19,7 +19,7 @@ use crate::machine::data::DataDirState;
 use crate::machine::hook::ForeignHook;
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::service::{self, CONFIG, COPIED_PROGRAM, DATA_DIR, GC_ROOTS, NIX_GROUP, USER};
-use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
+use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_started_at};
 use crate::machine::unit::{self, ServiceUnit};
 use crate::machine::{allowed_users, build_hook, hook};
 use crate::nix::settings::NixSettings;
@@ -171,7 +171,7 @@ impl UnitState {
             ServiceManager::Systemd => {
                 state.is_enabled = succeeds("is-enabled");
                 state.is_active = succeeds("is-active");
-                unit_start(name)
+                unit_started_at(name)
             }
             ServiceManager::Launchd => {
                 state.is_enabled = file.exists();

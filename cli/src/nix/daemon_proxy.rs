@@ -75,7 +75,7 @@ async fn relay(
         });
         handled
     };
-    let mut builds = BuildScanner::default();
+    let mut builds = BuildMessageScanner::default();
     // Builds that have ended without valid outputs so far.
     let mut awaiting_outputs = BTreeSet::new();
     // This connection's share of `reports.running`.
@@ -135,13 +135,13 @@ async fn relay(
 ///
 /// **Source**: `TunnelLogger` in Nix's `daemon.cc`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct BuildScanner {
+pub(crate) struct BuildMessageScanner {
     unread: Vec<u8>,
     /// Derivations by the id of their activity.
     running: BTreeMap<u64, String>,
 }
 
-impl BuildScanner {
+impl BuildMessageScanner {
     /// Scans further bytes, and calls `ended` for each build that ends. Returns whether a request has finished.
     pub(crate) fn scan(&mut self, bytes: &[u8], mut ended: impl FnMut(String)) -> bool {
         self.unread.extend(bytes);
@@ -254,7 +254,7 @@ mod tests {
         ]
         .concat();
         for len in 1..stream.len() {
-            let mut builds = BuildScanner::default();
+            let mut builds = BuildMessageScanner::default();
             let mut ended = Vec::new();
             for bytes in stream.chunks(len) {
                 builds.scan(bytes, |path| ended.push(path));
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_build_ends_once_when_its_post_build_hook_starts() {
-        let mut builds = BuildScanner::default();
+        let mut builds = BuildMessageScanner::default();
         let mut ended = Vec::new();
         for (id, kind) in [(1, BUILD), (2, POST_BUILD_HOOK)] {
             builds.scan(&start(id, kind, b"/a.drv\0\0"), |path| ended.push(path));
@@ -326,13 +326,13 @@ mod tests {
                 message = message.text(line).number(1).number(1).text(path).number(0);
                 message = message.number(0x6f6c_6d67).text(line).number(STOP_ACTIVITY).number(id);
             }
-            let mut scanner = BuildScanner::default();
+            let mut scanner = BuildMessageScanner::default();
             let mut ended = Vec::new();
             for part in message.bytes.chunks(part_len) {
                 scanner.scan(part, |path| ended.push(path));
             }
             prop_assert!(ended.iter().eq(builds.iter().map(|(_, path)| path)));
-            prop_assert_eq!(scanner, BuildScanner::default());
+            prop_assert_eq!(scanner, BuildMessageScanner::default());
         }
 
         #[test]

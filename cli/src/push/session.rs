@@ -53,7 +53,7 @@ impl UploadSession {
 /// The sessions of a push: one at a time, replaced when the node has lost it or when its record of
 /// sent chunks has grown large.
 #[derive(Debug)]
-pub(super) struct SessionSequence {
+pub(super) struct RenewableSession {
     client: Client,
     /// All paths to send.
     plan: PushPlan,
@@ -70,7 +70,7 @@ struct LazySession {
     session: OnceCell<Option<Arc<UploadSession>>>,
 }
 
-impl SessionSequence {
+impl RenewableSession {
     pub(super) fn new(
         client: Client,
         plan: PushPlan,

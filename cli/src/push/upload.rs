@@ -37,14 +37,14 @@ use crate::push::encode::EncoderPool;
 use crate::push::event::{PushEvent, PushObserver};
 use crate::push::meter::{ProgressMeter, WindowTransfer};
 use crate::push::objects::{self, NonPathObjectSource};
-use crate::push::session::{AssignedChunks, ChunkAction, SessionSequence, UploadSession};
+use crate::push::session::{AssignedChunks, ChunkAction, RenewableSession, UploadSession};
 use crate::push::state::PushState;
 use crate::push::window::{ChunkWindow, UnreadablePath, WindowChunk, WindowPool, read};
 
 /// A push in progress.
 pub(super) struct BatchUploader {
     pub(super) client: Client,
-    pub(super) sessions: SessionSequence,
+    pub(super) sessions: RenewableSession,
     pub(super) paths: Vec<Arc<LocalPath>>,
     pub(super) build_seconds: BTreeMap<StorePath, u32>,
     /// The source of the NARs in an import from another cache. With `None`, they come from the local store.
@@ -109,21 +109,21 @@ impl BatchUploader {
             let failure = match self.run_round(batch, &mut todo).await {
                 // If paths are left after a successful round, the commit has found chunks of them missing.
                 Ok(()) => "the node keeps losing chunks".to_owned(),
-                Err(RoundError::Unreadable(UnreadablePath { path, source })) => {
+                Err(UploadAttemptError::Unreadable(UnreadablePath { path, source })) => {
                     self.fail(todo.remove(path), &chain(&source));
                     continue;
                 }
-                Err(RoundError::SessionLost) => SESSION_LOST.to_owned(),
-                Err(RoundError::SharedChunkLost) => {
+                Err(UploadAttemptError::SessionLost) => SESSION_LOST.to_owned(),
+                Err(UploadAttemptError::SharedChunkLost) => {
                     "chunks sent for another path did not arrive".to_owned()
                 }
-                Err(RoundError::Stopped(reason)) => {
+                Err(UploadAttemptError::Stopped(reason)) => {
                     for at in todo.drain(..) {
                         self.fail(at, &reason);
                     }
                     return;
                 }
-                Err(RoundError::Client(error)) => {
+                Err(UploadAttemptError::Client(error)) => {
                     match scope_of(&error) {
                         ErrorScope::Round => {}
                         ErrorScope::Batch => rounds = ROUNDS_MAX,
@@ -152,9 +152,9 @@ impl BatchUploader {
         self: &Arc<Self>,
         batch: &UploadBatch,
         todo: &mut Vec<usize>,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), UploadAttemptError> {
         if let Some(reason) = self.state.stop_reason() {
-            return Err(RoundError::Stopped(reason));
+            return Err(UploadAttemptError::Stopped(reason));
         }
         let Some(session) = self.sessions.current().await? else {
             // The cache has all paths: an earlier round whose response was lost has committed them, or another client.
@@ -164,7 +164,7 @@ impl BatchUploader {
             return Ok(());
         };
         let result = self.run_round_in(&session, batch, todo).await;
-        if matches!(result, Err(RoundError::SessionLost)) {
+        if matches!(result, Err(UploadAttemptError::SessionLost)) {
             self.sessions.replace(session.generation);
         }
         result
@@ -175,7 +175,7 @@ impl BatchUploader {
         session: &Arc<UploadSession>,
         batch: &UploadBatch,
         todo: &mut Vec<usize>,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), UploadAttemptError> {
         let mut uploads = todo.iter().map(|_| PathUpload::new()).collect();
         self.leave_out_dangling(todo, &mut uploads);
         let transferred = self.transfer(session, todo, &mut uploads).await;
@@ -226,16 +226,16 @@ impl BatchUploader {
         session: &Arc<UploadSession>,
         todo: &[usize],
         uploads: &mut [PathUpload],
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), UploadAttemptError> {
         let mut sending = JoinSet::new();
         let transferred = self.send_chunks(&mut sending, session, todo, uploads).await;
         match transferred {
-            Err(RoundError::SessionLost) => Err(cause_of_loss(sending).await),
-            Err(RoundError::Client(error)) if is_full(&error) => {
+            Err(UploadAttemptError::SessionLost) => Err(cause_of_loss(sending).await),
+            Err(UploadAttemptError::Client(error)) if is_full(&error) => {
                 self.state.stop_as_full(chain(&error));
                 // Requests in flight may still fit.
                 sending.join_all().await;
-                Err(RoundError::Client(error))
+                Err(UploadAttemptError::Client(error))
             }
             transferred => transferred,
         }
@@ -245,11 +245,11 @@ impl BatchUploader {
     /// failure, the requests in flight remain in `sending`.
     async fn send_chunks(
         self: &Arc<Self>,
-        sending: &mut JoinSet<Result<(), RoundError>>,
+        sending: &mut JoinSet<Result<(), UploadAttemptError>>,
         session: &Arc<UploadSession>,
         todo: &[usize],
         uploads: &mut [PathUpload],
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), UploadAttemptError> {
         let paths: Vec<_> = todo.iter().map(|&at| Arc::clone(&self.paths[at])).collect();
         for &at in todo {
             self.meter.restart(at);
@@ -259,7 +259,7 @@ impl BatchUploader {
         let mut windows = read(paths, nars, observer, self.params, self.windows.clone());
         let mut already_sent = HashSet::new();
         while let Some(window) = windows.recv().await {
-            let window = Arc::new(window.map_err(RoundError::Unreadable)?);
+            let window = Arc::new(window.map_err(UploadAttemptError::Unreadable)?);
             // The hint names the window's middle path, in which the node looks for the chunks in its own Nix store. A
             // local node gets no hint, since sending it the bytes costs less than that search.
             let middle = if self.client.endpoint().is_loopback() {
@@ -296,7 +296,7 @@ impl BatchUploader {
         if session.sent_chunks.wait_until_received(&already_sent).await {
             Ok(())
         } else {
-            Err(RoundError::SharedChunkLost)
+            Err(UploadAttemptError::SharedChunkLost)
         }
     }
 
@@ -306,13 +306,16 @@ impl BatchUploader {
     /// **Errors**: `failure` itself, if it has another cause.
     async fn keep_complete_paths(
         &self,
-        failure: RoundError,
+        failure: UploadAttemptError,
         session: &UploadSession,
         todo: &mut Vec<usize>,
         uploads: &mut Vec<PathUpload>,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), UploadAttemptError> {
         let no_space = self.state.is_node_full()
-            && matches!(failure, RoundError::Client(_) | RoundError::SharedChunkLost);
+            && matches!(
+                failure,
+                UploadAttemptError::Client(_) | UploadAttemptError::SharedChunkLost
+            );
         let reason = match self.state.stop_reason() {
             Some(reason) if no_space => reason,
             _ => return Err(failure),
@@ -339,7 +342,7 @@ impl BatchUploader {
         session: &UploadSession,
         hint: Option<&StorePath>,
         window: &ChunkWindow,
-    ) -> Result<(Vec<ChunkAction>, AssignedChunks), RoundError> {
+    ) -> Result<(Vec<ChunkAction>, AssignedChunks), UploadAttemptError> {
         let ids = || window.chunks.iter().map(|chunk| &chunk.id);
         let unknown = session.sent_chunks.unknown(ids());
         let mut missing_ids = HashSet::new();
@@ -400,10 +403,10 @@ impl BatchUploader {
         to_send: Vec<WindowChunk>,
         chunks: Vec<(usize, u64)>,
         assignment: AssignedChunks,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), UploadAttemptError> {
         let encoded = self.encoders.encode(&window, to_send, self.body_max).await;
-        let bodies =
-            encoded.map_err(|_| RoundError::Stopped("the program is stopping".to_owned()))?;
+        let bodies = encoded
+            .map_err(|_| UploadAttemptError::Stopped("the program is stopping".to_owned()))?;
         let written: Vec<_> = bodies.iter().map(|_| BytesWritten::default()).collect();
         let transfer = self.meter.begin(WindowTransfer {
             chunks,
@@ -424,11 +427,11 @@ impl BatchUploader {
         session: &UploadSession,
         body: Vec<Bytes>,
         written: BytesWritten,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), UploadAttemptError> {
         let _reservation = self.in_flight.reserve(&body).await;
         let _permit = self.permit().await;
         if session.lost.load(Ordering::Relaxed) {
-            return Err(RoundError::SessionLost);
+            return Err(UploadAttemptError::SessionLost);
         }
         let sent = self.client.put_chunks(&session.id, body, written).await;
         let lost = sent.as_ref().is_err_and(ClientError::is_not_found);
@@ -443,7 +446,7 @@ impl BatchUploader {
         session: &UploadSession,
         todo: &[usize],
         uploads: &[PathUpload],
-    ) -> Result<Vec<CommitOutcome>, RoundError> {
+    ) -> Result<Vec<CommitOutcome>, UploadAttemptError> {
         let mut paths = Vec::new();
         let mut ids = Vec::new();
         for (&at, upload) in todo.iter().zip(uploads) {
@@ -548,7 +551,9 @@ fn prove(session: &UploadSession, window: &ChunkWindow, ids: &[ChunkId]) -> Vec<
     ids.iter().map(prove).collect()
 }
 
-async fn join(sending: &mut JoinSet<Result<(), RoundError>>) -> Result<(), RoundError> {
+async fn join(
+    sending: &mut JoinSet<Result<(), UploadAttemptError>>,
+) -> Result<(), UploadAttemptError> {
     match sending.join_next().await {
         Some(sent) => sent.expect("senders do not panic"),
         None => Ok(()),
@@ -557,16 +562,18 @@ async fn join(sending: &mut JoinSet<Result<(), RoundError>>) -> Result<(), Round
 
 /// Looks for the cause of a lost session among the requests in flight. The node may end the session
 /// when it permanently refuses a body; the other requests then only see a missing session.
-async fn cause_of_loss(mut sending: JoinSet<Result<(), RoundError>>) -> RoundError {
+async fn cause_of_loss(mut sending: JoinSet<Result<(), UploadAttemptError>>) -> UploadAttemptError {
     while let Some(sent) = sending.join_next().await {
         match sent.expect("senders do not panic") {
-            Err(RoundError::Client(error)) if !matches!(scope_of(&error), ErrorScope::Round) => {
-                return RoundError::Client(error);
+            Err(UploadAttemptError::Client(error))
+                if !matches!(scope_of(&error), ErrorScope::Round) =>
+            {
+                return UploadAttemptError::Client(error);
             }
             Ok(()) | Err(_) => {}
         }
     }
-    RoundError::SessionLost
+    UploadAttemptError::SessionLost
 }
 
 /// State of one path in a round.
@@ -595,7 +602,7 @@ impl PathUpload {
 }
 
 /// Why a round ended early.
-enum RoundError {
+enum UploadAttemptError {
     /// A path cannot be read; the others can.
     Unreadable(UnreadablePath),
     /// The node does not know the session.
@@ -608,7 +615,7 @@ enum RoundError {
     Client(ClientError),
 }
 
-impl From<ClientError> for RoundError {
+impl From<ClientError> for UploadAttemptError {
     /// A 404 means a lost session, since every request but the plan names nothing else that could be unknown.
     fn from(error: ClientError) -> Self {
         if error.is_not_found() {

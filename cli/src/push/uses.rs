@@ -11,13 +11,13 @@ use tokio::task::spawn_blocking;
 use crate::client::Client;
 use crate::nix::{Closure, LocalPath, LocalStore};
 
-pub(crate) struct PushedBuilds {
+pub(crate) struct BuildInputReporter {
     derivations: BTreeSet<StorePath>,
     /// All paths of the push. They need no report, since pushing a path counts as a use.
     pushed: BTreeSet<StorePath>,
 }
 
-impl PushedBuilds {
+impl BuildInputReporter {
     pub(crate) fn of(closure: &Closure, is_built: impl Fn(&LocalPath) -> bool) -> Self {
         let built = closure.paths.iter().filter(|path| is_built(path));
         let pushed = closure.paths.iter().map(|path| path.info.path.clone());

@@ -138,7 +138,7 @@ pub(crate) fn warn_of_unshared(ui: &Ui, read: &[String], write: &[String], cache
     }
 }
 
-pub(crate) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
+pub(crate) fn warn_of_unmatched(ui: &Ui, patterns: &[String]) {
     for pattern in patterns {
         ui.warn(format_args!(
             "\"{pattern}\" matches no cache of the cluster; see `attic-node cache list`"

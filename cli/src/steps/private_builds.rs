@@ -11,9 +11,9 @@ use crate::nix::settings::NixSettings;
 use crate::ui::Ui;
 
 /// The automatic push of all builds of this machine to another cache. The name of that cache may be unknown.
-pub(crate) struct OtherCachePusher(Option<CacheName>);
+pub(crate) struct AutoPushToOtherCache(Option<CacheName>);
 
-impl OtherCachePusher {
+impl AutoPushToOtherCache {
     /// `None` if a Nix with these settings has its builds pushed to `cache`, or nowhere.
     pub(crate) fn find(settings: &NixSettings, cache: &CacheName) -> Option<Self> {
         match pushed_cache(settings) {

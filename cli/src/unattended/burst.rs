@@ -12,11 +12,11 @@ use crate::unattended::watch::DirWatch;
 
 /// Tracks when the first build was queued since the current push began.
 #[derive(Default)]
-pub(super) struct BuildBurst {
+pub(super) struct BuildDebouncer {
     began_at: Option<Instant>,
 }
 
-impl BuildBurst {
+impl BuildDebouncer {
     /// Records when the first build is queued. It runs during a push, and returns only if the watch fails. Cancel safe.
     pub(super) async fn record_arrivals(&mut self, watch: &mut DirWatch) -> io::Error {
         loop {

@@ -23,7 +23,7 @@ use crate::path_filter::{explain, explain_no_package};
 use crate::push::plan::PlannedPushPath;
 
 /// Paths are identified by index. The first indices, those in `planned`, are the batch's closure; build inputs follow.
-pub(super) struct BatchEvaluation {
+pub(super) struct BatchPushDecisions {
     /// The response of the node (the cache server) to a dry run of the push, which says which paths it is missing.
     pub(super) reply: PushPlanReply,
     pub(super) planned: Vec<PlannedPushPath>,
@@ -33,7 +33,7 @@ pub(super) struct BatchEvaluation {
     pub(super) exclusions: BTreeMap<StorePath, PathExclusion>,
 }
 
-impl BatchEvaluation {
+impl BatchPushDecisions {
     pub(super) fn at(&self, index: usize) -> &GatheredPath {
         &self.gatherer.inputs.paths[index]
     }

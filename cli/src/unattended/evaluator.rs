@@ -19,17 +19,17 @@ use tokio::task::spawn_blocking;
 use crate::args::flags::CommonPushArgs;
 use crate::client::Client;
 use crate::exit::Result;
-use crate::nix::built::StoreMark;
+use crate::nix::built::StoreCheckpoint;
 use crate::nix::{Closure, LocalStore, NixError};
 use crate::push::plan::{PlannedPushPath, SendDecision};
 use crate::push::session::request_dry_run;
 use crate::push::{PushError, dry_run_plan, private};
 use crate::queue::backlog::QueueBatch;
-use crate::unattended::evaluation::BatchEvaluation;
+use crate::unattended::evaluation::BatchPushDecisions;
 use crate::unattended::substituters;
 
 /// The settings of an unattended push that the decisions depend on.
-pub(crate) struct BatchEvaluator<'a> {
+pub(crate) struct PushPolicyEvaluator<'a> {
     pub(super) cache: &'a CacheName,
     pub(super) args: &'a CommonPushArgs,
     pub(crate) store: LocalStore,
@@ -38,10 +38,10 @@ pub(crate) struct BatchEvaluator<'a> {
     pub(crate) reservations: Option<ExecReservations>,
     /// The state of the store at the start of a CI job. What the job makes from then on is pushed even if no member can
     /// tell whether it is private, because it comes from no cache and from no earlier job.
-    pub(crate) job_start: Option<StoreMark>,
+    pub(crate) job_start: Option<StoreCheckpoint>,
 }
 
-impl BatchEvaluator<'_> {
+impl PushPolicyEvaluator<'_> {
     /// Decides for each path of `closure`. `held_back` has the queue's other entries that earlier attempts held back.
     pub(super) async fn evaluate(
         &self,
@@ -49,7 +49,7 @@ impl BatchEvaluator<'_> {
         closure: Closure,
         batch: &QueueBatch,
         held_back: &QueueBatch,
-    ) -> Result<BatchEvaluation> {
+    ) -> Result<BatchPushDecisions> {
         let options = self.args.plan_options();
         let (reply, planned) = dry_run_plan(client, self.cache, closure, options).await?;
         let in_cluster = reply.in_cluster.iter().copied().collect();
@@ -83,7 +83,7 @@ impl BatchEvaluator<'_> {
             gatherer = self.apply_statuses(gatherer, statuses).await?;
             statuses = self.query_round(client, gatherer.next_round()).await?;
         }
-        let mut evaluation = BatchEvaluation {
+        let mut evaluation = BatchPushDecisions {
             decisions: gatherer.decide(),
             reply,
             planned,
@@ -113,7 +113,7 @@ impl BatchEvaluator<'_> {
 
     /// Looks up seemingly private paths in the *upstreams* (public caches), and decides again. A local build of a path
     /// that an upstream has too is public, but has no signature to show that.
-    async fn check_upstreams(&self, evaluation: &mut BatchEvaluation) {
+    async fn check_upstreams(&self, evaluation: &mut BatchPushDecisions) {
         let candidates = evaluation.upstream_candidates();
         if candidates.is_empty() {
             return;

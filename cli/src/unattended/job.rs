@@ -25,7 +25,7 @@ use crate::args::flags::CommonPushArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files;
-use crate::nix::built::StoreMark;
+use crate::nix::built::StoreCheckpoint;
 use crate::path_filter::FilterArgs;
 use crate::push::PushObserver;
 use crate::unattended::job::dir::JobDir;
@@ -51,7 +51,7 @@ pub(crate) struct CiJob {
     #[serde(default)]
     pub(crate) identity: CiJobId,
     /// The state of Nix's store at the start, from which later builds are found. Older versions did not write it.
-    pub(crate) mark: Option<StoreMark>,
+    pub(crate) mark: Option<StoreCheckpoint>,
     /// The path of its [`PerRunQueues`], relative to the job's directory. Older versions always used `queue`.
     #[serde(default = "queue_of_released_versions")]
     pub(crate) run: PathBuf,

@@ -24,20 +24,20 @@ use crate::format::chain;
 use crate::nix::{Closure, QueryExtent};
 use crate::path_filter::FilterArgs;
 use crate::push::plan::SendDecision;
-use crate::push::uses::PushedBuilds;
+use crate::push::uses::BuildInputReporter;
 use crate::push::{PlanOptions, PlannedPush, PushError, PushEvent, PushObserver};
 use crate::queue::PushQueue;
 use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry, retry_delay};
 use crate::sending::{empty_plan, report_private_push, report_too_large, upstream_skip_hint};
 use crate::ui::unix_now;
-use crate::unattended::evaluation::BatchEvaluation;
-use crate::unattended::evaluator::BatchEvaluator;
+use crate::unattended::evaluation::BatchPushDecisions;
+use crate::unattended::evaluator::PushPolicyEvaluator;
 
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
 /// batch to isolate the offending path.
 pub(crate) struct BatchPusher<'a> {
     context: &'a Context,
-    pub(crate) evaluator: BatchEvaluator<'a>,
+    pub(crate) evaluator: PushPolicyEvaluator<'a>,
     observer: Arc<dyn PushObserver>,
     /// Collects the paths that are left out, for a command that names them at its end.
     pub(crate) excluded: Option<PushQueue>,
@@ -91,7 +91,7 @@ impl<'a> BatchPusher<'a> {
     ) -> Result<BatchPusher<'a>> {
         Ok(BatchPusher {
             context,
-            evaluator: BatchEvaluator {
+            evaluator: PushPolicyEvaluator {
                 cache,
                 args,
                 store: args.local_store()?,
@@ -126,7 +126,7 @@ impl<'a> BatchPusher<'a> {
     }
 
     async fn empty_plan(&self) -> Result<PlannedPush> {
-        let BatchEvaluator { cache, store, .. } = &self.evaluator;
+        let PushPolicyEvaluator { cache, store, .. } = &self.evaluator;
         empty_plan(&self.context.client()?, cache, &store.store_dir).await
     }
 
@@ -257,7 +257,7 @@ impl<'a> BatchPusher<'a> {
         }
         // Use a new client: the node may have restarted with another address or token.
         let client = self.context.client()?;
-        let builds = PushedBuilds::of(&closure, |path| batch.contains_key(&path.info.path));
+        let builds = BuildInputReporter::of(&closure, |path| batch.contains_key(&path.info.path));
         let evaluator = &self.evaluator;
         let evaluating = evaluator.evaluate(&client, closure, batch, held_back);
         let evaluation = evaluating.await?;
@@ -269,7 +269,7 @@ impl<'a> BatchPusher<'a> {
         self.warn_of_inputs(&evaluation, batch);
         let too_large = report_too_large(&*self.observer, plan.paths());
         unsent.failed.extend(too_large);
-        let BatchEvaluator {
+        let PushPolicyEvaluator {
             cache, args, store, ..
         } = &self.evaluator;
         let mut options = args.upload_options(store);
@@ -308,9 +308,9 @@ impl<'a> BatchPusher<'a> {
     async fn plan(
         &self,
         client: &Client,
-        evaluation: &BatchEvaluation,
+        evaluation: &BatchPushDecisions,
     ) -> Result<Option<PlannedPush>> {
-        let BatchEvaluator {
+        let PushPolicyEvaluator {
             cache, args, store, ..
         } = &self.evaluator;
         let mut paths = Vec::new();
@@ -341,14 +341,14 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Names the paths that are left out or held back, and adds them to `unsent`.
-    fn report(&mut self, evaluation: &BatchEvaluation, unsent: &mut UnsentPaths) {
+    fn report(&mut self, evaluation: &BatchPushDecisions, unsent: &mut UnsentPaths) {
         if let Some(left_out) = upstream_skip_hint(&evaluation.planned)
             && !self.hinted_left_out
         {
             self.context.ui.hint(left_out);
             self.hinted_left_out = true;
         }
-        let BatchEvaluator { cache, store, .. } = &self.evaluator;
+        let PushPolicyEvaluator { cache, store, .. } = &self.evaluator;
         let mut excluded = Vec::new();
         for (index, planned) in evaluation.planned.iter().enumerate() {
             let info = &planned.path.info;
@@ -381,8 +381,8 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Warns of uploads that may contain parts of a private path, because they were built with one and are sent anyway.
-    fn warn_of_inputs(&mut self, evaluation: &BatchEvaluation, batch: &QueueBatch) {
-        let BatchEvaluator { cache, store, .. } = &self.evaluator;
+    fn warn_of_inputs(&mut self, evaluation: &BatchPushDecisions, batch: &QueueBatch) {
+        let PushPolicyEvaluator { cache, store, .. } = &self.evaluator;
         let ui = &self.context.ui;
         for tooling in evaluation.private_tooling() {
             if self.named_tooling.insert(tooling.clone()) {
@@ -441,7 +441,7 @@ impl<'a> BatchPusher<'a> {
         filter: FilterArgs,
         batch: &mut QueueBatch,
     ) -> Result<()> {
-        let BatchEvaluator {
+        let PushPolicyEvaluator {
             cache, args, store, ..
         } = &self.evaluator;
         if filter.is_empty() || filter == args.filter {

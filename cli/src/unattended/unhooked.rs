@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::nix::LocalStore;
-use crate::nix::built::StoreMark;
+use crate::nix::built::StoreCheckpoint;
 use crate::unattended::run::PerRunQueues;
 
 #[derive(Clone)]
@@ -17,13 +17,13 @@ pub(crate) struct MissedBuildFinder {
     pub(crate) run: PerRunQueues,
     pub(crate) store: LocalStore,
     /// The start of the job.
-    pub(crate) start: StoreMark,
+    pub(crate) start: StoreCheckpoint,
 }
 
 /// How far the store has been searched. It is in a file, since the job's processes may be ended.
 #[derive(Serialize, Deserialize)]
 struct SearchProgress {
-    mark: StoreMark,
+    mark: StoreCheckpoint,
     /// Whether Nix has deleted a path before a search saw it, so that a build may have been missed.
     has_gaps: bool,
 }

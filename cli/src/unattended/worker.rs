@@ -16,7 +16,7 @@ use crate::exit::{CliError, Result};
 use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry};
 use crate::queue::{LockedQueue, PushQueue};
 use crate::ui::{Ui, unix_now};
-use crate::unattended::burst::{BuildBurst, wait_for_incoming};
+use crate::unattended::burst::{BuildDebouncer, wait_for_incoming};
 use crate::unattended::pusher::{BatchOutcome, BatchPusher, UnsentPaths};
 use crate::unattended::watch::{DirWatch, WatchedChangeKind};
 
@@ -32,7 +32,7 @@ pub(crate) async fn push_forever(
     let mut watch = DirWatch::new(queue.dir(), WatchedChangeKind::Written).map_err(watch_failed)?;
     let _worker_lock = queue.register_worker();
     loop {
-        let mut burst = BuildBurst::default();
+        let mut burst = BuildDebouncer::default();
         let pushed = tokio::select! {
             pushed = push_next(context, queue, pusher, &before_push) => pushed,
             error = burst.record_arrivals(&mut watch) => return Err(watch_failed(error)),
@@ -211,7 +211,7 @@ fn record_outcome(
         .collect();
     if let BatchOutcome::Pushed(unsent) = &outcome {
         let is_build = |path: &&StorePath| builds.contains(*path);
-        queue.record_stayed(unsent.stayed.iter().filter(is_build));
+        queue.record_kept_local(unsent.stayed.iter().filter(is_build));
         let collected = unsent.gone.intersection(&builds).count();
         queue.count_dropped(DropCause::Collected, collected);
         for build in unsent.reserved.iter().filter(is_build) {

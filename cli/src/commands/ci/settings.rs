@@ -22,7 +22,7 @@ use crate::machine::{LockedMachine, daemon, token};
 use crate::nix::LocalStore;
 use crate::nix::settings::NixSettings;
 use crate::nix_conf::Substituter;
-use crate::steps::private_builds::OtherCachePusher;
+use crate::steps::private_builds::AutoPushToOtherCache;
 use crate::ui::Ui;
 use crate::unattended::job::CiJob;
 
@@ -93,7 +93,7 @@ pub(super) fn add(
             ));
         }
         if cache.name == job.cache {
-            other_pusher = OtherCachePusher::find(&settings, &job.cache);
+            other_pusher = AutoPushToOtherCache::find(&settings, &job.cache);
         }
     }
     // A daemon that was started by hand keeps its settings, so the hook's script could never be removed again.

@@ -19,13 +19,13 @@ use crate::files::is_foreign_to_root;
 use crate::nix::LocalStore;
 use crate::unattended::run::state_home;
 
-pub(super) struct ExecDir {
+pub(super) struct HookOrSocketDir {
     pub(super) dir: PathBuf,
     /// A lock on the directory, which keeps another `exec` from cleaning it up.
     lock: File,
 }
 
-impl ExecDir {
+impl HookOrSocketDir {
     pub(super) fn for_socket(store: &LocalStore) -> Result<Self> {
         let is_short = |dir: &Path| dir.as_os_str().len() <= SOCKET_DIR_LEN_MAX;
         Self::create_in(&private_dir(store, is_short)?)
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn a_copy_of_the_lock_does_not_keep_the_directory() {
         let private = tempfile::tempdir().unwrap();
-        let exec_dir = ExecDir::create_in(private.path()).unwrap();
+        let exec_dir = HookOrSocketDir::create_in(private.path()).unwrap();
         let dir = exec_dir.dir.clone();
         let _copy = exec_dir.lock.try_clone().unwrap();
         exec_dir.clean_up();

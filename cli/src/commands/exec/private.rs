@@ -17,21 +17,21 @@ use tokio::time::sleep;
 use crate::context::Context;
 use crate::format::chain;
 use crate::nix::settings::NixSettings;
-use crate::steps::private_builds::{OtherCachePusher, warn_of_shared_builds};
+use crate::steps::private_builds::{AutoPushToOtherCache, warn_of_shared_builds};
 
 /// A task that tells the service's node which builds are reserved, so that the service does not push them.
-pub(super) struct BuildReserver {
+pub(super) struct PrivateBuildNotifier {
     /// Receives the derivation of each build that begins.
     pub(super) begun: UnboundedSender<String>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
-impl BuildReserver {
+impl PrivateBuildNotifier {
     /// Warns if the builds would still become public. Returns `None` if nothing else would push them.
     pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Self> {
         warn_of_shared_builds(context, cache).await;
-        let other = OtherCachePusher::find(&NixSettings::of_user().unwrap_or_default(), cache)?;
+        let other = AutoPushToOtherCache::find(&NixSettings::of_user().unwrap_or_default(), cache)?;
         let mut reservations = PrivateBuildReservation {
             exec: std::process::id().into(),
             ..PrivateBuildReservation::default()

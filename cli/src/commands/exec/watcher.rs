@@ -18,7 +18,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-use super::dir::ExecDir;
+use super::dir::HookOrSocketDir;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::chain;
@@ -33,7 +33,7 @@ use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::PerRunQueues;
 
 pub(super) struct ExecBuildWatcher {
-    exec_dir: ExecDir,
+    exec_dir: HookOrSocketDir,
     method: WatchMethod,
 }
 
@@ -71,7 +71,7 @@ impl ExecBuildWatcher {
         let store_url = settings.get("store").unwrap_or("auto");
         let mut config = env::var("NIX_CONFIG").unwrap_or_default();
         let watcher = if let Some(daemon) = daemon_socket_for(store_url, store) {
-            let exec_dir = ExecDir::for_socket(store)?;
+            let exec_dir = HookOrSocketDir::for_socket(store)?;
             let socket = exec_dir.dir.join(SOCKET);
             let listener =
                 UnixListener::bind(&socket).map_err(CliError::file("create", &socket))?;
@@ -89,7 +89,7 @@ impl ExecBuildWatcher {
             let method = queuer.serve(listener, daemon, begun);
             Self { exec_dir, method }
         } else {
-            let exec_dir = ExecDir::for_hook(store)?;
+            let exec_dir = HookOrSocketDir::for_hook(store)?;
             let hook = PerRunHookScript {
                 program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
                 queue: run.queue.dir().to_owned(),

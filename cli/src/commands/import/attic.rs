@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use crate::args::import::ImportAtticArgs;
 use crate::client::ClientError;
 use crate::commands::import::target::TargetCacheState;
-use crate::commands::import::{ImportDestination, ImportRun};
+use crate::commands::import::{CacheImportJob, ImportRun};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
@@ -81,7 +81,7 @@ impl ImportRun<'_> {
         let attic_cache = Arc::clone(&cache);
         let objects = spawn_blocking(move || source.objects(&attic_cache)).await??;
         self.begin_cache(&cache.name, target.label(), objects.len() as u64)?;
-        let destination = ImportDestination {
+        let destination = CacheImportJob {
             cache: cache.name.clone(),
             exists: target != TargetCacheState::New || !self.how.dry_run,
             // A public cache gets only paths that were public in attic.

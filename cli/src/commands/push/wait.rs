@@ -34,7 +34,7 @@ pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
 }
 
 #[derive(Default)]
-pub(super) struct WaitResult {
+pub(super) struct ReplicationWaitResult {
     /// Whether `--wait=copied` has seen that the paths are safe without this machine.
     pub(super) is_with_team: bool,
     /// The paths that did not reach the bucket in time.
@@ -47,8 +47,8 @@ pub(super) async fn after_push(
     client: &Client,
     args: &PushArgs,
     paths: Vec<StorePath>,
-) -> Result<WaitResult> {
-    let mut waited = WaitResult::default();
+) -> Result<ReplicationWaitResult> {
+    let mut waited = ReplicationWaitResult::default();
     match args.wait {
         Some(PushWaitCondition::Copied) => {
             let hashes: Vec<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();

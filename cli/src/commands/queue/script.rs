@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::nix_conf::syntax::is_value;
 
-use crate::args::unattended::QueueHookArgs;
+use crate::args::unattended::WriteHookScriptArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::machine::conf::{SystemConfKind, sudo_user};
@@ -18,7 +18,7 @@ use crate::queue::PushQueue;
 use crate::shell::quote;
 
 /// Writes the script and shows how to configure Nix to call it.
-pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
+pub(super) fn write(context: &Context, args: &WriteHookScriptArgs) -> Result<()> {
     let ui = &context.ui;
     let dir = absolute(&context.queue_dir(&args.queue)?)?;
     if args.queue.dir.is_none()

@@ -5,7 +5,7 @@ use attic_node_core::api::inspect::Problem;
 use crate::doctor::describe;
 use crate::ui::screen::TerminalSize;
 
-pub(super) struct StatusSummary<'a> {
+pub(super) struct StatusScreen<'a> {
     pub(super) headline: String,
     /// Sorted with the worst first.
     pub(super) problems: &'a [Problem],
@@ -16,7 +16,7 @@ pub(super) struct StatusSummary<'a> {
 /// A label and its text.
 pub(super) type StatusField = (&'static str, String);
 
-impl StatusSummary<'_> {
+impl StatusScreen<'_> {
     /// Returns the lines to print. Leaves one row each for the command and the next prompt.
     pub(super) fn fit(&self, screen: TerminalSize) -> Vec<String> {
         let rows = screen.rows.saturating_sub(2).max(1);
@@ -94,7 +94,7 @@ mod tests {
     fn headline_and_first_hint_stay_in_view_however_much_is_wrong() {
         let names = "a-laptop-with-a-long-name, ".repeat(40);
         for number in [1, 5, 15, 40] {
-            let summary = StatusSummary {
+            let summary = StatusScreen {
                 headline: "verdict".to_owned(),
                 problems: &vec![Warning.of("Members are away", &names, "Start them."); number],
                 fields: vec![("Upstream", "x".repeat(200)); 12],

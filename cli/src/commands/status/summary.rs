@@ -7,7 +7,7 @@ use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{ClusterStatus, NodeStatus};
 
-use super::layout::{StatusField, StatusSummary};
+use super::layout::{StatusField, StatusScreen};
 use super::plain::{backlog_line, copies_line, healthy_line, upstream_line};
 use super::snapshot::StatusSnapshot;
 use crate::format::{count, date, elapsed, suffix};
@@ -17,7 +17,7 @@ use crate::show::storage::{bucket_line, disk_line};
 use crate::steps::sharing;
 use crate::ui::{Ui, certificate_status, unix_now};
 
-pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusSummary<'a> {
+pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusScreen<'a> {
     let status = &snapshot.status;
     let now = status.now.unwrap_or_else(unix_now);
     let mut summary = summarize_health(&status.problems, Some(status.cluster.is_some()));
@@ -49,10 +49,7 @@ pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusSumm
     summary
 }
 
-pub(super) fn summarize_health(
-    problems: &[Problem],
-    in_cluster: Option<bool>,
-) -> StatusSummary<'_> {
+pub(super) fn summarize_health(problems: &[Problem], in_cluster: Option<bool>) -> StatusScreen<'_> {
     let number = |severity| {
         let severities = problems.iter().map(|problem| problem.severity);
         severities.filter(|found| *found == severity).count() as u64
@@ -67,7 +64,7 @@ pub(super) fn summarize_health(
             count(warnings, "warning")
         ),
     };
-    StatusSummary {
+    StatusScreen {
         headline,
         problems,
         fields: Vec::new(),

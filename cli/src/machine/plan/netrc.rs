@@ -3,13 +3,13 @@
 
 use crate::machine::netrc::{NEW_FILE, NetrcLogin};
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile, with_source};
-use crate::machine::observe::MachineState;
+use crate::machine::observe::MachineSnapshot;
 use crate::machine::setup::{MachineSetup, NetrcTokens};
 use crate::machine::step::SetupStep;
 
 /// The edits after which the file exists, to run before it is named. Warns if our entry hides somebody else's.
 pub(super) fn write(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &MachineSetup,
     desired: &MachineSetup,
 ) -> Vec<SetupStep> {
@@ -36,7 +36,7 @@ pub(super) fn write(
 
 /// The edits after which the file is gone. They come after the settings that named it.
 pub(super) fn remove(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &MachineSetup,
     desired: &MachineSetup,
 ) -> Vec<SetupStep> {
@@ -48,7 +48,7 @@ pub(super) fn remove(
 
 /// Adds our file to Determinate Nix's list, or removes it. If that list cannot be edited, the operator must add it.
 pub(super) fn name_in_determinate(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &MachineSetup,
     desired: &MachineSetup,
 ) -> Vec<SetupStep> {
@@ -74,7 +74,7 @@ pub(super) fn has_source_change(current: &MachineSetup, desired: &MachineSetup) 
         .any(|(old, _)| old.file == NetrcFile::Determinate && old.is_named)
 }
 
-fn edited_config(observed: &MachineState, is_named: bool) -> Option<String> {
+fn edited_config(observed: &MachineSnapshot, is_named: bool) -> Option<String> {
     if observed.system.is_determinate_config_generated {
         return None;
     }
@@ -90,7 +90,7 @@ fn changed_files<'a>(
 }
 
 /// The file's new contents, or `None` to remove it. It stays, without tokens, if Determinate's list cannot be edited.
-fn contents(observed: &MachineState, old: &NetrcTokens, new: &NetrcTokens) -> Option<Vec<u8>> {
+fn contents(observed: &MachineSnapshot, old: &NetrcTokens, new: &NetrcTokens) -> Option<Vec<u8>> {
     let contents = observed.netrc(&new.file).with_entries(&new.entries).0;
     let stays_named = new.file == NetrcFile::Determinate
         && old.is_named

@@ -9,7 +9,7 @@ use attic_node_core::nix_conf::installed::RECORD;
 use crate::machine::conf::ConfScope;
 use crate::machine::hook::{self, HookDescriptor, HookState};
 use crate::machine::netrc_file::{self, NetrcFile};
-use crate::machine::observe::MachineState;
+use crate::machine::observe::MachineSnapshot;
 use crate::machine::setup::MachineSetup;
 use crate::machine::step::{ConfEdit, SetupStep};
 use crate::machine::unit::NODE;
@@ -35,7 +35,7 @@ impl HookChange<'_> {
 /// Returns the steps for the record of the lines, and those for nix.conf. The record goes first, or a
 /// line that a killed command has taken out would count as lost.
 pub(super) fn edit(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &MachineSetup,
     desired: &MachineSetup,
     hooks: &[HookChange],
@@ -71,7 +71,7 @@ pub(super) fn edit(
 
 /// The record's text; `None` if it is empty, or `install` has not run. A CI job's lines are temporary and left out.
 fn render_record(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     conf: &NixConf,
     desired: &MachineSetup,
     hooks: &[HookChange],
@@ -109,7 +109,7 @@ fn render_record(
     Some(text)
 }
 
-fn write_record(observed: &MachineState, text: Option<Vec<u8>>) -> Vec<SetupStep> {
+fn write_record(observed: &MachineSnapshot, text: Option<Vec<u8>>) -> Vec<SetupStep> {
     match text {
         _ if text.as_deref() == observed.bytes(RECORD) => Vec::new(),
         Some(text) => {
@@ -197,7 +197,7 @@ fn forget_narinfos(current: &MachineSetup, desired: &MachineSetup) -> Option<Set
 
 /// The step that writes `conf`. In a container image, nix.conf is a link into the store: a file replaces it for as long
 /// as it has our lines, and the link is restored if the rest still equals the link's target.
-fn write_step(observed: &MachineState, path: &Path, conf: &mut NixConf) -> SetupStep {
+fn write_step(observed: &MachineSnapshot, path: &Path, conf: &mut NixConf) -> SetupStep {
     let link = observed.system.conf_link.as_deref();
     if link.is_some() {
         blocks::set_former_link(conf, link);

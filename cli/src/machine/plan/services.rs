@@ -10,7 +10,7 @@ use std::path::Path;
 use crate::machine::config_text::with_setting;
 use crate::machine::hook::{self, HookDescriptor};
 use crate::machine::job_log;
-use crate::machine::observe::MachineState;
+use crate::machine::observe::MachineSnapshot;
 use crate::machine::offline::node_config;
 use crate::machine::service::{
     CONFIG, COPIED_PROGRAM, DATA_DIR, DATA_DROP_IN, GC_ROOTS, NIX_GROUP, PACKAGED_PROGRAM, USER,
@@ -23,7 +23,7 @@ use crate::machine::unit::{self, FOLLOWER, NODE, PUSHER, ServiceUnit};
 
 /// The steps that come before the edit of nix.conf, so that all that it names exists by then.
 pub(super) fn set_up(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &MachineSetup,
     desired: &MachineSetup,
 ) -> Vec<SetupStep> {
@@ -84,7 +84,7 @@ pub(super) fn set_up(
 
 /// The steps that come after the edit of nix.conf, which remove what it no longer names.
 pub(super) fn take_down(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &MachineSetup,
     desired: &MachineSetup,
 ) -> Vec<SetupStep> {
@@ -121,7 +121,7 @@ pub(super) fn take_down(
 
 /// A hook's script, with the program and the queue that the services get.
 pub(super) fn updated_script(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     desired: &MachineSetup,
     kind: &HookDescriptor,
     script: &str,
@@ -143,7 +143,7 @@ pub(super) fn updated_script(
 }
 
 /// Removes the service's data and account. Saves the cluster's key first, and keeps files that the configuration names.
-fn purge(observed: &MachineState) -> Vec<SetupStep> {
+fn purge(observed: &MachineSnapshot) -> Vec<SetupStep> {
     let services = &observed.system.services;
     let data = &observed.system.data;
     let mut steps = Vec::new();
@@ -174,7 +174,7 @@ fn purge(observed: &MachineState) -> Vec<SetupStep> {
 }
 
 struct UnitPlanner<'a> {
-    observed: &'a MachineState,
+    observed: &'a MachineSnapshot,
     manager: ServiceManager,
 }
 
@@ -359,7 +359,7 @@ fn program(services: &ServicesState) -> &'static str {
 /// Creates the node's config.toml, or edits the settings that `install` has options for. `has_upstream` makes the node
 /// query cache.nixos.org in place of Nix, on a machine without internet.
 fn write_config(
-    observed: &MachineState,
+    observed: &MachineSnapshot,
     current: &MachineSetup,
     desired: &MachineSetup,
 ) -> Vec<SetupStep> {
@@ -400,7 +400,7 @@ fn write_config(
 }
 
 /// Removes the configuration. If the operator has changed it or it is the package's, only our upstream is taken out.
-fn remove_config(observed: &MachineState) -> Vec<SetupStep> {
+fn remove_config(observed: &MachineSnapshot) -> Vec<SetupStep> {
     let Some(old) = observed.text(CONFIG) else {
         return Vec::new();
     };

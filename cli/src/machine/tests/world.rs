@@ -10,7 +10,7 @@ use crate::machine::build_hook::DROP_IN;
 use crate::machine::caches::{NodeCache, NodeCaches};
 use crate::machine::conf::{ConfScope, DaemonConfFile};
 use crate::machine::netrc_file::NetrcFile;
-use crate::machine::observe::MachineState;
+use crate::machine::observe::MachineSnapshot;
 use crate::machine::plan::plan;
 use crate::machine::service::{COPIED_PROGRAM, GC_ROOTS};
 use crate::machine::service_manager::ServiceManager;
@@ -117,7 +117,7 @@ impl FakeMachine {
     pub(super) fn plan(&self, change: impl FnOnce(&mut MachineSetup)) -> Vec<SetupStep> {
         let scope = ConfScope::System(DaemonConfFile(CONF.into()));
         let read = |path: &Path| Ok(self.files.get(path).cloned());
-        let observed = MachineState::read(scope, self.system.clone(), read).unwrap();
+        let observed = MachineSnapshot::read(scope, self.system.clone(), read).unwrap();
         let mut desired = observed.setup();
         change(&mut desired);
         plan(&observed, &desired)
