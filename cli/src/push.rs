@@ -31,7 +31,7 @@ use std::thread::available_parallelism;
 
 use attic_node_core::api::path_filter::{PathExclusion, PathFilter};
 use attic_node_core::api::quarantine::Quarantine;
-use attic_node_core::api::{PlanPath, PushPlan, PushPlanReply};
+use attic_node_core::api::{PlanPath, PlanRequest, PushPlanReply};
 use attic_node_core::nix_store::push_policy::attributes::PathPrivacy;
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
@@ -501,8 +501,8 @@ pub(crate) async fn dry_run_plan(
     Ok((reply, planned))
 }
 
-fn plan_request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) -> PushPlan {
-    let mut plan = PushPlan::new(cache.clone(), Vec::new());
+fn plan_request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) -> PlanRequest {
+    let mut plan = PlanRequest::new(cache.clone(), Vec::new());
     for path in paths {
         let hash = *path.info.path.hash();
         plan.paths.push(PlanPath {

@@ -14,8 +14,8 @@
 //! POST   caches/{name}/key/rotate  KeyRotate -> CacheView
 //! GET    caches/{name}/paths?after=<hash>&limit=<n>&elsewhere=<RemotePathMode> -> PathPage
 //! POST   caches/{name}/remove  RemoveRequest -> RemoveReply
-//! POST   caches/{name}/pushed-by  PushedByRequest -> PushedByReply
-//! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed
+//! POST   caches/{name}/pushed-by  PathsByPusherRequest -> PathsByPusherReply
+//! GET    caches/{name}/pushers        -> [NodeIdAndName]     members, former ones, and all that have pushed
 //! GET    caches/{name}/pushed-by/{node}?since=<time> -> MemberPushes
 //! POST   caches/{name}/attic-nars  AtticNarCompressions -> 204
 //! GET    caches/{name}/pins           -> [PinView]
@@ -27,9 +27,9 @@
 //! POST   gc       GcRequest           -> GcReply
 //! POST   verify   VerifyRequest       -> VerifyReply
 //!
-//! POST   push                      PushPlan -> PushPlanReply
+//! POST   push                      PlanRequest -> PushPlanReply
 //! POST   push/uses                 UsedPathsRequest
-//! POST   push/private              PrivateQuery -> PrivateReply
+//! POST   push/private              PrivatePathsQuery -> PrivatePathsReply
 //! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
 //! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit
@@ -55,9 +55,9 @@ pub use self::caches::{
 pub use self::cluster::{
     ClusterCache, ClusterId, ClusterInitReply, ClusterInitRequest, ClusterStatus, ClusterView,
     ConnectionDirection, CopyShortageCause, EmptyBody, InviteReply, InviteRequest, JoinReply,
-    JoinRequest, JoinedCache, LeaveReply, LeaveRequest, LogUsage, NodeId, PATTERNS_MAX, PeerRoute,
-    PeerState, PeerView, RenamedCache, RevocationEvidence, RevocationReporter, RevokeReply, Role,
-    ticket_cluster,
+    JoinRequest, JoinedCache, LeaveReply, LeaveRequest, NodeId, PATTERNS_MAX, PeerRoute, PeerState,
+    PeerView, RenamedCache, ReplicatedLogSize, RevocationEvidence, RevocationReporter, RevokeReply,
+    Role, ticket_cluster,
 };
 pub use self::error_kind::ErrorKind;
 pub use self::gc::{
@@ -66,14 +66,14 @@ pub use self::gc::{
 };
 pub use self::paths::{
     AtticNarCompressions, PATHS_PAGE_MAX, PageProjection, PathCopies, PathPage, PathView,
-    PinnedPath, PushedByReply, PushedByRequest, REMOVE_MAX, RemotePathMode, RemoveReply,
+    PathsByPusherReply, PathsByPusherRequest, PinnedPath, REMOVE_MAX, RemotePathMode, RemoveReply,
     RemoveRequest,
 };
 pub use self::pins::{PinPut, PinView};
 pub use self::push::{
     COMMIT_PATHS_MAX, ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest,
-    CommitResult, LISTED_MAX, PLAN_PATHS_MAX, PlanPath, PrivatePathsReport, PrivateQuery,
-    PrivateReply, PushPlan, PushPlanReply, SessionGrant, UsedPathsRequest,
+    CommitResult, LISTED_MAX, PLAN_PATHS_MAX, PlanPath, PlanRequest, PrivatePathsQuery,
+    PrivatePathsReply, PrivatePathsReport, PushPlanReply, SessionGrant, UsedPathsRequest,
 };
 pub use self::status::{NodeStatus, UpstreamStatus};
 pub use self::usage::{CacheUsage, StoreUsage, UsageReply};

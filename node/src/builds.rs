@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::api::builds::{
     BuildAdvice, BuildAdviceRequest, BuildEndEvent, BuildHookReport, BuildOutputs, BuildView,
-    BuildingMember, CallingNixProcess, OfferedOutputs, main_output,
+    BuildingMember, CallingNixProcess, PeerBuiltOutputs, main_output,
 };
 use crate::builds::own::{ClaimedBuilds, build_id};
 use crate::cluster::network::context::ClusterContext;
@@ -90,7 +90,7 @@ impl BuildAdvisor {
     }
 
     /// Renews the claims of the running builds, and returns the offers for the builds that the command waits for.
-    pub(crate) fn report(&self, report: BuildHookReport) -> Vec<OfferedOutputs> {
+    pub(crate) fn report(&self, report: BuildHookReport) -> Vec<PeerBuiltOutputs> {
         let command = &report.command;
         // This keeps the command's waiter from expiring while the command runs.
         self.with_waiter(command, |_| ());
@@ -174,7 +174,7 @@ impl BuildAdvisor {
                     self.nix_stores.expect_path(builder.node, *output.hash());
                 }
                 name_of(builder.cache).map_or(BuildAdvice::Build, |cache| {
-                    BuildAdvice::Fetch(OfferedOutputs {
+                    BuildAdvice::Fetch(PeerBuiltOutputs {
                         outputs: outputs.to_vec(),
                         builder: self.describe_builder(builder),
                         seconds_left: left.as_secs(),

@@ -228,7 +228,7 @@ impl CacheRegistry {
     }
 
     /// Schedules the retirement of old keys for `until`, in seconds since 1970.
-    pub(crate) fn end_keys(
+    pub(crate) fn schedule_retirement(
         &self,
         name: &CacheName,
         keys: &[PublicKey],
@@ -375,7 +375,11 @@ impl CacheRegistry {
     }
 
     /// The local caches that were `cache` of `cluster` before this node left it (`settings.left`), ordered by name.
-    pub(crate) fn find_left(&self, cluster: ClusterId, cache: CacheId) -> Vec<Arc<Cache>> {
+    pub(crate) fn find_detached_caches(
+        &self,
+        cluster: ClusterId,
+        cache: CacheId,
+    ) -> Vec<Arc<Cache>> {
         let was_it = |local: &&Arc<Cache>| {
             let left = local.settings.left;
             local.settings.shared_as.is_none()

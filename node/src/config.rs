@@ -30,7 +30,7 @@ pub use self::keys::{
     NixStoreConfig, OidcConfig, PullThroughConfig, PushConfig, S3Config, StoreConfig,
     UpstreamConfig,
 };
-pub use self::value::{UnixSocket, duration, path, size, size_cap, url_priority};
+pub use self::value::{UnixSocketSetting, duration, path, size, size_cap, url_priority};
 
 mod error;
 pub mod keys;

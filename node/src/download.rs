@@ -36,7 +36,7 @@ use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec, WithheldBytes};
 use crate::download::store_queue::StoreQueue;
 use crate::download::table::{DownloadStats, DownloadTable};
-use crate::download::verify::{NarProof, transfer_and_verify};
+use crate::download::verify::{PassedNarCheck, transfer_and_verify};
 use crate::metrics::Origin;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, spawn};
@@ -76,7 +76,7 @@ pub(crate) struct Downloads {
 
 /// A counter that changes whenever a download leaves the spool.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SpoolGeneration(u64);
+pub(crate) struct EndedDownloadCount(u64);
 
 impl Downloads {
     /// Creates the downloads of a node. `spool_dir` should be on the file system of the store.
@@ -244,15 +244,15 @@ impl Downloads {
     }
 
     /// Callers take the generation before a lookup in the store, and pass it to [`Downloads::may_be_stored_since`].
-    pub(crate) fn generation(&self) -> SpoolGeneration {
-        SpoolGeneration(self.table.lock().ended_count)
+    pub(crate) fn generation(&self) -> EndedDownloadCount {
+        EndedDownloadCount(self.table.lock().ended_count)
     }
 
     /// Stores the selected NARs that are verified, and returns whether a second lookup in the store may succeed.
     /// Call this before reporting a miss, because a NAR that was already delivered may still wait in the spool.
     pub(crate) async fn may_be_stored_since(
         &self,
-        generation: SpoolGeneration,
+        generation: EndedDownloadCount,
         is_selected: impl Fn(&DownloadSpec) -> bool,
     ) -> bool {
         self.store_verified(is_selected, STORE_FOR_CLIENT_MAX).await;
@@ -376,7 +376,7 @@ impl DownloadTask {
     async fn store_and_publish(
         &self,
         source: Arc<dyn RemoteNar>,
-        verified: NarProof,
+        verified: PassedNarCheck,
     ) -> Result<(), DownloadError> {
         let Self(downloads, download) = self;
         let queue = &downloads.store_queue;

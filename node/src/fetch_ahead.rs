@@ -26,7 +26,7 @@ use crate::fetch_ahead::plan::PrefetchPlan;
 use crate::fetch_ahead::unfetched::{ClientKey, UnfetchedPaths};
 use crate::metrics::Origin;
 use crate::resolve::delivery::PrefetchHandle;
-use crate::resolve::{EarlyDownload, OwnPathPolicy, PathResolver, RemotePath};
+use crate::resolve::{EarlyDownload, OwnNixStoreUse, PathResolver, RemotePath};
 use crate::sys::task::{TaskSet, blocking};
 
 mod plan;
@@ -49,7 +49,7 @@ pub(crate) struct Prefetcher {
 pub(crate) struct SessionKey {
     pub(crate) cache: u32,
     pub(crate) ip: Option<IpAddr>,
-    pub(crate) own: OwnPathPolicy,
+    pub(crate) own: OwnNixStoreUse,
     pub(crate) user_agent: String,
 }
 
@@ -64,12 +64,12 @@ pub(crate) struct PrefetchSession {
 /// Starts the downloads of a plan.
 struct PlanRunner {
     plan: Mutex<PrefetchPlan<PlannedNar>>,
-    own: OwnPathPolicy,
+    own: OwnNixStoreUse,
     requested: Notify,
     resolver: Arc<PathResolver>,
     memory: Arc<Semaphore>,
     in_transfer: Arc<Semaphore>,
-    restores: Mutex<PlanRestoreState>,
+    restores: Mutex<EarlierRunLookups>,
 }
 
 /// A request for a NAR, with its path if the URL names that.
@@ -77,7 +77,7 @@ type NarRequest = (NarHash, Option<StorePathHash>);
 
 /// Counts the earlier runs of Nix whose paths are being looked up again, and keeps the requests that arrive meanwhile.
 #[derive(Default)]
-struct PlanRestoreState {
+struct EarlierRunLookups {
     running: usize,
     requests: Vec<NarRequest>,
 }
@@ -203,7 +203,7 @@ impl PlanRunner {
         });
         let resolver = &self.resolver;
         let lookups = stream::iter(missing.await)
-            .map(|hash| resolver.resolve_path(&cache, hash, OwnPathPolicy::Hidden));
+            .map(|hash| resolver.resolve_path(&cache, hash, OwnNixStoreUse::Hidden));
         let found: Vec<_> = lookups.buffer_unordered(RESTORED_AT_ONCE).collect().await;
 
         let mut restores = self.restores.lock();

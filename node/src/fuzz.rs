@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::api::rights::{CacheRights, Rights};
 use crate::api::token::{TokenCreateRequest, TokenId, TokenRevoke};
 use crate::api::wire::{encode_commit, encode_ids, parse_commit, parse_ids};
-use crate::api::{CachePatch, KeyImport, PinPut, PushPlan, RemoveRequest};
+use crate::api::{CachePatch, KeyImport, PinPut, PlanRequest, RemoveRequest};
 use crate::auth::token::{TokenKeys, issue};
 use crate::cluster::network::nix_store_query::StoreReply;
 use crate::cluster::network::query::{PeerQuery, PeerReply};
@@ -93,7 +93,7 @@ pub fn api_body(bytes: &[u8]) {
                 assert_eq!(encode_ids(&ids), body);
             }
         }
-        2 => json::<PushPlan>(body),
+        2 => json::<PlanRequest>(body),
         3 => json::<CachePatch>(body),
         4 => json::<RemoveRequest>(body),
         5 => json::<PinPut>(body),

@@ -16,16 +16,16 @@ use tokio::sync::Notify;
 
 use crate::api::StoreUsage;
 use crate::bucket::prefixed::PrefixedBucket;
-use crate::caches::announce::ClusterLinkSlot;
+use crate::caches::announce::ClusterPublishingSlot;
 use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, NarinfoText};
 use crate::caches::privacy::PrivacyChecker;
 use crate::caches::publish::Publisher;
 use crate::caches::{Cache, CacheError, CacheRegistry};
 use crate::config::Config;
 use crate::data_dir::DataDir;
-use crate::local::attachments::AttachJobState;
+use crate::local::attachments::UnattachedUploadTracker;
 use crate::local::removals::RemovalLists;
-use crate::local::traffic::TrafficFile;
+use crate::local::traffic::TrafficRecorder;
 use crate::metrics::Metrics;
 use crate::nix_store::LocalNixStore;
 use crate::sys::file::FileError;
@@ -51,12 +51,12 @@ pub(crate) struct LocalNode {
     pub(crate) publisher: Publisher,
     pub(crate) removals: RemovalLists,
     pub(crate) metrics: Metrics,
-    pub(crate) traffic: TrafficFile,
+    pub(crate) traffic: TrafficRecorder,
     /// The cluster's S3 bucket and its name, if one is configured. It is set before the node enters a cluster.
     pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
     /// Notified when a cache's *retention period*, the time for which it keeps unused paths, may have changed.
     pub(crate) period_changed: Notify,
-    pub(crate) unattached_uploads: AttachJobState,
+    pub(crate) unattached_uploads: UnattachedUploadTracker,
 }
 
 impl LocalNode {
@@ -73,11 +73,11 @@ impl LocalNode {
             store: store.clone(),
             caches: Arc::clone(&caches),
             narinfos: Arc::clone(&narinfos),
-            cluster: ClusterLinkSlot::default(),
+            cluster: ClusterPublishingSlot::default(),
         };
         let privacy = Arc::new(PrivacyChecker::new(&config.nix_store, publisher.clone()));
         let local = Self {
-            traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
+            traffic: TrafficRecorder::open(DataDir::new(&config.data_dir).traffic()),
             removals: RemovalLists::new(DataDir::new(&config.data_dir).removed()),
             data: DataDir::new(&config.data_dir),
             nix_store: LocalNixStore::new(&config, Arc::clone(&privacy)),
@@ -91,7 +91,7 @@ impl LocalNode {
             metrics,
             bucket: OnceLock::new(),
             period_changed: Notify::new(),
-            unattached_uploads: AttachJobState::new(),
+            unattached_uploads: UnattachedUploadTracker::new(),
         };
         if let Err(error) = local.remember_private_paths() {
             tracing::warn!(

@@ -439,7 +439,7 @@ impl LocalNixStore {
 }
 
 /// The sharing choices that are saved in this data directory or configured. Only `state` and `builds` are set.
-pub fn saved_offer(data: &DataDir, config: &NixStoreConfig) -> OwnStoreStatus {
+pub fn saved_sharing_status(data: &DataDir, config: &NixStoreConfig) -> OwnStoreStatus {
     let switch = SharingSwitch::open(data.sharing(), config);
     OwnStoreStatus {
         state: switch.state(),

@@ -21,7 +21,7 @@ use crate::auth::{AdminToken, Authenticator};
 use crate::bucket::s3::BucketSetupError;
 use crate::caches::{CacheError, CacheRegistry};
 use crate::cluster::error::ClusterStartError;
-use crate::config::{Config, StoreConfig, UnixSocket};
+use crate::config::{Config, StoreConfig, UnixSocketSetting};
 use crate::data_dir::{DataDir, DataDirLock};
 use crate::http::serve::serve;
 use crate::http::state::HttpServer;
@@ -363,19 +363,19 @@ pub(crate) fn store_options(config: &StoreConfig) -> StoreOptions {
 /// Opens the unix socket, if enabled. The default socket may fail without error: exFAT and many
 /// network shares do not support sockets.
 async fn open_unix(
-    configured: &UnixSocket,
+    configured: &UnixSocketSetting,
     data: &DataDir,
 ) -> Result<Option<ListenerBinding<SocketPath>>, ListenError> {
     match configured {
-        UnixSocket::Off => Ok(None),
-        UnixSocket::At(path) => ListenerBinding::open(SocketPath(path.clone()))
+        UnixSocketSetting::Off => Ok(None),
+        UnixSocketSetting::At(path) => ListenerBinding::open(SocketPath(path.clone()))
             .await
             .map(Some),
-        UnixSocket::InDataDir if data.socket().as_os_str().len() > SOCKET_PATH_LEN_MAX => {
+        UnixSocketSetting::InDataDir if data.socket().as_os_str().len() > SOCKET_PATH_LEN_MAX => {
             tracing::warn!("no unix socket: the data directory's path is too long for one");
             Ok(None)
         }
-        UnixSocket::InDataDir => Ok(ListenerBinding::open(SocketPath(data.socket()))
+        UnixSocketSetting::InDataDir => Ok(ListenerBinding::open(SocketPath(data.socket()))
             .await
             .inspect_err(|error| {
                 tracing::warn!(

@@ -12,7 +12,7 @@ use std::path::Path;
 use crate::api::inspect::Problem;
 use crate::api::inspect::Severity::Warning;
 use crate::auth::key_files::add_key;
-use crate::config::{Config, TlsConfig, UnixSocket, UpstreamConfig};
+use crate::config::{Config, TlsConfig, UnixSocketSetting, UpstreamConfig};
 use crate::sys::access_key;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
@@ -41,7 +41,7 @@ pub fn unmet_prerequisites(config: &Config) -> Vec<UnmetPrerequisite> {
             all.push((key, absent_address_problem(key, &address.ip().to_string())));
         }
     }
-    if let UnixSocket::At(socket) = &http.unix_socket
+    if let UnixSocketSetting::At(socket) = &http.unix_socket
         && let Some(folder) = socket.parent().filter(|folder| folder.is_absolute())
         && folder.try_exists().is_ok_and(|exists| !exists)
     {

@@ -65,7 +65,7 @@ pub(crate) struct ClusterSources {
 
 /// Whether this machine's Nix store is a source for a client. `Hidden` marks a client that uses that store itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum OwnPathPolicy {
+pub(crate) enum OwnNixStoreUse {
     Hidden,
     Served,
 }
@@ -104,7 +104,7 @@ impl PathResolver {
         &self,
         cache: &Cache,
         path: Option<StorePathHash>,
-        own: OwnPathPolicy,
+        own: OwnNixStoreUse,
     ) -> Vec<RankedSource> {
         let ranked = |source, head_start, has_cache_paths| RankedSource {
             source,
@@ -117,7 +117,7 @@ impl PathResolver {
             Some(_) => self.cluster.get_once_started().await,
             None => None,
         };
-        if own == OwnPathPolicy::Served {
+        if own == OwnNixStoreUse::Served {
             let own_store = OwnStoreSource {
                 local: Arc::clone(&self.local),
                 view: cluster.as_ref().map(|cluster| cluster.view.clone()),
@@ -144,7 +144,7 @@ impl PathResolver {
     }
 
     async fn cache_sources(&self, cache: &Cache) -> Vec<RankedSource> {
-        let mut sources = self.sources(cache, None, OwnPathPolicy::Hidden).await;
+        let mut sources = self.sources(cache, None, OwnNixStoreUse::Hidden).await;
         sources.retain(|ranked| ranked.has_cache_paths);
         sources
     }
@@ -154,15 +154,15 @@ impl PathResolver {
         &self,
         cache: &Arc<Cache>,
         hash: StorePathHash,
-        own: OwnPathPolicy,
+        own: OwnNixStoreUse,
     ) -> Option<RemotePath> {
         let sources = self.sources(cache, Some(hash), own).await;
         find_path(&sources, cache, hash).await
     }
 
     /// Remembers a served narinfo, so that the path's public cache can deliver the NAR if its members go offline.
-    pub(crate) fn on_narinfo_served(&self, cache: &Cache, path: &RemotePath, own: OwnPathPolicy) {
-        if own == OwnPathPolicy::Hidden
+    pub(crate) fn on_narinfo_served(&self, cache: &Cache, path: &RemotePath, own: OwnNixStoreUse) {
+        if own == OwnNixStoreUse::Hidden
             && let Some(cluster) = self.cluster.get()
         {
             cluster.races.on_narinfo_served(cache, path);
@@ -174,12 +174,12 @@ impl PathResolver {
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-        own: OwnPathPolicy,
+        own: OwnNixStoreUse,
     ) -> Option<RaceSources> {
         let races = &self.cluster.get()?.races;
         match own {
-            OwnPathPolicy::Hidden => races.sources_for_own_client(cache, path).await,
-            OwnPathPolicy::Served => races.sources_for_other_client(cache, path).await,
+            OwnNixStoreUse::Hidden => races.sources_for_own_client(cache, path).await,
+            OwnNixStoreUse::Served => races.sources_for_other_client(cache, path).await,
         }
     }
 
@@ -204,7 +204,7 @@ impl PathResolver {
     pub(crate) async fn resolve_nar<T>(
         &self,
         query: &NarQuery,
-        own: OwnPathPolicy,
+        own: OwnNixStoreUse,
         started: Option<EarlyDownload>,
         select: impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
     ) -> Option<ResolvedNar<T>> {
@@ -288,9 +288,9 @@ impl PathResolver {
     async fn find_without_holder(
         &self,
         query: &NarQuery,
-        own: OwnPathPolicy,
+        own: OwnNixStoreUse,
     ) -> Option<RemotePath> {
-        if own == OwnPathPolicy::Served || query.encoding == NarEncoding::Frames {
+        if own == OwnNixStoreUse::Served || query.encoding == NarEncoding::Frames {
             return None;
         }
         self.cluster.get()?.races.find_without_holder(query).await
@@ -301,7 +301,7 @@ impl PathResolver {
         &self,
         path: RemotePath,
         query: &NarQuery,
-        own: OwnPathPolicy,
+        own: OwnNixStoreUse,
         select: &impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
         wait_until: Instant,
     ) -> Option<ResolvedNar<T>> {
@@ -366,7 +366,7 @@ impl PathResolver {
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<DownloadHandle> {
         // The result is not needed: the lookup queries the peers, in case their announcement has not arrived yet.
         self.published_path(&query.cache, query.path?).await;
-        let sources = self.sources(&query.cache, None, OwnPathPolicy::Hidden);
+        let sources = self.sources(&query.cache, None, OwnNixStoreUse::Hidden);
         for ranked in sources.await {
             if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await
                 && let Some(handle) = self.store_path(path).await

@@ -27,7 +27,7 @@ use crate::auth::Authenticator;
 use crate::auth::oidc::OidcProviders;
 use crate::auth::pushers::SubjectPushLog;
 use crate::auth::token_store::TokenStore;
-use crate::caches::announce::ClusterLink;
+use crate::caches::announce::ClusterPublishing;
 use crate::caches::{Cache, CacheRegistry, SharedCache};
 use crate::cluster::slot::{ClusterSlot, no_cluster_failure};
 use crate::config::Config;
@@ -176,7 +176,8 @@ impl Services {
     /// previous cluster. The parts refer back to the store, so it stays open until this is called with `None`.
     pub(crate) fn set_cluster(&self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
         let next = cluster.as_deref();
-        let announcer = next.map(|cluster| cluster.parts.announcer.clone() as Arc<dyn ClusterLink>);
+        let announcer =
+            next.map(|cluster| cluster.parts.announcer.clone() as Arc<dyn ClusterPublishing>);
         self.local.publisher.cluster.set(announcer);
         let for_jobs = next.map(|cluster| Arc::new(cluster.for_jobs()));
         self.jobs.cluster.set(for_jobs);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use attic_node_core::api::wire::{ChunkHeader, encode_commit};
 use attic_node_core::api::{
-    CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PushPlan, PushPlanReply,
+    CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PlanRequest, PushPlanReply,
 };
 use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::frame::FrameEncoder;
@@ -56,7 +56,7 @@ fn push_planned(
         nar_hash: info.nar_hash,
         nar_size,
     };
-    let plan = PushPlan::new("main".parse().expect("a name"), vec![path]);
+    let plan = PlanRequest::new("main".parse().expect("a name"), vec![path]);
     let plan = serde_json::to_vec(&plan).expect("JSON");
     let session: PushPlanReply =
         parse_response(address, token, Request::post("/_node/v1/push", plan))?;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use attic_node_core::api::CacheView;
 use attic_node_core::api::builds::{
     BuildAdvice, BuildAdviceRequest, BuildEndEvent, BuildHookReport, BuildOutputs, BuildingMember,
-    CallingNixProcess, OfferedOutputs, main_output,
+    CallingNixProcess, PeerBuiltOutputs, main_output,
 };
 use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
 use tokio::runtime::{self, Runtime};
@@ -230,7 +230,7 @@ impl BuildAdviser {
     }
 
     /// Starts to fetch the offered outputs. Returns whether the fetch is running or will start later.
-    fn start_fetch(&mut self, offer: &OfferedOutputs) -> bool {
+    fn start_fetch(&mut self, offer: &PeerBuiltOutputs) -> bool {
         let Some(url) = url_in_use(&self.settings, self.client.endpoint(), &offer.cache) else {
             return false;
         };
@@ -254,7 +254,7 @@ impl BuildAdviser {
 
     /// Reports to the node, and returns its offers. Lost events are not resent: the claims then expire by themselves,
     /// and `fetches` still keeps a build from being fetched twice.
-    fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<OfferedOutputs>> {
+    fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<PeerBuiltOutputs>> {
         let report = BuildHookReport {
             events: std::mem::take(&mut self.events),
             command: self.calling_nix()?,

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use attic_node_core::config::{Config, UnixSocket};
+use attic_node_core::config::{Config, UnixSocketSetting};
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::prerequisites::is_absent_address;
 
@@ -31,9 +31,9 @@ impl LocalNode {
         let address = serving_address(&data).unwrap_or(config.http.listen);
         let socket = match &config.http.unix_socket {
             _ if !is_absent_address(address.ip()) => None,
-            UnixSocket::Off => None,
-            UnixSocket::At(path) => Some(path.clone()),
-            UnixSocket::InDataDir => Some(data.socket()),
+            UnixSocketSetting::Off => None,
+            UnixSocketSetting::At(path) => Some(path.clone()),
+            UnixSocketSetting::InDataDir => Some(data.socket()),
         };
         Self {
             socket,

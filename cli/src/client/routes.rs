@@ -7,22 +7,23 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use attic_node_core::api::admins::{
-    BackupText, MemberRightsChange, MemberRightsReply, RedeemReply, RefoundReply, RefoundRequest,
-    RestoreReply,
+    BackupText, MemberRightsChange, MemberRightsReply, ReplaceClusterReply, ReplaceClusterRequest,
+    RestoreReply, TicketRedeemReply,
 };
 use attic_node_core::api::bucket::{
-    BucketCheckReport, BucketGcReply, BucketGcRequest, BucketView, DurableReply, DurableRequest,
+    AwaitUploadReply, AwaitUploadRequest, BucketCheckReport, BucketGcReply, BucketGcRequest,
+    BucketView,
 };
 use attic_node_core::api::builds::{
-    BuildAdvice, BuildAdviceRequest, BuildHookReport, OfferedOutputs,
+    BuildAdvice, BuildAdviceRequest, BuildHookReport, PeerBuiltOutputs,
 };
-use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
+use attic_node_core::api::cluster::{RestoreFromBucketReply, RestoreFromBucketRequest};
 use attic_node_core::api::diagnosis::PathDiagnosis;
 use attic_node_core::api::inspect::{
-    Lifetimes, NodeSummary, OperationProgress, PathStorageDetails,
+    LifetimesByPath, NodeSummary, OperationProgress, PathStorageDetails,
 };
 use attic_node_core::api::own_builds::{ReplicationQuery, UnreplicatedBuilds};
-use attic_node_core::api::pushers::{KnownNode, MemberPushes, SameNamePath};
+use attic_node_core::api::pushers::{MemberPushes, NodeIdAndName, SameNamePath};
 use attic_node_core::api::sharing::{
     PrivateBuildReservation, ShareChange, SharingStatus, UnofferedReference,
 };
@@ -36,10 +37,10 @@ use attic_node_core::api::{
     AtticNarCompressions, CacheCreateRequest, CachePatch, CacheView, ChunksReply, ClusterInitReply,
     ClusterInitRequest, ClusterView, CommitOutcome, CommitReply, CommitRequest, EmptyBody, GcReply,
     GcRequest, GcStatus, InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire,
-    KeyRotate, LeaveReply, LeaveRequest, NodeId, NodeStatus, PathPage, PathView, PeerView, PinPut,
-    PinView, PrivateQuery, PrivateReply, PushPlan, PushPlanReply, PushedByReply, PushedByRequest,
-    RemoveReply, RemoveRequest, RevokeReply, UsageReply, UsedPathsRequest, VerifyReply,
-    VerifyRequest,
+    KeyRotate, LeaveReply, LeaveRequest, NodeId, NodeStatus, PathPage, PathView,
+    PathsByPusherReply, PathsByPusherRequest, PeerView, PinPut, PinView, PlanRequest,
+    PrivatePathsQuery, PrivatePathsReply, PushPlanReply, RemoveReply, RemoveRequest, RevokeReply,
+    UsageReply, UsedPathsRequest, VerifyReply, VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
 use attic_store::hash::ChunkId;
@@ -113,7 +114,7 @@ impl Client {
     pub(crate) async fn report_builds(
         &self,
         report: &BuildHookReport,
-    ) -> Result<Vec<OfferedOutputs>> {
+    ) -> Result<Vec<PeerBuiltOutputs>> {
         self.post("builds/report", report).await?.json()
     }
 
@@ -296,9 +297,11 @@ impl Client {
     }
 
     /// Gets the reference count and expiry of each path. Empty for an old node, which refuses the unknown route.
-    pub(crate) async fn lifetimes(&self, name: &CacheName) -> Result<Lifetimes> {
+    pub(crate) async fn lifetimes(&self, name: &CacheName) -> Result<LifetimesByPath> {
         match self.get(&format!("caches/{name}/lifetimes")).await {
-            Err(error) if matches!(error.status(), Some(401 | 403 | 404)) => Ok(Lifetimes::new()),
+            Err(error) if matches!(error.status(), Some(401 | 403 | 404)) => {
+                Ok(LifetimesByPath::new())
+            }
             reply => reply?.json(),
         }
     }
@@ -335,7 +338,10 @@ impl Client {
     }
 
     /// Finds the paths that come from a private cache, so that pushing them to a public one would disclose them.
-    pub(crate) async fn private_paths(&self, query: &PrivateQuery) -> Result<PrivateReply> {
+    pub(crate) async fn private_paths(
+        &self,
+        query: &PrivatePathsQuery,
+    ) -> Result<PrivatePathsReply> {
         self.post("push/private", query).await?.json()
     }
 
@@ -361,15 +367,19 @@ impl Client {
         self.post("push/uses", uses).await.map(drop)
     }
 
-    pub(crate) async fn pushed_by(&self, name: &CacheName, subject: &str) -> Result<PushedByReply> {
+    pub(crate) async fn pushed_by(
+        &self,
+        name: &CacheName,
+        subject: &str,
+    ) -> Result<PathsByPusherReply> {
         let path = format!("caches/{name}/pushed-by");
         let subject = subject.to_owned();
-        let call = ApiRequest::post(&path, &PushedByRequest { subject });
+        let call = ApiRequest::post(&path, &PathsByPusherRequest { subject });
         self.call(call.without_timeout()).await?.json()
     }
 
     /// Lists the nodes that a name or id prefix in `quarantine --by-member` may mean.
-    pub(crate) async fn known_nodes(&self, name: &CacheName) -> Result<Vec<KnownNode>> {
+    pub(crate) async fn known_nodes(&self, name: &CacheName) -> Result<Vec<NodeIdAndName>> {
         let call = ApiRequest::new(Method::GET, &format!("caches/{name}/pushers"));
         self.call(call.without_timeout()).await?.json()
     }
@@ -447,7 +457,10 @@ impl Client {
         self.call(call).await?.json()
     }
 
-    pub(crate) async fn rebuild_cluster(&self, request: &RebuildRequest) -> Result<RebuildReply> {
+    pub(crate) async fn rebuild_cluster(
+        &self,
+        request: &RestoreFromBucketRequest,
+    ) -> Result<RestoreFromBucketReply> {
         let call = ApiRequest::post("cluster/rebuild", request).once();
         self.call(call.without_timeout()).await?.json()
     }
@@ -510,7 +523,7 @@ impl Client {
     }
 
     /// Applies a ticket to a node that is a member of its cluster already.
-    pub(crate) async fn redeem(&self, request: &JoinRequest) -> Result<RedeemReply> {
+    pub(crate) async fn redeem(&self, request: &JoinRequest) -> Result<TicketRedeemReply> {
         let call = ApiRequest::post("cluster/redeem", request).without_timeout();
         self.call(call).await?.json()
     }
@@ -529,7 +542,10 @@ impl Client {
         self.call(call.without_timeout()).await?.json()
     }
 
-    pub(crate) async fn refound(&self, request: RefoundRequest) -> Result<RefoundReply> {
+    pub(crate) async fn refound(
+        &self,
+        request: ReplaceClusterRequest,
+    ) -> Result<ReplaceClusterReply> {
         let call = ApiRequest::post("cluster/refound", &request).once();
         self.call(call.without_timeout()).await?.json()
     }
@@ -554,7 +570,10 @@ impl Client {
         self.call(call.without_timeout()).await?.json()
     }
 
-    pub(crate) async fn await_durable(&self, request: &DurableRequest) -> Result<DurableReply> {
+    pub(crate) async fn await_durable(
+        &self,
+        request: &AwaitUploadRequest,
+    ) -> Result<AwaitUploadReply> {
         let call = ApiRequest::post("bucket/durable", request).without_timeout();
         self.call(call).await?.json()
     }
@@ -563,7 +582,7 @@ impl Client {
 /// Routes of a push session. The client sends a plan, splits NARs into chunks, uploads the missing ones, and commits.
 impl Client {
     /// Opens a session, and learns which paths are missing. With `recheck`, the node first reads all NARs.
-    pub async fn plan_push(&self, plan: &PushPlan) -> Result<PushPlanReply> {
+    pub async fn plan_push(&self, plan: &PlanRequest) -> Result<PushPlanReply> {
         let mut call = ApiRequest::post("push", plan);
         if plan.recheck {
             call = call.without_timeout();

@@ -5,7 +5,7 @@
 //! An `issuer` is an administrator, a node that has the *cluster key*. A `lasting` membership outlives the certificate
 //! that proves it. `founded_as` is the cluster's name for a cache that is renamed on this node.
 
-use attic_node_core::api::cluster::RebuildRequest;
+use attic_node_core::api::cluster::RestoreFromBucketRequest;
 use attic_node_core::api::{ClusterCache, ClusterInitRequest, ClusterView, RenamedCache};
 use attic_node_core::pasted;
 
@@ -42,7 +42,7 @@ pub(super) async fn run(context: &Context, subcommand: ClusterCommand) -> Result
             json,
         } => backup::refound(context, force, confirm, json).await,
         ClusterCommand::Rebuild(args) => {
-            let request = RebuildRequest {
+            let request = RestoreFromBucketRequest {
                 cluster_key: pasted::cluster_key(&pasted::read_private(&args.cluster_key)?),
                 cluster: args.cluster,
             };
@@ -64,7 +64,11 @@ async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result
     ui.data(made.cluster)
 }
 
-async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> Result<()> {
+async fn rebuild(
+    context: &Context,
+    request: RestoreFromBucketRequest,
+    args: JsonArgs,
+) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
     let waiting = ui.wait("Looking for the cluster in the bucket");

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PathView;
-use attic_node_core::api::inspect::Lifetimes;
+use attic_node_core::api::inspect::LifetimesByPath;
 use attic_store::store_path::{StoreDir, StorePathHash};
 use tokio::task::JoinSet;
 
@@ -79,11 +79,15 @@ async fn list_all(client: &Client, args: &LsArgs, mut printer: ListingPrinter<'_
 }
 
 /// Gets the lifetimes of `paths`. For a few, one request each is quicker than having the node read the whole cache.
-async fn lifetimes_of(client: &Client, args: &LsArgs, paths: &PathsByHash) -> Result<Lifetimes> {
+async fn lifetimes_of(
+    client: &Client,
+    args: &LsArgs,
+    paths: &PathsByHash,
+) -> Result<LifetimesByPath> {
     if paths.len() > SINGLE_QUERIES_MAX {
         return Ok(client.lifetimes(&args.cache).await?);
     }
-    let mut lifetimes = Lifetimes::new();
+    let mut lifetimes = LifetimesByPath::new();
     for hash in paths.keys() {
         // Errors are ignored, since an older node may refuse this request to this caller.
         if let Ok(Some(details)) = client.path_details(&args.cache, hash).await {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::pushers::MemberPushes;
-use attic_node_core::api::{NodeId, PushedByReply, REMOVE_MAX, RemoveReply, RemoveRequest};
+use attic_node_core::api::{NodeId, PathsByPusherReply, REMOVE_MAX, RemoveReply, RemoveRequest};
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::{StorePath, StorePathHash};
 
@@ -38,7 +38,7 @@ pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
 pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Result<()> {
     let mut pushed = match &args.by {
         Some(subject) => pushed_by(context, &args.cache, subject).await?,
-        None => PushedByReply::default(),
+        None => PathsByPusherReply::default(),
     };
     if args.by.is_some() && pushed.paths.is_empty() {
         context.ui.warn(
@@ -149,7 +149,11 @@ async fn print_members(context: &Context, label: &str, nodes: &[NodeId]) -> Resu
 }
 
 /// Finds a subject's pushes, under both spellings: `token create` trims a subject, but older nodes did not.
-async fn pushed_by(context: &Context, cache: &CacheName, subject: &str) -> Result<PushedByReply> {
+async fn pushed_by(
+    context: &Context,
+    cache: &CacheName,
+    subject: &str,
+) -> Result<PathsByPusherReply> {
     let client = context.client()?;
     let mut pushed = client.pushed_by(cache, subject).await?;
     if subject.trim() != subject {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::path::Path;
 
-use attic_node_core::api::{PrivatePathsReport, PrivateQuery, PrivateReply};
+use attic_node_core::api::{PrivatePathsQuery, PrivatePathsReply, PrivatePathsReport};
 use attic_node_core::nix_conf::trusted_keys;
 use attic_node_core::nix_store::push_policy::attributes::PathPrivacy;
 use attic_store::{CacheName, PathInfo, StorePathHash};
@@ -20,7 +20,7 @@ pub(crate) async fn find(
 ) -> Result<BTreeMap<StorePathHash, PathPrivacy>, ClientError> {
     let mut found = BTreeMap::new();
     for part in split_for_requests(paths) {
-        let query = PrivateQuery {
+        let query = PrivatePathsQuery {
             cache: cache.clone(),
             paths: part,
             report_unknown: true,
@@ -28,11 +28,11 @@ pub(crate) async fn find(
         };
         let report = match client.private_paths(&query).await? {
             // An older node sends one list, of the paths that are or may be private.
-            PrivateReply::Paths(private) => PrivatePathsReport {
+            PrivatePathsReply::Paths(private) => PrivatePathsReport {
                 private,
                 ..PrivatePathsReport::default()
             },
-            PrivateReply::Report(report) => report,
+            PrivatePathsReply::Report(report) => report,
         };
         let [private, unknown, stored] =
             [report.private, report.unknown, report.held].map(BTreeSet::from_iter);

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PushPlan, PushPlanReply, SessionGrant};
+use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PlanRequest, PushPlanReply, SessionGrant};
 use attic_store::hash::ChunkId;
 use attic_store::store_path::StorePathHash;
 use data_encoding::HEXLOWER;
@@ -56,7 +56,7 @@ impl UploadSession {
 pub(super) struct RenewableSession {
     client: Client,
     /// All paths to send.
-    plan: PushPlan,
+    plan: PlanRequest,
     /// The paths that were known to be *quarantined* (removed from the cache as bad) when the push began.
     quarantined: HashSet<StorePathHash>,
     current: Mutex<Arc<LazySession>>,
@@ -73,7 +73,7 @@ struct LazySession {
 impl RenewableSession {
     pub(super) fn new(
         client: Client,
-        plan: PushPlan,
+        plan: PlanRequest,
         quarantined: Vec<StorePathHash>,
         first: UploadSession,
     ) -> Self {
@@ -150,7 +150,7 @@ impl RenewableSession {
 /// Queries the node about the paths of `plan`, without having it free space for them or keep a session.
 pub(crate) async fn request_dry_run(
     client: &Client,
-    mut plan: PushPlan,
+    mut plan: PlanRequest,
 ) -> Result<PushPlanReply, ClientError> {
     plan.dry_run = true;
     let reply = request_session(client, &plan).await?;
@@ -165,10 +165,10 @@ pub(crate) async fn request_dry_run(
 /// their replies are merged: lists of paths are joined, and the free space (`room`) is the smallest reported.
 pub(super) async fn request_session(
     client: &Client,
-    plan: &PushPlan,
+    plan: &PlanRequest,
 ) -> Result<PushPlanReply, ClientError> {
     let mut parts = plan.paths.chunks(PLAN_PATHS_MAX);
-    let part = |paths: &[PlanPath], session: Option<&SessionGrant>| PushPlan {
+    let part = |paths: &[PlanPath], session: Option<&SessionGrant>| PlanRequest {
         paths: paths.to_vec(),
         session: session.map(|grant| grant.id.clone()),
         recheck: plan.recheck,
@@ -178,7 +178,7 @@ pub(super) async fn request_session(
             .map(|path| path.hash)
             .filter(|hash| plan.references.contains(hash))
             .collect(),
-        ..PushPlan::new(plan.cache.clone(), Vec::new())
+        ..PlanRequest::new(plan.cache.clone(), Vec::new())
     };
     let first = part(parts.next().unwrap_or_default(), None);
     let mut reply = send_plan(client, first).await?;
@@ -206,7 +206,7 @@ pub(super) async fn request_session(
 
 /// Sends one plan request. An older node refuses `references`, which marks the paths that the client did not build. The
 /// request is then repeated without these marks.
-async fn send_plan(client: &Client, mut plan: PushPlan) -> Result<PushPlanReply, ClientError> {
+async fn send_plan(client: &Client, mut plan: PlanRequest) -> Result<PushPlanReply, ClientError> {
     match client.plan_push(&plan).await {
         Err(error) if error.status() == Some(400) && !plan.references.is_empty() => {
             plan.references.clear();

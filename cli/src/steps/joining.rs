@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::admins::RedeemReply;
+use attic_node_core::api::admins::TicketRedeemReply;
 use attic_node_core::api::cluster::JOIN_INCOMPLETE;
 use attic_node_core::api::{
     ClusterView, ErrorKind, JoinReply, JoinRequest, PeerState, PeerView, RenamedCache,
@@ -23,7 +23,7 @@ use crate::ui::Ui;
 pub(crate) enum JoinOutcome {
     NewMember(JoinReply),
     /// The node was in the ticket's cluster already, and has *redeemed* the ticket: it has asked for its rights.
-    AlreadyMember(Box<ClusterView>, RedeemReply),
+    AlreadyMember(Box<ClusterView>, TicketRedeemReply),
 }
 
 impl JoinOutcome {
@@ -101,7 +101,7 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<JoinOu
                 Ok(_) if !is_out => {
                     let redeemed = match client.redeem(request).await {
                         // A node of an older version has no such route.
-                        Err(error) if error.status() == Some(404) => RedeemReply::default(),
+                        Err(error) if error.status() == Some(404) => TicketRedeemReply::default(),
                         redeemed => redeemed?,
                     };
                     let cluster = Box::new(client.cluster().await?);
@@ -174,7 +174,7 @@ pub(crate) async fn show_admitted(ui: &Ui, client: &Client, reply: &JoinReply) {
     }
 }
 
-fn show_redeemed(ui: &Ui, name: &str, redeemed: &RedeemReply) {
+fn show_redeemed(ui: &Ui, name: &str, redeemed: &TicketRedeemReply) {
     let already = format!("This node is in cluster \"{name}\" already");
     match &redeemed.ignored_because {
         None if redeemed.changed => ui.note(format_args!(

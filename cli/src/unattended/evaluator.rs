@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::path_filter::UpstreamKeys;
 use attic_node_core::api::quarantine::Quarantine;
-use attic_node_core::api::{PlanPath, PushPlan, PushPlanReply};
+use attic_node_core::api::{PlanPath, PlanRequest, PushPlanReply};
 use attic_node_core::nix_store::push_policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
 use attic_node_core::nix_store::push_policy::gather::{AttributeGatherer, PathCacheStatus};
 use attic_node_core::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
@@ -165,7 +165,7 @@ impl PushPolicyEvaluator<'_> {
             nar_hash: input.nar_hash(),
             nar_size: None,
         });
-        let request = PushPlan::new(self.cache.clone(), paths.collect());
+        let request = PlanRequest::new(self.cache.clone(), paths.collect());
         let reply = request_dry_run(client, request).await?;
         self.read_statuses(client, round, &reply).await
     }

@@ -6,18 +6,18 @@
 //! PUT    peers/{node}/admin                   -> MemberRightsReply
 //! DELETE peers/{node}/admin                   -> MemberRightsReply
 //! PATCH  peers/{node}/rights   MemberRightsChange   -> MemberRightsReply
-//! POST   cluster/redeem        JoinRequest    -> RedeemReply
+//! POST   cluster/redeem        JoinRequest    -> TicketRedeemReply
 //! GET    cluster/backup                       -> BackupText
 //! POST   cluster/backup        EmptyBody      -> EmptyBody     the backup was saved
 //! POST   cluster/restore       BackupText     -> RestoreReply
-//! POST   cluster/refound       RefoundRequest -> RefoundReply
+//! POST   cluster/refound       ReplaceClusterRequest -> ReplaceClusterReply
 //! ```
 
 use attic_p2p::membership::backup::ClusterBackup;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
-use super::cluster::{ClusterId, RebuildRequest, RenamedCache, Role};
+use super::cluster::{ClusterId, RenamedCache, RestoreFromBucketRequest, Role};
 use super::defaults::is_default;
 use super::text;
 
@@ -58,7 +58,7 @@ pub struct MemberRightsReply {
 
 /// The result of *redeeming* a ticket: a node that is a member already uses it to get the ticket's rights.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct RedeemReply {
+pub struct TicketRedeemReply {
     /// Whether the ticket's rights have replaced the node's previous ones.
     pub changed: bool,
     /// Why the node's rights still differ from the ticket's, if they do.
@@ -82,9 +82,9 @@ pub struct BackupText {
 impl BackupText {
     /// Returns the request that rebuilds this cluster from its S3 bucket; `None` if the text is no backup.
     /// The backup's `genesis` is the cluster's founding record, from which its id is derived.
-    pub fn rebuild_request(&self) -> Option<RebuildRequest> {
+    pub fn rebuild_request(&self) -> Option<RestoreFromBucketRequest> {
         let ClusterBackup { key, genesis, .. } = self.backup.parse().ok()?;
-        Some(RebuildRequest {
+        Some(RestoreFromBucketRequest {
             cluster_key: key.to_text(),
             cluster: genesis.map(|genesis| genesis.cluster_id().to_string()),
         })
@@ -103,14 +103,14 @@ pub struct RestoreReply {
 /// A request to move all caches into a new cluster with new keys, as after a theft of the cluster key.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct RefoundRequest {
+pub struct ReplaceClusterRequest {
     /// Go on without the paths that cannot be fetched.
     pub force: bool,
 }
 
 /// The new cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct RefoundReply {
+pub struct ReplaceClusterReply {
     /// Its id.
     #[serde(with = "text")]
     pub cluster: ClusterId,

@@ -83,7 +83,7 @@ pub struct BucketRequestCounts {
 /// A request to wait until paths are in the bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct DurableRequest {
+pub struct AwaitUploadRequest {
     /// The cache.
     pub cache: CacheName,
     /// The paths; at most [`DURABLE_PATHS_MAX`].
@@ -92,12 +92,12 @@ pub struct DurableRequest {
     pub timeout_seconds: u64,
 }
 
-/// Most paths of a [`DurableRequest`].
+/// Most paths of a [`AwaitUploadRequest`].
 pub const DURABLE_PATHS_MAX: usize = 1000;
 
-/// Result of a [`DurableRequest`].
+/// Result of a [`AwaitUploadRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DurableReply {
+pub struct AwaitUploadReply {
     /// Paths not yet durable. Includes uploaded paths while the key to their cache is missing from the bucket.
     pub left: Vec<StorePathHash>,
     /// Why this node cannot make them durable, if known.

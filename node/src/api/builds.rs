@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! POST builds/advice    BuildAdviceRequest -> BuildAdvice
-//! POST builds/report    BuildHookReport    -> [OfferedOutputs]  the awaited builds that have finished
+//! POST builds/report    BuildHookReport    -> [PeerBuiltOutputs]  the awaited builds that have finished
 //! ```
 
 use attic_store::{CacheName, StorePath};
@@ -69,7 +69,7 @@ pub enum BuildAdvice {
     /// A member is building it.
     Wait(BuildingMember),
     /// A member has built it.
-    Fetch(OfferedOutputs),
+    Fetch(PeerBuiltOutputs),
 }
 
 /// The member that builds a derivation.
@@ -83,7 +83,7 @@ pub struct BuildingMember {
 
 /// Outputs that a member has built.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OfferedOutputs {
+pub struct PeerBuiltOutputs {
     /// The build.
     pub outputs: BuildOutputs,
     /// The member that has built them.

@@ -298,7 +298,7 @@ pub struct ClusterView {
     /// Paths in these caches, across all nodes.
     pub paths: u64,
     /// The size of the members' logs, from which this view is computed.
-    pub log: LogUsage,
+    pub log: ReplicatedLogSize,
     /// The shared bucket, if configured on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<super::bucket::BucketView>,
@@ -328,7 +328,7 @@ pub struct ClusterCache {
 
 /// Size of the replicated logs on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogUsage {
+pub struct ReplicatedLogSize {
     /// Segments, over all members.
     pub segments: u64,
     /// Their bytes on disk.
@@ -721,7 +721,7 @@ pub const PATTERNS_MAX: usize = 16;
 /// Restores a cluster onto this node from the bucket.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RebuildRequest {
+pub struct RestoreFromBucketRequest {
     /// The cluster's key, in its text form.
     pub cluster_key: String,
     /// The cluster to restore, if the key has founded several.
@@ -731,7 +731,7 @@ pub struct RebuildRequest {
 
 /// Result of a rebuild.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RebuildReply {
+pub struct RestoreFromBucketReply {
     /// The cluster.
     #[serde(with = "text")]
     pub cluster: ClusterId,

@@ -68,7 +68,7 @@ pub struct ReadableCache {
 /// Bytes sent to clients, by their origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SentBytes {
+pub struct SentBytesByOrigin {
     /// This node's disk.
     pub local: u64,
     /// The caches of other members.
@@ -108,7 +108,7 @@ pub struct PathTotals {
 pub(crate) struct HourlyTraffic {
     /// When the hour began.
     pub(crate) start: u64,
-    pub(crate) sent: SentBytes,
+    pub(crate) sent: SentBytesByOrigin,
 }
 
 /// The progress of a long operation, such as a verification or a join.
@@ -167,13 +167,13 @@ pub struct PathStorageDetails {
     pub has_bucket: bool,
     /// Why it is kept, and until when.
     #[serde(flatten)]
-    pub lifetime: PathLifetime,
+    pub lifetime: PathKeepReasons,
 }
 
 /// The paths and *pins* (names that protect a closure from expiry) that keep a path in its cache. Only the admin sees
 /// the pins that were not published to the cache's readers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PathLifetime {
+pub struct PathKeepReasons {
     /// The number of its pins, and of the cache's other paths that refer to it, on any member.
     pub reference_count: u64,
     /// The first few of those paths, by name.
@@ -190,21 +190,21 @@ pub struct PathLifetime {
     pub expiry: PathExpiry,
 }
 
-/// The figures of a [`PathLifetime`], for a listing.
+/// The figures of a [`PathKeepReasons`], for a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifetimeSummary {
-    /// See [`PathLifetime::reference_count`].
+    /// See [`PathKeepReasons::reference_count`].
     pub reference_count: u64,
-    /// See [`PathLifetime::last_used_at`].
+    /// See [`PathKeepReasons::last_used_at`].
     pub last_used_at: Option<u64>,
-    /// See [`PathLifetime::expiry`].
+    /// See [`PathKeepReasons::expiry`].
     pub expiry: PathExpiry,
 }
 
 /// The response to `GET caches/{name}/lifetimes`.
-pub type Lifetimes = HashMap<StorePathHash, LifetimeSummary>;
+pub type LifetimesByPath = HashMap<StorePathHash, LifetimeSummary>;
 
-impl PathLifetime {
+impl PathKeepReasons {
     /// Returns the figures, without the names of referrers and pins.
     pub fn summary(&self) -> LifetimeSummary {
         LifetimeSummary {

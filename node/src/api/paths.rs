@@ -110,14 +110,14 @@ pub struct RemoveRequest {
 /// Lists the paths that were pushed to a cache, on any member, with the tokens of one *subject* (a token's user).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PushedByRequest {
+pub struct PathsByPusherRequest {
     /// The token subject.
     pub subject: String,
 }
 
 /// The paths a subject is known to have pushed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PushedByReply {
+pub struct PathsByPusherReply {
     /// May include paths that were since removed, or that others pushed first.
     pub paths: Vec<StorePathHash>,
     /// Members that did not respond.

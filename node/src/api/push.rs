@@ -12,7 +12,7 @@ use crate::api::defaults::is_default;
 /// Opens a push by listing the paths the client wants in the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PushPlan {
+pub struct PlanRequest {
     /// Destination.
     pub cache: CacheName,
     /// Closure, or part of one; at most [`PLAN_PATHS_MAX`].
@@ -33,7 +33,7 @@ pub struct PushPlan {
     pub references: BTreeSet<StorePathHash>,
 }
 
-impl PushPlan {
+impl PlanRequest {
     /// A plan that opens its own session and does not recheck stored paths.
     pub fn new(cache: CacheName, paths: Vec<PlanPath>) -> Self {
         Self {
@@ -122,7 +122,7 @@ pub struct PushPlanReply {
     /// NAR bytes left under the cache's quota, if any, for all missing paths together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_left: Option<u64>,
-    /// Whether this push could make private paths public. A [`PrivateQuery`] finds them.
+    /// Whether this push could make private paths public. A [`PrivatePathsQuery`] finds them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check_private: bool,
     /// Whether the cache is private.
@@ -156,12 +156,12 @@ pub struct UsedPathsRequest {
 
 /// A request to find the paths that come from a private cache, and are not public yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrivateQuery {
+pub struct PrivatePathsQuery {
     /// Destination of the push.
     pub cache: CacheName,
     /// The paths with the signatures that the client's Nix has; at most [`PLAN_PATHS_MAX`].
     pub paths: Vec<PathInfo>,
-    /// Whether the client takes a [`PrivateReply::Report`]. An older node ignores this.
+    /// Whether the client takes a [`PrivatePathsReply::Report`]. An older node ignores this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report_unknown: bool,
     /// The keys that the client's Nix trusts. They show which caches of *tenants* (outsiders with caches on the node)
@@ -170,17 +170,17 @@ pub struct PrivateQuery {
     pub trusted_keys: Option<Vec<PublicKey>>,
 }
 
-/// The response to a [`PrivateQuery`].
+/// The response to a [`PrivatePathsQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum PrivateReply {
+pub enum PrivatePathsReply {
     /// The paths that are private, or may be.
     Paths(Vec<StorePathHash>),
     /// A report that separates the private paths from those that may be private.
     Report(PrivatePathsReport),
 }
 
-/// The paths of a [`PrivateQuery`] that are not known to be public, in order.
+/// The paths of a [`PrivatePathsQuery`] that are not known to be public, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrivatePathsReport {
     /// The paths that come from a private cache.
@@ -289,7 +289,7 @@ pub enum CommitOutcome {
     },
 }
 
-/// Most paths in one [`PushPlan`], which so stays below a MiB, the smallest `push.body-max`. More take several plans.
+/// Most paths in one [`PlanRequest`], which so stays below a MiB, the smallest `push.body-max`. More take several plans.
 pub const PLAN_PATHS_MAX: usize = 8192;
 /// Most chunk ids that a session holds in lists of paths to commit.
 pub const LISTED_MAX: usize = attic_store::manifest::CHUNKS_MAX;

@@ -58,7 +58,7 @@ pub struct MemberPushes {
 
 /// A candidate for resolving a node name or an id prefix that a user has typed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct KnownNode {
+pub struct NodeIdAndName {
     /// Its id.
     #[serde(with = "text")]
     pub node: NodeId,

@@ -51,7 +51,7 @@ pub struct NodeStatus {
     pub problems: Vec<inspect::Problem>,
     /// Bytes sent to clients, by origin.
     #[serde(default)]
-    pub sent: inspect::SentBytes,
+    pub sent: inspect::SentBytesByOrigin,
     /// Bytes that members did not have to send, because they sent only the difference from an older NAR.
     #[serde(default)]
     pub delta_saved_bytes: u64,

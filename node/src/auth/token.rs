@@ -89,12 +89,12 @@ struct TokenClaims {
     #[serde(rename = "https://jwt.attic.rs/v1")]
     attic: Option<AtticClaim>,
     #[serde(rename = "attic-node/derived")]
-    derived: Option<ParentClaim>,
+    derived: Option<DerivationClaim>,
 }
 
 /// The claim that marks a token as derived: its parent, and its own rights.
 #[derive(Serialize, Deserialize)]
-struct ParentClaim {
+struct DerivationClaim {
     parent: ParentToken,
     caches: CacheRights,
 }
@@ -112,7 +112,7 @@ struct DerivedTokenClaims<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     jti: Option<String>,
     #[serde(rename = "attic-node/derived")]
-    derived: ParentClaim,
+    derived: DerivationClaim,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -264,7 +264,7 @@ pub(crate) fn derive_pull_only(
         iat: token.issued_at,
         exp: token.expires_at.unwrap_or(NEVER),
         jti: (serial > 0).then(|| serial.to_string()),
-        derived: ParentClaim {
+        derived: DerivationClaim {
             parent: ParentToken {
                 id: token.id,
                 issuer: token.issuer,

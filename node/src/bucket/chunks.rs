@@ -21,11 +21,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::bucket::runs::{ReadRun, group_into_runs};
+use crate::bucket::runs::{MergedRangeRead, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
 use crate::exchange::link::{
-    DataRequest, LinkReply, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyRecipient, ReplySender,
-    matches_entry,
+    DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyContent, ReplyRecipient,
+    ReplySender, matches_entry,
 };
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::log::chain;
@@ -35,7 +35,7 @@ use crate::sys::task::{joined, spawn};
 pub(crate) const BUCKET: NodeId = NodeId::from_bytes([0xff; 32]);
 
 /// Handles the requests of the chunk exchange protocol by reading from the bucket.
-pub(crate) struct BucketChunks {
+pub(crate) struct BucketChunkSource {
     shared: Arc<SharedBucket>,
     /// The memory budget for received chunks, in permits of [`MEMORY_UNIT`] bytes. The links to peers share it.
     memory: Arc<Semaphore>,
@@ -56,7 +56,7 @@ struct LocatedNar {
     at: Instant,
 }
 
-impl BucketChunks {
+impl BucketChunkSource {
     pub(crate) fn new(shared: Arc<SharedBucket>, memory: Arc<Semaphore>) -> Self {
         Self {
             shared,
@@ -79,7 +79,7 @@ impl BucketChunks {
             if let Err(error) = source.respond(request, &caller).await {
                 tracing::debug!(cause = chain(&error), "the bucket does not answer");
                 source.shared.refresh_due.notify_one();
-                caller.send(LinkReply::Busy(RETRY_AFTER)).await;
+                caller.send(ReplyContent::Busy(RETRY_AFTER)).await;
             }
         });
         PendingCall::from_task(call, task.abort_handle())
@@ -117,7 +117,7 @@ impl BucketChunks {
         drop(listener);
         let mut frames = BTreeMap::new();
         while let Some(response) = responses.recv().await {
-            if let LinkReply::Chunk { chunk, bytes } = response.body {
+            if let ReplyContent::Chunk { chunk, bytes } = response.body {
                 frames.insert(chunk, bytes.bytes.clone());
             }
         }
@@ -134,11 +134,11 @@ impl BucketChunks {
         | DataRequest::SmallNar(object)
         | DataRequest::Chunks { object, .. }) = request;
         let body = match (request, self.locate(object).await?) {
-            (DataRequest::Have(_), None) => LinkReply::Have(SectionAvailability::Nothing),
+            (DataRequest::Have(_), None) => ReplyContent::Have(SectionAvailability::Nothing),
             // `SmallNar` requests a manifest together with all its chunks. Only peers support that shortcut.
-            (_, None) | (DataRequest::SmallNar(_), _) => LinkReply::NotFound(None),
-            (DataRequest::Have(_), Some(located)) => LinkReply::Have(located.have.clone()),
-            (DataRequest::Manifest(_), Some(located)) => LinkReply::Manifest {
+            (_, None) | (DataRequest::SmallNar(_), _) => ReplyContent::NotFound(None),
+            (DataRequest::Have(_), Some(located)) => ReplyContent::Have(located.have.clone()),
+            (DataRequest::Manifest(_), Some(located)) => ReplyContent::Manifest {
                 offset: 0,
                 total: located.encoded.len() as u32,
                 bytes: located.encoded.clone(),
@@ -164,7 +164,7 @@ impl BucketChunks {
         for chunk in requested {
             match located.locations.get(chunk as usize) {
                 Some(Some(location)) => found.push((chunk, *location)),
-                Some(None) | None => caller.send(LinkReply::NotFound(Some(chunk))).await,
+                Some(None) | None => caller.send(ReplyContent::NotFound(Some(chunk))).await,
             }
         }
         let mut reading = JoinSet::new();
@@ -183,7 +183,7 @@ impl BucketChunks {
     /// Reads one run of neighbouring chunks, verifies them, and sends them to the caller.
     async fn read_run(
         &self,
-        run: ReadRun<u32>,
+        run: MergedRangeRead<u32>,
         located: &LocatedNar,
         caller: &ReplyRecipient,
     ) -> Result<(), ReadError> {
@@ -211,7 +211,7 @@ impl BucketChunks {
                 return Ok(());
             };
             let bytes = ReceivedFrame::from_bucket(frame, memory);
-            caller.send(LinkReply::Chunk { chunk, bytes }).await;
+            caller.send(ReplyContent::Chunk { chunk, bytes }).await;
         }
         if !missing.is_empty() {
             self.located.lock().remove(&located.object);
@@ -219,7 +219,7 @@ impl BucketChunks {
             self.locate(located.object).await?;
         }
         for chunk in missing {
-            caller.send(LinkReply::NotFound(Some(chunk))).await;
+            caller.send(ReplyContent::NotFound(Some(chunk))).await;
         }
         Ok(())
     }

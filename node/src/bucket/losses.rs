@@ -136,7 +136,12 @@ impl LossTracker {
 
     /// Records how many durable paths are missing; zero ends the loss. `sign_count` is the number of signs when the
     /// count began. The count is ignored if a sign has come since, or if the index was older than the last sign.
-    pub(crate) fn record_count(&self, sign_count: u64, missing_paths: u64, named: Vec<String>) {
+    pub(crate) fn record_missing_paths(
+        &self,
+        sign_count: u64,
+        missing_paths: u64,
+        named: Vec<String>,
+    ) {
         let mut state = self.state.lock();
         if state.sign_count != sign_count || state.signs_before_listing != sign_count {
             return;
@@ -178,12 +183,12 @@ mod tests {
         start().record_sign();
         let losses = start();
         assert!(losses.is_suspected() && !losses.is_index_current());
-        losses.record_count(losses.sign_count(), 0, Vec::new());
+        losses.record_missing_paths(losses.sign_count(), 0, Vec::new());
         assert!(losses.is_suspected(), "the count came from the old index");
         losses.record_listing(losses.sign_count(), false);
-        losses.record_count(losses.sign_count(), 2, Vec::new());
+        losses.record_missing_paths(losses.sign_count(), 2, Vec::new());
         assert!(losses.is_suspected() && losses.is_index_current());
-        losses.record_count(losses.sign_count(), 0, Vec::new());
+        losses.record_missing_paths(losses.sign_count(), 0, Vec::new());
         assert!(!losses.is_suspected() && !start().is_suspected());
     }
 

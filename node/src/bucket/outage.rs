@@ -12,7 +12,7 @@ use crate::sys::log::chain;
 pub(crate) struct OutageLog(Mutex<Option<OngoingOutage>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BucketAccess {
+pub(crate) enum BucketAccessKind {
     Read,
     Write,
 }
@@ -29,7 +29,7 @@ impl OutageLog {
     pub(crate) fn record_failure(
         &self,
         bucket: &str,
-        access: BucketAccess,
+        access: BucketAccessKind,
         cause: &(dyn Error + 'static),
     ) {
         let cause = chain(cause);
@@ -42,9 +42,9 @@ impl OutageLog {
         }
     }
 
-    pub(crate) fn record_success(&self, bucket: &str, access: BucketAccess) {
+    pub(crate) fn record_success(&self, bucket: &str, access: BucketAccessKind) {
         let is_ended =
-            |outage: &mut OngoingOutage| access == BucketAccess::Write || !outage.writes_fail;
+            |outage: &mut OngoingOutage| access == BucketAccessKind::Write || !outage.writes_fail;
         if let Some(outage) = self.0.lock().take_if(is_ended) {
             let seconds = outage.started_at.elapsed().as_secs();
             let failures = outage.failures;
@@ -56,7 +56,7 @@ impl OutageLog {
 /// Counts a failure. Returns the total if a log line is due.
 fn add_failure(
     state: &mut Option<OngoingOutage>,
-    access: BucketAccess,
+    access: BucketAccessKind,
     now: Instant,
 ) -> Option<u64> {
     let outage = state.get_or_insert(OngoingOutage {
@@ -66,7 +66,7 @@ fn add_failure(
         writes_fail: false,
     });
     outage.failures += 1;
-    outage.writes_fail |= access == BucketAccess::Write;
+    outage.writes_fail |= access == BucketAccessKind::Write;
     let is_due = outage.failures == 1 || now - outage.logged_at >= SUMMARY_EVERY;
     is_due.then(|| {
         outage.logged_at = now;
@@ -87,7 +87,10 @@ mod tests {
         let start = Instant::now();
         let logged_at = (0..1500).filter_map(|second| {
             let now = start + Duration::from_secs(second);
-            Some((second, add_failure(&mut state, BucketAccess::Write, now)?))
+            Some((
+                second,
+                add_failure(&mut state, BucketAccessKind::Write, now)?,
+            ))
         });
         let logged_at: Vec<(u64, u64)> = logged_at.collect();
         assert_eq!(logged_at, [(0, 1), (600, 601), (1200, 1201)]);
@@ -97,9 +100,9 @@ mod tests {
     fn an_outage_of_writes_ends_with_a_write() {
         let outage = OutageLog::default();
         for (access, succeeded, is_ended) in [
-            (BucketAccess::Write, BucketAccess::Read, false),
-            (BucketAccess::Read, BucketAccess::Write, true),
-            (BucketAccess::Read, BucketAccess::Read, true),
+            (BucketAccessKind::Write, BucketAccessKind::Read, false),
+            (BucketAccessKind::Read, BucketAccessKind::Write, true),
+            (BucketAccessKind::Read, BucketAccessKind::Read, true),
         ] {
             add_failure(&mut outage.0.lock(), access, Instant::now());
             outage.record_success("memory", succeeded);

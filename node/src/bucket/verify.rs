@@ -20,7 +20,7 @@ use crate::sys::task::blocking;
 use crate::sys::worker::CpuShare;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum VerificationOutcome {
+pub(crate) enum VerifyRoundOutcome {
     /// All suspects were read.
     Complete,
     /// Some suspects failed and need another read.
@@ -69,10 +69,10 @@ impl SharedBucket {
 
     /// Verifies each suspect once (a *round*). A long round ends early on confirmed damage, so that repair can begin.
     /// It pauses nine tenths of the time (`CpuShare::Awaited`), because members could report the whole bucket.
-    pub(crate) async fn verify_suspects(self: &Arc<Self>) -> VerificationOutcome {
+    pub(crate) async fn verify_suspects(self: &Arc<Self>) -> VerifyRoundOutcome {
         let round: Vec<PackId> = self.damage().suspects.keys().copied().collect();
         let until = Instant::now() + ROUND_MIN;
-        let mut outcome = VerificationOutcome::Complete;
+        let mut outcome = VerifyRoundOutcome::Complete;
         for pack in round {
             let began = Instant::now();
             let bad_copies = match self.verify_pack(pack).await {
@@ -87,7 +87,7 @@ impl SharedBucket {
                 }
                 Err(error) => {
                     tracing::debug!(%pack, cause = chain(&error), "cannot read a pack to verify it");
-                    return VerificationOutcome::BucketUnreachable;
+                    return VerifyRoundOutcome::BucketUnreachable;
                 }
             };
             match bad_copies {
@@ -101,7 +101,7 @@ impl SharedBucket {
                     }
                     self.record_damaged_pack(pack);
                 }
-                Some(_) => outcome = VerificationOutcome::RetryNeeded,
+                Some(_) => outcome = VerifyRoundOutcome::RetryNeeded,
             }
             if Instant::now() > until && !self.unreported_packs().is_empty() {
                 break;
@@ -258,8 +258,8 @@ mod tests {
             remote.inject_next_fault(BucketOp::Get, InjectedFault::ResponseLost);
             let is_last = round == FAILURES_MAX;
             let expected = [
-                VerificationOutcome::RetryNeeded,
-                VerificationOutcome::Complete,
+                VerifyRoundOutcome::RetryNeeded,
+                VerifyRoundOutcome::Complete,
             ][usize::from(is_last)];
             assert_eq!(shared.verify_suspects().await, expected, "{round}");
         }
@@ -292,14 +292,11 @@ mod tests {
         for _ in 0..=FAILURES_MAX {
             assert_eq!(
                 shared.verify_suspects().await,
-                VerificationOutcome::BucketUnreachable
+                VerifyRoundOutcome::BucketUnreachable
             );
         }
         remote.set_down(false);
-        assert_eq!(
-            shared.verify_suspects().await,
-            VerificationOutcome::Complete
-        );
+        assert_eq!(shared.verify_suspects().await, VerifyRoundOutcome::Complete);
         assert_eq!(shared.damaged_count(), 0);
     }
 
@@ -307,10 +304,7 @@ mod tests {
     #[tokio::test]
     async fn members_cannot_have_packs_read_again_and_again() {
         let (_dir, _, shared, packs) = suspicious().await;
-        assert_eq!(
-            shared.verify_suspects().await,
-            VerificationOutcome::Complete
-        );
+        assert_eq!(shared.verify_suspects().await, VerifyRoundOutcome::Complete);
         let invented = PackId::from_bytes([9; 16]);
         let count = || shared.damage().suspects.len();
         assert!(shared.receive_suspects(vec![packs[0], invented]));

@@ -11,17 +11,17 @@ use parking_lot::RwLock;
 
 use crate::api::quarantine::Quarantine;
 use crate::caches::Cache;
-use crate::caches::audience::PrivateCache;
+use crate::caches::audience::PrivateCacheId;
 
 /// A private cache as the logs describe it. A *tenant* is an outsider who has caches of her own on a node.
 pub(crate) struct LoggedPrivateCache {
-    pub(crate) cache: PrivateCache,
+    pub(crate) cache: PrivateCacheId,
     pub(crate) is_tenant_cache: bool,
     pub(crate) keys: Vec<PublicKey>,
 }
 
 /// The cluster's side of publishing a path. All methods may block on the disk.
-pub(crate) trait ClusterLink: Send + Sync {
+pub(crate) trait ClusterPublishing: Send + Sync {
     /// Whether other members accept this node's records for the cache.
     fn is_accepted(&self, id: CacheId) -> bool;
 
@@ -84,19 +84,19 @@ pub(crate) enum AnnounceCause {
 
 /// Contains the link while the node is in a cluster, and is empty otherwise. Clones share the slot.
 #[derive(Clone, Default)]
-pub(crate) struct ClusterLinkSlot(Arc<RwLock<Option<Arc<dyn ClusterLink>>>>);
+pub(crate) struct ClusterPublishingSlot(Arc<RwLock<Option<Arc<dyn ClusterPublishing>>>>);
 
-impl ClusterLinkSlot {
-    pub(crate) fn set(&self, cluster: Option<Arc<dyn ClusterLink>>) {
+impl ClusterPublishingSlot {
+    pub(crate) fn set(&self, cluster: Option<Arc<dyn ClusterPublishing>>) {
         *self.0.write() = cluster;
     }
 
-    pub(super) fn get(&self) -> Option<Arc<dyn ClusterLink>> {
+    pub(super) fn get(&self) -> Option<Arc<dyn ClusterPublishing>> {
         self.0.read().clone()
     }
 
     /// The cache's id and its cluster, if the cache is shared.
-    pub(crate) fn for_cache(&self, cache: &Cache) -> Option<(CacheId, Arc<dyn ClusterLink>)> {
+    pub(crate) fn for_cache(&self, cache: &Cache) -> Option<(CacheId, Arc<dyn ClusterPublishing>)> {
         Some((cache.settings.shared_as?, self.get()?))
     }
 }

@@ -18,14 +18,14 @@ use serde::{Deserialize, Serialize};
 
 /// A private cache, which may no longer exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct PrivateCache {
+pub(crate) struct PrivateCacheId {
     /// The name that rights refer to.
     pub(crate) name: CacheName,
     /// `None` for a cache that exists only on this node, and that no member may read.
     pub(crate) id: Option<CacheId>,
 }
 
-impl PrivateCache {
+impl PrivateCacheId {
     /// Describes the cluster's cache with this id and configuration.
     pub(crate) fn from_config(id: CacheId, config: &CacheConfig) -> Self {
         Self {
@@ -43,17 +43,17 @@ pub(crate) struct AudienceInputs {
     /// also sign paths that members only offer from their Nix stores.
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
-    pub(crate) stored_in: Vec<PrivateCache>,
+    pub(crate) stored_in: Vec<PrivateCacheId>,
     /// The tenants' caches that have had the path, but that this machine does not use. They do not make it private.
-    pub(crate) in_tenant_caches: Vec<PrivateCache>,
+    pub(crate) in_tenant_caches: Vec<PrivateCacheId>,
     /// The private caches that have signed the path, even with a key that is retired.
-    pub(crate) signed_by: Vec<PrivateCache>,
-    pub(crate) unknown_cause: Option<UnknownCause>,
+    pub(crate) signed_by: Vec<PrivateCacheId>,
+    pub(crate) unknown_cause: Option<UnknownAudienceCause>,
 }
 
 /// Why a node may not know of a private cache that has a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum UnknownCause {
+pub(crate) enum UnknownAudienceCause {
     /// The node may be entitled to a private cache whose key no administrator has granted it yet.
     MissingReadKey,
     /// The node has not read its cluster's logs yet, which say what paths other members have pushed.
@@ -67,8 +67,8 @@ pub(crate) enum UnknownCause {
 pub(crate) enum Audience {
     Everybody,
     /// Only the readers of one of these caches. The list is never empty.
-    ReadersOf(Vec<PrivateCache>),
-    Unknown(UnknownCause),
+    ReadersOf(Vec<PrivateCacheId>),
+    Unknown(UnknownAudienceCause),
 }
 
 pub(crate) fn decide_audience(inputs: AudienceInputs) -> Audience {
@@ -108,8 +108,8 @@ impl Audience {
 mod tests {
     use super::*;
 
-    fn caches(names: &str) -> Vec<PrivateCache> {
-        let cache = |name: &str| PrivateCache {
+    fn caches(names: &str) -> Vec<PrivateCacheId> {
+        let cache = |name: &str| PrivateCacheId {
             name: name.parse().unwrap(),
             id: None,
         };
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn only_a_published_path_or_complete_inputs_make_a_path_public() {
         let readers = |names| Audience::ReadersOf(caches(names));
-        let key = Some(UnknownCause::MissingReadKey);
+        let key = Some(UnknownAudienceCause::MissingReadKey);
         for (is_published, stored_in, signed_by, unknown_cause, expected) in [
             (false, "", "", None, Audience::Everybody),
             (
@@ -127,7 +127,7 @@ mod tests {
                 "",
                 "",
                 key,
-                Audience::Unknown(UnknownCause::MissingReadKey),
+                Audience::Unknown(UnknownAudienceCause::MissingReadKey),
             ),
             (false, "team ops", "", None, readers("team ops")),
             (false, "team", "", key, readers("team")),

@@ -8,7 +8,7 @@ use attic_store::{CacheName, NixCacheInfo, PublicKey, SecretKey, TrustedKeys};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use crate::caches::audience::PrivateCache;
+use crate::caches::audience::PrivateCacheId;
 use crate::caches::path_locks::PathLocks;
 use crate::caches::quota::QuotaReservations;
 use crate::caches::settings::CacheSettings;
@@ -112,19 +112,19 @@ impl Cache {
     }
 
     /// Returns the cache's identity for privacy decisions, under its cluster-wide name, or `None` if it is public.
-    pub(crate) fn as_private(&self) -> Option<PrivateCache> {
+    pub(crate) fn as_private(&self) -> Option<PrivateCacheId> {
         if self.settings.public {
             return None;
         }
         let name = self.settings.founded_as.as_ref().unwrap_or(&self.name);
-        Some(PrivateCache {
+        Some(PrivateCacheId {
             name: name.clone(),
             id: self.settings.shared_as,
         })
     }
 
     /// Whether `private` is this cache, also from before it was shared or made public.
-    pub(crate) fn is_or_was(&self, private: &PrivateCache) -> bool {
+    pub(crate) fn is_or_was(&self, private: &PrivateCacheId) -> bool {
         match private.id {
             Some(id) => self.settings.shared_as == Some(id),
             None => self.name == private.name,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::caches::Cache;
-use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::nar_file::{NarFileName, NarSuffix};
 
 /// Names a NAR and the file of debug symbols in it: `{"archive":"../nar/<file>","member":"lib/debug/…"}`.
 #[derive(Deserialize, Serialize)]
@@ -62,8 +62,8 @@ impl DebugLink {
         })
     }
 
-    fn file(&self) -> Option<NarFile> {
-        NarFile::parse(self.archive.strip_prefix("../nar/")?)
+    fn file(&self) -> Option<NarFileName> {
+        NarFileName::parse(self.archive.strip_prefix("../nar/")?)
     }
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn with_plain_archive(
 }
 
 fn plain_archive(nar: &NarHash) -> String {
-    let file = NarFile {
+    let file = NarFileName {
         hash: *nar.as_bytes(),
         suffix: NarSuffix::Plain,
     };

@@ -11,7 +11,7 @@ use self::NarSuffix::{Br, Bzip2, Plain, Xz, Zstd};
 /// **Shape**: 52 digits of Nix's base 32, `.nar`, and the ending of its compression. The node's own
 /// names hold the NAR hash; names that Nix uploads under hold the hash of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NarFile {
+pub(crate) struct NarFileName {
     pub(crate) hash: [u8; 32],
     pub(crate) suffix: NarSuffix,
 }
@@ -39,7 +39,7 @@ impl NarSuffix {
     }
 }
 
-impl NarFile {
+impl NarFileName {
     /// Returns the name under which the node serves a NAR: its NAR hash, with `.nar.zst`.
     pub(crate) fn canonical(hash: &NarHash) -> Self {
         Self {
@@ -76,13 +76,13 @@ pub(crate) fn unknown_ending(text: &str) -> Option<&str> {
     let (digits, ending) = text.split_once(".nar.")?;
     let is_ending = (1..=ENDING_LEN_MAX).contains(&ending.len())
         && ending.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    let is_known = NarFile::parse(text).is_some();
+    let is_known = NarFileName::parse(text).is_some();
     (is_ending && !is_known && FileHash::from_nix32(digits).is_ok()).then_some(ending)
 }
 
 const ENDING_LEN_MAX: usize = 16;
 
-impl Display for NarFile {
+impl Display for NarFileName {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         let digits = nixbase32::encode(&self.hash);
         write!(f, "{digits}.nar{}", self.suffix.as_str())
@@ -98,7 +98,7 @@ mod tests {
         let digits = NarHash::of(b"x").nix32();
         for ending in ["", ".zst", ".xz", ".bz2", ".br"] {
             let name = format!("{digits}.nar{ending}");
-            assert_eq!(NarFile::parse(&name).unwrap().to_string(), name);
+            assert_eq!(NarFileName::parse(&name).unwrap().to_string(), name);
         }
         let wrong = [
             format!("{digits}.nar.gz"),
@@ -112,7 +112,7 @@ mod tests {
             String::new(),
         ];
         for name in wrong {
-            assert_eq!(NarFile::parse(&name), None, "{name}");
+            assert_eq!(NarFileName::parse(&name), None, "{name}");
         }
     }
 

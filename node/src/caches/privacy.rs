@@ -15,9 +15,9 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{PathInfo, PublicKey, StoreDir, StorePathHash, TrustedKeys};
 
-use crate::caches::announce::{ClusterLink, LoggedPrivateCache};
+use crate::caches::announce::{ClusterPublishing, LoggedPrivateCache};
 use crate::caches::audience::{
-    Audience, AudienceInputs, PrivateCache, UnknownCause, decide_audience,
+    Audience, AudienceInputs, PrivateCacheId, UnknownAudienceCause, decide_audience,
 };
 use crate::caches::private_history::short_hash;
 use crate::caches::publish::Publisher;
@@ -38,14 +38,14 @@ pub(crate) struct PrivacyChecker {
 pub(crate) struct PrivacySnapshot<'a> {
     privacy: &'a PrivacyChecker,
     caches: Arc<CachesByName>,
-    pub(crate) cluster: Option<Arc<dyn ClusterLink>>,
+    pub(crate) cluster: Option<Arc<dyn ClusterPublishing>>,
     /// The private caches in the cluster's logs.
-    logged: Vec<PrivateCache>,
+    logged: Vec<PrivateCacheId>,
     /// The tenants' private caches that the machine's Nix does not use, that is, whose keys it does not trust.
-    unused_caches: Vec<PrivateCache>,
+    unused_caches: Vec<PrivateCacheId>,
     /// The keys that private caches have or had.
-    pub(crate) keys: Vec<(PrivateCache, PublicKey)>,
-    pub(crate) unknown_cause: Option<UnknownCause>,
+    pub(crate) keys: Vec<(PrivateCacheId, PublicKey)>,
+    pub(crate) unknown_cause: Option<UnknownAudienceCause>,
     pub(crate) version: PrivacyVersion,
 }
 
@@ -54,8 +54,8 @@ pub(crate) struct PrivacySnapshot<'a> {
 pub(crate) struct PrivacyVersion {
     caches: u64,
     history: usize,
-    unused_caches: Vec<PrivateCache>,
-    unknown_cause: Option<UnknownCause>,
+    unused_caches: Vec<PrivateCacheId>,
+    unknown_cause: Option<UnknownAudienceCause>,
 }
 
 impl PrivacyChecker {
@@ -98,11 +98,11 @@ impl PrivacyChecker {
         }
         // Other members may have pushed to a shared private cache, and only the cluster's logs show those paths.
         let needs_logs =
-            |cache: PrivateCache| cache.id.is_some() && !unused_caches.contains(&cache);
+            |cache: PrivateCacheId| cache.id.is_some() && !unused_caches.contains(&cache);
         let mut private = caches.values().filter_map(|cache| cache.as_private());
         let unknown_cause = match &cluster {
-            Some(_) if awaits_key => Some(UnknownCause::MissingReadKey),
-            None if private.any(needs_logs) => Some(UnknownCause::LogsNotRead),
+            Some(_) if awaits_key => Some(UnknownAudienceCause::MissingReadKey),
+            None if private.any(needs_logs) => Some(UnknownAudienceCause::LogsNotRead),
             Some(_) | None => None,
         };
         PrivacySnapshot {
@@ -127,7 +127,7 @@ impl PrivacyChecker {
         &self,
         caches: &CachesByName,
         logged: &[LoggedPrivateCache],
-    ) -> Vec<PrivateCache> {
+    ) -> Vec<PrivateCacheId> {
         let mut marks = self.publisher.caches.private_history.tenant_marks();
         for entry in logged {
             marks.insert(entry.cache.clone(), entry.is_tenant_cache);
@@ -182,7 +182,7 @@ impl PrivacySnapshot<'_> {
 
     /// Gathers the inputs for a hash in a message about `cache`.
     pub(crate) fn inputs_for_hash(&self, cache: CacheId, hash: &StorePathHash) -> AudienceInputs {
-        let mut inputs = self.unsigned_inputs(hash);
+        let mut inputs = self.hash_only_inputs(hash);
         if needs_publication(&inputs) {
             // If `cache` is public and has the path, its logs have told everybody the hash, even if it is a tenant's.
             inputs.is_published = self.caches.values().any(|candidate| {
@@ -203,9 +203,9 @@ impl PrivacySnapshot<'_> {
         info: impl FnOnce() -> Option<PathInfo>,
     ) -> Audience {
         let has_signed = |key: &PublicKey| key_names.contains(&key.name());
-        let mut inputs = self.unsigned_inputs(hash);
+        let mut inputs = self.hash_only_inputs(hash);
         inputs.signed_by = self.caches_with_key(has_signed);
-        let is_claimed = |cache: &PrivateCache| inputs.in_tenant_caches.contains(cache);
+        let is_claimed = |cache: &PrivateCacheId| inputs.in_tenant_caches.contains(cache);
         let mut verified = Vec::new();
         if inputs.signed_by.iter().any(is_claimed)
             && let Some(info) = info()
@@ -225,7 +225,7 @@ impl PrivacySnapshot<'_> {
 
     /// Gathers all inputs for a path, for a caller that adds to them or filters them before it decides.
     pub(crate) fn inputs(&self, info: &PathInfo) -> AudienceInputs {
-        let mut inputs = self.unsigned_inputs(info.path.hash());
+        let mut inputs = self.hash_only_inputs(info.path.hash());
         inputs.signed_by = self.caches_with_key(|key| self.has_signed(key, info));
         self.add_publication(&mut inputs, info);
         inputs
@@ -270,7 +270,7 @@ impl PrivacySnapshot<'_> {
 
     /// Gathers the inputs that need only the hash: the private caches that have had the path. Signatures and
     /// publication are left out.
-    pub(crate) fn unsigned_inputs(&self, hash: &StorePathHash) -> AudienceInputs {
+    pub(crate) fn hash_only_inputs(&self, hash: &StorePathHash) -> AudienceInputs {
         let Publisher { store, caches, .. } = &self.privacy.publisher;
         let mut inputs = AudienceInputs {
             unknown_cause: self.unknown_cause,
@@ -281,7 +281,7 @@ impl PrivacySnapshot<'_> {
             match store.listed_path(&cache.name, hash) {
                 Ok(Some(_)) => private_caches.extend(cache.as_private()),
                 Ok(None) => {}
-                Err(_) => inputs.unknown_cause = Some(UnknownCause::StoreUnreadable),
+                Err(_) => inputs.unknown_cause = Some(UnknownAudienceCause::StoreUnreadable),
             }
         }
         for cache in &self.logged {
@@ -304,7 +304,7 @@ impl PrivacySnapshot<'_> {
         &self,
         inputs: &mut AudienceInputs,
         hash: &StorePathHash,
-        cache: PrivateCache,
+        cache: PrivateCacheId,
     ) {
         let history = &self.privacy.publisher.caches.private_history;
         if self.unused_caches.contains(&cache) && !history.is_own_path(hash) {
@@ -320,11 +320,11 @@ impl PrivacySnapshot<'_> {
 
     /// Whether a private cache that counts on this machine has the path now.
     pub(crate) fn is_in_private_cache(&self, hash: &StorePathHash) -> bool {
-        self.is_in_any(&self.unsigned_inputs(hash).stored_in, hash)
+        self.is_in_any(&self.hash_only_inputs(hash).stored_in, hash)
     }
 
     /// Whether one of these caches is still private, and has the path now.
-    pub(crate) fn is_in_any(&self, among: &[PrivateCache], hash: &StorePathHash) -> bool {
+    pub(crate) fn is_in_any(&self, among: &[PrivateCacheId], hash: &StorePathHash) -> bool {
         self.caches.values().any(|cache| {
             !cache.settings.public
                 && among.iter().any(|private| cache.is_or_was(private))
@@ -338,7 +338,7 @@ impl PrivacySnapshot<'_> {
         !history.caches_with_path(path).is_empty()
     }
 
-    fn caches_with_key(&self, is_match: impl Fn(&PublicKey) -> bool) -> Vec<PrivateCache> {
+    fn caches_with_key(&self, is_match: impl Fn(&PublicKey) -> bool) -> Vec<PrivateCacheId> {
         self.keys
             .iter()
             .filter(|(_, key)| is_match(key))

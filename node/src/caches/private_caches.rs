@@ -4,7 +4,7 @@
 use attic_store::{PublicKey, Store, StorePathHash};
 
 use crate::caches::announce::LoggedPrivateCache;
-use crate::caches::audience::PrivateCache;
+use crate::caches::audience::PrivateCacheId;
 use crate::caches::private_history::HistoryUpdate;
 use crate::caches::{Cache, CacheError, CacheRegistry};
 use crate::sys::file::FileError;
@@ -85,7 +85,7 @@ impl CacheRegistry {
     pub(super) fn private_keys(
         &self,
         logged: &[LoggedPrivateCache],
-    ) -> Vec<(PrivateCache, PublicKey)> {
+    ) -> Vec<(PrivateCacheId, PublicKey)> {
         let caches = self.snapshot();
         let mut keys = self.private_history.keys();
         // The history lags a moment behind the logs, so their keys are added too.

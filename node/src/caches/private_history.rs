@@ -20,14 +20,14 @@ use attic_store::atomic_file::sync_parent;
 use attic_store::{PublicKey, StorePathHash};
 use parking_lot::{Mutex, RwLock};
 
-use crate::caches::audience::PrivateCache;
+use crate::caches::audience::PrivateCacheId;
 use crate::data_dir::DataDir;
 use crate::sys::file::{FileError, FileMode};
 
 /// The history of all private caches: complete in memory, and appended to the file `private-paths`.
 pub(crate) struct PrivatePathHistory {
     file: PathBuf,
-    caches: RwLock<BTreeMap<PrivateCache, CacheHistory>>,
+    caches: RwLock<BTreeMap<PrivateCacheId, CacheHistory>>,
     /// The paths that this machine has pushed to any private cache. They are private even if the cache is a tenant's.
     own_paths: RwLock<HashSet<u64>>,
     /// The lines that could not be written yet. The lock is held while the file is written.
@@ -79,7 +79,7 @@ impl PrivatePathHistory {
     /// **Errors**: the file cannot be written. The update still applies in memory, and the next call writes it.
     pub(crate) fn remember(
         &self,
-        cache: &PrivateCache,
+        cache: &PrivateCacheId,
         update: HistoryUpdate,
     ) -> Result<(), FileError> {
         let mut unsaved = self.unsaved.lock();
@@ -132,7 +132,7 @@ impl PrivatePathHistory {
     }
 
     /// The caches that have had the path with this [`short_hash`].
-    pub(crate) fn caches_with_path(&self, path: u64) -> Vec<PrivateCache> {
+    pub(crate) fn caches_with_path(&self, path: u64) -> Vec<PrivateCacheId> {
         self.caches
             .read()
             .iter()
@@ -147,7 +147,7 @@ impl PrivatePathHistory {
     }
 
     /// Each cache, and whether it was a tenant's when that was last remembered.
-    pub(super) fn tenant_marks(&self) -> BTreeMap<PrivateCache, bool> {
+    pub(super) fn tenant_marks(&self) -> BTreeMap<PrivateCacheId, bool> {
         self.caches
             .read()
             .iter()
@@ -155,7 +155,7 @@ impl PrivatePathHistory {
             .collect()
     }
 
-    pub(super) fn keys(&self) -> Vec<(PrivateCache, PublicKey)> {
+    pub(super) fn keys(&self) -> Vec<(PrivateCacheId, PublicKey)> {
         let mut keys = Vec::new();
         for (cache, history) in self.caches.read().iter() {
             keys.extend(history.keys.iter().map(|key| (cache.clone(), key.clone())));
@@ -164,7 +164,7 @@ impl PrivatePathHistory {
     }
 
     /// Whether the paths that the store had for a cache were ever listed.
-    pub(super) fn has_stored_paths(&self, cache: &PrivateCache) -> bool {
+    pub(super) fn has_stored_paths(&self, cache: &PrivateCacheId) -> bool {
         let caches = self.caches.read();
         caches
             .get(cache)
@@ -214,15 +214,15 @@ impl CacheHistory {
 
 /// Parses the file, skipping damaged words and the zero bytes that a crash can leave. Paths whose cache name is
 /// illegible stay private, with no readers.
-fn parse(text: &str) -> BTreeMap<PrivateCache, CacheHistory> {
-    let mut caches = BTreeMap::<PrivateCache, CacheHistory>::new();
+fn parse(text: &str) -> BTreeMap<PrivateCacheId, CacheHistory> {
+    let mut caches = BTreeMap::<PrivateCacheId, CacheHistory>::new();
     for line in text.lines() {
         if line.is_empty() || line.starts_with(NO_CACHE) {
             continue;
         }
         let mut words = line.split([' ', '\0']);
         let name = words.next().unwrap_or_default().parse();
-        let cache = PrivateCache {
+        let cache = PrivateCacheId {
             name: name.unwrap_or_else(|_| ILLEGIBLE.parse().expect("a valid name")),
             id: words.next().and_then(|id| id.parse().ok()),
         };
@@ -262,8 +262,8 @@ mod tests {
 
     use super::*;
 
-    fn team() -> PrivateCache {
-        PrivateCache {
+    fn team() -> PrivateCacheId {
+        PrivateCacheId {
             name: "team".parse().unwrap(),
             id: Some(CacheId::from_bytes([7; 16])),
         }

@@ -14,7 +14,7 @@ use attic_store::pusher::FirstPushers;
 use attic_store::record::PathRow;
 use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
-use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause, ClusterLinkSlot};
+use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause, ClusterPublishingSlot};
 use crate::caches::narinfo_memory::NarinfoMemoryCache;
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
@@ -32,7 +32,7 @@ pub(crate) struct Publisher {
     pub(crate) store: Store,
     pub(crate) caches: Arc<CacheRegistry>,
     pub(crate) narinfos: Arc<NarinfoMemoryCache>,
-    pub(crate) cluster: ClusterLinkSlot,
+    pub(crate) cluster: ClusterPublishingSlot,
 }
 
 /// How a path arrived.
@@ -52,7 +52,7 @@ pub(crate) enum PathArrival {
 
 /// The times of a path's push and of its last use, in seconds since 1970.
 #[derive(Clone, Copy)]
-pub(crate) struct PathTimes {
+pub(crate) struct PushAndUseTimes {
     pub(crate) pushed_at: u64,
     pub(crate) used_at: u64,
 }
@@ -238,7 +238,7 @@ impl Publisher {
         &self,
         cache: &Cache,
         info: PathInfo,
-        (times, push): (PathTimes, Option<&PushAttribution>),
+        (times, push): (PushAndUseTimes, Option<&PushAttribution>),
         replaces: impl FnOnce(&PathRow) -> bool,
     ) -> Result<bool, PublishError> {
         let hash = *info.path.hash();

@@ -4,7 +4,7 @@ use attic_store::narinfo::Compression;
 use attic_store::{FileHash, NarHash, NarInfo};
 
 use crate::caches::Cache;
-use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::publish::Publisher;
 use crate::caches::publish_error::PublishError;
 
@@ -25,7 +25,7 @@ impl Publisher {
         let path = narinfo.url.split('?').next();
         let file = path
             .and_then(|path| path.strip_prefix("nar/"))
-            .and_then(NarFile::parse)
+            .and_then(NarFileName::parse)
             .ok_or(PublishError::Mismatch("URL"))?;
         if !matches_suffix(narinfo.compression, file.suffix) {
             return wrong("Compression");
@@ -49,7 +49,7 @@ impl Publisher {
         &self,
         cache: &Cache,
         narinfo: &NarInfo,
-        file: &NarFile,
+        file: &NarFileName,
         fetched: Option<NarHash>,
     ) -> Result<(NarHash, FileHash, u64), PublishError> {
         if let Some(upload) = self.store.upload_name(&cache.name, &file.to_string())? {

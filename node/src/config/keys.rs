@@ -19,7 +19,7 @@ use crate::api::rights::CacheRights;
 use crate::config::error::ConfigError;
 use crate::config::table::KeyDefault::{EmptyList, ListOf, Text, Unset};
 use crate::config::table::{KeyDefinition, SettingsTable};
-use crate::config::value::{self, UnixSocket};
+use crate::config::value::{self, UnixSocketSetting};
 
 /// Declares a struct for each section, and all keys in the order in which they are shown.
 ///
@@ -74,7 +74,7 @@ sections! {
         listen: SocketAddr = Text("127.0.0.1:7745") => one(value::address);
         /// Unix socket to serve on as well. Unset means node.sock in the data directory; "off"
         /// means none.
-        unix_socket: UnixSocket = Unset("/run/attic-node/node.sock") => unix_socket();
+        unix_socket: UnixSocketSetting = Unset("/run/attic-node/node.sock") => unix_socket();
         /// A second unix socket, on which anybody may see the node's status and list public caches
         /// without a token. The service sets it.
         guest_socket: Option<PathBuf> = Unset("/run/attic-node/guest.sock") => optional_path();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::config::error::{ConfigError, SettingOrigin};
-use crate::config::value::{self, ParseResult, UnixSocket};
+use crate::config::value::{self, ParseResult, UnixSocketSetting};
 use crate::sys::text::unquote;
 
 pub(super) const ENV_PREFIX: &str = "ATTIC_NODE_";
@@ -217,9 +217,9 @@ impl SettingParser<'_> {
         })
     }
 
-    pub(super) fn unix_socket(&self) -> ConfigResult<UnixSocket> {
+    pub(super) fn unix_socket(&self) -> ConfigResult<UnixSocketSetting> {
         let socket = self.optional(|text| value::socket(text, self.home()))?;
-        Ok(socket.unwrap_or(UnixSocket::InDataDir))
+        Ok(socket.unwrap_or(UnixSocketSetting::InDataDir))
     }
 
     fn home(&self) -> Option<&Path> {

@@ -240,7 +240,7 @@ fn tilde_is_expanded_and_implausible_paths_are_refused() {
     let file = "data-dir = '~/cache'\nhttp.unix-socket = '~/s'\nauth.token-keys = ['~/k']\n";
     let config = load(file, &[]).unwrap();
     assert_eq!(config.data_dir, Path::new("/home/somebody/cache"));
-    let socket = UnixSocket::At("/home/somebody/s".into());
+    let socket = UnixSocketSetting::At("/home/somebody/s".into());
     assert_eq!(config.http.unix_socket, socket);
     assert_eq!(config.auth.token_keys, [Path::new("/home/somebody/k")]);
     for dir in ["", "/", "$HOME/cache", "s3://cache"] {

@@ -174,7 +174,7 @@ pub fn path(text: &str, home: Option<&Path>) -> ParseResult<PathBuf> {
 
 /// Whether and where a unix socket is served.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UnixSocket {
+pub enum UnixSocketSetting {
     /// `node.sock` in the data directory; left out when that path is too long for a socket.
     InDataDir,
     /// This path, or the node does not start.
@@ -183,12 +183,12 @@ pub enum UnixSocket {
     Off,
 }
 
-pub(crate) fn socket(text: &str, home: Option<&Path>) -> ParseResult<UnixSocket> {
+pub(crate) fn socket(text: &str, home: Option<&Path>) -> ParseResult<UnixSocketSetting> {
     let is_switch = |word: &&str| text.trim().eq_ignore_ascii_case(word);
     match text.trim() {
-        "off" => Ok(UnixSocket::Off),
+        "off" => Ok(UnixSocketSetting::Off),
         _ if SWITCHES.iter().any(is_switch) => Err("a path, or \"off\" for none".to_owned()),
-        path_text => path(path_text, home).map(UnixSocket::At),
+        path_text => path(path_text, home).map(UnixSocketSetting::At),
     }
 }
 
@@ -547,8 +547,8 @@ mod tests {
 
     #[test]
     fn boolean_words_are_not_socket_paths() {
-        let at = |path: &str| Ok(UnixSocket::At(path.into()));
-        assert_eq!(socket("off", None), Ok(UnixSocket::Off));
+        let at = |path: &str| Ok(UnixSocketSetting::At(path.into()));
+        assert_eq!(socket("off", None), Ok(UnixSocketSetting::Off));
         assert_eq!(socket("/run/node.sock", None), at("/run/node.sock"));
         assert_eq!(socket("~/s", Some(Path::new("/home/a"))), at("/home/a/s"));
         for text in ["", "true", "False", "OFF", "none", "$XDG_RUNTIME_DIR/s"] {

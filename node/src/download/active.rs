@@ -55,9 +55,9 @@ impl PassThroughWindow {
 }
 
 /// Signals each change of a download.
-pub(crate) struct DownloadChanges(watch::Receiver<DownloadState>);
+pub(crate) struct DownloadChangeWatcher(watch::Receiver<DownloadState>);
 
-impl DownloadChanges {
+impl DownloadChangeWatcher {
     /// Waits for the next change. This is cancel safe.
     pub(crate) async fn next(&mut self) {
         // The sender lives as long as the download, which the caller has.
@@ -151,8 +151,8 @@ impl Download {
         self.update(|state| state.withheld = WithheldBytes::RangeEnd);
     }
 
-    pub(crate) fn changes(&self) -> DownloadChanges {
-        DownloadChanges(self.state.subscribe())
+    pub(crate) fn changes(&self) -> DownloadChangeWatcher {
+        DownloadChangeWatcher(self.state.subscribe())
     }
 
     /// Returns the index of the chunk that should be fetched first.

@@ -164,7 +164,9 @@ impl SharedBlockStorage {
         let plain_len = received.plain.len() as u32;
         let plain = received.plain;
         let permit = Arc::clone(&self.cache).try_acquire_many_owned(plain_len);
-        let cached = permit.ok().map(|_permit| CachedBytes { plain, _permit });
+        let cached = permit
+            .ok()
+            .map(|_permit| MemoryBudgetedBytes { plain, _permit });
         Block {
             origin: received.origin,
             plain_len,
@@ -211,12 +213,12 @@ pub(crate) struct ReceivedBlock<'a> {
 }
 
 /// Uncompressed bytes that count against the memory cache until the last reader or socket has dropped them.
-struct CachedBytes {
+struct MemoryBudgetedBytes {
     plain: Vec<u8>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for CachedBytes {
+impl AsRef<[u8]> for MemoryBudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.plain
     }

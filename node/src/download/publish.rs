@@ -10,7 +10,7 @@ use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{NarTag, PathRecord};
 use attic_store::PathInfo;
 
-use crate::caches::publish::{PathArrival, PathTimes, Publisher};
+use crate::caches::publish::{PathArrival, Publisher, PushAndUseTimes};
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
@@ -22,7 +22,7 @@ use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
 /// A path that is to be added to a cache. Its source describes it, and the download's task publishes it.
-pub(crate) struct PathPublication {
+pub(crate) struct PathToPublish {
     pub(crate) cache: Arc<Cache>,
     pub(crate) info: PathInfo,
     pub(crate) kind: PublicationKind,
@@ -41,7 +41,7 @@ pub(crate) enum PublicationKind {
     },
 }
 
-impl PathPublication {
+impl PathToPublish {
     /// Publishes the path. A failure is only logged, because the NAR was served and can be downloaded again.
     pub(super) async fn publish(self) {
         let Self { cache, info, kind } = self;
@@ -107,7 +107,7 @@ fn add_replica(
             planner.expected_records.remove((id, *hash));
         }
     }
-    let times = PathTimes {
+    let times = PushAndUseTimes {
         pushed_at: record.pushed_at().0,
         used_at,
     };

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 
 use crate::download::active::Download;
 use crate::download::error::DownloadError;
-use crate::download::publish::PathPublication;
+use crate::download::publish::PathToPublish;
 use crate::download::spec::DownloadSpec;
 
 /// The NAR of one path at one source. A lookup returns it, and `Downloads` uses it to fetch and publish the path.
@@ -37,7 +37,7 @@ pub(crate) trait RemoteNar: Send + Sync {
     }
 
     /// Describes how the path enters its cache once the NAR is stored. With `None`, no path is added.
-    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
         Box::pin(async { None })
     }
 

@@ -23,7 +23,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::NarEncoding;
-use crate::download::verify::{NarHasher, NarProof};
+use crate::download::verify::{NarHasher, PassedNarCheck};
 use crate::sys::task::blocking;
 
 /// Limits how many NARs are stored at once. Each download's task calls it after the verification.
@@ -56,7 +56,7 @@ impl StoreQueue {
         &self,
         download: &Arc<Download>,
         source: Arc<dyn RemoteNar>,
-        verified: NarProof,
+        verified: PassedNarCheck,
     ) -> Result<(), DownloadError> {
         let task = self.new_task(download, Instant::now() + DEFERRED_MAX);
         let urgent = async {
@@ -101,12 +101,12 @@ struct StoreTask {
 }
 
 impl StoreTask {
-    fn store(&self, source: &dyn RemoteNar, verified: NarProof) -> Result<(), DownloadError> {
+    fn store(&self, source: &dyn RemoteNar, verified: PassedNarCheck) -> Result<(), DownloadError> {
         self.yield_to_clients()?;
         let listing = match verified {
-            NarProof::ByHash(listing) => listing,
+            PassedNarCheck::ByHash(listing) => listing,
             // Only the chunks were checked so far. All caches share the store, so the NAR's hash must be right too.
-            NarProof::ByManifest => self.verify_hash()?,
+            PassedNarCheck::ByManifest => self.verify_hash()?,
         };
         let spec = &self.download.spec;
         let imported = match self.download.chunk_map() {

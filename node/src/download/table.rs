@@ -17,7 +17,7 @@ use crate::metrics::Origin;
 #[derive(Default)]
 pub(super) struct DownloadTable {
     /// The downloads in the spool, until they are published, have failed or are abandoned.
-    entries: HashMap<DownloadKey, SpooledDownload>,
+    entries: HashMap<DownloadKey, DownloadTableEntry>,
     spooled_bytes: u64,
     /// The number of downloads that have left the spool.
     pub(super) ended_count: u64,
@@ -26,7 +26,7 @@ pub(super) struct DownloadTable {
     stats: HashMap<Origin, DownloadStats>,
 }
 
-struct SpooledDownload {
+struct DownloadTableEntry {
     download: Arc<Download>,
     /// The paths to publish. Several may have the same NAR.
     paths: VecDeque<Arc<dyn RemoteNar>>,
@@ -104,7 +104,7 @@ impl DownloadTable {
             let download = Arc::clone(download);
             let paths = VecDeque::new();
             self.entries
-                .insert(key, SpooledDownload { download, paths });
+                .insert(key, DownloadTableEntry { download, paths });
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ impl DownloadTable {
     /// Queues a path to publish with its NAR's download, unless the same cache and path (`keep_as`) is queued already.
     pub(super) fn add_path(&mut self, nar: Arc<dyn RemoteNar>) {
         let spec = nar.spec();
-        if let Some(SpooledDownload { paths, .. }) = self.entries.get_mut(&spec.key)
+        if let Some(DownloadTableEntry { paths, .. }) = self.entries.get_mut(&spec.key)
             && paths.len() < PATHS_MAX
             && paths.iter().all(|nar| nar.spec().keep_as != spec.keep_as)
         {
@@ -161,7 +161,7 @@ impl DownloadTable {
     }
 
     /// Returns the entry of this very download, or `None` if it has left or a later download has taken its key.
-    fn entry(&mut self, download: &Arc<Download>) -> Option<&mut SpooledDownload> {
+    fn entry(&mut self, download: &Arc<Download>) -> Option<&mut DownloadTableEntry> {
         let entry = self.entries.get_mut(&download.spec.key);
         entry.filter(|entry| Arc::ptr_eq(&entry.download, download))
     }

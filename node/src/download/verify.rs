@@ -19,7 +19,7 @@ use crate::download::state::DownloadState;
 use crate::sys::task::blocking;
 
 /// The check that a downloaded NAR has passed.
-pub(super) enum NarProof {
+pub(super) enum PassedNarCheck {
     /// The hash is right. The listing (index of files) is present if the store needs it and the NAR is well-formed.
     ByHash(Option<NarListing>),
     /// Each chunk matches the manifest. That suffices for readers, but the store, shared by all caches, needs the hash.
@@ -30,7 +30,7 @@ pub(super) enum NarProof {
 pub(super) async fn transfer_and_verify(
     download: &Arc<Download>,
     source: &Arc<dyn RemoteNar>,
-) -> Result<NarProof, DownloadError> {
+) -> Result<PassedNarCheck, DownloadError> {
     let mut transfer = Arc::clone(source).new_transfer();
     loop {
         let error = match try_join(transfer.run(download), verify_blocks(download, source)).await {
@@ -85,7 +85,7 @@ impl NarHasher {
 async fn verify_blocks(
     download: &Download,
     source: &Arc<dyn RemoteNar>,
-) -> Result<Option<NarProof>, DownloadError> {
+) -> Result<Option<PassedNarCheck>, DownloadError> {
     let mut hasher = None;
     if !may_hash_later(download, source).await {
         hasher = Some(NarHasher::new(download));
@@ -93,7 +93,7 @@ async fn verify_blocks(
     let mut len = 0;
     while len < download.spec.nar_size {
         let Some(mut blocks) = download.until(next_unchecked_blocks).await else {
-            return Ok(Some(NarProof::ByManifest));
+            return Ok(Some(PassedNarCheck::ByManifest));
         };
         len += plain_len(&blocks);
         let count = blocks.len();
@@ -124,8 +124,11 @@ async fn verify_blocks(
         download.update(|state| state.mark_checked(count, uncache));
     }
     Ok(match hasher {
-        Some(hasher) => hasher.finish(&download.spec).ok().map(NarProof::ByHash),
-        None => Some(NarProof::ByManifest),
+        Some(hasher) => hasher
+            .finish(&download.spec)
+            .ok()
+            .map(PassedNarCheck::ByHash),
+        None => Some(PassedNarCheck::ByManifest),
     })
 }
 

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::bucket::SharedBucket;
-use crate::bucket::outage::BucketAccess;
+use crate::bucket::outage::BucketAccessKind;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::log::chain;
 use crate::sys::work_queue::WorkQueue;
@@ -140,7 +140,7 @@ impl UploadBacklog {
         self.state.lock().progress.packed = 0;
         if self.state.lock().progress.error.take().is_some() {
             let outage = &bucket.outage;
-            outage.record_success(&bucket.name, BucketAccess::Write);
+            outage.record_success(&bucket.name, BucketAccessKind::Write);
             self.retry_now();
         }
     }
@@ -152,7 +152,7 @@ impl UploadBacklog {
         match error {
             WriteError::Bucket(error) if error.is_transient() => {
                 let outage = &bucket.outage;
-                outage.record_failure(&bucket.name, BucketAccess::Write, error);
+                outage.record_failure(&bucket.name, BucketAccessKind::Write, error);
                 // This wakes the worker that indexes the bucket, which then polls it until it recovers.
                 bucket.refresh_due.notify_one();
             }

@@ -18,10 +18,10 @@ use attic_store::Backoff;
 use tokio::time::{Instant, timeout};
 
 use crate::bucket::ReadError;
-use crate::bucket::outage::BucketAccess;
+use crate::bucket::outage::BucketAccessKind;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::durable::journal_logs::{JournalLogReader, LogUpdateRoute};
+use crate::durable::journal_logs::{JournalLogReader, LogUpdateSource};
 use crate::durable::lost_paths::LostPathDetector;
 use crate::durable::write_behind::BucketUploader;
 use crate::sys::worker::Worker;
@@ -99,7 +99,7 @@ impl BucketIndexer {
     fn record_success(&mut self) {
         let bucket = &self.writer.bucket;
         let outage = &bucket.outage;
-        outage.record_success(&bucket.name, BucketAccess::Read);
+        outage.record_success(&bucket.name, BucketAccessKind::Read);
         if std::mem::take(&mut self.failures) > 0 {
             self.writer.backlog.retry_now();
         }
@@ -119,7 +119,7 @@ impl Worker for BucketIndexer {
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let mut pause = POLL_EVERY;
         let is_poll_due = self.poll_at <= Instant::now()
-            && LogUpdateRoute::current(&self.writer.context) == LogUpdateRoute::Bucket;
+            && LogUpdateSource::current(&self.writer.context) == LogUpdateSource::Bucket;
         if self.refresh_at <= Instant::now() || is_poll_due {
             self.poll_at = Instant::now() + POLL_EVERY;
             let outcome = self.refresh().await;
@@ -134,7 +134,7 @@ impl Worker for BucketIndexer {
             }
             if let Err(error) = outcome {
                 let outage = &bucket.outage;
-                outage.record_failure(&bucket.name, BucketAccess::Read, &error);
+                outage.record_failure(&bucket.name, BucketAccessKind::Read, &error);
                 self.failures += 1;
                 self.refresh_at = Instant::now();
                 // Fetches skip an unreachable bucket, so this job has to detect its recovery.

@@ -24,7 +24,7 @@ use crate::sys::log::chain;
 
 /// The way by which new log records of the other keepers reach this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum LogUpdateRoute {
+pub(super) enum LogUpdateSource {
     /// The keepers are connected, or other members pass their records on.
     Members,
     /// Some keepers are offline. A connected keeper reads their journals, but it may have just started.
@@ -33,7 +33,7 @@ pub(super) enum LogUpdateRoute {
     Bucket,
 }
 
-impl LogUpdateRoute {
+impl LogUpdateSource {
     /// Determines the route from the open connections. A keeper never relies on others to read the journals for it.
     pub(super) fn current(context: &ClusterContext) -> Self {
         let keepers = context.view.other_keepers_with_bucket();
@@ -127,7 +127,7 @@ impl JournalLogReader {
             let _ = timeout_at(self.opened_at + KEEPERS_CONNECT_WITHIN, connected).await;
         }
         self.confirm_positions();
-        let route = LogUpdateRoute::current(&self.writer.context);
+        let route = LogUpdateSource::current(&self.writer.context);
         self.catch_up(keepers, route).await
     }
 
@@ -135,7 +135,7 @@ impl JournalLogReader {
     async fn catch_up(
         &mut self,
         keepers: &[NodeId],
-        route: LogUpdateRoute,
+        route: LogUpdateSource,
     ) -> Result<bool, BucketError> {
         let writer = Arc::clone(&self.writer);
         let context = &writer.context;
@@ -151,10 +151,10 @@ impl JournalLogReader {
                 continue;
             };
             let must_read = match route {
-                LogUpdateRoute::Members => false,
+                LogUpdateSource::Members => false,
                 // Without a position, every newcomer and every CI job would read the entire journal.
-                LogUpdateRoute::Both => position.is_some(),
-                LogUpdateRoute::Bucket => true,
+                LogUpdateSource::Both => position.is_some(),
+                LogUpdateSource::Bucket => true,
             };
             if context.is_open(&keeper) {
                 self.compare_with(keeper, end).await;

@@ -85,7 +85,7 @@ impl LostPathDetector {
                 .filter_map(|(cache, hash)| view.path(*cache, hash))
                 .map(|record| record.info.path.to_string())
                 .take(NAMED_MAX);
-            losses.record_count(signs, missing.len() as u64, named.collect());
+            losses.record_missing_paths(signs, missing.len() as u64, named.collect());
             // If another sign came during the count, the index is out of date, and the uploads wait for the next count.
             if losses.sign_count() == signs && losses.is_index_current() {
                 writer.enqueue_lost(missing);

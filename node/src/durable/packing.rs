@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use crate::bucket::SharedBucket;
 use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::WriteError;
-use crate::durable::upload_size::UploadLimits;
+use crate::durable::upload_size::PackUploadLimits;
 use crate::sys::random::random;
 use crate::sys::task::{blocking, joined};
 
@@ -67,12 +67,15 @@ impl PackUploader {
             for (entry, chunk) in group.iter().zip(self.load_chunks(group).await?) {
                 let pack = match (chunk, self.pack_of.get(entry.id.as_bytes())) {
                     // A chunk may occur twice in a group.
-                    (ChunkStatus::InPack(pack), _) | (ChunkStatus::New(_), Some(&pack)) => pack,
-                    (ChunkStatus::New(frame), None) => {
+                    (ChunkUploadSource::InPack(pack), _)
+                    | (ChunkUploadSource::New(_), Some(&pack)) => pack,
+                    (ChunkUploadSource::New(frame), None) => {
                         self.builder.add_chunk(&entry.id, entry.raw_len, &frame);
                         self.record_added(*entry.id.as_bytes()).await?
                     }
-                    (ChunkStatus::Missing(_), _) => return Err(StoreError::Chunk(entry.id).into()),
+                    (ChunkUploadSource::Missing(_), _) => {
+                        return Err(StoreError::Chunk(entry.id).into());
+                    }
                 };
                 add_usage(pack, entry.frame_len);
             }
@@ -94,11 +97,14 @@ impl PackUploader {
 
     /// Finds each chunk. A chunk that only an excluded pack has is read from that pack, so that a rewrite needs no
     /// space on this node's disk.
-    async fn load_chunks(&self, group: &[ManifestEntry]) -> Result<Vec<ChunkStatus>, WriteError> {
+    async fn load_chunks(
+        &self,
+        group: &[ManifestEntry],
+    ) -> Result<Vec<ChunkUploadSource>, WriteError> {
         let mut chunks = self.look_up(group).await?;
         let mut to_copy = Vec::new();
         for (index, chunk) in chunks.iter().enumerate() {
-            if let ChunkStatus::Missing(Some(location)) = chunk {
+            if let ChunkUploadSource::Missing(Some(location)) = chunk {
                 to_copy.push(((index, group[index]), *location));
             }
         }
@@ -111,13 +117,13 @@ impl PackUploader {
             copied
         });
         for ((index, _), frame) in verified.await {
-            chunks[index] = ChunkStatus::New(frame);
+            chunks[index] = ChunkUploadSource::New(frame);
         }
         Ok(chunks)
     }
 
     /// Looks for each chunk in this batch, then in the bucket's index, then in the store.
-    async fn look_up(&self, group: &[ManifestEntry]) -> Result<Vec<ChunkStatus>, WriteError> {
+    async fn look_up(&self, group: &[ManifestEntry]) -> Result<Vec<ChunkUploadSource>, WriteError> {
         let group: Vec<_> = group
             .iter()
             .map(|entry| (*entry, self.pack_of.get(entry.id.as_bytes()).copied()))
@@ -127,23 +133,23 @@ impl PackUploader {
         let excluded = Arc::clone(&self.excluded);
         let read = move |(entry, in_batch): (ManifestEntry, Option<PackId>)| {
             if let Some(pack) = in_batch {
-                return Ok(ChunkStatus::InPack(pack));
+                return Ok(ChunkUploadSource::InPack(pack));
             }
             // Another release may have compressed the chunk differently, and only the manifest's frame will do.
             let location = bucket.find(entry.id.as_bytes())?;
             let location = location.filter(|location| location.len == entry.frame_len);
             if let Some(location) = location.filter(|location| !excluded.contains(&location.pack)) {
-                return Ok(ChunkStatus::InPack(location.pack));
+                return Ok(ChunkUploadSource::InPack(location.pack));
             }
             let frame = store.frame(&entry.id)?;
             let frame = frame.filter(|frame| is_frame_of(&entry, frame));
-            Ok(frame.map_or(ChunkStatus::Missing(location), ChunkStatus::New))
+            Ok(frame.map_or(ChunkUploadSource::Missing(location), ChunkUploadSource::New))
         };
         blocking(move || group.into_iter().map(read).collect()).await
     }
 
-    fn upload_size(&self) -> UploadLimits {
-        UploadLimits::for_speed(self.bucket.remote.health().upload_bytes_per_second)
+    fn upload_size(&self) -> PackUploadLimits {
+        PackUploadLimits::for_speed(self.bucket.remote.health().upload_bytes_per_second)
     }
 
     /// Returns whether enough is written to end the batch, and to tell the cluster that the bucket has its paths.
@@ -204,7 +210,7 @@ impl PackUploader {
 }
 
 /// Where the data of a chunk comes from.
-enum ChunkStatus {
+enum ChunkUploadSource {
     /// The chunk is in this pack, which is in the bucket or about to be.
     InPack(PackId),
     /// The chunk has to be uploaded, and this is its zstd frame.

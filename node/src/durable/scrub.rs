@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use crate::api::bucket::BucketGcRequest;
 use crate::bucket::SharedBucket;
 use crate::bucket::damage::PACKS_MAX;
-use crate::bucket::verify::VerificationOutcome;
+use crate::bucket::verify::VerifyRoundOutcome;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReportDamagedPacks;
@@ -91,10 +91,10 @@ impl Worker for BucketScrubber {
         }
         let pause = match (repair_damage(shared, &self.collector).await, examined) {
             // The counts still differ if the search for the paths of vanished packs has to be repeated.
-            (true, VerificationOutcome::Complete) if vanished != self.vanished => READ_AGAIN_AFTER,
-            (true, VerificationOutcome::Complete) => self.schedule.pause(),
-            (true, VerificationOutcome::RetryNeeded) => READ_AGAIN_AFTER,
-            (false, _) | (_, VerificationOutcome::BucketUnreachable) => {
+            (true, VerifyRoundOutcome::Complete) if vanished != self.vanished => READ_AGAIN_AFTER,
+            (true, VerifyRoundOutcome::Complete) => self.schedule.pause(),
+            (true, VerifyRoundOutcome::RetryNeeded) => READ_AGAIN_AFTER,
+            (false, _) | (_, VerifyRoundOutcome::BucketUnreachable) => {
                 // The worker sleeps here so that new reports cannot wake it, as each attempt lists the entire bucket.
                 sleep(TRY_AGAIN_AFTER).await;
                 Duration::ZERO

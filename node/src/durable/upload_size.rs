@@ -5,14 +5,14 @@ use attic_store::bucket::pack::PACK_LEN_TARGET;
 
 /// The limits for uploads of packs. A slow link gets small packs, one at a time, so that a failed upload wastes little.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct UploadLimits {
+pub(crate) struct PackUploadLimits {
     /// A pack is uploaded once it has this many bytes.
     pub(crate) pack_len: usize,
     /// The maximum number of uploads in flight.
     pub(crate) uploads_max: usize,
 }
 
-impl UploadLimits {
+impl PackUploadLimits {
     /// An unknown speed is treated as slow.
     pub(crate) fn for_speed(bytes_per_second: Option<u64>) -> Self {
         let len = bytes_per_second.unwrap_or(0).saturating_mul(UPLOAD_SECONDS);
@@ -49,7 +49,7 @@ mod tests {
             (Some(1 << 20), 16 << 20, 3),
             (Some(u64::MAX), 16 << 20, 3),
         ] {
-            let size = UploadLimits::for_speed(speed);
+            let size = PackUploadLimits::for_speed(speed);
             assert_eq!((size.pack_len, size.uploads_max), (pack_len, uploads_max));
         }
     }

@@ -9,7 +9,7 @@ use attic_p2p::ids::CacheId;
 use tokio::time::timeout;
 
 use crate::api::ErrorKind;
-use crate::api::bucket::{DurableReply, DurableRequest};
+use crate::api::bucket::{AwaitUploadReply, AwaitUploadRequest};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::caches::configs::CacheConfigWriter;
@@ -26,8 +26,8 @@ pub(crate) async fn wait_until_durable(
     context: &ClusterContext,
     backlog: Option<&UploadBacklog>,
     local_cache: &Cache,
-    request: DurableRequest,
-) -> Result<DurableReply, Failure> {
+    request: AwaitUploadRequest,
+) -> Result<AwaitUploadReply, Failure> {
     let cache = request.cache;
     let mut left = request.paths;
     let id = local_cache.settings.shared_as.ok_or_else(|| {
@@ -72,7 +72,7 @@ pub(crate) async fn wait_until_durable(
                 None if !is_keeper_reachable(context) => Some(NO_KEEPER.to_owned()),
                 error => error,
             };
-            return Ok(DurableReply {
+            return Ok(AwaitUploadReply {
                 left,
                 trouble: error,
             });

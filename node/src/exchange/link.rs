@@ -2,7 +2,7 @@
 //! its chunks, and each chunk travels as one zstd frame, or as a *delta* against a *base* that this node has.
 //!
 //! A link numbers its requests and routes each reply to its caller. It never retries: when it ends, waiting callers
-//! receive [`LinkReply::Gone`] and retry on another link or peer.
+//! receive [`ReplyContent::Gone`] and retry on another link or peer.
 //!
 //! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
 //! peer's *credit* (the bytes that it is allowed to send) are [`ProtocolViolation`]s and end the link. Credit is
@@ -77,22 +77,22 @@ impl ReplyRecipient {
         }
     }
 
-    pub(crate) async fn send(&self, body: LinkReply) {
+    pub(crate) async fn send(&self, body: ReplyContent) {
         let node = self.node;
         let call = self.call;
         // A caller that stopped listening has dropped its `PendingCall` or is about to.
-        let _ = self.listener.send(ExchangeReply { node, call, body }).await;
+        let _ = self.listener.send(ReplyEnvelope { node, call, body }).await;
     }
 }
 
 /// One of the replies to a request, with the peer and the request that it belongs to.
-pub(crate) struct ExchangeReply {
+pub(crate) struct ReplyEnvelope {
     pub(crate) node: NodeId,
     pub(crate) call: CallId,
-    pub(crate) body: LinkReply,
+    pub(crate) body: ReplyContent,
 }
 
-pub(crate) enum LinkReply {
+pub(crate) enum ReplyContent {
     Have(SectionAvailability),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
@@ -125,7 +125,7 @@ pub(crate) struct ReceivedFrame {
     pub(crate) bytes: Bytes,
     /// Whether `bytes` are a delta against the request's base.
     pub(crate) is_delta: bool,
-    consumed: Arc<FreedBytes>,
+    consumed: Arc<UnreturnedCredit>,
     /// The frame's share of the memory budget, which is reserved before the frame is passed to its caller.
     memory: Option<OwnedSemaphorePermit>,
 }
@@ -157,7 +157,7 @@ pub(crate) fn matches_entry(frame: &[u8], entry: &ManifestEntry) -> bool {
 
 /// Freed bytes whose credit has not been returned yet.
 #[derive(Debug, Default)]
-struct FreedBytes {
+struct UnreturnedCredit {
     bytes: AtomicU64,
     changed: Notify,
 }
@@ -192,7 +192,7 @@ impl Drop for PendingCall {
 }
 
 /// The channel for replies. Its receiver must be drained, or links block.
-pub(crate) type ReplySender = mpsc::Sender<ExchangeReply>;
+pub(crate) type ReplySender = mpsc::Sender<ReplyEnvelope>;
 
 /// A stream to one peer, which is open or being opened. The `ChunkExchange` creates it and runs its task.
 pub(crate) struct RequestLink {
@@ -200,7 +200,7 @@ pub(crate) struct RequestLink {
     context: Arc<LinkContext>,
     outbox: mpsc::Sender<EncodedFrame>,
     routes: Mutex<ReplyRoutes>,
-    consumed: Arc<FreedBytes>,
+    consumed: Arc<UnreturnedCredit>,
     /// The credit in bytes that the peer has got since the stream opened.
     granted: AtomicU64,
     closing: Notify,
@@ -307,7 +307,7 @@ impl RequestLink {
         self.routes.lock().is_closed = true;
         let waiting = std::mem::take(&mut self.routes.lock().open);
         for route in waiting.into_values() {
-            route.caller.send(LinkReply::Gone).await;
+            route.caller.send(ReplyContent::Gone).await;
         }
         outcome
     }
@@ -376,7 +376,7 @@ impl RequestLink {
             let Some(caller) = self.routes.lock().route(number, &reply, is_final)? else {
                 continue;
             };
-            if let LinkReply::Chunk { bytes: frame, .. } = &mut reply {
+            if let ReplyContent::Chunk { bytes: frame, .. } = &mut reply {
                 let sample = TransferSample {
                     len: frame.bytes.len() as u64,
                     is_delta: frame.is_delta,
@@ -439,7 +439,7 @@ impl ReplyRoutes {
     fn route(
         &mut self,
         number: RequestNumber,
-        reply: &LinkReply,
+        reply: &ReplyContent,
         is_final: bool,
     ) -> Result<Option<ReplyRecipient>, ProtocolViolation> {
         self.used_at = Instant::now();
@@ -452,7 +452,7 @@ impl ReplyRoutes {
             return Err(ProtocolViolation::Unsolicited);
         }
         // The peer repeats an `Intent` for as long as its download takes, so those do not count against the limit.
-        if !matches!(reply, LinkReply::Intent(_)) {
+        if !matches!(reply, ReplyContent::Intent(_)) {
             route.replies_left -= 1;
         }
         let recipient = route.caller.clone();
@@ -460,7 +460,7 @@ impl ReplyRoutes {
             matches!(route.request, DataRequest::Chunks { .. }) && route.replies_left == 0;
         let chunks_follow = matches!(
             (&route.request, reply),
-            (DataRequest::SmallNar(_), LinkReply::Manifest { .. })
+            (DataRequest::SmallNar(_), ReplyContent::Manifest { .. })
         );
         if (is_final && !chunks_follow) || all_chunks {
             self.open.remove(&number);
@@ -470,13 +470,16 @@ impl ReplyRoutes {
 }
 
 /// Splits a frame into its request number, its reply and whether that is final. Returns `None` for other frames.
-fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, LinkReply, bool)> {
+fn split(
+    frame: Frame,
+    consumed: &Arc<UnreturnedCredit>,
+) -> Option<(RequestNumber, ReplyContent, bool)> {
     let is_delta = matches!(frame, Frame::Delta { .. });
     Some(match frame {
-        Frame::Have { req, have } => (req, LinkReply::Have(have), false),
-        Frame::HaveDelta { req, sections } => (req, LinkReply::Gained(sections), false),
-        Frame::Intent { req, sections } => (req, LinkReply::Intent(sections), false),
-        Frame::Others { req, nodes } => (req, LinkReply::Downloaders(nodes), false),
+        Frame::Have { req, have } => (req, ReplyContent::Have(have), false),
+        Frame::HaveDelta { req, sections } => (req, ReplyContent::Gained(sections), false),
+        Frame::Intent { req, sections } => (req, ReplyContent::Intent(sections), false),
+        Frame::Others { req, nodes } => (req, ReplyContent::Downloaders(nodes), false),
         Frame::Data {
             req,
             chunk,
@@ -495,11 +498,11 @@ fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, Lin
                 consumed: Arc::clone(consumed),
                 memory: None,
             };
-            (req, LinkReply::Chunk { chunk, bytes }, last)
+            (req, ReplyContent::Chunk { chunk, bytes }, last)
         }
-        Frame::Busy { req, retry } => (req, LinkReply::Busy(retry), true),
-        Frame::NotFound { req, chunk } => (req, LinkReply::NotFound(chunk), chunk.is_none()),
-        Frame::Error { req, .. } => (req, LinkReply::Error, true),
+        Frame::Busy { req, retry } => (req, ReplyContent::Busy(retry), true),
+        Frame::NotFound { req, chunk } => (req, ReplyContent::NotFound(chunk), chunk.is_none()),
+        Frame::Error { req, .. } => (req, ReplyContent::Error, true),
         Frame::Manifest {
             req,
             offset,
@@ -507,7 +510,7 @@ fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, Lin
             bytes,
         } => {
             let last = u64::from(offset) + bytes.len() as u64 >= u64::from(total);
-            let part = LinkReply::Manifest {
+            let part = ReplyContent::Manifest {
                 offset,
                 total,
                 bytes,
@@ -520,29 +523,30 @@ fn split(frame: Frame, consumed: &Arc<FreedBytes>) -> Option<(RequestNumber, Lin
 
 impl DataRequest {
     /// Returns whether an honest peer may send `reply` for this request.
-    fn accepts(&self, reply: &LinkReply) -> bool {
+    fn accepts(&self, reply: &ReplyContent) -> bool {
         let has_base = matches!(self, Self::Chunks { base: Some(_), .. });
         match *reply {
-            LinkReply::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
-            LinkReply::Chunk { chunk, .. } | LinkReply::NotFound(Some(chunk)) => match self {
+            ReplyContent::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
+            ReplyContent::Chunk { chunk, .. } | ReplyContent::NotFound(Some(chunk)) => match self {
                 Self::Chunks { ranges, .. } => ranges
                     .iter()
                     .any(|range| chunk >= range.first && chunk - range.first < range.count),
                 Self::SmallNar(_) => true,
                 Self::Have(_) | Self::Manifest(_) => false,
             },
-            LinkReply::Have(_)
-            | LinkReply::Gained(_)
-            | LinkReply::Intent(_)
-            | LinkReply::Downloaders(_) => {
+            ReplyContent::Have(_)
+            | ReplyContent::Gained(_)
+            | ReplyContent::Intent(_)
+            | ReplyContent::Downloaders(_) => {
                 matches!(self, Self::Have(_))
             }
-            LinkReply::Manifest { .. } => {
+            ReplyContent::Manifest { .. } => {
                 matches!(self, Self::Manifest(_) | Self::SmallNar(_))
             }
-            LinkReply::Busy(_) | LinkReply::NotFound(None) | LinkReply::Error | LinkReply::Gone => {
-                true
-            }
+            ReplyContent::Busy(_)
+            | ReplyContent::NotFound(None)
+            | ReplyContent::Error
+            | ReplyContent::Gone => true,
         }
     }
 

@@ -18,13 +18,14 @@ use serde::Deserialize;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::pushers::{KnownNode, MemberPushes};
+use crate::api::pushers::{MemberPushes, NodeIdAndName};
 use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
     CacheCreateRequest, CachePatch, CacheView, GcReply, GcStatus, KeyImport, KeyRotate, NodeStatus,
-    ONLY_ADMIN, PATHS_PAGE_MAX, PageProjection, PathPage, PinView, PushedByReply, PushedByRequest,
-    REMOVE_MAX, RemotePathMode, RemoveReply, RemoveRequest, UsageReply, VerifyReply, VerifyRequest,
+    ONLY_ADMIN, PATHS_PAGE_MAX, PageProjection, PathPage, PathsByPusherReply, PathsByPusherRequest,
+    PinView, REMOVE_MAX, RemotePathMode, RemoveReply, RemoveRequest, UsageReply, VerifyReply,
+    VerifyRequest,
 };
 use crate::auth::Caller;
 use crate::caches::CacheError;
@@ -387,8 +388,8 @@ async fn pushed_by(
     server: AppState,
     name: Path<String>,
     request: Request,
-) -> ApiResult<PushedByReply> {
-    let PushedByRequest { subject } = server.read_json(request).await?;
+) -> ApiResult<PathsByPusherReply> {
+    let PathsByPusherRequest { subject } = server.read_json(request).await?;
     let cache = server.cache(&name)?;
     let reply = pushed_by::find_pushed_paths(&server.services, cache, subject);
     Ok(Json(reply.await?))
@@ -419,7 +420,7 @@ async fn pushed_by_member(
     }))
 }
 
-async fn known_nodes(server: AppState, name: Path<String>) -> ApiResult<Vec<KnownNode>> {
+async fn known_nodes(server: AppState, name: Path<String>) -> ApiResult<Vec<NodeIdAndName>> {
     let cache = server.cache(&name)?;
     let known = blocking(move || pushers::known_nodes(&server.services, &cache));
     Ok(Json(known.await?))

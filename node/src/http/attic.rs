@@ -155,7 +155,7 @@ async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>
 
 /// The client's metadata for an uploaded NAR.
 #[derive(Deserialize)]
-struct UploadedPath {
+struct UploadMetadata {
     cache: String,
     store_path_hash: StorePathHash,
     store_path: String,
@@ -221,7 +221,7 @@ async fn upload_path(
 }
 
 /// Returns the upload's metadata if a header has it, or else the length of the body's preamble that has it.
-fn read_upload_headers(headers: &HeaderMap) -> Result<(Option<UploadedPath>, u64), Failure> {
+fn read_upload_headers(headers: &HeaderMap) -> Result<(Option<UploadMetadata>, u64), Failure> {
     if let Some(len) = headers.get(PREAMBLE_LEN_HEADER) {
         return match len.to_str().map(str::parse) {
             Ok(Ok(len @ ..=PREAMBLE_LEN_MAX)) => Ok((None, len)),
@@ -237,7 +237,7 @@ fn read_upload_headers(headers: &HeaderMap) -> Result<(Option<UploadedPath>, u64
     Ok((Some(parse_path(info.as_bytes())?), 0))
 }
 
-fn parse_path(text: &[u8]) -> Result<UploadedPath, Failure> {
+fn parse_path(text: &[u8]) -> Result<UploadMetadata, Failure> {
     serde_json::from_slice(text)
         .map_err(|error| Failure::bad_request(format_args!("upload info: {error}")))
 }
@@ -252,7 +252,7 @@ pub(crate) fn parse_upload(text: &[u8], store_dir: &StoreDir) -> Option<PathInfo
 #[cfg(feature = "testing")]
 pub(crate) fn parse_bodies(body: &[u8]) {
     let _ = serde_json::from_slice::<MissingPathsRequest>(body);
-    if let Ok(settings) = serde_json::from_slice::<AtticCacheSettings>(body) {
+    if let Ok(settings) = serde_json::from_slice::<CacheSettingsRequest>(body) {
         let _ = settings.secret();
         let _ = settings.to_patch(&CacheSettings::default().skip_signed_by);
     }
@@ -262,7 +262,7 @@ pub(crate) fn parse_bodies(body: &[u8]) {
 fn store_path(
     server: &Arc<HttpServer>,
     (caller, cache): (&Caller, &Arc<Cache>),
-    path: UploadedPath,
+    path: UploadMetadata,
     nar_len: Option<u64>,
     body: &mut dyn Read,
 ) -> Result<(ImportedNar, LocalPublishOutcome), Failure> {
@@ -286,7 +286,7 @@ fn store_path(
     Ok((imported, publication))
 }
 
-fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Failure> {
+fn path_info(path: &UploadMetadata, store_dir: &StoreDir) -> Result<PathInfo, Failure> {
     let invalid_field = |field: &str, error: &dyn std::fmt::Display| {
         Failure::bad_request(format_args!("{field}: {error}"))
     };
@@ -330,7 +330,7 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
 
 /// A cache's configuration in attic's format.
 #[derive(Serialize)]
-struct AtticCacheConfig {
+struct CacheConfigReply {
     substituter_endpoint: String,
     api_endpoint: String,
     public_key: String,
@@ -341,7 +341,7 @@ struct AtticCacheConfig {
     retention_period: RetentionPeriod,
 }
 
-impl AtticCacheConfig {
+impl CacheConfigReply {
     fn new(view: CacheView, base: &str) -> Self {
         // Attic's client skips the paths that are signed under these key names. A cache has some such keys in full
         // (`skip_signed_by`), and others only by name (`upstream_key_names`).
@@ -379,13 +379,13 @@ fn config(
     server: &HttpServer,
     name: &str,
     headers: &HeaderMap,
-) -> Result<AtticCacheConfig, AtticFailure> {
+) -> Result<CacheConfigReply, AtticFailure> {
     if !server.is_public(name) {
         let caller = authenticate(server, headers);
         check(server, &caller, name, |rights| rights.pull)?;
     }
     let view = server.cache(name)?.view();
-    Ok(AtticCacheConfig::new(view, &base_url(server, headers)))
+    Ok(CacheConfigReply::new(view, &base_url(server, headers)))
 }
 
 /// The node's URL: as configured, or derived from the request.
@@ -405,7 +405,7 @@ fn base_url(server: &HttpServer, headers: &HeaderMap) -> String {
 /// sends those that the user gave, and always the period.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct AtticCacheSettings {
+struct CacheSettingsRequest {
     keypair: Option<KeypairSetting>,
     is_public: Option<bool>,
     store_dir: Option<String>,
@@ -420,7 +420,7 @@ enum KeypairSetting {
     Keypair(String),
 }
 
-impl AtticCacheSettings {
+impl CacheSettingsRequest {
     /// Whether any setting other than the retention period is present.
     fn has_non_retention_setting(&self) -> bool {
         self.keypair.is_some()
@@ -471,7 +471,7 @@ async fn create(
     if !rights.create {
         return Err(access_denied(&rights).into());
     }
-    let settings: AtticCacheSettings = server.read_json(request).await?;
+    let settings: CacheSettingsRequest = server.read_json(request).await?;
     let name = name.parse().map_err(Failure::bad_request)?;
     let secret = settings.secret()?;
     let patch = settings.to_patch(&CacheSettings::default().skip_signed_by);
@@ -492,7 +492,7 @@ async fn configure(
 ) -> Result<(), AtticFailure> {
     let caller = authenticate(&server, request.headers());
     check(&server, &caller, &name, |rights| rights.configure)?;
-    let mut settings: AtticCacheSettings = server.read_json(request).await?;
+    let mut settings: CacheSettingsRequest = server.read_json(request).await?;
     match settings.retention_period {
         Some(RetentionPeriod::Period(_)) => {
             check(&server, &caller, &name, |rights| rights.configure_retention)?;

@@ -15,7 +15,7 @@ use hyper::{Method, Response, StatusCode};
 use crate::api::AtticNarCompressions;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::http::body::Body;
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, object_response};
@@ -48,7 +48,7 @@ pub(super) async fn get_by_attic_url(
     };
     let hash = *nar.as_bytes();
     let path = Some(path);
-    let file = NarFile { hash, suffix };
+    let file = NarFileName { hash, suffix };
     nar::get(server, cache, NarTarget { file, path }, head).await
 }
 

@@ -10,14 +10,14 @@ use crate::caches::debug_link::DebugLink;
 use crate::http::target::{BlobKey, BlobKind};
 
 /// The reason why an object's contents do not match its name.
-type BlobError = String;
+type InvalidBlobMessage = String;
 
-fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, BlobError> {
+fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, InvalidBlobMessage> {
     serde_json::from_slice(text)
         .map_err(|error| format!("not the JSON that Nix writes there: {error}"))
 }
 
-fn require(condition: bool, message: &str) -> Result<(), BlobError> {
+fn require(condition: bool, message: &str) -> Result<(), InvalidBlobMessage> {
     if condition {
         Ok(())
     } else {
@@ -45,7 +45,7 @@ impl BlobKey {
     }
 
     /// Checks an object that was sent under this name.
-    pub(crate) fn check(&self, text: &[u8]) -> Result<(), BlobError> {
+    pub(crate) fn check(&self, text: &[u8]) -> Result<(), InvalidBlobMessage> {
         let out_path = match self.kind {
             BlobKind::Log => return Ok(()),
             BlobKind::DebugInfo => return parse::<DebugLink>(text)?.check().map_err(str::to_owned),

@@ -53,7 +53,7 @@ impl Body {
     /// its *origin*, such as the local store or a peer. `fetch` adds a completed download to the node's statistics.
     pub(crate) fn nar(
         server: &Arc<HttpServer>,
-        reader: NarBody,
+        reader: NarBodyReader,
         len: u64,
         fetch: Option<TrackedFetch>,
     ) -> Self {
@@ -127,12 +127,12 @@ impl HttpBody for Body {
 }
 
 /// Reads a range of a NAR from the store, or while it is fetched.
-pub(crate) enum NarBody {
+pub(crate) enum NarBodyReader {
     Store(StoredNarReader),
     Download(RemoteNarReader),
 }
 
-impl NarBody {
+impl NarBodyReader {
     /// Returns the next block and its origin. `left` is the number of bytes that are still to be sent.
     async fn next(&mut self, left: u64) -> Result<Option<(Origin, Bytes)>, NarBodyError> {
         match self {

@@ -8,8 +8,8 @@ use axum::extract::Request;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 
-use crate::api::bucket::{BucketCheckReport, BucketGcReply, BucketView, DurableReply};
-use crate::api::cluster::RebuildReply;
+use crate::api::bucket::{AwaitUploadReply, BucketCheckReport, BucketGcReply, BucketView};
+use crate::api::cluster::RestoreFromBucketReply;
 use crate::durable::check::no_bucket;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
@@ -47,12 +47,12 @@ async fn run_collect(server: AppState, request: Request) -> ApiResult<BucketGcRe
     Ok(Json(reply.await?))
 }
 
-async fn durable(server: AppState, request: Request) -> ApiResult<DurableReply> {
+async fn durable(server: AppState, request: Request) -> ApiResult<AwaitUploadReply> {
     let reply = wait_for_bucket(&server.services, server.read_json(request).await?);
     Ok(Json(reply.await?))
 }
 
-async fn rebuild(server: AppState, request: Request) -> ApiResult<RebuildReply> {
+async fn rebuild(server: AppState, request: Request) -> ApiResult<RestoreFromBucketReply> {
     let reply = recovery::rebuild(&server.services, server.read_json(request).await?);
     Ok(Json(reply.await?))
 }

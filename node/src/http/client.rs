@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::caches::Cache;
 use crate::fetch_ahead::{PrefetchSession, Prefetcher, SessionKey};
 use crate::http::host::is_loopback;
-use crate::resolve::OwnPathPolicy;
+use crate::resolve::OwnNixStoreUse;
 
 /// The client of one connection. Its requests carry it as an extension.
 pub(super) struct ConnectedClient {
@@ -104,12 +104,12 @@ impl<'a> NixRequest<'a> {
 ///
 /// The local Nix already has that store, and requests such a path only to repair it, so it needs another copy. Virtual
 /// machines of Docker Desktop and QEMU also connect from the loopback address, but they send another `Host`.
-pub(super) fn own_paths(head: &Parts) -> OwnPathPolicy {
+pub(super) fn own_paths(head: &Parts) -> OwnNixStoreUse {
     let host = head.headers.get(HOST);
     if is_from_loopback(head) && host.is_none_or(|host| is_loopback(host.as_bytes())) {
-        OwnPathPolicy::Hidden
+        OwnNixStoreUse::Hidden
     } else {
-        OwnPathPolicy::Served
+        OwnNixStoreUse::Served
     }
 }
 
@@ -181,18 +181,18 @@ mod tests {
     #[test]
     fn the_nix_store_is_hidden_only_from_loopback_clients_with_a_loopback_host() {
         for (address, host, expected) in [
-            ("127.0.0.1:1", "127.0.0.1:7745", OwnPathPolicy::Hidden),
-            ("127.0.0.1:1", "LocalHost", OwnPathPolicy::Hidden),
-            ("127.0.0.1:1", "0.0.0.0:7745", OwnPathPolicy::Hidden),
-            ("[::1]:1", "[::1]:7745", OwnPathPolicy::Hidden),
+            ("127.0.0.1:1", "127.0.0.1:7745", OwnNixStoreUse::Hidden),
+            ("127.0.0.1:1", "LocalHost", OwnNixStoreUse::Hidden),
+            ("127.0.0.1:1", "0.0.0.0:7745", OwnNixStoreUse::Hidden),
+            ("[::1]:1", "[::1]:7745", OwnNixStoreUse::Hidden),
             (
                 "127.0.0.1:1",
                 "host.docker.internal:7745",
-                OwnPathPolicy::Served,
+                OwnNixStoreUse::Served,
             ),
-            ("127.0.0.1:1", "10.0.2.2:7745", OwnPathPolicy::Served),
-            ("172.17.0.2:1", "172.17.0.1:7745", OwnPathPolicy::Served),
-            ("172.17.0.2:1", "localhost:7745", OwnPathPolicy::Served),
+            ("127.0.0.1:1", "10.0.2.2:7745", OwnNixStoreUse::Served),
+            ("172.17.0.2:1", "172.17.0.1:7745", OwnNixStoreUse::Served),
+            ("172.17.0.2:1", "localhost:7745", OwnNixStoreUse::Served),
         ] {
             let client = Arc::new(ConnectedClient::new(
                 &address.parse::<SocketAddr>().unwrap(),

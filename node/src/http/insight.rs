@@ -15,7 +15,8 @@ use crate::api::GcReply;
 use crate::api::diagnosis::PathDiagnosis;
 use crate::api::failure::Failure;
 use crate::api::inspect::{
-    HourlyTraffic, Lifetimes, NodeSummary, OperationProgress, PathReport, RecentPush, SearchResults,
+    HourlyTraffic, LifetimesByPath, NodeSummary, OperationProgress, PathReport, RecentPush,
+    SearchResults,
 };
 use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
@@ -104,7 +105,7 @@ async fn lifetimes(
     server: AppState,
     caller: Extension<Caller>,
     name: Path<String>,
-) -> ApiResult<Lifetimes> {
+) -> ApiResult<LifetimesByPath> {
     let cache = server.cache(&name)?;
     blocking(move || lifetime::all_lifetimes(&server.services, &caller, &cache).map(Json)).await
 }

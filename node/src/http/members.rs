@@ -9,7 +9,9 @@ use axum::routing::{get, patch, post, put};
 use axum::{Json, Router};
 
 use crate::api::EmptyBody;
-use crate::api::admins::{BackupText, MemberRightsReply, RedeemReply, RefoundReply, RestoreReply};
+use crate::api::admins::{
+    BackupText, MemberRightsReply, ReplaceClusterReply, RestoreReply, TicketRedeemReply,
+};
 use crate::api::cluster::JoinRequest;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
@@ -46,7 +48,7 @@ async fn set_rights(
     Ok(Json(admins::set_rights(&cluster, &node, change).await?))
 }
 
-async fn redeem(server: AppState, request: Request) -> ApiResult<RedeemReply> {
+async fn redeem(server: AppState, request: Request) -> ApiResult<TicketRedeemReply> {
     let JoinRequest { ticket, .. } = server.read_json(request).await?;
     Ok(Json(tickets::redeem(&server.services, &ticket).await?))
 }
@@ -68,7 +70,7 @@ async fn restore(server: AppState, request: Request) -> ApiResult<RestoreReply> 
     joined(restoring.await).map(Json)
 }
 
-async fn refound(server: AppState, request: Request) -> ApiResult<RefoundReply> {
+async fn refound(server: AppState, request: Request) -> ApiResult<ReplaceClusterReply> {
     let request = server.read_json(request).await?;
     let refounding = spawn(async move { refound::refound(&server.services, request).await });
     joined(refounding.await).map(Json)

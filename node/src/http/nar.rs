@@ -5,7 +5,7 @@
 //!
 //! Before sending the status line, the node locates every chunk, checks that each pack exists and is long enough, and
 //! reads and verifies the first block. Corrupt chunks are refetched from the cluster, even mid-response
-//! ([`NarRepair`]). If no source has them, the connection is aborted without sending wrong bytes, and the NAR is a 404
+//! ([`MidResponseRepair`]). If no source has them, the connection is aborted without sending wrong bytes, and the NAR is a 404
 //! until pushed again. So corruption costs at most a truncated 200 for the requests in flight.
 //!
 //! A NAR that is not stored comes from a *source* (a member, the S3 bucket or an upstream): see [`crate::resolve`].
@@ -25,16 +25,16 @@ use hyper::{Method, Response, StatusCode};
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::download::spec::{DownloadSpec, NarEncoding};
-use crate::http::body::{Body, NarBody};
+use crate::http::body::{Body, NarBodyReader};
 use crate::http::client::{NixRequest, own_paths};
 use crate::http::condition::{RangeSelection, select_range};
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, client_has_etag, etag, object_response};
 use crate::http::recompress::recompressed_response;
 use crate::http::state::HttpServer;
-use crate::http::stored_nar::{NarRepair, StoredNarReader, read_stored};
+use crate::http::stored_nar::{MidResponseRepair, StoredNarReader, read_stored};
 use crate::metrics::Origin;
 use crate::resolve::{EarlyDownload, NarQuery, ResolvedNar};
 use crate::service::savings::TrackedFetch;
@@ -43,7 +43,7 @@ use crate::sys::task::blocking;
 
 #[derive(Clone, Copy)]
 pub(crate) struct NarTarget {
-    pub(crate) file: NarFile,
+    pub(crate) file: NarFileName,
     /// The store path named in the URL, if any.
     pub(crate) path: Option<StorePathHash>,
 }
@@ -69,7 +69,7 @@ pub(crate) async fn get(
 struct NarRequest<'a> {
     server: &'a Arc<HttpServer>,
     cache: &'a Arc<Cache>,
-    file: NarFile,
+    file: NarFileName,
     path: Option<StorePathHash>,
     head: &'a Parts,
 }
@@ -218,14 +218,19 @@ impl NarRequest<'_> {
         });
         Ok(first.await?.map(|(first, blocks, file_hash)| {
             // Only a cache that is shared with the cluster has other members from which to refetch corrupt chunks.
-            let repair = self.cache.settings.shared_as.map(|_| NarRepair {
+            let repair = self.cache.settings.shared_as.map(|_| MidResponseRepair {
                 query: NarQuery::frames(self.cache, nar_hash),
                 file_hash,
                 encoding,
                 end,
             });
             let reader = StoredNarReader::new(self.server, (blocks, Ok(Some(first))), repair);
-            Body::nar(self.server, NarBody::Store(reader), end - start, fetch)
+            Body::nar(
+                self.server,
+                NarBodyReader::Store(reader),
+                end - start,
+                fetch,
+            )
         }))
     }
 
@@ -261,7 +266,8 @@ impl NarRequest<'_> {
         match resolver.resolve_nar(&query, own, started, select).await? {
             ResolvedNar::Remote((response, ..), None) => Some(response),
             ResolvedNar::Remote((response, len, fetch), Some(reader)) => Some(
-                response.map(|_| Body::nar(self.server, NarBody::Download(reader), len, fetch)),
+                response
+                    .map(|_| Body::nar(self.server, NarBodyReader::Download(reader), len, fetch)),
             ),
             ResolvedNar::Busy => {
                 Some(Failure::new(ErrorKind::Busy, "too many downloads").into_text())
@@ -353,7 +359,7 @@ enum FileEncoding {
 fn find_served_file(
     store: &Store,
     cache: &Cache,
-    file: &NarFile,
+    file: &NarFileName,
     needs_body: bool,
 ) -> Result<Option<ServedFile>, StoreError> {
     let nar_hash = NarHash::from_bytes(file.hash);

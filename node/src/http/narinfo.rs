@@ -12,7 +12,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 
 use crate::caches::Cache;
-use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::narinfo_memory::NarinfoText;
 use crate::download::spec::DownloadSpec;
 use crate::http::body::Body;
@@ -23,7 +23,7 @@ use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::http::{SocketKind, check_request};
 use crate::metrics::{Origin, Route};
-use crate::resolve::OwnPathPolicy;
+use crate::resolve::OwnNixStoreUse;
 use crate::sys::clock::unix_now;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
@@ -114,7 +114,7 @@ async fn from_source(
     // `own` tells whether the paths in this machine's own Nix store are served to this client or hidden from it.
     let own = match own_paths(head) {
         // They are hidden from a client that may push, because `nix copy --to` skips a path whose narinfo it gets.
-        OwnPathPolicy::Served if may_push() => OwnPathPolicy::Hidden,
+        OwnNixStoreUse::Served if may_push() => OwnNixStoreUse::Hidden,
         own => own,
     };
     let resolver = &server.services.resolver;
@@ -139,7 +139,7 @@ async fn from_source(
         Some(file)
             if wants_zstd
                 && resolver
-                    .sides(cache, &path, OwnPathPolicy::Served)
+                    .sides(cache, &path, OwnNixStoreUse::Served)
                     .await
                     .is_none() =>
         {
@@ -194,7 +194,7 @@ fn zstd_narinfo(
     info: PathInfo,
     (file_hash, file_size): (FileHash, u64),
 ) -> NarInfo {
-    let file = NarFile::canonical(&info.nar_hash);
+    let file = NarFileName::canonical(&info.nar_hash);
     NarInfo {
         url: if server.services.resolver.needs_path_in_url(cache) {
             file.url_for(info.path.hash())
@@ -209,7 +209,7 @@ fn zstd_narinfo(
 }
 
 fn plain_narinfo(info: PathInfo) -> NarInfo {
-    let file = NarFile {
+    let file = NarFileName {
         hash: *info.nar_hash.as_bytes(),
         suffix: NarSuffix::Plain,
     };

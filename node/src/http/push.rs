@@ -24,8 +24,8 @@ use crate::api::wire::{
     CHUNK_PROOF_LEN, IDS_MAX, encode_bitmap, parse_commit, parse_ids, parse_proofs,
 };
 use crate::api::{
-    COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PrivateQuery,
-    PrivateReply, PushPlan, PushPlanReply, UsedPathsRequest,
+    COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PlanRequest,
+    PrivatePathsQuery, PrivatePathsReply, PushPlanReply, UsedPathsRequest,
 };
 use crate::auth::Caller;
 use crate::cluster::requests::countersign::reach_signer;
@@ -122,7 +122,7 @@ async fn plan(
     caller: Extension<Caller>,
     request: Request,
 ) -> ApiResult<PushPlanReply> {
-    let plan: PushPlan = server.read_json_within(request, body_max(&server)).await?;
+    let plan: PlanRequest = server.read_json_within(request, body_max(&server)).await?;
     check_count("plan", plan.paths.len())?;
     check_push_right(&server, &caller, &plan.cache)?;
     let cache = find_cache(&server.services, &plan.cache)?;
@@ -152,18 +152,18 @@ async fn query_private_paths(
     server: AppState,
     caller: Extension<Caller>,
     request: Request,
-) -> ApiResult<PrivateReply> {
-    let query: PrivateQuery = server.read_json_within(request, body_max(&server)).await?;
+) -> ApiResult<PrivatePathsReply> {
+    let query: PrivatePathsQuery = server.read_json_within(request, body_max(&server)).await?;
     check_count("query", query.paths.len())?;
     check_push_right(&server, &caller, &query.cache)?;
     let Extension(caller) = caller;
     let report_unknown = query.report_unknown;
     let report = find_private(&server.services, caller, query).await;
     if report_unknown {
-        return Ok(Json(PrivateReply::Report(report)));
+        return Ok(Json(PrivatePathsReply::Report(report)));
     }
     let paths = [report.private, report.unknown].concat();
-    Ok(Json(PrivateReply::Paths(paths)))
+    Ok(Json(PrivatePathsReply::Paths(paths)))
 }
 
 /// Lists the pushed paths that would still be lost with this machine, and whether the *servers* (members that keep all

@@ -14,9 +14,9 @@ use crate::api::failure::Failure;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// The kind and message of each recent refusal, by request target. Each weighs 1 against the limit [`REFUSALS_MAX`].
-pub(crate) struct RecentRefusals(Mutex<ExpiringMap<String, (ErrorKind, String)>>);
+pub(crate) struct FullDiskRefusals(Mutex<ExpiringMap<String, (ErrorKind, String)>>);
 
-impl RecentRefusals {
+impl FullDiskRefusals {
     pub(crate) fn new() -> Self {
         Self(Mutex::new(expiring_map(REMEMBERED_FOR, REFUSALS_MAX)))
     }

@@ -34,7 +34,7 @@ pub(crate) async fn serve<L: Listener<Addr: HasClientIp>>(
     connections_max: usize,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut connections = ConnectionPool::new(endpoint, connections_max);
+    let mut connections = ListenerConnections::new(endpoint, connections_max);
     let mut sweep = interval(sweep_period(&connections.timeouts));
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -56,7 +56,7 @@ fn sweep_period(timeouts: &ConnectionTimeouts) -> Duration {
 }
 
 /// The connections of one listener.
-struct ConnectionPool {
+struct ListenerConnections {
     local: Arc<LocalNode>,
     endpoint: ListenerHandler,
     max: usize,
@@ -68,7 +68,7 @@ struct ConnectionPool {
     graceful: GracefulShutdown,
 }
 
-impl ConnectionPool {
+impl ListenerConnections {
     fn new(endpoint: ListenerHandler, max: usize) -> Self {
         let config = &endpoint.server.local.config.http;
         let mut http = http1::Builder::new();

@@ -7,7 +7,7 @@ use attic_store::{BLOCK_LEN, Store, StoreError};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::http::host::AllowedHosts;
-use crate::http::refused::RecentRefusals;
+use crate::http::refused::FullDiskRefusals;
 use crate::local::LocalNode;
 use crate::metrics::Origin;
 use crate::service::Services;
@@ -21,7 +21,7 @@ pub(crate) struct HttpServer {
     pub(crate) uploads: Semaphore,
     /// One permit per narinfo upload, so that narinfos do not queue behind NARs.
     pub(crate) narinfo_uploads: Semaphore,
-    pub(crate) recent_refusals: RecentRefusals,
+    pub(crate) recent_refusals: FullDiskRefusals,
     /// One permit per NAR body that reads ahead of its socket.
     pub(crate) read_ahead: Arc<Semaphore>,
     /// The number of NAR responses that are being sent.
@@ -43,7 +43,7 @@ impl HttpServer {
             hosts: AllowedHosts(config.http.allowed_host_names()),
             uploads: Semaphore::new(config.push.uploads_max),
             narinfo_uploads: Semaphore::new(NARINFO_UPLOADS_MAX),
-            recent_refusals: RecentRefusals::new(),
+            recent_refusals: FullDiskRefusals::new(),
             read_ahead: Arc::new(Semaphore::new(READ_AHEAD_MAX)),
             nar_bodies: AtomicUsize::new(0),
             commits: Semaphore::new(config.store.threads),

@@ -22,14 +22,14 @@ pub(crate) struct StoredNarReader {
     /// The permit to read ahead. Permits are limited, so that hundreds of slow clients cannot buffer two blocks each.
     permit: Option<OwnedSemaphorePermit>,
     /// Repairs damage found while reading, at most once.
-    repair: Option<NarRepair>,
+    repair: Option<MidResponseRepair>,
 }
 
 impl StoredNarReader {
     pub(crate) fn new(
         server: &Arc<HttpServer>,
         first: BlockReadResult,
-        repair: Option<NarRepair>,
+        repair: Option<MidResponseRepair>,
     ) -> Self {
         server.nar_bodies.fetch_add(1, Ordering::Relaxed);
         Self {
@@ -84,7 +84,7 @@ impl Drop for StoredNarReader {
 ///
 /// Only damaged chunks are fetched. The client just sees a pause until the NAR is verified: its
 /// bytes are the same from every source.
-pub(crate) struct NarRepair {
+pub(crate) struct MidResponseRepair {
     pub(crate) query: NarQuery,
     /// The hash of the compressed file that is partly sent. A repaired NAR must have the same one.
     pub(crate) file_hash: FileHash,
@@ -93,7 +93,7 @@ pub(crate) struct NarRepair {
     pub(crate) end: u64,
 }
 
-impl NarRepair {
+impl MidResponseRepair {
     /// Refetches the NAR and reads the first block of the last `left` bytes. On failure, returns `reader` and `error`.
     pub(crate) async fn resume(
         self,

@@ -6,7 +6,7 @@
 use attic_store::{StorePath, StorePathHash};
 use data_encoding::HEXLOWER_PERMISSIVE;
 
-use crate::caches::nar_file::{NarFile, PATH_PARAMETER};
+use crate::caches::nar_file::{NarFileName, PATH_PARAMETER};
 use crate::service::caches::pinning::is_pin_name;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(crate) enum CacheObject {
     NarInfo(StorePathHash),
     /// `nar/<file>`, optionally with its store path: `?hash=<hash>`
     Nar {
-        file: NarFile,
+        file: NarFileName,
         path: Option<StorePathHash>,
     },
     /// `nar/<hash of a path>.nar`, the URL form of the original Attic server. Its clients cache it for a month.
@@ -93,7 +93,7 @@ impl CacheObject {
                 let hash = name.strip_suffix(".nar")?.parse();
                 hash.ok().map(Self::AtticNar)
             }
-            "nar" => NarFile::parse(name).map(|file| Self::Nar {
+            "nar" => NarFileName::parse(name).map(|file| Self::Nar {
                 file,
                 path: path_in_query(query),
             }),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     fn nar(file: &str, path: Option<StorePathHash>) -> CacheObject {
-        let file = NarFile::parse(file).unwrap();
+        let file = NarFileName::parse(file).unwrap();
         CacheObject::Nar { file, path }
     }
 

@@ -19,7 +19,7 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::nar_file::{NarFile, unknown_ending};
+use crate::caches::nar_file::{NarFileName, unknown_ending};
 use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
 use crate::download::spec::NarEncoding;
@@ -216,7 +216,7 @@ async fn put_narinfo(
 async fn put_nar(
     server: &Arc<HttpServer>,
     cache: Arc<Cache>,
-    file: NarFile,
+    file: NarFileName,
     head: &Parts,
     body: LimitedBody,
 ) -> Result<(), Failure> {

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 /// Signals the background search that some uploads may not be attached to their paths yet.
-pub(crate) struct AttachJobState {
+pub(crate) struct UnattachedUploadTracker {
     is_due: AtomicBool,
     pub(crate) added: Notify,
     /// When the last debug link arrived. Clients upload a link before its path.
@@ -24,7 +24,7 @@ pub(crate) struct AttachJobState {
     pub(crate) orphans: Mutex<BTreeSet<(u32, String)>>,
 }
 
-impl AttachJobState {
+impl UnattachedUploadTracker {
     /// Starts with a search due, because the node may have stopped before its last one.
     pub(crate) fn new() -> Self {
         Self {

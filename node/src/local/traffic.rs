@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::api::health::SubstitutionSavings;
-use crate::api::inspect::{HourlyTraffic, SentBytes};
+use crate::api::inspect::{HourlyTraffic, SentBytesByOrigin};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
 use crate::sys::file::{FileError, FileMode, read_file, replace_file};
@@ -20,7 +20,7 @@ pub(crate) struct TrafficTotals {
     /// When counting began, in seconds since 1970, like all times in this file.
     pub(crate) since: u64,
     /// Bytes sent to clients such as Nix, by where the node got them.
-    pub(crate) sent: SentBytes,
+    pub(crate) sent: SentBytesByOrigin,
     /// Bytes sent to other members of the cluster from this machine's `/nix/store`.
     pub(crate) served: u64,
     /// Bytes of chunks that were found in `/nix/store`, and so did not have to be uploaded or downloaded.
@@ -42,7 +42,7 @@ struct TrafficHistory {
     total: TrafficTotals,
     /// The bytes sent in each hour. The key is the number of hours since 1970.
     #[serde(default)]
-    hours: BTreeMap<u64, SentBytes>,
+    hours: BTreeMap<u64, SentBytesByOrigin>,
     /// The builds and downloads that Nix avoided on each day. The key is the number of days since 1970.
     #[serde(default)]
     days: BTreeMap<u64, SubstitutionSavings>,
@@ -52,14 +52,14 @@ struct TrafficHistory {
 }
 
 /// Adds this run's metrics to the totals `before_start`. `history` is current, and `saved` is what the file has.
-pub(crate) struct TrafficFile {
+pub(crate) struct TrafficRecorder {
     file: PathBuf,
     before_start: TrafficTotals,
     history: Mutex<TrafficHistory>,
     saved: Mutex<TrafficHistory>,
 }
 
-impl TrafficFile {
+impl TrafficRecorder {
     /// Reads the file. If it is missing or damaged, counting starts now.
     pub(super) fn open(file: PathBuf) -> Self {
         let mut empty = TrafficHistory::default();
@@ -82,7 +82,7 @@ impl TrafficFile {
         let seconds_saved = metrics.builds.saved.get().round() as u64;
         TrafficTotals {
             since: before.since,
-            sent: SentBytes {
+            sent: SentBytesByOrigin {
                 local: add(before.sent.local, sent(Origin::Local)),
                 peers: add(before.sent.peers, sent(Origin::Peer)),
                 nix_stores: add(before.sent.nix_stores, sent(Origin::NixStore)),
@@ -203,13 +203,13 @@ mod tests {
         for hour in 0..30 {
             let metrics = Metrics::new();
             metrics.sent(Origin::Peer).inc_by(hour);
-            let traffic = TrafficFile::open(file.clone());
+            let traffic = TrafficRecorder::open(file.clone());
             traffic.save(&metrics, START + hour * HOUR_SECONDS).unwrap();
         }
         let totals: TrafficTotals = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         assert_eq!(totals.sent.peers, 1000 + (0..30).sum::<u64>());
 
-        let traffic = TrafficFile::open(file);
+        let traffic = TrafficRecorder::open(file);
         assert_eq!(traffic.history.lock().hours.len(), 24);
         let day = traffic.last_day(&Metrics::new(), START + 31 * HOUR_SECONDS);
         let sent: Vec<u64> = day.iter().map(|hour| hour.sent.peers).collect();
@@ -223,7 +223,7 @@ mod tests {
         let first = unix_now();
         for day in 0..10 {
             let now = first + day * DAY_SECONDS;
-            let traffic = TrafficFile::open(file.clone());
+            let traffic = TrafficRecorder::open(file.clone());
             let fetch = SubstitutionSavings {
                 builds: 1,
                 build_seconds: day,
@@ -233,7 +233,7 @@ mod tests {
             traffic.save(&Metrics::new(), now).unwrap();
         }
         let now = first + 9 * DAY_SECONDS;
-        let week = TrafficFile::open(file).savings(now);
+        let week = TrafficRecorder::open(file).savings(now);
         assert_eq!((week.builds, week.build_seconds), (7, (3..10).sum()));
         assert_eq!(week.since, (now / DAY_SECONDS - 6) * DAY_SECONDS);
     }
@@ -242,7 +242,7 @@ mod tests {
     fn hours_that_pass_without_traffic_write_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("traffic.json");
-        let traffic = TrafficFile::open(file.clone());
+        let traffic = TrafficRecorder::open(file.clone());
         let metrics = Metrics::new();
         metrics.sent(Origin::Local).inc_by(5);
         assert_eq!(traffic.last_day(&metrics, START)[23].sent.local, 5);

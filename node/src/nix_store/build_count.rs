@@ -11,7 +11,7 @@ use crate::caches::CacheRegistry;
 use crate::nix_store::LocalNixStore;
 use crate::nix_store::push_policy::local_builds::is_packages_only;
 use crate::nix_store::scan::OfferedBuildTracker;
-use crate::nix_store::shared_builds::PolicyStateVersion;
+use crate::nix_store::shared_builds::BadInputsVersion;
 
 impl LocalNixStore {
     /// Evaluates builds for at most [`STEP_MAX`] and updates the count. Builds that are still pending do not count.
@@ -23,7 +23,7 @@ impl LocalNixStore {
         if let Some(cache) = self.builds_cache(caches)
             && let Some(id) = cache.settings.shared_as
         {
-            let inputs = PolicyStateVersion::new(&self.privacy.now(), id);
+            let inputs = BadInputsVersion::new(&self.privacy.now(), id);
             let version = Some((inputs, is_packages_only(&self.builds.queue)));
             // The results are void if a path may have become private or *quarantined* (removed as bad), or if the push
             // option `--packages-only`, which sends only builds from source code, has changed.

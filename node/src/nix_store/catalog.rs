@@ -221,7 +221,7 @@ impl ValidPathCatalog {
         self.session.lock().is_denied()
     }
 
-    pub(super) fn tidy_session(&self) {
+    pub(super) fn close_idle_session(&self) {
         self.session.lock().close_if_idle();
     }
 

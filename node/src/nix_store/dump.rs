@@ -110,7 +110,7 @@ fn walk(
             stopped.set(sink(bytes).is_break());
         }
     });
-    TreeWalk {
+    NarTreeWriter {
         writer,
         root,
         case_hack: nar_size.map_or(CaseHack::Off, |nar_size| CaseHack::Unknown { nar_size }),
@@ -123,7 +123,7 @@ fn walk(
     .run()
 }
 
-struct TreeWalk<'a, 'c, S> {
+struct NarTreeWriter<'a, 'c, S> {
     writer: NarWriter<S>,
     root: &'a Path,
     case_hack: CaseHack,
@@ -153,7 +153,7 @@ enum CaseHack {
     On,
 }
 
-impl<S: FnMut(&[u8])> TreeWalk<'_, '_, S> {
+impl<S: FnMut(&[u8])> NarTreeWriter<'_, '_, S> {
     fn run(mut self) -> Result<DumpSummary, DumpError> {
         self.write_node()?;
         while let Some(names) = self.open_dirs.last_mut() {

@@ -33,7 +33,7 @@ impl LocalNixStore {
             self.rebuild_inventory(&mut scan, caches);
         }
         self.count_offered_builds(&mut scan.build_count, caches);
-        self.catalog.tidy_session();
+        self.catalog.close_idle_session();
     }
 
     /// Runs the pause command, and records for the status whether the Nix daemon refuses this user (`shut_out`).

@@ -10,7 +10,7 @@ use attic_store::StorePathHash;
 use crate::caches::privacy::PrivacyVersion;
 use crate::nix_store::catalog::CatalogVersion;
 use crate::nix_store::rules::OfferRules;
-use crate::nix_store::shared_builds::PolicyStateVersion;
+use crate::nix_store::shared_builds::BadInputsVersion;
 
 #[derive(Default)]
 pub(super) struct ScanState {
@@ -25,7 +25,7 @@ pub(super) struct ScanState {
 #[derive(Default)]
 pub(super) struct OfferedBuildTracker {
     /// The results hold only for this state of the private and banned paths, and of the push option `--packages-only`.
-    pub(super) version: Option<(PolicyStateVersion, bool)>,
+    pub(super) version: Option<(BadInputsVersion, bool)>,
     pub(super) is_offered: BTreeMap<StorePathHash, bool>,
     pub(super) pending: BTreeSet<StorePathHash>,
 }

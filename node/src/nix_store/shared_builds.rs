@@ -22,26 +22,26 @@ use crate::nix_store::reader::NixStoreReader;
 pub(super) struct SharedBuildFilter {
     /// The directory of the push queue, which records whether pushes use `--packages-only`.
     pub(super) queue: PathBuf,
-    clean_builds: Mutex<CleanBuildCache>,
+    clean_builds: Mutex<SafeInputBuildCache>,
 }
 
 /// The builds that were found to have no bad input. They are cached, since one transfer takes several requests.
 #[derive(Default)]
-struct CleanBuildCache {
-    version: Option<PolicyStateVersion>,
+struct SafeInputBuildCache {
+    version: Option<BadInputsVersion>,
     /// Each build with the time of its registration, since Nix may build it again from other inputs.
     clean: BTreeSet<(StorePathHash, u64)>,
 }
 
 /// A value that changes whenever an input may have become private or quarantined.
 #[derive(PartialEq)]
-pub(super) struct PolicyStateVersion {
+pub(super) struct BadInputsVersion {
     cache: CacheId,
     privacy: PrivacyVersion,
     quarantine_times: Vec<u64>,
 }
 
-impl PolicyStateVersion {
+impl BadInputsVersion {
     pub(super) fn new(privacy: &PrivacySnapshot, cache: CacheId) -> Self {
         let cluster = privacy.cluster.as_ref();
         Self {
@@ -114,7 +114,7 @@ impl SharedBuildFilter {
         let Some(id) = cache.settings.shared_as else {
             return false;
         };
-        let version = PolicyStateVersion::new(privacy, id);
+        let version = BadInputsVersion::new(privacy, id);
         // Following the inputs is slow, and without private caches and quarantines none can be bad.
         if !privacy.has_private_caches() && version.quarantine_times.is_empty() {
             return false;

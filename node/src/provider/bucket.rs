@@ -12,7 +12,7 @@ use attic_p2p::wire::ChunkedNarId;
 use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
-use crate::bucket::chunks::BucketChunks;
+use crate::bucket::chunks::BucketChunkSource;
 use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::network::query::BucketServeRequest;
 use crate::cluster::requests::finder::PathFinder;
@@ -22,15 +22,15 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 
 /// Remembers the NARs in the bucket that members have requested, so that the chunk server may read them.
-pub(crate) struct BucketProvider {
+pub(crate) struct BucketNarOffers {
     bucket: Arc<SharedBucket>,
-    chunks: Arc<BucketChunks>,
+    chunks: Arc<BucketChunkSource>,
     finder: Arc<PathFinder>,
     provenance: Arc<NarProvenance>,
     offered: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
-impl BucketProvider {
+impl BucketNarOffers {
     pub(crate) fn new(
         bucket: Arc<SharedBucket>,
         exchange: &ChunkExchange,
@@ -38,7 +38,10 @@ impl BucketProvider {
         provenance: Arc<NarProvenance>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            chunks: Arc::new(BucketChunks::new(Arc::clone(&bucket), exchange.memory())),
+            chunks: Arc::new(BucketChunkSource::new(
+                Arc::clone(&bucket),
+                exchange.memory(),
+            )),
             bucket,
             finder,
             provenance,
@@ -63,7 +66,7 @@ impl BucketProvider {
     }
 
     /// Returns the reader for a NAR that is offered. Each use extends the offer.
-    pub(super) fn offered_source(&self, object: ChunkedNarId) -> Option<Arc<BucketChunks>> {
+    pub(super) fn offered_source(&self, object: ChunkedNarId) -> Option<Arc<BucketChunkSource>> {
         let now = Instant::now();
         let mut offered = self.offered.lock();
         offered.find(&object, now)?;

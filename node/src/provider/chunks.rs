@@ -32,7 +32,7 @@ use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::spec::DownloadKey;
 use crate::exchange::ChunkExchange;
-use crate::provider::bucket::BucketProvider;
+use crate::provider::bucket::BucketNarOffers;
 use crate::provider::chunks::reads::{
     OpenNar, ReadAheadCache, ServerTaskResult, decompress_chunk, look_up, run_on_thread,
 };
@@ -44,12 +44,12 @@ use crate::sys::task::{joined, spawn};
 mod reads;
 mod stream;
 
-/// The dependencies of a [`ChunkProvider`].
-pub(crate) struct ChunkProviderParts {
+/// The dependencies of a [`ChunkServerHandle`].
+pub(crate) struct ChunkServerParts {
     pub(crate) cluster: ClusterId,
     pub(crate) store: Store,
     pub(crate) downloads: Arc<Downloads>,
-    pub(crate) bucket: Option<Arc<BucketProvider>>,
+    pub(crate) bucket: Option<Arc<BucketNarOffers>>,
     /// The state that all transfers share: the upload rate limit, the traffic counters and the bans.
     pub(crate) exchange: ChunkExchange,
     pub(crate) permission: Arc<dyn PeerAccessControl>,
@@ -61,13 +61,13 @@ pub(crate) struct ChunkProviderParts {
 }
 
 /// The handle to the running chunk server. The node starts one when it enters its cluster.
-pub(crate) struct ChunkProvider {
+pub(crate) struct ChunkServerHandle {
     stats: watch::Receiver<ProviderStats>,
 }
 
-impl ChunkProvider {
+impl ChunkServerHandle {
     /// Starts the server, which ends with `tasks`.
-    pub(crate) fn start(tasks: &ClusterTasks, parts: ChunkProviderParts) -> Self {
+    pub(crate) fn start(tasks: &ClusterTasks, parts: ChunkServerParts) -> Self {
         let (inbox, incoming) = mpsc::channel(INBOX_MAX);
         let (report, stats) = watch::channel(ProviderStats::default());
         let server = ChunkServer {
@@ -103,7 +103,7 @@ struct PeerStream {
 }
 
 struct ChunkServer {
-    parts: ChunkProviderParts,
+    parts: ChunkServerParts,
     inbox: mpsc::Sender<StreamMessage>,
     report: watch::Sender<ProviderStats>,
     epoch: Instant,

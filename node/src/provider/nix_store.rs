@@ -29,8 +29,8 @@ use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
 use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
 use crate::nix_store::rules::OfferScope;
 use crate::provider::deltas::DeltaEncoder;
-use crate::provider::nix_store::compression::{LevelTuner, compress};
-use crate::provider::nix_store::narinfos::{NarinfoResponder, PathAccessKey, PathsRequest};
+use crate::provider::nix_store::compression::{ZstdLevelTuner, compress};
+use crate::provider::nix_store::narinfos::{NarinfoResponder, NarinfosRequest, PathAccessKey};
 use crate::sys::clock::until_next_second;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::{TaskSet, blocking};
@@ -80,7 +80,7 @@ pub(crate) struct NixStoreProvider {
     context: ClusterContext,
     exchange: ChunkExchange,
     narinfos: Arc<NarinfoResponder>,
-    level_tuners: Mutex<ExpiringMap<NodeId, LevelTuner>>,
+    level_tuners: Mutex<ExpiringMap<NodeId, ZstdLevelTuner>>,
     deltas: Arc<DeltaEncoder>,
 }
 
@@ -227,7 +227,7 @@ impl NixStoreProvider {
                 self.send_piece(from, request).await
             }
             StoreQuery::Paths { cache, hashes } => {
-                let reply = self.narinfos.reply(PathsRequest {
+                let reply = self.narinfos.reply(NarinfosRequest {
                     member: from,
                     cache,
                     hashes,
@@ -346,11 +346,11 @@ impl NixStoreProvider {
     fn compress_piece(&self, piece: PlainPiece, requested_at: Instant) -> StoreReply {
         let is_slow = self.exchange.is_slow(&piece.member);
         let first = if is_slow {
-            LevelTuner::for_slow_link(requested_at)
+            ZstdLevelTuner::for_slow_link(requested_at)
         } else {
-            LevelTuner::new(requested_at)
+            ZstdLevelTuner::new(requested_at)
         };
-        let current_tuner = |level_tuners: &ExpiringMap<NodeId, LevelTuner>| {
+        let current_tuner = |level_tuners: &ExpiringMap<NodeId, ZstdLevelTuner>| {
             let known = level_tuners.find(&piece.member, Instant::now());
             known.copied().unwrap_or(first)
         };

@@ -50,8 +50,8 @@ use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::member;
 use crate::jobs::state::{JobContext, JobsCluster};
 use crate::local::LocalNode;
-use crate::provider::bucket::BucketProvider;
-use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
+use crate::provider::bucket::BucketNarOffers;
+use crate::provider::chunks::{ChunkServerHandle, ChunkServerParts};
 use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::{NixStoreProvider, OfferAnnouncer};
 use crate::provider::upstream::UpstreamProvider;
@@ -111,8 +111,8 @@ pub(crate) struct Cluster {
 
 /// The parts that serve NARs to other members, one for each kind of source.
 pub(crate) struct PeerProviders {
-    chunks: ChunkProvider,
-    pub(crate) bucket: Option<Arc<BucketProvider>>,
+    chunks: ChunkServerHandle,
+    pub(crate) bucket: Option<Arc<BucketNarOffers>>,
     pub(crate) nix_store: Arc<NixStoreProvider>,
     pub(crate) upstream: UpstreamProvider,
 }
@@ -156,13 +156,13 @@ impl Cluster {
         let deltas = DeltaEncoder::new(Arc::new(context.clone()));
         let bucket_provider = bucket.clone().map(|bucket| {
             let finder = Arc::clone(&paths.finder);
-            BucketProvider::new(bucket, &exchange, finder, Arc::clone(&paths.provenance))
+            BucketNarOffers::new(bucket, &exchange, finder, Arc::clone(&paths.provenance))
         });
         let providers = PeerProviders {
             bucket: bucket_provider.clone(),
-            chunks: ChunkProvider::start(
+            chunks: ChunkServerHandle::start(
                 &tasks,
-                ChunkProviderParts {
+                ChunkServerParts {
                     cluster: id,
                     store: local.store.clone(),
                     downloads: Arc::clone(&resolver.downloads),

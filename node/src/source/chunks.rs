@@ -18,7 +18,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::bucket::SharedBucket;
-use crate::bucket::chunks::BucketChunks;
+use crate::bucket::chunks::BucketChunkSource;
 use crate::download::remote::NarTransfer;
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::exchange::ChunkExchange;
@@ -52,7 +52,8 @@ impl ChunkFetcher {
         holders: Arc<dyn HolderLookup>,
     ) -> (Arc<Self>, mpsc::Receiver<provider::ProviderEvent>) {
         let (progress, receiver) = mpsc::channel(PROGRESS_MAX);
-        let bucket = bucket.map(|bucket| Arc::new(BucketChunks::new(bucket, exchange.memory())));
+        let bucket =
+            bucket.map(|bucket| Arc::new(BucketChunkSource::new(bucket, exchange.memory())));
         let context = ChunkTransferContext {
             exchange,
             bucket,

@@ -15,7 +15,7 @@ use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::countersign::with_newest_signature;
 use crate::cluster::requests::finder::PathFinder;
 use crate::download::Downloads;
-use crate::download::publish::{PathPublication, PublicationKind};
+use crate::download::publish::{PathToPublish, PublicationKind};
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadPurpose, DownloadSpec};
 use crate::exchange::announced::AnnouncedNar;
@@ -133,14 +133,14 @@ impl RemoteNar for ClusterNar {
     }
 
     /// Describes how the stored NAR enters its cache as a copy, and records that the cache is entitled to its bytes.
-    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
         let Self { paths, record, .. } = self;
         let object = AnnouncedNar::of(record).object();
         paths.provenance.mark_supplied(object);
         Box::pin(async move {
             // The cache's keys may have changed since the download began.
             let cache = paths.context.local.caches.find_shared(&record.cache)?;
-            Some(PathPublication {
+            Some(PathToPublish {
                 info: with_newest_signature(&paths.context, &cache, record).await,
                 cache: Arc::clone(&cache),
                 kind: PublicationKind::Replica {

@@ -34,7 +34,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_access::{is_barred_from_stores, store_audience};
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::cluster::tasks::ClusterTasks;
-use crate::download::publish::{PathPublication, PublicationKind};
+use crate::download::publish::{PathToPublish, PublicationKind};
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, NarEncoding, WithheldBytes};
 use crate::exchange::ChunkExchange;
@@ -394,13 +394,13 @@ impl RemoteNar for NixStoreNar {
 
     /// Describes how a kept NAR enters the cache. Returns `None` if the path must not be taken from Nix stores, such as
     /// after a quarantine (its removal as bad).
-    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
         let view = self.view.clone();
         let id = self.id;
         let hash = *self.info.path.hash();
         Box::pin(async move {
             let is_barred = blocking(move || is_barred_from_stores(&view, id, &hash)).await;
-            (!is_barred).then(|| PathPublication {
+            (!is_barred).then(|| PathToPublish {
                 cache: Arc::clone(&self.cache),
                 info: self.info.clone(),
                 kind: PublicationKind::New(self.local.publisher.clone(), PathArrival::Offered),

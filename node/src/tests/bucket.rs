@@ -30,7 +30,7 @@ use crate::download::error::DownloadError;
 use crate::download::spec::DownloadPurpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
-use crate::resolve::OwnPathPolicy;
+use crate::resolve::OwnNixStoreUse;
 use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
 use crate::source::RemotePath;
@@ -337,7 +337,7 @@ async fn find(member: &TestMember, path: StorePathHash) -> Option<RemotePath> {
     let resolver = &member.services.resolver;
     let cache = member.cache("main");
     resolver
-        .resolve_path(&cache, path, OwnPathPolicy::Hidden)
+        .resolve_path(&cache, path, OwnNixStoreUse::Hidden)
         .await
 }
 

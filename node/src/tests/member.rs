@@ -17,8 +17,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::Caller;
-use crate::caches::nar_file::NarFile;
-use crate::caches::publish::{PathArrival, PathTimes};
+use crate::caches::nar_file::NarFileName;
+use crate::caches::publish::{PathArrival, PushAndUseTimes};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
 use crate::cluster::network::path_version::PathVersion;
@@ -211,7 +211,7 @@ impl TestMember {
     pub(super) async fn get_nar(&self, cache: &str, announced: &AnnouncedNar) -> Response<Body> {
         let server = HttpServer::new(&self.services);
         let head = Request::new(()).into_parts().0;
-        let file = NarFile::canonical(&announced.nar);
+        let file = NarFileName::canonical(&announced.nar);
         let path = None;
         let target = nar::NarTarget { file, path };
         nar::get(&server, self.cache(cache), target, &head).await
@@ -231,7 +231,7 @@ impl TestMember {
                         cache,
                         record.info,
                         (
-                            PathTimes {
+                            PushAndUseTimes {
                                 pushed_at: 0,
                                 used_at: unix_now()
                             },

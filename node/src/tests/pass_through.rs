@@ -12,11 +12,11 @@ use hyper::{Request, Response, StatusCode};
 use tokio::task::unconstrained;
 use tokio::time::{sleep, timeout};
 
-use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::download::active::Download;
 use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
-use crate::download::publish::PathPublication;
+use crate::download::publish::PathToPublish;
 use crate::download::reader::DownloadReader;
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadSpec, NarEncoding};
@@ -127,9 +127,9 @@ impl TestMember {
         suffix: NarSuffix,
         range: &str,
     ) -> Response<Body> {
-        let file = NarFile {
+        let file = NarFileName {
             suffix,
-            ..NarFile::canonical(&announced.nar)
+            ..NarFileName::canonical(&announced.nar)
         };
         let head = Request::get("/").header(RANGE, range).body(()).unwrap();
         let cache = self.cache("main");
@@ -235,7 +235,7 @@ impl RemoteNar for StalledNar {
         Box::new(Self(self.0))
     }
 
-    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
         Box::pin(async { None })
     }
 }

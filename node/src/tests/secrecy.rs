@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::caches::nar_file::NarFile;
+use crate::caches::nar_file::NarFileName;
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
@@ -205,7 +205,7 @@ fn routes(member: &TestMember) -> BTreeSet<String> {
 /// Every method on every route and object, naming the private data in every way that fits.
 fn calls(member: &TestMember, secret: &PrivateFixture, session: &str) -> BTreeSet<ProbeRequest> {
     let hash = secret.path;
-    let file = NarFile::canonical(&secret.nar.nar);
+    let file = NarFileName::canonical(&secret.nar.nar);
     let objects = [
         "nix-cache-info".to_owned(),
         "attic-cache-info".to_owned(),

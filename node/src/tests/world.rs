@@ -42,7 +42,7 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::uploads::UploadRateLimiter;
 use crate::local::delta_base::{BaseError, DeltaBase};
 use crate::metrics::Origin;
-use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
+use crate::provider::chunks::{ChunkServerHandle, ChunkServerParts};
 use crate::provider::deltas::DeltaEncoder;
 use crate::service::cluster::Cluster;
 use crate::source::chunks::ChunkFetcher;
@@ -60,7 +60,7 @@ pub(super) struct TestPeer {
     pub(super) fetcher: TestFetcher,
     pub(super) holders: Arc<ListedHolders>,
     pub(super) access: Arc<AccessSwitch>,
-    provider: ChunkProvider,
+    provider: ChunkServerHandle,
     _server: ClusterTasks,
     _tasks: JoinSet<()>,
     _dir: TempDir,
@@ -113,9 +113,9 @@ impl TestPeer {
             ServingMode::Honestly | ServingMode::Slowly(_) => inbox.streams,
         };
         let server = ClusterTasks::default();
-        let provider = ChunkProvider::start(
+        let provider = ChunkServerHandle::start(
             &server,
-            ChunkProviderParts {
+            ChunkServerParts {
                 cluster: CLUSTER,
                 bucket: None,
                 store: store.clone(),

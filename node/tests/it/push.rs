@@ -5,7 +5,7 @@ use attic_node_core::api::wire::{
 };
 use attic_node_core::api::{
     ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest, GcReply, PLAN_PATHS_MAX,
-    PlanPath, PushPlan, PushPlanReply, SessionGrant,
+    PlanPath, PlanRequest, PushPlanReply, SessionGrant,
 };
 use attic_node_core::testing::TestResponse;
 use attic_store::chunker::{Chunker, ChunkerParams};
@@ -139,13 +139,13 @@ fn body_of(paths: &[PathCommit], listed: usize) -> Vec<u8> {
     encode_commit(&CommitRequest { paths }, &ids).unwrap()
 }
 
-pub(crate) fn plan_of(cache: &str, samples: &[&SamplePath]) -> PushPlan {
+pub(crate) fn plan_of(cache: &str, samples: &[&SamplePath]) -> PlanRequest {
     let paths = samples.iter().map(|sample| PlanPath {
         hash: sample.hash(),
         nar_hash: sample.nar_hash(),
         nar_size: None,
     });
-    PushPlan::new(cache.parse().unwrap(), paths.collect())
+    PlanRequest::new(cache.parse().unwrap(), paths.collect())
 }
 
 async fn plan(node: &TestNode, cache: &str, samples: &[&SamplePath]) -> PushPlanReply {
@@ -309,7 +309,7 @@ async fn large_closures_and_chunk_lists_travel_in_parts() {
         .collect();
     let mut opened: Option<SessionGrant> = None;
     for part in paths.chunks(PLAN_PATHS_MAX) {
-        let mut plan = PushPlan::new("main".parse().unwrap(), part.to_vec());
+        let mut plan = PlanRequest::new("main".parse().unwrap(), part.to_vec());
         plan.session = opened.as_ref().map(|grant| grant.id.clone());
         let reply: PushPlanReply = node.post("push", &plan).await;
         assert_eq!(reply.missing.len(), part.len());
@@ -732,6 +732,6 @@ async fn the_plan_carries_the_policy() {
     node.configure(&patch).await;
     let session = plan(&node, "main", &[&sample]).await;
     assert!(session.cache_everything && session.skip_signed_by.is_empty());
-    let unknown = PushPlan::new("absent".parse().unwrap(), Vec::new());
+    let unknown = PlanRequest::new("absent".parse().unwrap(), Vec::new());
     node.call(Method::POST, "push", &unknown).await.expect(404);
 }

@@ -1,6 +1,6 @@
 //! Tests that `ls`, `doctor` and `rm` report why and until when a path is kept, and that inspecting changes nothing.
 
-use attic_node_core::api::inspect::{Lifetimes, PathStorageDetails};
+use attic_node_core::api::inspect::{LifetimesByPath, PathStorageDetails};
 use serde_json::Value;
 use testnet::cluster::ProcessCluster;
 use testnet::nix::NixClient;
@@ -47,7 +47,7 @@ fn the_figures_of_a_listing_are_those_of_each_path() {
         if is_pinned {
             cluster[0].run_ok(&["pin", "add", "main", "release", &app]);
         }
-        let all: Lifetimes = cluster[0].api_get("caches/main/lifetimes");
+        let all: LifetimesByPath = cluster[0].api_get("caches/main/lifetimes");
         assert_eq!(all.len(), 2);
         for (path, count) in [(&library, 1), (&app, u64::from(is_pinned))] {
             let one: PathStorageDetails =

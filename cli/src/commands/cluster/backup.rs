@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use attic_node_core::api::admins::{BackupText, RefoundRequest};
-use attic_node_core::api::cluster::RebuildRequest;
+use attic_node_core::api::admins::{BackupText, ReplaceClusterRequest};
+use attic_node_core::api::cluster::RestoreFromBucketRequest;
 use attic_node_core::pasted;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
@@ -49,7 +49,7 @@ pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
 }
 
 /// Reads a backup, and the request that would rebuild its cluster.
-pub(super) fn read(file: &Path) -> Result<(BackupText, RebuildRequest)> {
+pub(super) fn read(file: &Path) -> Result<(BackupText, RestoreFromBucketRequest)> {
     let backup = BackupText {
         backup: pasted::read(file).map_err(CliError::file("read", file))?,
     };
@@ -100,7 +100,7 @@ pub(super) async fn refound(
         "Leave cluster \"{name}\", and found a new one with its paths under new keys? Every other machine must join again."
     );
     ui.confirm(confirm, question)?;
-    let moving = client.refound(RefoundRequest { force });
+    let moving = client.refound(ReplaceClusterRequest { force });
     let waiting = ui.wait("Fetching all paths");
     let reply = waiting.follow(moving, || client.progress()).await?;
     if args.json {

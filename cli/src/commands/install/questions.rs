@@ -3,7 +3,7 @@
 
 use attic_node_core::api::sharing::OwnStoreStatus;
 use attic_node_core::data_dir::DataDir;
-use attic_node_core::nix_store::saved_offer;
+use attic_node_core::nix_store::saved_sharing_status;
 
 use crate::args::setup::InstallArgs;
 use crate::args::share::ShareConsentArgs;
@@ -44,7 +44,7 @@ async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<OwnSt
     {
         status.offer
     } else {
-        saved_offer(&DataDir::new(data_dir()), &config)
+        saved_sharing_status(&DataDir::new(data_dir()), &config)
     };
     let cache = &config.local_builds_cache;
     let can_sign = may_write(service, ticket, cache).await && !is_keyless(service, ticket).await;

@@ -1,7 +1,7 @@
 //! Prints the paths that `ls` lists: as names, as JSON, or in columns. *Holders* are the members that store a path.
 
 use attic_node_core::api::PathView;
-use attic_node_core::api::inspect::{LifetimeSummary, Lifetimes, PathExpiry};
+use attic_node_core::api::inspect::{LifetimeSummary, LifetimesByPath, PathExpiry};
 use attic_store::store_path::{StoreDir, StorePath};
 use serde::Serialize;
 
@@ -15,7 +15,7 @@ use crate::ui::{Ui, unix_now};
 pub(super) struct ListingPrinter<'a> {
     pub(super) ui: &'a Ui,
     /// The reference count, last use and expiry of each path. Newer paths have no entry, and an old node reports none.
-    pub(super) lifetimes: Lifetimes,
+    pub(super) lifetimes: LifetimesByPath,
     format: ListingFormat,
     lists_cluster: bool,
     store_dir: StoreDir,
@@ -54,7 +54,7 @@ impl<'a> ListingPrinter<'a> {
         };
         ListingPrinter {
             ui,
-            lifetimes: Lifetimes::new(),
+            lifetimes: LifetimesByPath::new(),
             format,
             lists_cluster: args.cluster,
             store_dir,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::bucket::{DURABLE_PATHS_MAX, DurableRequest};
+use attic_node_core::api::bucket::{AwaitUploadRequest, DURABLE_PATHS_MAX};
 use attic_store::{StoreDir, StorePath, StorePathHash};
 use tokio::time::sleep;
 
@@ -21,7 +21,7 @@ pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
     match args.wait {
         Some(PushWaitCondition::Copied) => copies::check(client, &args.cache).await?,
         Some(PushWaitCondition::Durable) => {
-            let nothing = DurableRequest {
+            let nothing = AwaitUploadRequest {
                 cache: args.cache.clone(),
                 paths: Vec::new(),
                 timeout_seconds: 0,
@@ -109,7 +109,7 @@ async fn wait_until_durable(
     while !left.is_empty() {
         let rest = deadline.saturating_duration_since(Instant::now());
         let seconds = rest.as_secs().min(WAIT_SECONDS);
-        let request = DurableRequest {
+        let request = AwaitUploadRequest {
             cache: args.cache.clone(),
             paths: left.keys().take(DURABLE_PATHS_MAX).copied().collect(),
             timeout_seconds: seconds,

@@ -11,7 +11,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::NetworkHandle;
 use parking_lot::Mutex;
 
-use crate::caches::audience::{Audience, PrivateCache, UnknownCause};
+use crate::caches::audience::{Audience, PrivateCacheId, UnknownAudienceCause};
 use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::local::LocalNode;
@@ -144,16 +144,16 @@ impl ClusterContext {
                 nodes.retain(|node| caches.iter().any(|cache| self.may_read(*node, cache)));
             }
             // The path may be in a private cache whose records this node cannot read yet.
-            Audience::Unknown(UnknownCause::MissingReadKey | UnknownCause::LogsNotRead) => {
-                self.retain_trusted(&mut nodes)
-            }
-            Audience::Unknown(UnknownCause::StoreUnreadable) => nodes.clear(),
+            Audience::Unknown(
+                UnknownAudienceCause::MissingReadKey | UnknownAudienceCause::LogsNotRead,
+            ) => self.retain_trusted(&mut nodes),
+            Audience::Unknown(UnknownAudienceCause::StoreUnreadable) => nodes.clear(),
         }
         nodes
     }
 
     /// Returns whether a member may read a private cache, even a destroyed one. A cache without an id is not shared.
-    pub(crate) fn may_read(&self, node: NodeId, cache: &PrivateCache) -> bool {
+    pub(crate) fn may_read(&self, node: NodeId, cache: &PrivateCacheId) -> bool {
         let directory = self.view.directory();
         let scopes = directory.scopes(node);
         cache.id.is_some() && scopes.is_some_and(|scopes| scopes.may_decrypt(&cache.name))

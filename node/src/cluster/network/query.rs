@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::token::TokenText;
 use crate::bucket::damage::PACKS_MAX;
-use crate::caches::audience::PrivateCache;
+use crate::caches::audience::PrivateCacheId;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::path_version::PathVersion;
 use crate::exchange::speed_test_queue::SpeedTestPosition;
@@ -197,9 +197,9 @@ pub(crate) enum PeerReply {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PrivateMatches {
     /// The requested paths that one of these caches has or had.
-    pub(crate) paths: Vec<(StorePathHash, PrivateCache)>,
+    pub(crate) paths: Vec<(StorePathHash, PrivateCacheId)>,
     /// The public keys that these caches have or had.
-    pub(crate) keys: Vec<(PrivateCache, PublicKey)>,
+    pub(crate) keys: Vec<(PrivateCacheId, PublicKey)>,
 }
 
 /// A key or a ticket as text, which `Debug` does not show.
@@ -529,7 +529,7 @@ mod tests {
         reply(PeerReply::PushedRecently(vec![hash]), &format!("0a01{two}"));
         reply(PeerReply::Damaged, "0b");
         reply(PeerReply::FindPrivate(None), "1400");
-        let private = PrivateCache {
+        let private = PrivateCacheId {
             name: "ci".parse().unwrap(),
             id: Some(cache),
         };

@@ -46,7 +46,7 @@ mod publishing;
 mod removal;
 mod stored_nars;
 
-/// Writes this node's path records. Caches call it for each push through `ClusterLink`, the `PathPlanner` calls it to
+/// Writes this node's path records. Caches call it for each push through `ClusterPublishing`, the `PathPlanner` calls it to
 /// repeat or delete paths, and `jobs/member/announce.rs` retries what is left in the outbox.
 ///
 /// A pushed path is in the outbox until the log has its record. The methods block, so call them on the blocking pool.

@@ -77,7 +77,7 @@ impl ClusterContext {
         let mut matches = PrivateMatches::default();
         for hash in hashes {
             // `stored_in` lists the private caches that ever had the path. With an `unknown_cause`, it may miss some.
-            let known = snapshot.unsigned_inputs(hash);
+            let known = snapshot.hash_only_inputs(hash);
             if known.unknown_cause.is_some() {
                 return None;
             }

@@ -263,7 +263,7 @@ pub(crate) fn retire_local_keys(
     // A crash may have interrupted the rotation, and left paths that the current key has not signed yet.
     local.publisher.sign_all(cache)?;
     let now = unix_now();
-    let cache = local.caches.end_keys(&cache.name, keys, now)?;
+    let cache = local.caches.schedule_retirement(&cache.name, keys, now)?;
     // The signatures are dropped first, so that no path has them when clients see that the keys are gone.
     local.publisher.drop_signatures(&cache, keys)?;
     let (cache, _) = local.caches.retire_keys(&cache.name, now)?;

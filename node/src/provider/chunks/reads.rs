@@ -16,7 +16,7 @@ use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use crate::bucket::chunks::BucketChunks;
+use crate::bucket::chunks::BucketChunkSource;
 use crate::download::active::Download;
 use crate::download::block::decode_frame;
 use crate::sys::log::chain;
@@ -33,7 +33,7 @@ pub(super) struct OpenNar {
 enum NarLocation {
     Store(Arc<NarReader>),
     Download(Arc<Download>),
-    Bucket(Arc<BucketChunks>),
+    Bucket(Arc<BucketChunkSource>),
 }
 
 /// The result of a lookup, a read or a delta encoding that the chunk server has spawned.
@@ -92,7 +92,7 @@ pub(super) async fn run_on_thread<T: Send + 'static>(
 impl OpenNar {
     /// Opens a NAR in the bucket. Returns `None` if the manifest is missing there, or the request fails.
     pub(super) async fn from_bucket(
-        bucket: Arc<BucketChunks>,
+        bucket: Arc<BucketChunkSource>,
         object: ChunkedNarId,
         known: Option<Self>,
     ) -> Option<Self> {

@@ -12,7 +12,7 @@ use zstd::bulk::Compressor;
 /// The *load* is the share of the time in which one of the member's pieces is being prepared or waits for a processor.
 /// Under a high load the link waits for the processor, and under a low load the processor waits for the link.
 #[derive(Clone, Copy)]
-pub(super) struct LevelTuner {
+pub(super) struct ZstdLevelTuner {
     /// An index into [`LEVELS`].
     step: usize,
     /// The start of the current sample of the load. `busy_time` and `pieces` count from then.
@@ -22,7 +22,7 @@ pub(super) struct LevelTuner {
     prepared_at: Instant,
 }
 
-impl LevelTuner {
+impl ZstdLevelTuner {
     pub(super) fn new(now: Instant) -> Self {
         Self::at_step(0, now)
     }
@@ -99,7 +99,12 @@ mod tests {
     use super::*;
 
     /// Returns the level after 200 pieces. Each takes the link `link_ms`, and at level 1 the processor `work_ms`.
-    fn level_after(tuner: &mut LevelTuner, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
+    fn level_after(
+        tuner: &mut ZstdLevelTuner,
+        now: &mut Instant,
+        link_ms: f64,
+        work_ms: f64,
+    ) -> i32 {
         for _ in 0..200 {
             let work = Duration::from_secs_f64(work_ms * LEVELS[tuner.step].1 / 1e3);
             tuner.record_piece(*now, *now + work);
@@ -111,7 +116,7 @@ mod tests {
     #[test]
     fn a_slow_link_gets_a_high_level_and_a_fast_one_a_low_level() {
         let mut now = Instant::now();
-        let mut tuner = LevelTuner::new(now);
+        let mut tuner = ZstdLevelTuner::new(now);
         assert_eq!(level_after(&mut tuner, &mut now, 70.0, 2.6), 6);
         assert_eq!(level_after(&mut tuner, &mut now, 10.0, 2.6), 3);
         assert_eq!(level_after(&mut tuner, &mut now, 1.0, 2.6), 1);
@@ -120,14 +125,14 @@ mod tests {
     #[test]
     fn a_busy_sharer_does_not_compress_harder() {
         let mut now = Instant::now();
-        let mut tuner = LevelTuner::new(now);
+        let mut tuner = ZstdLevelTuner::new(now);
         assert_eq!(level_after(&mut tuner, &mut now, 1.5, 60.0), 1);
     }
 
     #[test]
     fn bursts_with_time_between_them_do_not_lower_the_level() {
         let mut now = Instant::now();
-        let mut tuner = LevelTuner::at_step(1, now);
+        let mut tuner = ZstdLevelTuner::at_step(1, now);
         for _ in 0..20 {
             for position in 1..=16 {
                 tuner.record_piece(now, now + Duration::from_millis(3) * position);
@@ -140,7 +145,7 @@ mod tests {
     #[test]
     fn a_pause_does_not_count_as_a_slow_link() {
         let mut now = Instant::now();
-        let mut tuner = LevelTuner::at_step(0, now);
+        let mut tuner = ZstdLevelTuner::at_step(0, now);
         for _ in 0..50 {
             tuner.record_piece(now, now + Duration::from_millis(2));
             now += Duration::from_secs(60);

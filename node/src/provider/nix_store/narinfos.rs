@@ -24,13 +24,13 @@ pub(super) struct NarinfoResponder {
     /// The narinfos that were sent lately. `add_references` skips them, so only an explicit request gets them again.
     sent: Mutex<ExpiringMap<PathAccessKey, ()>>,
     /// The replies that are being prepared. In this map and in `sent`, each entry is inserted with a weight of 1.
-    pending: Mutex<ExpiringMap<PathsRequest, Shared<BoxFuture<'static, StoreReply>>>>,
+    pending: Mutex<ExpiringMap<NarinfosRequest, Shared<BoxFuture<'static, StoreReply>>>>,
 }
 
 pub(super) type PathAccessKey = (NodeId, CacheId, StorePathHash);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct PathsRequest {
+pub(super) struct NarinfosRequest {
     pub(super) member: NodeId,
     pub(super) cache: CacheId,
     pub(super) hashes: Vec<StorePathHash>,
@@ -55,7 +55,7 @@ impl NarinfoResponder {
     }
 
     /// Replies with the narinfos. If the future is dropped, the work continues and a repeated request joins it.
-    pub(super) async fn reply(self: &Arc<Self>, request: PathsRequest) -> StoreReply {
+    pub(super) async fn reply(self: &Arc<Self>, request: NarinfosRequest) -> StoreReply {
         let now = Instant::now();
         let running = self.pending.lock().find(&request, now).cloned();
         let work = running.unwrap_or_else(|| {
@@ -71,7 +71,7 @@ impl NarinfoResponder {
     }
 
     /// Reads and encodes the requested narinfos, and some of their references. This blocks the thread.
-    fn read(&self, request: &PathsRequest) -> StoreReply {
+    fn read(&self, request: &NarinfosRequest) -> StoreReply {
         let mut paths = self.find_all_allowed(request.member, request.cache, &request.hashes);
         self.add_references(request, &mut paths);
         let now = Instant::now();
@@ -85,8 +85,8 @@ impl NarinfoResponder {
 
     /// Adds the references that Nix will request next, breadth first. Each is checked as if it had been requested, and
     /// the references of a withheld path are not followed. This blocks the thread.
-    fn add_references(&self, request: &PathsRequest, paths: &mut Vec<Arc<PathInfo>>) {
-        let PathsRequest { member, cache, .. } = *request;
+    fn add_references(&self, request: &NarinfosRequest, paths: &mut Vec<Arc<PathInfo>>) {
+        let NarinfosRequest { member, cache, .. } = *request;
         let now = Instant::now();
         let was_sent = |hash| self.sent.lock().find(&(member, cache, hash), now).is_some();
         let mut seen: HashSet<_> = request.hashes.iter().copied().collect();

@@ -16,7 +16,7 @@ use attic_store::record::Pin;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
-use crate::api::inspect::{LifetimeSummary, Lifetimes, PathExpiry, PathLifetime};
+use crate::api::inspect::{LifetimeSummary, LifetimesByPath, PathExpiry, PathKeepReasons};
 use crate::auth::Caller;
 use crate::caches::{Cache, SharedCache};
 use crate::jobs::gc::retention::expires_at;
@@ -30,7 +30,7 @@ pub(super) fn path_lifetime(
     caller: &Caller,
     cache: &Cache,
     path: &StorePath,
-) -> Result<PathLifetime, Failure> {
+) -> Result<PathKeepReasons, Failure> {
     let period = retention_period(&services.local, cache);
     let inherits_uses = period.is_some() && cache.settings.scope() == RetentionScope::Closure;
     let mut pins = services.pins(cache, None)?;
@@ -69,7 +69,7 @@ pub(super) fn path_lifetime(
     let reference_count = (referrers.len() + pins.len()) as u64;
     referrers.sort_unstable_by(|a, b| (a.name(), a).cmp(&(b.name(), b)));
     referrers.truncate(REFERRERS_LISTED_MAX);
-    Ok(PathLifetime {
+    Ok(PathKeepReasons {
         reference_count,
         referrers,
         pins,
@@ -84,11 +84,11 @@ pub(crate) fn all_lifetimes(
     services: &Services,
     caller: &Caller,
     cache: &Cache,
-) -> Result<Lifetimes, Failure> {
+) -> Result<LifetimesByPath, Failure> {
     let period = retention_period(&services.local, cache);
     let pins = services.pins(cache, None)?;
     let pinned = pins.iter().map(|pin| *pin.path.hash());
-    let mut lifetimes = Lifetimes::new();
+    let mut lifetimes = LifetimesByPath::new();
     for (hash, summary) in all_uses(services, cache)?.summaries(cache.settings.scope(), pinned) {
         let expiry = match (summary.protected_at, period) {
             (None, _) => PathExpiry::Pinned,

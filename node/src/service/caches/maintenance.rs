@@ -9,7 +9,7 @@ use futures::{StreamExt, stream};
 
 use crate::api::ErrorKind;
 use crate::api::bucket::{
-    BucketGcReply, BucketGcRequest, DURABLE_PATHS_MAX, DurableReply, DurableRequest,
+    AwaitUploadReply, AwaitUploadRequest, BucketGcReply, BucketGcRequest, DURABLE_PATHS_MAX,
 };
 use crate::api::failure::Failure;
 use crate::api::report::verify_reply;
@@ -121,8 +121,8 @@ pub(crate) async fn collect_bucket(
 /// Waits until paths are *durable* (in the bucket) or the time is up, and returns those that are not.
 pub(crate) async fn wait_for_bucket(
     services: &Services,
-    request: DurableRequest,
-) -> Result<DurableReply, Failure> {
+    request: AwaitUploadRequest,
+) -> Result<AwaitUploadReply, Failure> {
     if request.paths.len() > DURABLE_PATHS_MAX {
         let message = format!("more than {DURABLE_PATHS_MAX} paths");
         return Err(Failure::bad_request(message));

@@ -12,7 +12,7 @@ use attic_store::{CacheName, PublicKey, SecretKey};
 use crate::api::failure::Failure;
 use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
 use crate::auth::Caller;
-use crate::caches::announce::ClusterLink;
+use crate::caches::announce::ClusterPublishing;
 use crate::caches::{Cache, CacheError, SharedCache, generate_key, patched_settings};
 use crate::jobs::keys::retire::{UnreachablePathPolicy, retire_keys};
 use crate::service::Services;

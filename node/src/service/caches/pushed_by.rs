@@ -13,7 +13,7 @@ use futures::future::{join, join_all};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use crate::api::PushedByReply;
+use crate::api::PathsByPusherReply;
 use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::auth::pushers::PushedPaths;
@@ -76,7 +76,7 @@ pub(crate) async fn find_pushed_paths(
     services: &Arc<Services>,
     cache: Arc<Cache>,
     subject: String,
-) -> Result<PushedByReply, Failure> {
+) -> Result<PathsByPusherReply, Failure> {
     let shared = shared_to_write(services, &cache)?;
     let by = subject.clone();
     let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
@@ -94,7 +94,7 @@ pub(crate) async fn find_pushed_paths(
         replies.extend(readers.into_iter().zip(pushed));
     }
     let mut paths = BTreeSet::new();
-    let mut reply = PushedByReply::default();
+    let mut reply = PathsByPusherReply::default();
     for (node, pushed) in replies {
         match pushed {
             Some(pushed) => {

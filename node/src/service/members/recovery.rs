@@ -12,7 +12,7 @@ use attic_p2p::signed::StatementSigner;
 use attic_store::bucket::Bucket;
 
 use crate::api::ErrorKind;
-use crate::api::cluster::{RebuildReply, RebuildRequest, RebuiltCache};
+use crate::api::cluster::{RebuiltCache, RestoreFromBucketReply, RestoreFromBucketRequest};
 use crate::api::failure::Failure;
 use crate::bucket::prefixed::PrefixedBucket;
 use crate::bucket::{keys, read_journal_entry};
@@ -34,8 +34,8 @@ use crate::service::state::progress::ProgressStep;
 /// Makes this node the first member of the cluster that the bucket's journals describe.
 pub(crate) async fn rebuild(
     services: &Arc<Services>,
-    request: RebuildRequest,
-) -> Result<RebuildReply, Failure> {
+    request: RestoreFromBucketRequest,
+) -> Result<RestoreFromBucketReply, Failure> {
     let key = request.cluster_key.trim().parse::<ClusterKey>();
     let key = key.map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
     let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
@@ -79,7 +79,7 @@ pub(crate) async fn rebuild(
         rebuilt_caches(services, &rebuilt)
     });
     let caches = caches.await;
-    Ok(RebuildReply {
+    Ok(RestoreFromBucketReply {
         cluster: id,
         name: cluster.name.clone(),
         logs: restored.logs as u64,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use attic_store::CacheName;
 
 use crate::api::ErrorKind;
-use crate::api::admins::{RefoundReply, RefoundRequest};
+use crate::api::admins::{ReplaceClusterReply, ReplaceClusterRequest};
 use crate::api::failure::Failure;
 use crate::caches::CacheError;
 use crate::cluster::caches::steps::ApplyStep;
@@ -22,8 +22,8 @@ use crate::service::members::membership::{detach, found_cluster};
 /// Fetches all paths, leaves the old cluster, signs the paths with new keys, and founds a new cluster with the caches.
 pub(crate) async fn refound(
     services: &Arc<Services>,
-    request: RefoundRequest,
-) -> Result<RefoundReply, Failure> {
+    request: ReplaceClusterRequest,
+) -> Result<ReplaceClusterReply, Failure> {
     let _membership = services.membership.lock().await;
     let old = services.require_cluster()?;
     require_admin(&old)?;
@@ -59,7 +59,7 @@ pub(crate) async fn refound(
         sharing.contains(&cache.name)
     })
     .await?;
-    Ok(RefoundReply {
+    Ok(ReplaceClusterReply {
         cluster: new.id,
         name: new.name.clone(),
         caches: caches.into_iter().collect(),

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use url::Host;
 
 use crate::api::ErrorKind;
-use crate::api::admins::RedeemReply;
+use crate::api::admins::TicketRedeemReply;
 use crate::api::cluster::{InviteReply, InviteRequest};
 use crate::api::failure::Failure;
 use crate::cluster::membership::members::now;
@@ -85,7 +85,10 @@ pub(crate) async fn invite(
 }
 
 /// Requests that an administrator give this member the rights of a ticket.
-pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<RedeemReply, Failure> {
+pub(crate) async fn redeem(
+    services: &Arc<Services>,
+    text: &str,
+) -> Result<TicketRedeemReply, Failure> {
     let ticket: Ticket = text.trim().parse().map_err(ticket_failure)?;
     let cluster = services.require_cluster()?;
     if cluster.id != ticket.genesis().cluster_id() {
@@ -97,10 +100,10 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     if cluster.is_keyless(cluster.context.me) {
         terms.scopes = terms.scopes.keyless().map_err(Failure::bad_request)?;
     }
-    let mut reply = RedeemReply {
+    let mut reply = TicketRedeemReply {
         renamed: changes.renamed,
         dropped: changes.dropped,
-        ..RedeemReply::default()
+        ..TicketRedeemReply::default()
     };
     let is_in_force = || {
         let current = cluster.members.effective_certificate();

@@ -18,7 +18,7 @@ use data_encoding::HEXLOWER;
 
 use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
-use crate::api::{ErrorKind, PlanPath, PushPlan, PushPlanReply, SessionGrant};
+use crate::api::{ErrorKind, PlanPath, PlanRequest, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::requests::nix_store_access::is_removed;
@@ -40,7 +40,7 @@ pub(crate) fn plan_push(
     services: &Services,
     caller: &Caller,
     cache: &Cache,
-    plan: &PushPlan,
+    plan: &PlanRequest,
 ) -> Result<PushPlanReply, Failure> {
     let local = &services.local;
     let check = QuarantineCheck::new(services, cache)?;
@@ -167,7 +167,7 @@ struct PathsByPresence<'a> {
 fn partition_paths<'a>(
     store: &Store,
     job: Option<&CiJobCluster>,
-    plan: &'a PushPlan,
+    plan: &'a PlanRequest,
     quarantines: &QuarantineTimes,
     recheck: bool,
 ) -> Result<PathsByPresence<'a>, StoreError> {

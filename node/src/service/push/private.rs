@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use attic_store::{PathInfo, StorePathHash};
 
-use crate::api::{PrivatePathsReport, PrivateQuery};
+use crate::api::{PrivatePathsQuery, PrivatePathsReport};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::audience::{
-    Audience, AudienceInputs, PrivateCache, UnknownCause, decide_audience,
+    Audience, AudienceInputs, PrivateCacheId, UnknownAudienceCause, decide_audience,
 };
 use crate::caches::privacy::PrivacySnapshot;
 use crate::cluster::network::query::PrivateMatches;
@@ -37,7 +37,7 @@ pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -
 pub(crate) async fn find_private(
     services: &Arc<Services>,
     caller: Caller,
-    query: PrivateQuery,
+    query: PrivatePathsQuery,
 ) -> PrivatePathsReport {
     // Until the cluster has started, the paths of other members are unknown.
     services.cluster.get_once_started().await;
@@ -62,7 +62,7 @@ pub(crate) async fn find_private(
 fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
     let privacy = cluster.context.local.privacy.now();
     let needs_history = cluster.members.files.is_temporary() && privacy.has_private_caches();
-    if privacy.unknown_cause != Some(UnknownCause::MissingReadKey) && !needs_history {
+    if privacy.unknown_cause != Some(UnknownAudienceCause::MissingReadKey) && !needs_history {
         return Vec::new();
     }
     paths
@@ -77,7 +77,7 @@ fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
 fn build_report(
     services: &Services,
     caller: &Caller,
-    query: &PrivateQuery,
+    query: &PrivatePathsQuery,
     reported: Option<&PrivateMatches>,
 ) -> PrivatePathsReport {
     let privacy = &services.local.privacy;
@@ -85,7 +85,7 @@ fn build_report(
         Some(keys) => privacy.for_client(keys),
         None => privacy.now(),
     };
-    let mut private_caches = BTreeMap::<StorePathHash, Vec<PrivateCache>>::new();
+    let mut private_caches = BTreeMap::<StorePathHash, Vec<PrivateCacheId>>::new();
     for (hash, cache) in reported.iter().flat_map(|reported| &reported.paths) {
         private_caches.entry(*hash).or_default().push(cache.clone());
     }
@@ -142,12 +142,12 @@ fn add_member_keys(
     }
     inputs
         .unknown_cause
-        .take_if(|cause| *cause == UnknownCause::MissingReadKey);
+        .take_if(|cause| *cause == UnknownAudienceCause::MissingReadKey);
 }
 
 /// Whether the subject (user) of the caller's token has pushed the path to the cache `to`. The subject stands in for
 /// the client's machine, which may have no node and then keeps no record of its own pushes.
-fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCache, info: &PathInfo) -> bool {
+fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCacheId, info: &PathInfo) -> bool {
     let Caller::Token(token) = caller else {
         return false;
     };
@@ -162,7 +162,7 @@ fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCache, info: &Pa
 }
 
 /// Whether the caller may find out what a cache has. Push rights suffice, since any push reveals that too.
-fn may_query(services: &Services, caller: &Caller, cache: &PrivateCache) -> bool {
+fn may_query(services: &Services, caller: &Caller, cache: &PrivateCacheId) -> bool {
     let here = cache
         .id
         .and_then(|id| services.local.caches.find_shared(&id));

@@ -20,7 +20,7 @@ use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::auth::token::TokenError;
 use crate::caches::Cache;
-use crate::caches::audience::{Audience, UnknownCause, decide_audience};
+use crate::caches::audience::{Audience, UnknownAudienceCause, decide_audience};
 use crate::caches::publish::PathArrival;
 use crate::caches::signatures::check_required;
 use crate::cluster::network::path_version::PathVersion;
@@ -187,14 +187,16 @@ fn refuse_private(
         .stored_in
         .retain(|private| context.may_read(job, private));
     match decide_audience(inputs) {
-        Audience::Everybody | Audience::Unknown(UnknownCause::MissingReadKey) => Ok(()),
+        Audience::Everybody | Audience::Unknown(UnknownAudienceCause::MissingReadKey) => Ok(()),
         Audience::ReadersOf(_) => Err(SignReply::Refused(format!(
             "it comes from a private cache, and \"{}\" is public",
             cache.name
         ))),
-        Audience::Unknown(UnknownCause::LogsNotRead | UnknownCause::StoreUnreadable) => Err(
-            SignReply::Failed("it cannot tell whether the path is private".to_owned()),
-        ),
+        Audience::Unknown(
+            UnknownAudienceCause::LogsNotRead | UnknownAudienceCause::StoreUnreadable,
+        ) => Err(SignReply::Failed(
+            "it cannot tell whether the path is private".to_owned(),
+        )),
     }
 }
 

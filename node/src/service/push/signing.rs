@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::rights::{CacheRights, Rights};
 use crate::auth::Caller;
 use crate::auth::token::{AuthToken, TokenIssuer};
-use crate::caches::publish::{PathArrival, PathTimes};
+use crate::caches::publish::{PathArrival, PushAndUseTimes};
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
 use crate::caches::signatures::{check_required, is_signed};
@@ -402,7 +402,7 @@ impl RemoteSigningJob {
             let nar = info.nar_hash;
             let publisher = &cluster.context.local.publisher;
             let pushed_at = publisher.push_time(&cache, info.path.hash(), PathArrival::Pushed);
-            let times = PathTimes {
+            let times = PushAndUseTimes {
                 pushed_at,
                 used_at: unix_now(),
             };

@@ -11,7 +11,7 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
 use crate::local::LocalNode;
@@ -70,7 +70,7 @@ impl Services {
 pub(crate) fn store_nar(
     local: &LocalNode,
     cache: &Cache,
-    file: &NarFile,
+    file: &NarFileName,
     body: &mut BodyReader,
 ) -> Result<(), Failure> {
     let mut body = HashingBodyReader {

@@ -19,7 +19,7 @@ use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::metrics::Origin;
 use crate::nix_store::push_policy::local_builds::is_packages_only;
 use crate::push_queue::kept_local;
-use crate::resolve::OwnPathPolicy;
+use crate::resolve::OwnNixStoreUse;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
@@ -36,7 +36,7 @@ pub(crate) async fn diagnose(
     caller: &Caller,
     cache: Arc<Cache>,
     hash: StorePathHash,
-    own: OwnPathPolicy,
+    own: OwnNixStoreUse,
 ) -> Result<PathDiagnosis, Failure> {
     let local = Arc::clone(&services.local);
     let here = Arc::clone(&cache);
@@ -266,7 +266,7 @@ async fn find_at_source(
     services: &Services,
     cache: &Arc<Cache>,
     hash: StorePathHash,
-    own: OwnPathPolicy,
+    own: OwnNixStoreUse,
 ) -> Option<(ServedPath, Origin)> {
     let path = services.resolver.resolve_path(cache, hash, own).await?;
     let sides = services.resolver.sides(cache, &path, own).await;

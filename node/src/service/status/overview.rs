@@ -14,7 +14,7 @@ use attic_p2p::membership::certificate::{CertIssuer, Certificate};
 
 use crate::api::bucket::{BucketRequestCounts, BucketView};
 use crate::api::cluster::{
-    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, RevocationEvidence,
+    ClusterCache, ClusterStatus, ClusterView, RenamedCache, ReplicatedLogSize, RevocationEvidence,
     RevocationReporter,
 };
 use crate::api::failure::Failure;
@@ -198,7 +198,7 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
         taken_port,
         caches: caches.collect(),
         paths,
-        log: LogUsage { segments, bytes },
+        log: ReplicatedLogSize { segments, bytes },
         bucket: bucket_view(services).await,
     })
 }

@@ -53,7 +53,7 @@ impl StalledWork {
                 let queue = own_builds::read_queue(services);
                 let privacy = LazyCell::new(|| services.local.privacy.now());
                 let is_private =
-                    |hash: &StorePathHash| !privacy.unsigned_inputs(hash).stored_in.is_empty();
+                    |hash: &StorePathHash| !privacy.hash_only_inputs(hash).stored_in.is_empty();
                 let cluster = services.cluster.get();
                 let caches = services.local.caches.snapshot();
                 let mut caches = caches.values();

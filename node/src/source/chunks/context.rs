@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use crate::bucket::chunks::{BUCKET, BucketChunks};
+use crate::bucket::chunks::{BUCKET, BucketChunkSource};
 use crate::exchange::ChunkExchange;
 use crate::exchange::link::{DataRequest, PendingCall, ReplySender};
 use crate::source::chunks::crowd::CrowdedHolders;
@@ -18,7 +18,7 @@ use crate::source::chunks::holders::HolderLookup;
 pub(super) struct ChunkTransferContext {
     /// Sends requests to peers, and tracks their speed and bans.
     pub(super) exchange: ChunkExchange,
-    pub(super) bucket: Option<Arc<BucketChunks>>,
+    pub(super) bucket: Option<Arc<BucketChunkSource>>,
     /// Tells which peers have a NAR.
     pub(super) holders: Arc<dyn HolderLookup>,
     /// The holders (peers that have a NAR) from which many nearby nodes have lately fetched at once.

@@ -17,7 +17,7 @@ use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::BanCause;
 use crate::exchange::link::{
-    CallId, DataRequest, ExchangeReply, LinkReply, PendingCall, ReplySender,
+    CallId, DataRequest, PendingCall, ReplyContent, ReplyEnvelope, ReplySender,
 };
 use crate::source::chunks::arrival::UncheckedFrame;
 use crate::source::chunks::base::ChunkDeltaBase;
@@ -137,12 +137,12 @@ impl ChunkScheduler {
     }
 
     /// Handles a reply to a chunk request, and ignores other replies.
-    pub(super) fn on_reply(&mut self, ExchangeReply { node, call, body }: ExchangeReply) {
+    pub(super) fn on_reply(&mut self, ReplyEnvelope { node, call, body }: ReplyEnvelope) {
         let Some(&request) = self.calls.get(&call) else {
             return;
         };
         match body {
-            LinkReply::Chunk { chunk, bytes } => {
+            ReplyContent::Chunk { chunk, bytes } => {
                 self.count_reply(request);
                 self.arrivals.push_back(UncheckedFrame {
                     node,
@@ -151,7 +151,7 @@ impl ChunkScheduler {
                     frame: bytes,
                 });
             }
-            LinkReply::Busy(retry) => {
+            ReplyContent::Busy(retry) => {
                 self.end_request(request);
                 self.step(FetchEvent::Busy {
                     node,
@@ -160,7 +160,7 @@ impl ChunkScheduler {
                 });
             }
             // The peer is missing one chunk or, with `None`, the entire NAR.
-            LinkReply::NotFound(chunk) => {
+            ReplyContent::NotFound(chunk) => {
                 match chunk {
                     Some(_) => self.count_reply(request),
                     None => self.end_request(request),
@@ -171,17 +171,17 @@ impl ChunkScheduler {
                     chunk,
                 });
             }
-            LinkReply::Error => {
+            ReplyContent::Error => {
                 self.end_request(request);
                 self.step(FetchEvent::Error { node, request });
             }
             // The transfer learns of the disconnect from its own query to that peer, and reports it then.
-            LinkReply::Gone => self.end_request(request),
-            LinkReply::Have(_)
-            | LinkReply::Gained(_)
-            | LinkReply::Intent(_)
-            | LinkReply::Downloaders(_)
-            | LinkReply::Manifest { .. } => {}
+            ReplyContent::Gone => self.end_request(request),
+            ReplyContent::Have(_)
+            | ReplyContent::Gained(_)
+            | ReplyContent::Intent(_)
+            | ReplyContent::Downloaders(_)
+            | ReplyContent::Manifest { .. } => {}
         }
     }
 

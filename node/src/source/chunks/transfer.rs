@@ -19,14 +19,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::directory::events::EventSubscription;
-use crate::download::active::{Download, DownloadChanges};
+use crate::download::active::{Download, DownloadChangeWatcher};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::remote::NarTransfer;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{
-    DataRequest, ExchangeReply, LinkReply, PendingCall, ReplySender, matches_entry,
+    DataRequest, PendingCall, ReplyContent, ReplyEnvelope, ReplySender, matches_entry,
 };
 use crate::source::chunks::arrival::verify_frames;
 use crate::source::chunks::base::ChunkDeltaBase;
@@ -88,9 +88,9 @@ struct RunningChunkTransfer {
     nar: AnnouncedNar,
     download: Arc<Download>,
     listener: ReplySender,
-    inbox: mpsc::Receiver<ExchangeReply>,
+    inbox: mpsc::Receiver<ReplyEnvelope>,
     holders_changed: EventSubscription,
-    download_changed: DownloadChanges,
+    download_changed: DownloadChangeWatcher,
     peers: BTreeMap<NodeId, TransferPeer>,
     /// The peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,
@@ -223,10 +223,10 @@ impl RunningChunkTransfer {
     fn on_manifest_reply(
         &self,
         parts: &mut ManifestAssembler,
-        response: ExchangeReply,
+        response: ReplyEnvelope,
     ) -> Result<Option<Bytes>, Duration> {
         match response.body {
-            LinkReply::Manifest {
+            ReplyContent::Manifest {
                 offset,
                 total,
                 bytes,
@@ -240,7 +240,7 @@ impl RunningChunkTransfer {
                     Err(RETRY_AFTER_FAILURE)
                 }
             },
-            LinkReply::Busy(retry) => Err(retry),
+            ReplyContent::Busy(retry) => Err(retry),
             _ => Err(RETRY_AFTER_FAILURE),
         }
     }
@@ -484,13 +484,13 @@ impl RunningChunkTransfer {
 
     /// Handles a reply to the open query for a peer's sections: those that it has, has `Gained` since, or is fetching
     /// from a far source (`Intent`). `Gone` means a broken stream. Other replies go to the scheduler, if one exists.
-    fn on_reply(&mut self, response: ExchangeReply, scheduler: Option<&mut ChunkScheduler>) {
+    fn on_reply(&mut self, response: ReplyEnvelope, scheduler: Option<&mut ChunkScheduler>) {
         let node = response.node;
         let mut known = self.peers.get_mut(&node);
         if let Some(peer) = &mut known
             && scheduler.is_some()
         {
-            peer.has_lost_chunk |= matches!(response.body, LinkReply::NotFound(_));
+            peer.has_lost_chunk |= matches!(response.body, ReplyContent::NotFound(_));
         }
         let Some(peer) = known.filter(|peer| peer.query.id == response.call) else {
             if let Some(scheduler) = scheduler {
@@ -499,7 +499,7 @@ impl RunningChunkTransfer {
             return;
         };
         peer.has_replied = true;
-        if peer.is_holder && matches!(response.body, LinkReply::Gone) {
+        if peer.is_holder && matches!(response.body, ReplyContent::Gone) {
             let entry = self.stream_broke_at.entry(node);
             entry.or_insert_with(Instant::now);
         } else {
@@ -507,15 +507,15 @@ impl RunningChunkTransfer {
         }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would mistake a repeated reply for progress.
-            (LinkReply::Have(have), Some(known)) if have == *known => return,
-            (LinkReply::Have(have), _) => return peer.set_have(have),
-            (LinkReply::Intent(sections), _) => return peer.set_intent(sections),
-            (LinkReply::Gained(sections), Some(SectionAvailability::Partial(have))) => {
+            (ReplyContent::Have(have), Some(known)) if have == *known => return,
+            (ReplyContent::Have(have), _) => return peer.set_have(have),
+            (ReplyContent::Intent(sections), _) => return peer.set_intent(sections),
+            (ReplyContent::Gained(sections), Some(SectionAvailability::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
                 FetchEvent::SectionsGained { node, sections }
             }
             // The peer has started fetching.
-            (LinkReply::Gained(sections), Some(SectionAvailability::Nothing)) => {
+            (ReplyContent::Gained(sections), Some(SectionAvailability::Nothing)) => {
                 let Some(map) = self.download.chunk_map() else {
                     // The section count is still unknown, so query the peer again later.
                     self.peers.remove(&node);
@@ -525,16 +525,24 @@ impl RunningChunkTransfer {
                 insert_all(&mut have, sections);
                 return peer.set_have(SectionAvailability::Partial(have));
             }
-            (LinkReply::Downloaders(nodes), _) => return self.add_downloaders(nodes),
+            (ReplyContent::Downloaders(nodes), _) => return self.add_downloaders(nodes),
             // The next search for sources queries this peer again.
             (
-                LinkReply::Gone | LinkReply::NotFound(_) | LinkReply::Error | LinkReply::Busy(_),
+                ReplyContent::Gone
+                | ReplyContent::NotFound(_)
+                | ReplyContent::Error
+                | ReplyContent::Busy(_),
                 _,
             ) => {
                 self.peers.remove(&node);
                 FetchEvent::SourceGone { node }
             }
-            (LinkReply::Gained(_) | LinkReply::Chunk { .. } | LinkReply::Manifest { .. }, _) => {
+            (
+                ReplyContent::Gained(_)
+                | ReplyContent::Chunk { .. }
+                | ReplyContent::Manifest { .. },
+                _,
+            ) => {
                 return;
             }
         };

@@ -26,7 +26,7 @@ use crate::cluster::network::query::NarPartRequest;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::pull::{NarPullParams, PullClient, TimeLimit};
-use crate::download::publish::{PathPublication, PublicationKind};
+use crate::download::publish::{PathToPublish, PublicationKind};
 use crate::sys::clock::unix_now;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::pipe::PipeMessage;
@@ -110,7 +110,7 @@ impl DelegateFinder {
         &self,
         cache: &Arc<Cache>,
         info: &PathInfo,
-    ) -> Option<PathPublication> {
+    ) -> Option<PathToPublish> {
         let id = cache.settings.shared_as?;
         let hash = *info.path.hash();
         let events = &self.context.events;
@@ -124,7 +124,7 @@ impl DelegateFinder {
             }
         };
         let record = timeout(RECORD_WAIT_MAX, find).await.ok()?;
-        (record.info.nar_hash == info.nar_hash).then(|| PathPublication {
+        (record.info.nar_hash == info.nar_hash).then(|| PathToPublish {
             cache: Arc::clone(cache),
             info: record.info.clone(),
             kind: PublicationKind::Replica {

@@ -22,7 +22,7 @@ use crate::cluster::slot::ClusterSlot;
 use crate::download::active::Download;
 use crate::download::block::{Block, ReceivedBlock};
 use crate::download::error::DownloadError;
-use crate::download::publish::{PathPublication, PublicationKind};
+use crate::download::publish::{PathToPublish, PublicationKind};
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
@@ -160,7 +160,7 @@ impl RemoteNar for UpstreamNar {
     }
 
     /// Adds the path to the cache as a new one, or as a further copy if the delegate has published it.
-    fn publication(&self) -> BoxFuture<'_, Option<PathPublication>> {
+    fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
         Box::pin(async {
             if self.came_from_peer.load(Ordering::Relaxed)
                 && let Some(delegates) = self.context.delegates.get()
@@ -168,7 +168,7 @@ impl RemoteNar for UpstreamNar {
             {
                 return Some(replica);
             }
-            Some(PathPublication {
+            Some(PathToPublish {
                 cache: Arc::clone(&self.cache),
                 info: self.narinfo.info.clone(),
                 kind: PublicationKind::New(self.context.publisher.clone(), PathArrival::Pulled),

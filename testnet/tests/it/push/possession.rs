@@ -5,7 +5,7 @@ use attic_node_core::api::wire::{
     ChunkProof, PossessionHasher, encode_commit, encode_ids, encode_proofs, parse_bitmap,
 };
 use attic_node_core::api::{
-    CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PushPlan, PushPlanReply,
+    CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PlanRequest, PushPlanReply,
     SessionGrant,
 };
 use attic_store::hash::ChunkId;
@@ -47,7 +47,7 @@ impl RawPushClient<'_> {
             nar_hash: info.nar_hash,
             nar_size: None,
         };
-        let plan = PushPlan::new(cache.parse().expect("a name"), vec![path]);
+        let plan = PlanRequest::new(cache.parse().expect("a name"), vec![path]);
         let response = self.post("push", serde_json::to_vec(&plan).expect("JSON"));
         response.assert_accepted();
         let session: PushPlanReply = serde_json::from_slice(&response.body).expect("a session");

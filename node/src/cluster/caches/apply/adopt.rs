@@ -176,7 +176,10 @@ impl DirectoryApplier {
         id: CacheId,
         config: &CacheConfig,
     ) -> Result<Option<Arc<Cache>>, ClusterFileError> {
-        let left = self.local.caches.find_left(self.members.cluster(), id);
+        let left = self
+            .local
+            .caches
+            .find_detached_caches(self.members.cluster(), id);
         if left.is_empty() {
             return Ok(None);
         }

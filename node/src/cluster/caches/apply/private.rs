@@ -10,7 +10,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
 use crate::caches::CacheError;
-use crate::caches::audience::PrivateCache;
+use crate::caches::audience::PrivateCacheId;
 use crate::caches::private_history::HistoryUpdate;
 use crate::cluster::caches::apply::DirectoryApplier;
 
@@ -59,7 +59,7 @@ impl DirectoryApplier {
             };
             let history = &self.local.caches.private_history;
             // Only the last result matters, because a successful write includes the data of earlier failed ones.
-            written = history.remember(&PrivateCache::from_config(id, &config), contents);
+            written = history.remember(&PrivateCacheId::from_config(id, &config), contents);
         }
         Ok(written?)
     }

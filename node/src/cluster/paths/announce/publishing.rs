@@ -1,4 +1,4 @@
-//! Implements [`ClusterLink`], the trait through which a local cache queries the cluster and announces pushed paths.
+//! Implements [`ClusterPublishing`], the trait through which a local cache queries the cluster and announces pushed paths.
 //! The trait documents each method. The results come from the *directory* (`view`), the state of all members' logs. A
 //! *quarantine* is the removal of a path that also keeps automatic pushes from bringing it back.
 
@@ -10,12 +10,12 @@ use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 
 use crate::api::quarantine::{Quarantine, has_quarantined_contents};
-use crate::caches::announce::{AnnounceCause, ClusterLink, LoggedPrivateCache};
-use crate::caches::audience::PrivateCache;
+use crate::caches::announce::{AnnounceCause, ClusterPublishing, LoggedPrivateCache};
+use crate::caches::audience::PrivateCacheId;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 
-impl ClusterLink for PathAnnouncer {
+impl ClusterPublishing for PathAnnouncer {
     fn is_accepted(&self, id: CacheId) -> bool {
         self.writer.may_write(id)
     }
@@ -83,7 +83,7 @@ impl ClusterLink for PathAnnouncer {
         directory
             .private_caches()
             .map(|(id, config)| LoggedPrivateCache {
-                cache: PrivateCache::from_config(id, config),
+                cache: PrivateCacheId::from_config(id, config),
                 is_tenant_cache: directory.tenant_mark(id).is_some_and(|mark| mark.is_set),
                 keys: config.public_keys.clone(),
             })

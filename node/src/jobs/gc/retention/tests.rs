@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::caches::nar_file::NarFile;
+use crate::caches::nar_file::NarFileName;
 use crate::caches::settings::CacheSettings;
 use crate::config::{Config, ConfigSources};
 use crate::node::Node;
@@ -105,7 +105,7 @@ impl OldPathsFixture {
 #[tokio::test]
 async fn reading_a_nar_is_a_use_of_each_path_that_has_it() {
     let fixture = OldPathsFixture::new().await;
-    let nar = NarFile::canonical(&fixture.rows[0].info.nar_hash).url();
+    let nar = NarFileName::canonical(&fixture.rows[0].info.nar_hash).url();
     let used = fixture.used_after("GET", "nix-cache-info").await;
     assert_eq!(used, [false, false]);
     assert_eq!(fixture.used_after("GET", &nar).await, [true, true]);

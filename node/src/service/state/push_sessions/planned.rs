@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use attic_store::StorePathHash;
 
-use crate::api::PushPlan;
+use crate::api::PlanRequest;
 use crate::local::removals::QuarantineTimes;
 
 /// The sum of all plans of one session. A large closure is sent as several plans.
@@ -17,7 +17,7 @@ pub(crate) struct AccumulatedPlans {
 }
 
 impl AccumulatedPlans {
-    pub(crate) fn add(&mut self, plan: &PushPlan, quarantines: &QuarantineTimes) {
+    pub(crate) fn add(&mut self, plan: &PlanRequest, quarantines: &QuarantineTimes) {
         self.quarantines.extend(quarantines);
         let capacity = REFERENCES_MAX.saturating_sub(self.references.len());
         self.references

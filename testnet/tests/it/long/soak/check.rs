@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::bucket::{DurableReply, DurableRequest};
+use attic_node_core::api::bucket::{AwaitUploadReply, AwaitUploadRequest};
 use testnet::http::Request;
 use testnet::program::{eventually, until};
 use testnet::sys::hash_part;
@@ -117,7 +117,7 @@ impl SoakTest {
         if !self.has_bucket {
             return false;
         }
-        let question = DurableRequest {
+        let question = AwaitUploadRequest {
             cache: entry.cache.parse().expect("a cache name"),
             paths: vec![hash_part(self.model.path(entry)).parse().expect("a hash")],
             timeout_seconds: 0,
@@ -125,7 +125,7 @@ impl SoakTest {
         let request = Request::json("POST", "/_node/v1/bucket/durable", &question);
         let response = self.cluster[STEADY].send_as_admin(request);
         assert_eq!(response.status, 200, "{}", response.text());
-        let reply: DurableReply = serde_json::from_slice(&response.body).expect("a reply");
+        let reply: AwaitUploadReply = serde_json::from_slice(&response.body).expect("a reply");
         reply.left.is_empty()
     }
 
