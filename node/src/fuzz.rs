@@ -16,7 +16,7 @@ use crate::api::token::{TokenCreateRequest, TokenId, TokenRevoke};
 use crate::api::wire::{encode_commit, encode_ids, parse_commit, parse_ids};
 use crate::api::{CachePatch, KeyImport, PinPut, PlanRequest, RemoveRequest};
 use crate::auth::token::{TokenKeys, issue};
-use crate::cluster::network::nix_store_query::StoreReply;
+use crate::cluster::network::nix_store_query::NixStoreReply;
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::{LookUpPaths, PeerRequest};
 use crate::http::attic;
@@ -117,7 +117,7 @@ pub fn member_message(bytes: &[u8]) {
                 assert!(address.to_string().contains("/p2p/"));
             }
         }
-        if let PeerReply::Store(StoreReply::Delta(bytes)) = &reply {
+        if let PeerReply::Store(NixStoreReply::Delta(bytes)) = &reply {
             // A delta is data encoded against a base. Decoded with any base, it must fail or have the stated length.
             let plain = delta::decode(&[7; 1000], bytes, 1000);
             assert!(plain.is_none_or(|plain| plain.len() == 1000));

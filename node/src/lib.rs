@@ -9,8 +9,8 @@
 //! | `LocalNode` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
 //! | `JobContext` | `jobs/state.rs` | what the background jobs of every node share, such as the history of collections |
 //! | `PathResolver` | `resolve.rs` | the downloads and the upstreams |
-//! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogComponents`, `ClusterContext` |
-//! | `LogComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
+//! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogWritingComponents`, `ClusterContext` |
+//! | `LogWritingComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
 //! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `LocalNode` |
 //!
 //! # A fetch

@@ -30,19 +30,19 @@ pub(crate) fn may_delete(
     context: &ClusterContext,
     clock_lead: Option<Duration>,
 ) -> Result<(), DeletionBlocked> {
-    by_age(PeerSync::from_context(context), clock_lead)
+    by_age(LogFreshness::from_context(context), clock_lead)
 }
 
 /// How up to date this node's logs are, compared with those of its peers.
 #[derive(Clone, Copy, Debug)]
-enum PeerSync {
+enum LogFreshness {
     OnlyMember,
     Disconnected,
     Behind,
     InSync,
 }
 
-impl PeerSync {
+impl LogFreshness {
     fn from_context(context: &ClusterContext) -> Self {
         if context.view.is_only_member() {
             Self::OnlyMember
@@ -56,13 +56,13 @@ impl PeerSync {
     }
 }
 
-fn by_age(sync: PeerSync, clock_lead: Option<Duration>) -> Result<(), DeletionBlocked> {
+fn by_age(sync: LogFreshness, clock_lead: Option<Duration>) -> Result<(), DeletionBlocked> {
     match (sync, clock_lead) {
-        (PeerSync::Disconnected, _) => Err(DeletionBlocked::Disconnected),
-        (PeerSync::Behind, _) => Err(DeletionBlocked::LogsNotCompared),
-        (PeerSync::InSync, None) => Err(DeletionBlocked::ClockUnconfirmed),
+        (LogFreshness::Disconnected, _) => Err(DeletionBlocked::Disconnected),
+        (LogFreshness::Behind, _) => Err(DeletionBlocked::LogsNotCompared),
+        (LogFreshness::InSync, None) => Err(DeletionBlocked::ClockUnconfirmed),
         (_, Some(clock_lead)) if clock_lead > CLOCK_LEAD_MAX => Err(DeletionBlocked::ClockAhead),
-        (PeerSync::InSync | PeerSync::OnlyMember, _) => Ok(()),
+        (LogFreshness::InSync | LogFreshness::OnlyMember, _) => Ok(()),
     }
 }
 
@@ -78,26 +78,30 @@ mod tests {
         let right = Some(Duration::ZERO);
         let wrong = Some(2 * CLOCK_LEAD_MAX);
         for (sync, clock_lead, expected) in [
-            (PeerSync::InSync, right, Ok(())),
+            (LogFreshness::InSync, right, Ok(())),
             (
-                PeerSync::InSync,
+                LogFreshness::InSync,
                 None,
                 Err(DeletionBlocked::ClockUnconfirmed),
             ),
-            (PeerSync::InSync, wrong, Err(DeletionBlocked::ClockAhead)),
             (
-                PeerSync::Behind,
+                LogFreshness::InSync,
+                wrong,
+                Err(DeletionBlocked::ClockAhead),
+            ),
+            (
+                LogFreshness::Behind,
                 right,
                 Err(DeletionBlocked::LogsNotCompared),
             ),
             (
-                PeerSync::Disconnected,
+                LogFreshness::Disconnected,
                 right,
                 Err(DeletionBlocked::Disconnected),
             ),
-            (PeerSync::OnlyMember, None, Ok(())),
+            (LogFreshness::OnlyMember, None, Ok(())),
             (
-                PeerSync::OnlyMember,
+                LogFreshness::OnlyMember,
                 wrong,
                 Err(DeletionBlocked::ClockAhead),
             ),

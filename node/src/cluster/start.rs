@@ -21,7 +21,7 @@ use attic_p2p::replica::{Replica, ReplicaSetup};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 
-use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::apply::LocalCacheUpdater;
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::log::LogFiles;
@@ -30,7 +30,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterStartError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::clones::{CloneDetectingGate, CloneWatcher};
-use crate::cluster::membership::members::{MemberGateState, MemberRegistry};
+use crate::cluster::membership::members::{HandshakeGateBackend, MembershipState};
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
 use crate::cluster::network::addresses::{AddressBook, parse_all};
 use crate::cluster::network::context::ClusterContext;
@@ -64,7 +64,7 @@ use crate::sys::task::blocking;
 /// The running base components that [`start`] returns. `service::cluster` builds the rest of a member on them.
 pub(crate) struct StartedCluster {
     pub(crate) addresses: Arc<AddressBook>,
-    pub(crate) parts: LogComponents,
+    pub(crate) parts: LogWritingComponents,
     pub(crate) context: ClusterContext,
     pub(crate) finder: Arc<PathFinder>,
     pub(crate) exchange: ChunkExchange,
@@ -80,7 +80,7 @@ pub(crate) struct StartedCluster {
 /// realisations, and `retention` pins and expires them. `planner` decides what to do with each stored path. `configs`
 /// publishes the settings of caches, and `applier` makes the local caches follow the directory.
 #[derive(Clone)]
-pub(crate) struct LogComponents {
+pub(crate) struct LogWritingComponents {
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) member_records: Arc<MemberAnnouncer>,
     pub(crate) promises: Arc<PromiseLedger>,
@@ -89,10 +89,10 @@ pub(crate) struct LogComponents {
     pub(crate) retention: Arc<PathRetention>,
     pub(crate) planner: Arc<PathPlanner>,
     pub(crate) configs: Arc<CacheConfigWriter>,
-    pub(crate) applier: Arc<DirectoryApplier>,
+    pub(crate) applier: Arc<LocalCacheUpdater>,
 }
 
-impl LogComponents {
+impl LogWritingComponents {
     fn new(
         context: &ClusterContext,
         writer: LogWriter,
@@ -127,7 +127,7 @@ impl LogComponents {
         let planner = PathPlanner::new(announcer.clone(), attachments.clone(), retention.clone());
         let planner = Arc::new(planner);
         Self {
-            applier: Arc::new(DirectoryApplier::new(configs.clone(), planner.clone())),
+            applier: Arc::new(LocalCacheUpdater::new(configs.clone(), planner.clone())),
             member_records: Arc::new(member_records),
             writer,
             promises,
@@ -144,7 +144,7 @@ impl LogComponents {
 pub(crate) enum StartReason {
     Founded,
     /// The node has never caught up with the logs, and has these addresses from its *ticket* (invitation). It does not
-    /// *adopt* the cluster's caches, that is, create them locally, until [`DirectoryApplier::start_adopting`].
+    /// *adopt* the cluster's caches, that is, create them locally, until [`LocalCacheUpdater::start_adopting`].
     Joining(Vec<Multiaddr>),
     /// The node has restored all logs from the S3 bucket. As with `Joining`, it adopts no caches yet.
     Rebuilt,
@@ -200,7 +200,7 @@ pub(crate) async fn start(
     options.members = Arc::new(list);
     // The handshake admits only members, and detects a second process with this node's identity (a clone).
     let gate = Arc::new(CloneDetectingGate {
-        inner: MemberGate::new(MemberGateState(Arc::clone(&keys.members))),
+        inner: MemberGate::new(HandshakeGateBackend(Arc::clone(&keys.members))),
         clones: Arc::clone(&keys.members.clones),
     });
     let (network, NetworkInbox { events, streams }) =
@@ -215,7 +215,7 @@ pub(crate) async fn start(
         local: Arc::clone(local),
     };
     let writer = LogWriter::new(keys, records, segments);
-    let parts = LogComponents::new(&context, writer, outbox, is_temporary);
+    let parts = LogWritingComponents::new(&context, writer, outbox, is_temporary);
     if !is_newcomer {
         parts.applier.start_adopting();
     }
@@ -299,7 +299,7 @@ fn load(
         seed: u64::from_le_bytes(random()),
     });
     let replica = replica.map_err(|error| ClusterStartError::Log(error.source))?;
-    let members = MemberRegistry::of_member(identity, files.clone(), credentials)?;
+    let members = MembershipState::of_member(identity, files.clone(), credentials)?;
     let members = Arc::new(members);
     members.apply_directory(replica.directory());
     // Peers would refuse an administrator whose certificate expired while it was offline.

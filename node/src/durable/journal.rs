@@ -22,7 +22,7 @@ use crate::bucket::{SharedBucket, keys, listing_order};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::membership::members::MemberRegistry;
+use crate::cluster::membership::members::MembershipState;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::durable::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
@@ -38,7 +38,7 @@ use crate::sys::task::blocking;
 pub(crate) struct JournalWriter {
     local: Arc<LocalNode>,
     view: DirectoryView,
-    members: Arc<MemberRegistry>,
+    members: Arc<MembershipState>,
     log: Arc<LogWriter>,
     identity: Identity,
     /// The number of the next entry.
@@ -55,7 +55,7 @@ impl JournalWriter {
     /// Finds the end of the journal. Retries until the bucket responds and may be written, as after `s3 adopt`.
     pub(crate) async fn open_with_retry(
         context: &ClusterContext,
-        members: &Arc<MemberRegistry>,
+        members: &Arc<MembershipState>,
         log: &Arc<LogWriter>,
         bucket: &Arc<SharedBucket>,
         backlog: &UploadBacklog,
@@ -75,7 +75,7 @@ impl JournalWriter {
     /// Finds the journal's end, checks that the bucket is the cluster's, and resumes from the saved position.
     async fn open(
         context: &ClusterContext,
-        members: &Arc<MemberRegistry>,
+        members: &Arc<MembershipState>,
         log: &Arc<LogWriter>,
         bucket: &Arc<SharedBucket>,
     ) -> Result<Self, WriteError> {
@@ -269,7 +269,7 @@ async fn check_listing_order(local: &LocalNode) -> Result<(), WriteError> {
         })
 }
 
-async fn has_genesis(local: &LocalNode, members: &MemberRegistry) -> Result<bool, BucketError> {
+async fn has_genesis(local: &LocalNode, members: &MembershipState) -> Result<bool, BucketError> {
     let genesis = members.genesis();
     let Some((root, _)) = local.open_bucket("") else {
         return Ok(false);
@@ -284,7 +284,7 @@ pub(crate) async fn write_genesis(configs: &CacheConfigWriter) -> Result<(), Buc
 }
 
 /// Writes the cluster's founding record, by which keepers and a rebuild recognize the bucket. All write the same bytes.
-async fn put_genesis(local: &LocalNode, members: &MemberRegistry) -> Result<(), BucketError> {
+async fn put_genesis(local: &LocalNode, members: &MembershipState) -> Result<(), BucketError> {
     let genesis = members.genesis();
     if let Some((root, _)) = local.open_bucket("") {
         root.put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())

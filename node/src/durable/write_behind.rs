@@ -40,7 +40,7 @@ use crate::bucket::{SharedBucket, keys};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::membership::members::MemberRegistry;
+use crate::cluster::membership::members::MembershipState;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::LogWriter;
 use crate::durable::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
@@ -64,7 +64,7 @@ pub(crate) struct BucketUploader {
     pub(crate) bucket: Arc<SharedBucket>,
     pub(super) log: Arc<LogWriter>,
     pub(super) files: ClusterFiles,
-    members: Arc<MemberRegistry>,
+    members: Arc<MembershipState>,
     pub(super) context: ClusterContext,
     pub(super) paths: Arc<PathFetcher>,
     pub(crate) backlog: Arc<UploadBacklog>,

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
     use crate::caches::CacheError;
     use crate::caches::publish_error::PublishError;
-    use crate::cluster::replica::change_error::ShareError;
+    use crate::cluster::replica::change_error::LogChangeError;
 
     #[test]
     fn causes_stay_out_of_responses() {
@@ -117,10 +117,10 @@ mod tests {
             (CacheError::File(file(full)).into(), 507),
             (CacheError::File(file(quota)).into(), 507),
             (CacheError::File(file(io::ErrorKind::Other)).into(), 500),
-            (ShareError::Outbox(full.into()).into(), 507),
+            (LogChangeError::Outbox(full.into()).into(), 507),
             (PublishError::Outbox(Arc::new(full.into())).into(), 507),
-            (ShareError::File(file(full).into()).into(), 507),
-            (ShareError::Cache(file(full).into()).into(), 507),
+            (LogChangeError::File(file(full).into()).into(), 507),
+            (LogChangeError::Cache(file(full).into()).into(), 507),
         ];
         for (failure, status) in rows {
             assert!(!failure.message.contains("secret"));

@@ -8,7 +8,7 @@ use crate::cluster::caches::apply::step_runner::StepRetrier;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
-use crate::cluster::start::LogComponents;
+use crate::cluster::start::LogWritingComponents;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::member::announce::{OutboxAnnouncer, UnstoredReadAnnouncer};
 use crate::jobs::member::cluster_key::ClusterKeyWorker;
@@ -28,7 +28,7 @@ mod renewal;
 pub(crate) fn start(
     tasks: &ClusterTasks,
     context: &ClusterContext,
-    parts: &LogComponents,
+    parts: &LogWritingComponents,
     addresses: &Arc<AddressBook>,
     names: &Arc<NodeNames>,
 ) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::bucket::SharedBucket;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::slot::ClusterSlot;
-use crate::cluster::start::LogComponents;
+use crate::cluster::start::LogWritingComponents;
 use crate::jobs::history::GcHistory;
 use crate::local::LocalNode;
 use crate::source::cluster_path::PathFetcher;
@@ -21,7 +21,7 @@ pub(crate) struct JobContext {
 /// The cluster components that these jobs use while the node is a member. `parts` publishes this node's changes,
 /// `context` reaches the members and what they have published, and `paths` downloads from them or the S3 `bucket`.
 pub(crate) struct JobsCluster {
-    pub(crate) parts: LogComponents,
+    pub(crate) parts: LogWritingComponents,
     pub(crate) context: ClusterContext,
     pub(crate) paths: Arc<PathFetcher>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BucketChunkSource;
-use crate::cluster::directory::provenance::NarProvenance;
+use crate::cluster::directory::provenance::ChunkReuseChecker;
 use crate::cluster::network::query::BucketServeRequest;
 use crate::cluster::requests::finder::PathFinder;
 use crate::exchange::ChunkExchange;
@@ -26,7 +26,7 @@ pub(crate) struct BucketNarOffers {
     bucket: Arc<SharedBucket>,
     chunks: Arc<BucketChunkSource>,
     finder: Arc<PathFinder>,
-    provenance: Arc<NarProvenance>,
+    provenance: Arc<ChunkReuseChecker>,
     offered: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
@@ -35,7 +35,7 @@ impl BucketNarOffers {
         bucket: Arc<SharedBucket>,
         exchange: &ChunkExchange,
         finder: Arc<PathFinder>,
-        provenance: Arc<NarProvenance>,
+        provenance: Arc<ChunkReuseChecker>,
     ) -> Arc<Self> {
         Arc::new(Self {
             chunks: Arc::new(BucketChunkSource::new(

@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
+use crate::cluster::directory::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::spec::DownloadKey;
@@ -229,10 +229,10 @@ impl ChunkServer {
         self.tasks.spawn(async move {
             let open = known.clone();
             let stored = run_on_thread(&threads, move || match permission.access(peer, &object) {
-                ObjectAccess::Denied => None,
+                PeerChunkAccess::Denied => None,
                 // A stored copy belongs to other caches, so it counts as absent. Only a refusal is `None`.
-                ObjectAccess::DownloadsOnly => Some(None),
-                ObjectAccess::Full => Some(look_up(&store, &object, open)),
+                PeerChunkAccess::DownloadsOnly => Some(None),
+                PeerChunkAccess::Full => Some(look_up(&store, &object, open)),
             });
             let Some(mut found) = stored.await else {
                 return ServerTaskResult::Refused(task);

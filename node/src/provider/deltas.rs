@@ -12,14 +12,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::cluster::requests::delta_bases::DeltaBaseSource;
+use crate::cluster::requests::delta_bases::DeltaBaseOpener;
 use crate::local::delta_base::{BaseError, DeltaBase, STORED_LEN_MAX};
 use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 use crate::sys::task::blocking;
 
 /// Encodes the deltas for the chunk server and the Nix store provider, on [`THREADS`] threads with under 4 MiB each.
 pub(crate) struct DeltaEncoder {
-    source: Arc<dyn DeltaBaseSource>,
+    source: Arc<dyn DeltaBaseOpener>,
     /// Caches the opened bases, which saves a check of the rights for each chunk. `None` marks an unusable base.
     open_bases: Mutex<ExpiringMap<BaseAccessKey, Option<Arc<DeltaBase>>>>,
     /// Limits the deltas that are being encoded or wait for a thread.
@@ -30,7 +30,7 @@ pub(crate) struct DeltaEncoder {
 type BaseAccessKey = (NodeId, CacheId, DeltaBaseId);
 
 impl DeltaEncoder {
-    pub(crate) fn new(source: Arc<dyn DeltaBaseSource>) -> Arc<Self> {
+    pub(crate) fn new(source: Arc<dyn DeltaBaseOpener>) -> Arc<Self> {
         Arc::new(Self {
             source,
             open_bases: Mutex::new(ExpiringMap::new(OPEN_BASES)),

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::exchange::ChunkExchange;
 use crate::local::LocalNode;
@@ -74,7 +74,7 @@ impl Worker for NixStoreWatcher {
     }
 }
 
-/// Replies to the members' queries for offers, narinfos and pieces. A slow reply becomes [`StoreReply::RetryLater`].
+/// Replies to the members' queries for offers, narinfos and pieces. A slow reply becomes [`NixStoreReply::RetryLater`].
 pub(crate) struct NixStoreProvider {
     local: Arc<LocalNode>,
     context: ClusterContext,
@@ -189,7 +189,7 @@ impl NixStoreProvider {
                 Some(_) | None => {
                     let context = self.context.clone();
                     requests.spawn(async move {
-                        drop(context.call(peer.node, StoreQuery::Changed).await);
+                        drop(context.call(peer.node, NixStoreQuery::Changed).await);
                     });
                     Instant::now()
                 }
@@ -201,9 +201,13 @@ impl NixStoreProvider {
         announced
     }
 
-    pub(crate) async fn respond(self: &Arc<Self>, from: NodeId, query: StoreQuery) -> StoreReply {
+    pub(crate) async fn respond(
+        self: &Arc<Self>,
+        from: NodeId,
+        query: NixStoreQuery,
+    ) -> NixStoreReply {
         match query {
-            StoreQuery::Nar {
+            NixStoreQuery::Nar {
                 cache,
                 hash,
                 nar,
@@ -226,7 +230,7 @@ impl NixStoreProvider {
                 };
                 self.send_piece(from, request).await
             }
-            StoreQuery::Paths { cache, hashes } => {
+            NixStoreQuery::Paths { cache, hashes } => {
                 let reply = self.narinfos.reply(NarinfosRequest {
                     member: from,
                     cache,
@@ -234,11 +238,11 @@ impl NixStoreProvider {
                 });
                 reply_or_postpone(reply).await
             }
-            StoreQuery::Hash { cache, hash, nar } => {
+            NixStoreQuery::Hash { cache, hash, nar } => {
                 let provider = Arc::clone(self);
                 let reply = blocking(move || {
                     match provider.open((from, cache, hash), nar, CheckLevel::Hash) {
-                        Ok(_) => StoreReply::Intact,
+                        Ok(_) => NixStoreReply::Intact,
                         Err(reply) => reply,
                     }
                 });
@@ -247,17 +251,17 @@ impl NixStoreProvider {
             query => {
                 let provider = Arc::clone(self);
                 let reply = blocking(move || provider.read(from, query)).await;
-                reply.unwrap_or(StoreReply::Unavailable)
+                reply.unwrap_or(NixStoreReply::Unavailable)
             }
         }
     }
 
     /// Prepares a piece, waits for the upload rate limit, and counts the bytes. A long wait becomes `RetryLater`.
-    async fn send_piece(self: &Arc<Self>, member: NodeId, request: PieceRequest) -> StoreReply {
+    async fn send_piece(self: &Arc<Self>, member: NodeId, request: PieceRequest) -> NixStoreReply {
         let prepare = reply_or_postpone(self.piece_reply(request));
-        let frame_len = |reply: &StoreReply| reply.frame().map_or(0, |frame| frame.len() as u64);
+        let frame_len = |reply: &NixStoreReply| reply.frame().map_or(0, |frame| frame.len() as u64);
         let admitted = self.exchange.uploads().admit(prepare, frame_len).await;
-        let reply = admitted.unwrap_or(StoreReply::RetryLater);
+        let reply = admitted.unwrap_or(NixStoreReply::RetryLater);
         if let Some(frame) = reply.frame() {
             self.exchange.traffic().add_sent(member, frame.len() as u64);
             if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
@@ -268,7 +272,7 @@ impl NixStoreProvider {
     }
 
     /// Sends a delta if the member has proposed a usable base and the encoder yields one. Otherwise it compresses.
-    async fn piece_reply(self: &Arc<Self>, request: PieceRequest) -> StoreReply {
+    async fn piece_reply(self: &Arc<Self>, request: PieceRequest) -> NixStoreReply {
         let provider = Arc::clone(self);
         let Some(mut offer) = request.offer else {
             let requested_at = Instant::now();
@@ -288,10 +292,10 @@ impl NixStoreProvider {
         let delta = Arc::clone(&self.deltas).encode(cache, offer, plain.len(), move || Some(plain));
         match delta.await {
             Ok(Some(delta)) => match piece.region {
-                Some(region) => StoreReply::RegionDelta(region, delta),
-                None => StoreReply::Delta(delta),
+                Some(region) => NixStoreReply::RegionDelta(region, delta),
+                None => NixStoreReply::Delta(delta),
             },
-            Err(BaseError::Busy) => StoreReply::RetryLater,
+            Err(BaseError::Busy) => NixStoreReply::RetryLater,
             Ok(None) | Err(BaseError::Unusable) => {
                 let provider = Arc::clone(self);
                 let requested_at = Instant::now();
@@ -306,20 +310,20 @@ impl NixStoreProvider {
         access_key: PathAccessKey,
         nar: NarHash,
         check: CheckLevel,
-    ) -> Result<Arc<VerifiedPath>, StoreReply> {
+    ) -> Result<Arc<VerifiedPath>, NixStoreReply> {
         let info = self.narinfos.find_allowed(access_key);
         let Some(info) = info.filter(|info| info.nar_hash == nar) else {
-            return Err(StoreReply::Unavailable);
+            return Err(NixStoreReply::Unavailable);
         };
         match self.local.nix_store.check(&info, check) {
             CheckOutcome::Passed(checked) => Ok(checked),
-            CheckOutcome::Busy => Err(StoreReply::RetryLater),
-            CheckOutcome::Unusable => Err(StoreReply::Unavailable),
+            CheckOutcome::Busy => Err(NixStoreReply::RetryLater),
+            CheckOutcome::Unusable => Err(NixStoreReply::Unavailable),
         }
     }
 
     /// Reads a piece from the Nix store. The error is the reply to send. This blocks on the disk.
-    fn read_piece(&self, request: &PieceRequest) -> Result<PlainPiece, StoreReply> {
+    fn read_piece(&self, request: &PieceRequest) -> Result<PlainPiece, NixStoreReply> {
         let checked = self.open(request.access_key, request.nar, request.check)?;
         let (member, cache, _) = request.access_key;
         let mut region = None;
@@ -328,14 +332,14 @@ impl NixStoreProvider {
         {
             match self.deltas.open((member, cache, offer.base)) {
                 Ok(base) => region = base.piece_region(&checked, request.number),
-                Err(BaseError::Busy) => return Err(StoreReply::RetryLater),
+                Err(BaseError::Busy) => return Err(NixStoreReply::RetryLater),
                 Err(BaseError::Unusable) => {}
             }
         }
         let plain = self.local.nix_store.read_piece(&checked, request.number);
         Ok(PlainPiece {
             member,
-            plain: plain.ok_or(StoreReply::Unavailable)?.into(),
+            plain: plain.ok_or(NixStoreReply::Unavailable)?.into(),
             passed_check: checked.passed_level(),
             is_of_small_nar: checked.info.nar_size <= SMALL_LEN_MAX,
             region,
@@ -343,7 +347,7 @@ impl NixStoreProvider {
     }
 
     /// Compresses a piece at the level that suits the member's link, and returns the reply. This blocks the thread.
-    fn compress_piece(&self, piece: PlainPiece, requested_at: Instant) -> StoreReply {
+    fn compress_piece(&self, piece: PlainPiece, requested_at: Instant) -> NixStoreReply {
         let is_slow = self.exchange.is_slow(&piece.member);
         let first = if is_slow {
             ZstdLevelTuner::for_slow_link(requested_at)
@@ -359,7 +363,7 @@ impl NixStoreProvider {
             level = level.min(1);
         }
         let Ok(frame) = compress(&piece.plain, level) else {
-            return StoreReply::Unavailable;
+            return NixStoreReply::Unavailable;
         };
         // The tuner is read again, because other pieces may have updated it while this one was being compressed.
         let mut level_tuners = self.level_tuners.lock();
@@ -368,31 +372,31 @@ impl NixStoreProvider {
         tuner.record_piece(requested_at, now);
         level_tuners.insert(piece.member, tuner, 1, now);
         match piece.passed_check {
-            CheckLevel::Size => StoreReply::Unhashed(frame.into()),
-            CheckLevel::Hash => StoreReply::Bytes(frame.into()),
+            CheckLevel::Size => NixStoreReply::Unhashed(frame.into()),
+            CheckLevel::Hash => NixStoreReply::Bytes(frame.into()),
         }
     }
 
-    /// Replies to the queries that never get [`StoreReply::RetryLater`]. This blocks the thread.
-    fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
+    /// Replies to the queries that never get [`NixStoreReply::RetryLater`]. This blocks the thread.
+    fn read(&self, from: NodeId, query: NixStoreQuery) -> Option<NixStoreReply> {
         Some(match query {
-            StoreQuery::Changed
-            | StoreQuery::Hash { .. }
-            | StoreQuery::Nar { .. }
-            | StoreQuery::Paths { .. } => StoreReply::Unavailable,
-            StoreQuery::Explain { cache, hash } => {
-                StoreReply::Explanation(self.explain(from, cache, hash))
+            NixStoreQuery::Changed
+            | NixStoreQuery::Hash { .. }
+            | NixStoreQuery::Nar { .. }
+            | NixStoreQuery::Paths { .. } => NixStoreReply::Unavailable,
+            NixStoreQuery::Explain { cache, hash } => {
+                NixStoreReply::Explanation(self.explain(from, cache, hash))
             }
-            StoreQuery::Offer => StoreReply::Offer(self.summaries(from)),
-            StoreQuery::Filter { name, piece } => {
+            NixStoreQuery::Offer => NixStoreReply::Offer(self.summaries(from)),
+            NixStoreQuery::Filter { name, piece } => {
                 let sets = self.sets_for(from);
                 let filter = sets.iter().find_map(|(_, set)| set.filter(&name))?;
                 let range = piece_range(piece, filter.len() as u64);
-                StoreReply::Bytes(filter.slice(range.start as usize..range.end as usize))
+                NixStoreReply::Bytes(filter.slice(range.start as usize..range.end as usize))
             }
-            StoreQuery::Path { cache, hash } => {
+            NixStoreQuery::Path { cache, hash } => {
                 let info = self.narinfos.find_allowed((from, cache, hash))?;
-                StoreReply::Bytes(serde_json::to_vec(&*info).ok()?.into())
+                NixStoreReply::Bytes(serde_json::to_vec(&*info).ok()?.into())
             }
         })
     }
@@ -433,10 +437,10 @@ impl NixStoreProvider {
 }
 
 /// Replies `RetryLater` if `reply` is slow. The work continues on its thread, and the member sees that this node is up.
-async fn reply_or_postpone(reply: impl Future<Output = StoreReply>) -> StoreReply {
+async fn reply_or_postpone(reply: impl Future<Output = NixStoreReply>) -> NixStoreReply {
     timeout(REPLY_WITHIN, reply)
         .await
-        .unwrap_or(StoreReply::RetryLater)
+        .unwrap_or(NixStoreReply::RetryLater)
 }
 
 /// An unchanged offer is announced again after this time, in case a notification was lost. While the store is not

@@ -15,11 +15,11 @@ use tokio::time::timeout;
 use crate::bucket::SharedBucket;
 use crate::builds::BuildAdvisor;
 use crate::builds::own::BuildWatcher;
-use crate::cluster::directory::provenance::NarProvenance;
+use crate::cluster::directory::provenance::ChunkReuseChecker;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterStartError;
 use crate::cluster::files::{ClusterFiles, Credentials, NAMES};
-use crate::cluster::membership::members::MemberRegistry;
+use crate::cluster::membership::members::MembershipState;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::{NodeLabel, NodeNames};
@@ -32,7 +32,7 @@ use crate::cluster::requests::claims::BuildClaimSender;
 use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::pull::PullClient;
 use crate::cluster::requests::remote_signing::RemoteSigningState;
-use crate::cluster::start::{LogComponents, StartReason, StartedCluster, start};
+use crate::cluster::start::{LogWritingComponents, StartReason, StartedCluster, start};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::table::COPIES_MAX;
 use crate::durable;
@@ -75,9 +75,9 @@ pub(crate) struct Cluster {
     pub(crate) id: ClusterId,
     pub(crate) name: String,
     pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<MemberRegistry>,
+    pub(crate) members: Arc<MembershipState>,
     /// The parts that write this node's log or follow the directory, such as those that announce and expire paths.
-    pub(crate) parts: LogComponents,
+    pub(crate) parts: LogWritingComponents,
     /// Replies to other members' requests to keep a copy of a path, by *promising* that in this node's log.
     pub(crate) promiser: Arc<PromiseResponder>,
     /// Copies *attachments*, the build logs and realisations of paths, between members.
@@ -398,7 +398,10 @@ fn build_sources(
     } = started;
     let local = &context.local;
     // This tracks which caches are entitled to a NAR's chunks, so that deduplication cannot leak private data.
-    let provenance = Arc::new(NarProvenance::new(Arc::clone(local), context.view.clone()));
+    let provenance = Arc::new(ChunkReuseChecker::new(
+        Arc::clone(local),
+        context.view.clone(),
+    ));
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),
         context: context.clone(),

@@ -12,7 +12,7 @@ use crate::caches::publish_error::PublishError;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::membership::members::MemberAdminError;
 use crate::cluster::paths::retention::uses::ExpireError;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::CommitError;
 use crate::service::cluster::Cluster;
 use crate::service::state::push_sessions::SessionError;
@@ -40,21 +40,23 @@ impl From<CacheError> for Failure {
     }
 }
 
-impl From<ShareError> for Failure {
-    fn from(error: ShareError) -> Self {
+impl From<LogChangeError> for Failure {
+    fn from(error: LogChangeError) -> Self {
         match error {
-            ShareError::NotOwner | ShareError::Orphaned => Self::new(ErrorKind::Forbidden, error),
-            ShareError::OldOwner => Self::new(ErrorKind::Conflict, error),
-            ShareError::OutOfTouch | ShareError::NotInLog | ShareError::NoKey => {
+            LogChangeError::NotOwner | LogChangeError::Orphaned => {
+                Self::new(ErrorKind::Forbidden, error)
+            }
+            LogChangeError::OldOwner => Self::new(ErrorKind::Conflict, error),
+            LogChangeError::OutOfTouch | LogChangeError::NotInLog | LogChangeError::NoKey => {
                 Self::new(ErrorKind::Busy, error)
             }
-            ShareError::Commit(error) => error.into(),
-            ShareError::Cache(error) => error.into(),
-            ShareError::Store(error) => error.into(),
-            ShareError::Outbox(_)
-            | ShareError::File(_)
-            | ShareError::Keys(_)
-            | ShareError::Log(_) => Self::internal(error),
+            LogChangeError::Commit(error) => error.into(),
+            LogChangeError::Cache(error) => error.into(),
+            LogChangeError::Store(error) => error.into(),
+            LogChangeError::Outbox(_)
+            | LogChangeError::File(_)
+            | LogChangeError::Keys(_)
+            | LogChangeError::Log(_) => Self::internal(error),
         }
     }
 }

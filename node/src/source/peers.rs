@@ -101,7 +101,7 @@ impl PathSource for PeerSource {
             }
             let is_confirmed = !self.finder.holders(&query.nar).is_empty();
             let may_wait = scope == SearchScope::LastResort
-                && !self.finder.is_out_of_reach(&query.nar)
+                && !self.finder.has_unusable_holder(&query.nar)
                 && !self.finder.has_missed_holders(&query.nar);
             let paths = &self.paths;
             (is_confirmed || may_wait).then(|| RemotePath {

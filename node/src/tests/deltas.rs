@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::caches::samples::nar_of_file;
-use crate::cluster::requests::delta_bases::DeltaBaseSource;
+use crate::cluster::requests::delta_bases::DeltaBaseOpener;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{DataRequest, ReplyContent};
@@ -87,7 +87,7 @@ fn name(nar: &AnnouncedNar) -> DeltaBaseId {
 }
 
 fn open(peer: &TestPeer, nar: &AnnouncedNar) -> DeltaBase {
-    DeltaBaseSource::open(&peer.store, peer.node, nar.cache, name(nar)).unwrap()
+    DeltaBaseOpener::open(&peer.store, peer.node, nar.cache, name(nar)).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,7 +22,7 @@ use crate::caches::publish::{PathArrival, PushAndUseTimes};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::network::query::{KeepRequest, PeerQuery};
+use crate::cluster::network::query::{KeepPathsRequest, PeerQuery};
 use crate::download::spec::DownloadPurpose;
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
@@ -171,7 +171,7 @@ impl TestMember {
     ) -> KeepReply {
         self.until_known(cache, &hash).await;
         let cluster = self.cluster();
-        let request = KeepRequest {
+        let request = KeepPathsRequest {
             cache,
             versions: vec![PathVersion::of(
                 &cluster.view.path(cache, &hash).unwrap().info,

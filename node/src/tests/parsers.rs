@@ -13,7 +13,7 @@ use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
 
 use crate::api::diagnosis::PathOfferStatus;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::query::{
     NarPartReply, NarPartRequest, PeerQuery, PeerReply, PulledChunk, SignReply,
 };
@@ -55,7 +55,7 @@ fn query() -> impl Strategy<Value = PeerQuery> {
                 nar,
                 from: number,
             }),
-            PeerQuery::Store(StoreQuery::Nar {
+            PeerQuery::Store(NixStoreQuery::Nar {
                 cache,
                 hash,
                 nar,
@@ -64,7 +64,7 @@ fn query() -> impl Strategy<Value = PeerQuery> {
                 takes_any_region: false,
                 base: None,
             }),
-            PeerQuery::Store(StoreQuery::Nar {
+            PeerQuery::Store(NixStoreQuery::Nar {
                 cache,
                 hash,
                 nar,
@@ -79,9 +79,9 @@ fn query() -> impl Strategy<Value = PeerQuery> {
                     },
                 )),
             }),
-            PeerQuery::Store(StoreQuery::Explain { cache, hash }),
-            PeerQuery::Store(StoreQuery::Hash { cache, hash, nar }),
-            PeerQuery::Store(StoreQuery::Paths {
+            PeerQuery::Store(NixStoreQuery::Explain { cache, hash }),
+            PeerQuery::Store(NixStoreQuery::Hash { cache, hash, nar }),
+            PeerQuery::Store(NixStoreQuery::Paths {
                 cache,
                 hashes: vec![hash],
             }),
@@ -95,15 +95,15 @@ fn reply() -> impl Strategy<Value = PeerReply> {
         let frame = Bytes::from(bytes);
         prop::sample::select(vec![
             PeerReply::Paths(vec![Some(frame.clone()), None]),
-            PeerReply::Store(StoreReply::Bytes(frame.clone())),
-            PeerReply::Store(StoreReply::Delta(frame.clone())),
-            PeerReply::Store(StoreReply::RegionDelta(
+            PeerReply::Store(NixStoreReply::Bytes(frame.clone())),
+            PeerReply::Store(NixStoreReply::Delta(frame.clone())),
+            PeerReply::Store(NixStoreReply::RegionDelta(
                 BaseRegion { offset: 1, len: 2 },
                 frame.clone(),
             )),
-            PeerReply::Store(StoreReply::Explanation(PathOfferStatus::UnknownKeys(vec![
-                text.clone(),
-            ]))),
+            PeerReply::Store(NixStoreReply::Explanation(PathOfferStatus::UnknownKeys(
+                vec![text.clone()],
+            ))),
             PeerReply::Sign(SignReply::Refused(text)),
             PeerReply::Pull(NarPartReply::Chunks(vec![PulledChunk { raw_len, frame }])),
         ])
@@ -221,7 +221,7 @@ fn a_query_for_a_piece_is_understood_across_versions() {
     let cache = CacheId::from_bytes([1; 16]);
     let hash = StorePathHash::from_bytes([2; 20]);
     let nar = NarHash::from_bytes([3; 32]);
-    let query = |base| StoreQuery::Nar {
+    let query = |base| NixStoreQuery::Nar {
         cache,
         hash,
         nar,

@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
+use crate::cluster::directory::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
@@ -59,7 +59,7 @@ impl TestMember {
         hash
     }
 
-    async fn access(&self, peer: &Self, announced: &AnnouncedNar) -> ObjectAccess {
+    async fn access(&self, peer: &Self, announced: &AnnouncedNar) -> PeerChunkAccess {
         let cluster = self.cluster();
         let peer = peer.node();
         let object = announced.object();
@@ -143,11 +143,17 @@ async fn a_forged_record_opens_no_private_nar() {
         assert_eq!(reply, Some(PeerReply::Paths(vec![None])));
         assert_eq!(
             victim.access(&outsider, &secret).await,
-            ObjectAccess::Denied
+            PeerChunkAccess::Denied
         );
     }
-    assert_eq!(reader.access(&founder, &secret).await, ObjectAccess::Full);
-    assert_eq!(founder.access(&reader, &secret).await, ObjectAccess::Full);
+    assert_eq!(
+        reader.access(&founder, &secret).await,
+        PeerChunkAccess::Full
+    );
+    assert_eq!(
+        founder.access(&reader, &secret).await,
+        PeerChunkAccess::Full
+    );
 }
 
 /// If the member really has the bytes, they are fetched from it despite the local copy, and then belong to both caches.
@@ -161,7 +167,7 @@ async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
     assert!(!founder.may_reuse(&own).await);
     assert_eq!(
         founder.access(&outsider, &own).await,
-        ObjectAccess::DownloadsOnly
+        PeerChunkAccess::DownloadsOnly
     );
     founder.keep(&outsider, den, path).await;
     let traffic = founder
@@ -170,7 +176,7 @@ async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
         .traffic()
         .for_peer(&outsider.node());
     assert_eq!(traffic.received, own.file.1);
-    assert_eq!(founder.access(&outsider, &own).await, ObjectAccess::Full);
+    assert_eq!(founder.access(&outsider, &own).await, PeerChunkAccess::Full);
     assert!(founder.may_reuse(&own).await, "to mend it");
 }
 

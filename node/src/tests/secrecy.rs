@@ -21,11 +21,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::caches::nar_file::NarFileName;
-use crate::cluster::network::nix_store_query::StoreQuery;
+use crate::cluster::network::nix_store_query::NixStoreQuery;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
-    BucketServeRequest, KeepAttachmentsRequest, KeepRequest, NarPartRequest, PeerQuery, PeerReply,
-    PushedByQuery, SecretText, SignRequest,
+    BucketServeRequest, KeepAttachmentsRequest, KeepPathsRequest, NarPartRequest, PeerQuery,
+    PeerReply, PushedByQuery, SecretText, SignRequest,
 };
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::HttpServer;
@@ -386,7 +386,7 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
     let hash = secret.path;
     let nar = secret.nar.nar;
     let hashes = || vec![hash];
-    let keep = |is_handover| KeepRequest {
+    let keep = |is_handover| KeepPathsRequest {
         cache,
         versions: vec![PathVersion {
             hash,
@@ -456,18 +456,18 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
             cache: Some(cache),
             ..ClaimReport::default()
         }),
-        PeerQuery::Store(StoreQuery::Changed),
-        PeerQuery::Store(StoreQuery::Offer),
-        PeerQuery::Store(StoreQuery::Filter {
+        PeerQuery::Store(NixStoreQuery::Changed),
+        PeerQuery::Store(NixStoreQuery::Offer),
+        PeerQuery::Store(NixStoreQuery::Filter {
             name: [0; 32],
             piece: 0,
         }),
-        PeerQuery::Store(StoreQuery::Path { cache, hash }),
-        PeerQuery::Store(StoreQuery::Paths {
+        PeerQuery::Store(NixStoreQuery::Path { cache, hash }),
+        PeerQuery::Store(NixStoreQuery::Paths {
             cache,
             hashes: vec![hash],
         }),
-        PeerQuery::Store(StoreQuery::Nar {
+        PeerQuery::Store(NixStoreQuery::Nar {
             cache,
             hash,
             nar,
@@ -476,7 +476,7 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
             takes_any_region: false,
             base: None,
         }),
-        PeerQuery::Store(StoreQuery::Nar {
+        PeerQuery::Store(NixStoreQuery::Nar {
             cache,
             hash,
             nar,
@@ -491,8 +491,8 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
                 },
             )),
         }),
-        PeerQuery::Store(StoreQuery::Explain { cache, hash }),
-        PeerQuery::Store(StoreQuery::Hash { cache, hash, nar }),
+        PeerQuery::Store(NixStoreQuery::Explain { cache, hash }),
+        PeerQuery::Store(NixStoreQuery::Hash { cache, hash, nar }),
         PeerQuery::Renew {
             certificate: Bytes::new(),
         },
@@ -560,7 +560,7 @@ async fn every_query_gets_the_same_reply_with_and_without_private_data() {
             covered.extend(words.next().map(str::to_owned));
         }
     }
-    for variant in [variants::<PeerQuery>(), variants::<StoreQuery>()].concat() {
+    for variant in [variants::<PeerQuery>(), variants::<NixStoreQuery>()].concat() {
         assert!(covered.contains(&variant), "no query of kind {variant}");
     }
 }

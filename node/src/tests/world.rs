@@ -26,8 +26,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::caches::samples::nar_of_file;
 use crate::cluster::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
-use crate::cluster::directory::provenance::{ObjectAccess, PeerAccessControl};
-use crate::cluster::requests::delta_bases::DeltaBaseSource;
+use crate::cluster::directory::provenance::{PeerAccessControl, PeerChunkAccess};
+use crate::cluster::requests::delta_bases::DeltaBaseOpener;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::chunk_map::ChunkMap;
@@ -392,7 +392,7 @@ impl HolderLookup for ListedHolders {
 }
 
 /// Every stored NAR is a base for everybody.
-impl DeltaBaseSource for Store {
+impl DeltaBaseOpener for Store {
     fn open(&self, _: NodeId, _: CacheId, name: DeltaBaseId) -> Result<DeltaBase, BaseError> {
         let row = self.nar(&name.nar).unwrap().ok_or(BaseError::Unusable)?;
         DeltaBase::in_store(self, &path_info(name.path, name.nar, row.nar_size))
@@ -420,11 +420,11 @@ pub(super) struct AccessSwitch {
 }
 
 impl PeerAccessControl for AccessSwitch {
-    fn access(&self, _: NodeId, _: &ChunkedNarId) -> ObjectAccess {
+    fn access(&self, _: NodeId, _: &ChunkedNarId) -> PeerChunkAccess {
         if self.closed.load(Ordering::Relaxed) {
-            ObjectAccess::Denied
+            PeerChunkAccess::Denied
         } else {
-            ObjectAccess::Full
+            PeerChunkAccess::Full
         }
     }
 }

@@ -16,9 +16,9 @@ use tokio::sync::Notify;
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps};
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::membership::members::MemberRegistry;
+use crate::cluster::membership::members::MembershipState;
 use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::{LocalNode, retention_period};
 
@@ -33,10 +33,10 @@ pub(crate) mod step_runner;
 /// The event loop in `service/members/reactor.rs` calls it when the directory has changed. Commands and jobs call it to
 /// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed step stays due until it succeeds. The
 /// methods block, so async code calls them through [`HasLogWriter::blocking`].
-pub(crate) struct DirectoryApplier {
+pub(crate) struct LocalCacheUpdater {
     local: Arc<LocalNode>,
     view: DirectoryView,
-    members: Arc<MemberRegistry>,
+    members: Arc<MembershipState>,
     writer: Arc<LogWriter>,
     planner: Arc<PathPlanner>,
     configs: Arc<CacheConfigWriter>,
@@ -52,7 +52,7 @@ pub(crate) struct DirectoryApplier {
     became_due: Notify,
 }
 
-impl DirectoryApplier {
+impl LocalCacheUpdater {
     pub(crate) fn new(configs: Arc<CacheConfigWriter>, planner: Arc<PathPlanner>) -> Self {
         Self {
             local: Arc::clone(&configs.local),
@@ -76,7 +76,7 @@ impl DirectoryApplier {
         id: CacheId,
         secret: Option<&SecretKey>,
         change: impl FnOnce(&mut CacheConfig),
-    ) -> Result<(), ShareError> {
+    ) -> Result<(), LogChangeError> {
         let _editing = self.configs.editing.lock();
         // The record of the cache, or of an earlier change, may still be on its way to the log.
         self.writer.barrier().wait()?;
@@ -86,7 +86,7 @@ impl DirectoryApplier {
 
     /// Publishes this node's default retention period for each cache that it owns and that has no period of its own, if
     /// the cluster has another value. It skips caches that are still being reconciled after a rejoin (`settings.left`).
-    pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
+    pub(crate) fn announce_periods(&self) -> Result<(), LogChangeError> {
         // Without the lock, a period that is in the log but not yet saved locally would be mistaken for the default.
         let _editing = self.configs.editing.lock();
         for cache in self.local.caches.shared() {
@@ -105,7 +105,7 @@ impl DirectoryApplier {
     }
 }
 
-impl HasLogWriter for DirectoryApplier {
+impl HasLogWriter for LocalCacheUpdater {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

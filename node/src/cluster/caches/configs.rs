@@ -9,7 +9,7 @@ use attic_p2p::ids::CacheId;
 use parking_lot::{Mutex, ReentrantMutex};
 
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::membership::members::MemberRegistry;
+use crate::cluster::membership::members::MembershipState;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
@@ -22,13 +22,13 @@ mod sharing;
 
 /// Announces new caches, changes of their configuration, and grants of their keys.
 ///
-/// The `DirectoryApplier` and the cache commands in `service/` call it. Only an owner may change a cache: its creator,
+/// The `LocalCacheUpdater` and the cache commands in `service/` call it. Only an owner may change a cache: its creator,
 /// or an administrator. Each change has a higher version than the last, and its grants enter the log before it does.
 /// The methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct CacheConfigWriter {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<MemberRegistry>,
+    pub(crate) members: Arc<MembershipState>,
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) retention: Arc<PathRetention>,
@@ -43,7 +43,7 @@ impl CacheConfigWriter {
     pub(crate) fn new(
         local: Arc<LocalNode>,
         view: DirectoryView,
-        members: Arc<MemberRegistry>,
+        members: Arc<MembershipState>,
         announcer: Arc<PathAnnouncer>,
         retention: Arc<PathRetention>,
     ) -> Self {

@@ -38,12 +38,12 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 /// Decides which chunks a peer may download from this node. `provider/chunks.rs` consults it.
 pub(crate) trait PeerAccessControl: Send + Sync + 'static {
     /// This is called for every request, on a blocking thread.
-    fn access(&self, peer: NodeId, object: &ChunkedNarId) -> ObjectAccess;
+    fn access(&self, peer: NodeId, object: &ChunkedNarId) -> PeerChunkAccess;
 }
 
 /// How much of a requested NAR (a [`ChunkedNarId`]) a peer may read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ObjectAccess {
+pub(crate) enum PeerChunkAccess {
     /// The peer may not even learn whether the object exists.
     Denied,
     /// The peer may read only chunks that are being downloaded for its cache. Any stored copy belongs to other caches.
@@ -54,14 +54,14 @@ pub(crate) enum ObjectAccess {
 
 /// Decides which NARs may be read through which cache, by the rules above. Downloads and the bucket writer consult it
 /// before they reuse chunks, and the chunk server before it serves them.
-pub(crate) struct NarProvenance {
+pub(crate) struct ChunkReuseChecker {
     local: Arc<LocalNode>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
     supplied: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
-impl NarProvenance {
+impl ChunkReuseChecker {
     pub(crate) fn new(local: Arc<LocalNode>, view: DirectoryView) -> Self {
         let supplied = Mutex::new(expiring_map(SUPPLIED_TTL, SUPPLIED_MAX));
         Self {
@@ -158,7 +158,8 @@ impl NarProvenance {
         let knows_all = self.knows_all_caches();
         let may_read_all = |node: NodeId| {
             let may_read_known = private.iter().all(|local| self.may_read(node, local));
-            node == self.view.me || (may_read_known && (knows_all || self.view.may_read_any(node)))
+            node == self.view.me
+                || (may_read_known && (knows_all || self.view.may_read_every_cache(node)))
         };
         let mut dots = self.view.dots_of_object(cache, object).into_iter();
         dots.any(|dot| may_read_all(dot.node) || self.view.directory().is_durable(dot))
@@ -193,8 +194,8 @@ impl NarProvenance {
     }
 }
 
-impl PeerAccessControl for NarProvenance {
-    fn access(&self, peer: NodeId, object: &ChunkedNarId) -> ObjectAccess {
+impl PeerAccessControl for ChunkReuseChecker {
+    fn access(&self, peer: NodeId, object: &ChunkedNarId) -> PeerChunkAccess {
         let snapshot = self.local.caches.snapshot();
         let readable: Vec<CacheId> = snapshot
             .values()
@@ -204,11 +205,11 @@ impl PeerAccessControl for NarProvenance {
             .filter(|id| self.view.may_read(peer, *id))
             .collect();
         if readable.iter().any(|id| self.belongs_to(*id, object)) {
-            ObjectAccess::Full
+            PeerChunkAccess::Full
         } else if readable.is_empty() {
-            ObjectAccess::Denied
+            PeerChunkAccess::Denied
         } else {
-            ObjectAccess::DownloadsOnly
+            PeerChunkAccess::DownloadsOnly
         }
     }
 }

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::files::{ClusterFiles, Credentials};
-use crate::cluster::membership::members::{MemberGateState, MemberRegistry, now};
+use crate::cluster::membership::members::{HandshakeGateBackend, MembershipState, now};
 use crate::cluster::membership::server_probe::identify_server;
 use crate::cluster::network::query::with_peer_id;
 use crate::sys::random::random;
@@ -49,7 +49,7 @@ pub(crate) async fn request_admission(
 ) -> Result<AdmissionGrant, JoinError> {
     let members = newcomer_state(identity, files, ticket)?;
     let addresses = ticket.addresses();
-    let gate = NewcomerGate::new(MemberGateState(Arc::clone(&members)));
+    let gate = NewcomerGate::new(HandshakeGateBackend(Arc::clone(&members)));
     let options = NetworkOptions {
         // A relay address in the ticket implies that the relay is needed.
         relay_client: addresses
@@ -75,7 +75,7 @@ pub(crate) async fn await_admission(
     ended: &CancellationToken,
 ) -> Result<AdmissionGrant, JoinError> {
     let members = newcomer_state(identity, files, ticket)?;
-    let gate = NewcomerGate::new(MemberGateState(Arc::clone(&members)));
+    let gate = NewcomerGate::new(HandshakeGateBackend(Arc::clone(&members)));
     let options = NetworkOptions {
         listen: listen.to_vec(),
         seed: u64::from_le_bytes(random()),
@@ -104,7 +104,7 @@ pub(crate) async fn await_admission(
 /// Waits until a member has dialed and admitted this node. Refusals that another member may not repeat do not end it.
 async fn await_member(
     network: &NetworkHandle,
-    members: &MemberRegistry,
+    members: &MembershipState,
 ) -> Result<NodeId, JoinError> {
     let deadline = Instant::now() + LISTEN_FOR;
     let mut error = JoinError::NotDialed;
@@ -132,7 +132,7 @@ fn newcomer_state(
     identity: &Identity,
     files: &ClusterFiles,
     ticket: &Ticket,
-) -> Result<Arc<MemberRegistry>, JoinError> {
+) -> Result<Arc<MembershipState>, JoinError> {
     ticket.check(now())?;
     let sealing_key = OpeningKey::from_identity(identity).sealing_key();
     let certificate = ticket.certify(identity.node_id(), sealing_key, now(), random());
@@ -141,12 +141,12 @@ fn newcomer_state(
         LocalMembership::Member,
     );
     let genesis = ticket.genesis().clone();
-    let members = MemberRegistry::new(identity, files.clone(), genesis, membership, None);
+    let members = MembershipState::new(identity, files.clone(), genesis, membership, None);
     Ok(Arc::new(members))
 }
 
 fn admission_grant(
-    members: &MemberRegistry,
+    members: &MembershipState,
     ticket: &Ticket,
     admitted_by: NodeId,
 ) -> Result<AdmissionGrant, JoinError> {
@@ -166,7 +166,7 @@ fn admission_grant(
 /// silent one delays the others only a little. Issuers named in refusals are tried last.
 async fn dial_all(
     network: &NetworkHandle,
-    members: &MemberRegistry,
+    members: &MembershipState,
     addresses: &[NodeAddress],
 ) -> Result<NodeId, JoinError> {
     let mut queue: Vec<NodeAddress> = addresses.to_vec();

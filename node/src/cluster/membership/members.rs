@@ -49,10 +49,10 @@ use crate::sys::random::random;
 
 /// This node's credentials, the revocations and rights that it knows, and the tickets that it has issued.
 ///
-/// The gate reads it through [`MemberGateState`]; the jobs in `jobs/member/` and the membership commands change it. A
+/// The gate reads it through [`HandshakeGateBackend`]; the jobs in `jobs/member/` and the membership commands change it. A
 /// revocation or a change of rights takes effect here at once, even before a log has it. The node counts as an
 /// administrator only while it has the cluster key and no signed rights say otherwise.
-pub(crate) struct MemberRegistry {
+pub(crate) struct MembershipState {
     pub(crate) files: ClusterFiles,
     pub(crate) clones: Arc<CloneTracker>,
     cluster_key: RwLock<Option<ClusterKey>>,
@@ -65,7 +65,7 @@ pub(crate) struct MemberRegistry {
     presented: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
     /// Wakes the renewal job when this member's certificate is replaced.
     pub(crate) renewed: Notify,
-    /// Wakes the job that calls [`MemberRegistry::take_unlogged`] when there are records for it.
+    /// Wakes the job that calls [`MembershipState::take_unlogged`] when there are records for it.
     pub(crate) unlogged_added: Notify,
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct PresentedCertificate {
     pub(crate) not_after: UnixTime,
 }
 
-impl MemberRegistry {
+impl MembershipState {
     pub(crate) fn of_member(
         identity: &Identity,
         files: ClusterFiles,
@@ -541,9 +541,9 @@ impl MemberRegistry {
 }
 
 /// Exposes the membership state to the transport's gate, which calls these methods during handshakes.
-pub(crate) struct MemberGateState(pub(crate) Arc<MemberRegistry>);
+pub(crate) struct HandshakeGateBackend(pub(crate) Arc<MembershipState>);
 
-impl GateBackend for MemberGateState {
+impl GateBackend for HandshakeGateBackend {
     fn now(&self) -> UnixTime {
         now()
     }
@@ -694,7 +694,7 @@ mod tests {
     }
 
     /// The gate state of a member that holds the cluster key.
-    fn founded() -> (tempfile::TempDir, MemberGateState, ClusterKey) {
+    fn founded() -> (tempfile::TempDir, HandshakeGateBackend, ClusterKey) {
         let dir = tempfile::tempdir().unwrap();
         let key = ClusterKey::from_seed([1; 32]);
         let genesis = key.create_genesis("office".parse().unwrap(), [2; 16]);
@@ -702,8 +702,8 @@ mod tests {
         let credentials = founder(&identity, genesis, key.clone());
         let files = ClusterFiles::new(&DataDir::new(dir.path()));
         files.save_as_founder(&credentials).unwrap();
-        let members = MemberRegistry::of_member(&identity, files, credentials).unwrap();
-        (dir, MemberGateState(Arc::new(members)), key)
+        let members = MembershipState::of_member(&identity, files, credentials).unwrap();
+        (dir, HandshakeGateBackend(Arc::new(members)), key)
     }
 
     #[test]

@@ -26,18 +26,18 @@ use thiserror::Error;
 
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::membership::members::MemberRegistry;
+use crate::cluster::membership::members::MembershipState;
 use crate::sys::random::random;
 
 /// The read keys of the private caches that this node may read.
 ///
-/// The `LogWriter` owns it and seals records with it. The `DirectoryApplier` installs granted keys, and the
+/// The `LogWriter` owns it and seals records with it. The `LocalCacheUpdater` installs granted keys, and the
 /// `CacheConfigWriter` creates grants. The *replica*, which stores the logs, gets the same keyring. All methods block.
 pub(crate) struct PrivateCacheKeys {
     /// This node's secret key, which decrypts the grants that are sealed to it.
     pub(crate) opening_key: OpeningKey,
     pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<MemberRegistry>,
+    pub(crate) members: Arc<MembershipState>,
     /// The write lock is held while a key is added, until the replica has the new keyring too.
     pub(crate) keyring: RwLock<Arc<Keyring>>,
     /// The recipients of grants since startup, by cache and epoch. The log may not have these grants yet.

@@ -146,7 +146,7 @@ impl ClusterContext {
             // The path may be in a private cache whose records this node cannot read yet.
             Audience::Unknown(
                 UnknownAudienceCause::MissingReadKey | UnknownAudienceCause::LogsNotRead,
-            ) => self.retain_trusted(&mut nodes),
+            ) => self.retain_equal_readers(&mut nodes),
             Audience::Unknown(UnknownAudienceCause::StoreUnreadable) => nodes.clear(),
         }
         nodes
@@ -160,7 +160,7 @@ impl ClusterContext {
     }
 
     /// Keeps the members that may read every private cache that this node may read.
-    pub(crate) fn retain_trusted(&self, nodes: &mut Vec<NodeId>) {
+    pub(crate) fn retain_equal_readers(&self, nodes: &mut Vec<NodeId>) {
         let directory = self.view.directory();
         match directory.scopes(self.me) {
             Some(own) => nodes.retain(|node| directory.may_read_private_caches(*node, own)),

@@ -17,7 +17,7 @@ use crate::nix_store::rules::OfferScope;
 
 /// A request about a shared Nix store. Variants are encoded by position, so their order must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum StoreQuery {
+pub(crate) enum NixStoreQuery {
     /// Tells the receiver that the set of paths that the sender offers may have changed.
     Changed,
     /// Requests the filters' summaries: one for each set of paths, public or private, that is offered to the sender.
@@ -32,14 +32,14 @@ pub(crate) enum StoreQuery {
         hash: StorePathHash,
         nar: NarHash,
         piece: u64,
-        /// A byte range of an older NAR that the sender has. It allows the reply [`StoreReply::Delta`], which is
+        /// A byte range of an older NAR that the sender has. It allows the reply [`NixStoreReply::Delta`], which is
         /// compressed against that range. Older versions ignore the fields from here on.
         #[serde(default, deserialize_with = "or_default")]
         base: Option<(DeltaBaseId, BaseRegion)>,
-        /// [`CheckLevel::Size`] allows the reply [`StoreReply::Unhashed`].
+        /// [`CheckLevel::Size`] allows the reply [`NixStoreReply::Unhashed`].
         #[serde(default, deserialize_with = "or_default")]
         check: CheckLevel,
-        /// If this is set, the reply may be [`StoreReply::RegionDelta`].
+        /// If this is set, the reply may be [`NixStoreReply::RegionDelta`].
         #[serde(default, deserialize_with = "or_default")]
         takes_any_region: bool,
     },
@@ -51,8 +51,8 @@ pub(crate) enum StoreQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Makes the sharer hash a path, and reply [`StoreReply::Intact`] if it matches `nar`. It is sent only to a member
-    /// that has replied [`StoreReply::Unhashed`].
+    /// Makes the sharer hash a path, and reply [`NixStoreReply::Intact`] if it matches `nar`. It is sent only to a member
+    /// that has replied [`NixStoreReply::Unhashed`].
     Hash {
         cache: CacheId,
         hash: StorePathHash,
@@ -60,9 +60,9 @@ pub(crate) enum StoreQuery {
     },
 }
 
-/// The sharer's reply to a [`StoreQuery`]. Variants are encoded by position, so their order must not change.
+/// The sharer's reply to a [`NixStoreQuery`]. Variants are encoded by position, so their order must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum StoreReply {
+pub(crate) enum NixStoreReply {
     Unavailable,
     /// The sharer is still reading its store, or has reached its upload limit.
     RetryLater,
@@ -78,8 +78,8 @@ pub(crate) enum StoreReply {
     RegionDelta(BaseRegion, Bytes),
 }
 
-impl StoreReply {
-    /// Returns the bytes that this reply carries, such as the piece that a [`StoreQuery::Nar`] requested.
+impl NixStoreReply {
+    /// Returns the bytes that this reply carries, such as the piece that a [`NixStoreQuery::Nar`] requested.
     pub(crate) fn frame(&self) -> Option<&Bytes> {
         match self {
             Self::Bytes(frame)

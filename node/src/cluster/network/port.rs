@@ -39,7 +39,7 @@ pub(crate) fn resume_listen_address(
 }
 
 /// Returns the default port if the node has chosen another one. Blocks on the disk.
-pub(crate) fn replaced_default(local: &LocalNode) -> Option<u16> {
+pub(crate) fn replaced_default_port(local: &LocalNode) -> Option<u16> {
     saved_port(local)?;
     Some(replaceable_address(local)?.port())
 }

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::auth::token::TokenText;
 use crate::bucket::damage::PACKS_MAX;
 use crate::caches::audience::PrivateCacheId;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::path_version::PathVersion;
 use crate::exchange::speed_test_queue::SpeedTestPosition;
 
@@ -37,7 +37,7 @@ pub(crate) enum PeerQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Requests that the peer fetches these paths. Only versions that predate [`KeepRequest`] send or get it.
+    /// Requests that the peer fetches these paths. Only versions that predate [`KeepPathsRequest`] send or get it.
     LegacyFetchPaths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -72,7 +72,7 @@ pub(crate) enum PeerQuery {
     /// Requests a build log or a realisation. Older versions do not reply.
     Blob { cache: CacheId, key: String },
     /// Queries the Nix store that the peer shares.
-    Store(StoreQuery),
+    Store(NixStoreQuery),
     /// Requests the path that a [`SignRequest`] names by its hash. Older versions do not reply.
     PathToSign([u8; 32]),
     /// Requests the cluster's root key, for a new administrator. Older versions reply to no variant from here on.
@@ -86,7 +86,7 @@ pub(crate) enum PeerQuery {
     /// Reports which derivations the sender is building, and the reply does the same, so that none is built twice.
     Claims(ClaimReport),
     /// Requests that the peer keeps paths, and fetches those that it is missing.
-    Keep(KeepRequest),
+    Keep(KeepPathsRequest),
     /// Requests that the peer keeps build logs and realisations, if it has that ability. The reply is a `Keep`.
     KeepAttachments(KeepAttachmentsRequest),
     /// Queries which of at most [`PRIVATE_MAX`] paths are private, if the peer has that ability.
@@ -131,7 +131,7 @@ pub(crate) struct KeepAttachmentsRequest {
 
 /// A request that the receiver stores paths and *promises* them: it records in its log that it will keep them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeepRequest {
+pub(crate) struct KeepPathsRequest {
     pub(crate) cache: CacheId,
     /// The list has at most [`HASHES_MAX`] entries.
     pub(crate) versions: Vec<PathVersion>,
@@ -169,7 +169,7 @@ pub(crate) enum PeerReply {
     Damaged,
     /// The blob, or `None` if it is absent or too long for a reply.
     Blob(Option<Bytes>),
-    Store(StoreReply),
+    Store(NixStoreReply),
     ClusterKey(Option<SecretText>),
     IsAdmin(bool),
     /// Whether the rights were changed. A ticket that the sender has used before does not change them.
@@ -179,7 +179,7 @@ pub(crate) enum PeerReply {
     /// The peer's decision for each path.
     Keep(Vec<KeepReply>),
     /// The value is `None` if the peer cannot tell.
-    FindPrivate(Option<PrivateMatches>),
+    FindPrivate(Option<PrivatePathsAndKeys>),
     /// The health is JSON, so that it can gain fields. It has at most [`HEALTH_LEN_MAX`] bytes.
     Health(String),
     /// The paths whose requested version is intact in the bucket.
@@ -195,7 +195,7 @@ pub(crate) enum PeerReply {
 
 /// The paths and keys that a peer knows to belong to private caches. It covers only caches that the requester may read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PrivateMatches {
+pub(crate) struct PrivatePathsAndKeys {
     /// The requested paths that one of these caches has or had.
     pub(crate) paths: Vec<(StorePathHash, PrivateCacheId)>,
     /// The public keys that these caches have or had.
@@ -258,9 +258,9 @@ impl PeerQuery {
             Self::Paths { hashes, .. }
             | Self::LegacyFetchPaths { hashes, .. }
             | Self::LegacyPromise { hashes, .. }
-            | Self::Store(StoreQuery::Paths { hashes, .. })
+            | Self::Store(NixStoreQuery::Paths { hashes, .. })
             | Self::Countersign { hashes, .. } => hashes.len() <= HASHES_MAX,
-            Self::Keep(KeepRequest { versions, .. }) | Self::InBucket { versions, .. } => {
+            Self::Keep(KeepPathsRequest { versions, .. }) | Self::InBucket { versions, .. } => {
                 versions.len() <= HASHES_MAX
             }
             Self::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,
@@ -533,7 +533,7 @@ mod tests {
             name: "ci".parse().unwrap(),
             id: Some(cache),
         };
-        let matches = PrivateMatches {
+        let matches = PrivatePathsAndKeys {
             paths: vec![(hash, private)],
             keys: Vec::new(),
         };
@@ -551,7 +551,7 @@ mod tests {
         let nar = NarHash::from_bytes([3; 32]);
         let [one, two, three] = ["01".repeat(16), "02".repeat(20), "03".repeat(32)];
         let ab = || "ab".to_owned();
-        let keep = KeepRequest {
+        let keep = KeepPathsRequest {
             cache,
             versions: vec![PathVersion {
                 hash,
@@ -565,11 +565,11 @@ mod tests {
             attachments: vec![(hash, ab())],
             is_parting: true,
         };
-        let filter = StoreQuery::Filter {
+        let filter = NixStoreQuery::Filter {
             name: [3; 32],
             piece: 5,
         };
-        let piece = StoreQuery::Nar {
+        let piece = NixStoreQuery::Nar {
             cache,
             hash,
             nar,
@@ -578,7 +578,7 @@ mod tests {
             check: CheckLevel::Hash,
             takes_any_region: true,
         };
-        let paths = StoreQuery::Paths {
+        let paths = NixStoreQuery::Paths {
             cache,
             hashes: vec![hash],
         };
@@ -602,11 +602,11 @@ mod tests {
                 PeerQuery::Blob { cache, key: ab() },
                 format!("0c{one}026162"),
             ),
-            (PeerQuery::Store(StoreQuery::Changed), "0d00".into()),
-            (PeerQuery::Store(StoreQuery::Offer), "0d01".into()),
+            (PeerQuery::Store(NixStoreQuery::Changed), "0d00".into()),
+            (PeerQuery::Store(NixStoreQuery::Offer), "0d01".into()),
             (PeerQuery::Store(filter), format!("0d02{three}05")),
             (
-                PeerQuery::Store(StoreQuery::Path { cache, hash }),
+                PeerQuery::Store(NixStoreQuery::Path { cache, hash }),
                 format!("0d03{one}{two}"),
             ),
             (
@@ -614,12 +614,12 @@ mod tests {
                 format!("0d04{one}{two}{three}05000101"),
             ),
             (
-                PeerQuery::Store(StoreQuery::Explain { cache, hash }),
+                PeerQuery::Store(NixStoreQuery::Explain { cache, hash }),
                 format!("0d05{one}{two}"),
             ),
             (PeerQuery::Store(paths), format!("0d06{one}01{two}")),
             (
-                PeerQuery::Store(StoreQuery::Hash { cache, hash, nar }),
+                PeerQuery::Store(NixStoreQuery::Hash { cache, hash, nar }),
                 format!("0d07{one}{two}{three}"),
             ),
             (PeerQuery::PathToSign([3; 32]), format!("0e{three}")),
@@ -639,27 +639,28 @@ mod tests {
             assert_eq!(HEXLOWER.encode(&query.encode()), golden, "{query:?}");
             assert_eq!(PeerQuery::decode(&query.encode()), Some(query));
         }
-        let explanation = StoreReply::Explanation(PathOfferStatus::NotShared);
-        let region_delta = StoreReply::RegionDelta(BaseRegion { offset: 1, len: 2 }, ab().into());
+        let explanation = NixStoreReply::Explanation(PathOfferStatus::NotShared);
+        let region_delta =
+            NixStoreReply::RegionDelta(BaseRegion { offset: 1, len: 2 }, ab().into());
         for (reply, golden) in [
             (PeerReply::Blob(Some(ab().into())), "0c01026162"),
-            (PeerReply::Store(StoreReply::Unavailable), "0d00"),
-            (PeerReply::Store(StoreReply::RetryLater), "0d01"),
-            (PeerReply::Store(StoreReply::Offer(Vec::new())), "0d0200"),
+            (PeerReply::Store(NixStoreReply::Unavailable), "0d00"),
+            (PeerReply::Store(NixStoreReply::RetryLater), "0d01"),
+            (PeerReply::Store(NixStoreReply::Offer(Vec::new())), "0d0200"),
             (
-                PeerReply::Store(StoreReply::Bytes(ab().into())),
+                PeerReply::Store(NixStoreReply::Bytes(ab().into())),
                 "0d03026162",
             ),
             (PeerReply::Store(explanation), "0d0401"),
             (
-                PeerReply::Store(StoreReply::Delta(ab().into())),
+                PeerReply::Store(NixStoreReply::Delta(ab().into())),
                 "0d05026162",
             ),
             (
-                PeerReply::Store(StoreReply::Unhashed(ab().into())),
+                PeerReply::Store(NixStoreReply::Unhashed(ab().into())),
                 "0d06026162",
             ),
-            (PeerReply::Store(StoreReply::Intact), "0d07"),
+            (PeerReply::Store(NixStoreReply::Intact), "0d07"),
             (PeerReply::Store(region_delta), "0d080102026162"),
             (PeerReply::ClusterKey(Some(SecretText(ab()))), "0e01026162"),
             (PeerReply::IsAdmin(true), "0f01"),

@@ -13,11 +13,11 @@ use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 
 use crate::api::health::HealthReport;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
-    BucketServeRequest, KeepAttachmentsRequest, KeepRequest, NarPartReply, NarPartRequest,
-    PeerAddresses, PeerQuery, PeerReply, PrivateMatches, PushedByQuery, SecretText, SignReply,
+    BucketServeRequest, KeepAttachmentsRequest, KeepPathsRequest, NarPartReply, NarPartRequest,
+    PeerAddresses, PeerQuery, PeerReply, PrivatePathsAndKeys, PushedByQuery, SecretText, SignReply,
     SignRequest,
 };
 use crate::exchange::speed_test_queue::SpeedTestPosition;
@@ -219,7 +219,7 @@ request! {
 /// Queries which of these paths belong to private caches. The response is `None` if the member cannot tell.
 pub(crate) struct FindPrivatePaths(pub(crate) Vec<StorePathHash>);
 request! {
-    FindPrivatePaths => Option<PrivateMatches>, CONNECTED_ONLY;
+    FindPrivatePaths => Option<PrivatePathsAndKeys>, CONNECTED_ONLY;
     send FindPrivatePaths(hashes) => PeerQuery::FindPrivate(hashes);
     receive PeerReply::FindPrivate(matches) => matches;
 }
@@ -268,8 +268,8 @@ request! {
     receive PeerReply::Claims(report) => report;
 }
 
-impl PeerRequest for StoreQuery {
-    type Response = StoreReply;
+impl PeerRequest for NixStoreQuery {
+    type Response = NixStoreReply;
 
     fn send_policy(&self) -> SendPolicy {
         match self {
@@ -288,7 +288,7 @@ impl PeerRequest for StoreQuery {
         PeerQuery::Store(self)
     }
 
-    fn response(reply: PeerReply) -> Option<StoreReply> {
+    fn response(reply: PeerReply) -> Option<NixStoreReply> {
         match reply {
             PeerReply::Store(reply) => Some(reply),
             _ => None,
@@ -297,7 +297,7 @@ impl PeerRequest for StoreQuery {
 }
 
 request! {
-    KeepRequest => Vec<KeepReply>, CONNECTED_ONLY;
+    KeepPathsRequest => Vec<KeepReply>, CONNECTED_ONLY;
     send request => PeerQuery::Keep(request);
     receive PeerReply::Keep(decisions) => decisions;
 }

@@ -33,10 +33,10 @@ use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
-use crate::cluster::membership::members::{MemberRegistry, now};
+use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::LocalNode;
 use crate::sys::log::chain;
@@ -53,7 +53,7 @@ mod stored_nars;
 pub(crate) struct PathAnnouncer {
     local: Arc<LocalNode>,
     view: DirectoryView,
-    members: Arc<MemberRegistry>,
+    members: Arc<MembershipState>,
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) promises: Arc<PromiseLedger>,
     /// This lock is held while the outbox file is synced.
@@ -73,7 +73,7 @@ pub(crate) struct PathAnnouncer {
 impl PathAnnouncer {
     pub(crate) fn new(
         outbox: Outbox,
-        members: Arc<MemberRegistry>,
+        members: Arc<MembershipState>,
         promises: Arc<PromiseLedger>,
     ) -> Self {
         Self {
@@ -256,7 +256,7 @@ impl PathAnnouncer {
             return;
         }
         let mut batch = vec![Record::Have(nars)];
-        batch.extend(self.promises.for_own_paths(cache.id, versions));
+        batch.extend(self.promises.own_paths_promise(cache.id, versions));
         for parts in records {
             let is_long = parts.len() > 1;
             batch.extend(parts);
@@ -368,7 +368,7 @@ impl PathAnnouncer {
 
     /// Announces the paths of a [`backlog`](Self::backlog) that are still missing from the log. This runs at startup
     /// and periodically, because the log is not always writable.
-    pub(crate) fn announce_pending(&self, pending: &[PathKey]) -> Result<(), ShareError> {
+    pub(crate) fn announce_pending(&self, pending: &[PathKey]) -> Result<(), LogChangeError> {
         for &(id, hash) in pending {
             let Some(cache) = self.local.caches.find_shared(&id) else {
                 self.clear(id, &[hash]);

@@ -16,7 +16,7 @@ use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::promises::PromiseLedger;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
 use crate::local::attachments::is_attachment;
@@ -60,7 +60,7 @@ impl AttachmentTracker {
     }
 
     /// Returns all paths that have attachments on this node.
-    pub(crate) fn paths_with_attachments(&self) -> Result<Vec<PathKey>, ShareError> {
+    pub(crate) fn paths_with_attachments(&self) -> Result<Vec<PathKey>, LogChangeError> {
         let local = &self.context.local;
         let mut paths = Vec::new();
         for cache in local.caches.shared() {
@@ -71,7 +71,7 @@ impl AttachmentTracker {
     }
 
     /// Queues the paths whose stored attachments differ from the directory. It does not read their contents.
-    pub(crate) fn queue_mismatched_paths(&self) -> Result<(), ShareError> {
+    pub(crate) fn queue_mismatched_paths(&self) -> Result<(), LogChangeError> {
         let ClusterContext { local, view, .. } = &self.context;
         for cache in local.caches.shared() {
             let mut hashes = local.store.paths_with_attachments(&cache.name)?;
@@ -105,7 +105,7 @@ impl AttachmentTracker {
         &self,
         cache: &SharedCache,
         hash: &StorePathHash,
-    ) -> Result<PendingCommit, ShareError> {
+    ) -> Result<PendingCommit, LogChangeError> {
         let ClusterContext { local, view, .. } = &self.context;
         let writer = self.writer();
         let mut commit = PendingCommit::default();
@@ -140,7 +140,7 @@ impl AttachmentTracker {
         &self,
         cache: &SharedCache,
         hash: &StorePathHash,
-    ) -> Result<Vec<Attachment>, ShareError> {
+    ) -> Result<Vec<Attachment>, LogChangeError> {
         let view = &self.context.view;
         let mut records =
             view.read(|directory, log| directory.attachments(log, cache.id, *hash))?;
@@ -153,7 +153,7 @@ impl AttachmentTracker {
         &self,
         cache: &SharedCache,
         hash: &StorePathHash,
-    ) -> Result<bool, ShareError> {
+    ) -> Result<bool, LogChangeError> {
         let row = self.context.local.store.path(&cache.name, hash)?;
         Ok(row.is_some_and(|row| self.promises.has_promised(cache.id, &row)))
     }

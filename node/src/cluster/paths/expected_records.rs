@@ -10,15 +10,15 @@ use crate::cluster::directory::view::PathKey;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// A bounded set of paths whose record should arrive soon. `download/publish.rs` adds to it, and the planner reads it.
-pub(crate) struct ExpectedRecords(Mutex<ExpiringMap<PathKey, ()>>);
+pub(crate) struct PathsAwaitingRecord(Mutex<ExpiringMap<PathKey, ()>>);
 
-impl Default for ExpectedRecords {
+impl Default for PathsAwaitingRecord {
     fn default() -> Self {
         Self(Mutex::new(expiring_map(EXPECTED_TTL, EXPECTED_MAX)))
     }
 }
 
-impl ExpectedRecords {
+impl PathsAwaitingRecord {
     /// Adds a path, with a weight of 1 towards [`EXPECTED_MAX`]. Call this before the path is stored.
     pub(crate) fn add(&self, path: PathKey) {
         self.0.lock().insert(path, (), 1, Instant::now());

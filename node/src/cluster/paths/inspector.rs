@@ -19,17 +19,17 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
-use crate::cluster::paths::expected_records::ExpectedRecords;
+use crate::cluster::paths::expected_records::PathsAwaitingRecord;
 use crate::cluster::paths::promises::CopyCounter;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 
 /// Builds a [`PathState`] for paths of one cache. The planner makes one for each batch. It blocks and changes nothing.
 pub(crate) struct PathInspector<'a> {
     pub(crate) announcer: &'a PathAnnouncer,
     pub(crate) attachments: &'a AttachmentTracker,
     pub(crate) retention: &'a PathRetention,
-    pub(crate) expected_records: &'a ExpectedRecords,
+    pub(crate) expected_records: &'a PathsAwaitingRecord,
     pub(crate) cache: &'a SharedCache,
     pub(crate) counter: CopyCounter<'a>,
     pub(crate) is_cache_known: bool,
@@ -43,7 +43,7 @@ impl PathInspector<'_> {
         &self,
         hash: StorePathHash,
         row: Option<&PathRow>,
-    ) -> Result<PathState, ShareError> {
+    ) -> Result<PathState, LogChangeError> {
         let ClusterContext { local, view, .. } = self.context();
         let id = self.cache.id;
         let stored = row.map(|row| self.inspect_stored(row)).transpose()?;
@@ -76,7 +76,7 @@ impl PathInspector<'_> {
         })
     }
 
-    fn inspect_stored(&self, row: &PathRow) -> Result<StoredPath, ShareError> {
+    fn inspect_stored(&self, row: &PathRow) -> Result<StoredPath, LogChangeError> {
         let ClusterContext { local, view, .. } = self.context();
         let members = &self.counter.members;
         let version = PathVersion::of(&row.info);
@@ -163,7 +163,7 @@ fn left_at(cache: &SharedCache) -> Option<u64> {
 /// Returns whether a stored path's record is on its way: from this node, or from the member that sent or signed it.
 pub(super) fn is_awaiting_record(
     announcer: &PathAnnouncer,
-    expected_records: &ExpectedRecords,
+    expected_records: &PathsAwaitingRecord,
     path: PathKey,
 ) -> bool {
     announcer.is_pending(path.0, &path.1) || expected_records.contains(path)

@@ -24,11 +24,11 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
-use crate::cluster::paths::expected_records::ExpectedRecords;
+use crate::cluster::paths::expected_records::PathsAwaitingRecord;
 use crate::cluster::paths::inspector::{PathInspector, is_awaiting_record};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local::rows::for_each_page;
 use crate::sys::log::chain;
@@ -42,7 +42,7 @@ pub(crate) struct PathPlanner {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<PromiseLedger>,
     pub(crate) announcer: Arc<PathAnnouncer>,
-    pub(crate) expected_records: ExpectedRecords,
+    pub(crate) expected_records: PathsAwaitingRecord,
     attachments: Arc<AttachmentTracker>,
     retention: Arc<PathRetention>,
     /// The paths whose last plan was [`PathAction::ReportUnrecorded`]: they have no record, and this node may add none.
@@ -55,7 +55,7 @@ pub(crate) type DeferredActions = Vec<(StorePathHash, PathAction)>;
 /// The paths of a batch that could not be planned, and the last error.
 pub(crate) struct PlanFailure {
     pub(crate) paths: Vec<StorePathHash>,
-    pub(crate) error: ShareError,
+    pub(crate) error: LogChangeError,
 }
 
 impl PathPlanner {
@@ -67,7 +67,7 @@ impl PathPlanner {
         Self {
             context: attachments.context.clone(),
             promises: Arc::clone(&announcer.promises),
-            expected_records: ExpectedRecords::default(),
+            expected_records: PathsAwaitingRecord::default(),
             unrecorded: Mutex::default(),
             announcer,
             attachments,
@@ -101,7 +101,7 @@ impl PathPlanner {
     /// Scans all stored paths, plans those that differ from the directory, and queues those whose attachments differ.
     ///
     /// **Errors**: the store or a log fails. Changes that were already made remain.
-    pub(crate) fn sweep(&self, depth: SweepDepth) -> Result<(), ShareError> {
+    pub(crate) fn sweep(&self, depth: SweepDepth) -> Result<(), LogChangeError> {
         let ClusterContext { local, view, .. } = &self.context;
         // The deepest sweep compares every path with its record, and so spares none whose record is awaited.
         if depth == SweepDepth::Records {
@@ -120,7 +120,7 @@ impl PathPlanner {
                     }
                 }
                 self.plan_changed_paths(cache.id, &found);
-                Ok::<_, ShareError>(())
+                Ok::<_, LogChangeError>(())
             })?;
         }
         self.attachments.queue_mismatched_paths()
@@ -128,7 +128,7 @@ impl PathPlanner {
 
     /// Plans all paths of a cache that this node brings back into the cluster, and marks the cache
     /// as shared again. After an error, the next attempt starts from the beginning.
-    pub(crate) fn rejoin(&self, cache: &SharedCache) -> Result<(), ShareError> {
+    pub(crate) fn rejoin(&self, cache: &SharedCache) -> Result<(), LogChangeError> {
         let local = &self.context.local;
         let mut remaining = DeferredActions::new();
         for_each_page(local, cache, |rows| {
@@ -139,7 +139,7 @@ impl PathPlanner {
             }
             self.announce(cache, &mut actions)?;
             remaining.extend(actions);
-            Ok::<_, ShareError>(())
+            Ok::<_, LogChangeError>(())
         })?;
         self.retention.announce_pins(cache)?;
         local.caches.finish_resharing(&cache.name)?;
@@ -193,7 +193,7 @@ impl PathPlanner {
         }
         match self.announce(&cache, &mut remaining) {
             // `OutOfTouch` means that the other members are offline, which is not a failure of this node.
-            Ok(()) | Err(ShareError::OutOfTouch) => {}
+            Ok(()) | Err(LogChangeError::OutOfTouch) => {}
             Err(error) => {
                 paths.extend(paths_to_announce(&remaining));
                 last_error = Some(error);
@@ -204,7 +204,11 @@ impl PathPlanner {
     }
 
     /// Evicts paths that another member has taken over or the S3 bucket has, unless they are pinned or needed again.
-    pub(crate) fn evict(&self, id: CacheId, hashes: &[StorePathHash]) -> Result<(), ShareError> {
+    pub(crate) fn evict(
+        &self,
+        id: CacheId,
+        hashes: &[StorePathHash],
+    ) -> Result<(), LogChangeError> {
         let Some(cache) = self.cache_to_plan(id) else {
             return Ok(());
         };
@@ -259,7 +263,7 @@ impl PathPlanner {
         &self,
         inspector: &PathInspector<'_>,
         hash: StorePathHash,
-    ) -> Result<DeferredActions, ShareError> {
+    ) -> Result<DeferredActions, LogChangeError> {
         let cache = inspector.cache;
         let store = &self.context.local.store;
         let row = store.listed_path(&cache.name, &hash)?;
@@ -290,7 +294,7 @@ impl PathPlanner {
         hash: StorePathHash,
         row: Option<&PathRow>,
         action: PathAction,
-    ) -> Result<Option<PathAction>, ShareError> {
+    ) -> Result<Option<PathAction>, LogChangeError> {
         let local = &self.context.local;
         match (action, row) {
             (PathAction::TakeSignatures(info), _) => {
@@ -334,7 +338,7 @@ impl PathPlanner {
         &self,
         cache: &SharedCache,
         actions: &mut DeferredActions,
-    ) -> Result<(), ShareError> {
+    ) -> Result<(), LogChangeError> {
         let hashes = paths_to_announce(actions);
         if !hashes.is_empty() {
             self.announcer.repeat(cache, &hashes)?;

@@ -206,7 +206,7 @@ impl PromiseLedger {
     }
 
     /// Builds the promise to log with the announcement of paths. Until it is logged, they are protected as unannounced.
-    pub(crate) fn for_own_paths(
+    pub(crate) fn own_paths_promise(
         &self,
         cache: CacheId,
         versions: Vec<VersionTag>,

@@ -31,7 +31,7 @@ pub(crate) struct PathRetention {
     /// The caches whose pins could not be copied to the store. The lock is held while copying, so that an older
     /// list does not replace a newer one.
     lagging_pins: Mutex<BTreeSet<CacheId>>,
-    cached_path_sets: Mutex<BTreeMap<(CacheId, RetentionReason), CachedPathSet>>,
+    cached_path_sets: Mutex<BTreeMap<(CacheId, RetentionReason), UnusedOrPinnedPaths>>,
     /// The Unix time of the last unannounced use of each path that was evicted or never stored.
     pub(crate) unstored_uses: Mutex<BTreeMap<PathKey, u64>>,
     /// This is notified when a client has read a path that is not stored.
@@ -75,4 +75,4 @@ pub(crate) enum RetentionReason {
 
 /// A cache's unused paths or, for [`RetentionReason::Pin`], its pinned paths. The set is cached briefly, because many
 /// paths expire at once.
-type CachedPathSet = (Instant, HashSet<StorePathHash>);
+type UnusedOrPinnedPaths = (Instant, HashSet<StorePathHash>);

@@ -21,7 +21,7 @@ pub(crate) fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, 
 
 /// The reason why a cache was not shared with the cluster, or a change to it was not published or applied.
 #[derive(Debug, Error)]
-pub(crate) enum ShareError {
+pub(crate) enum LogChangeError {
     #[error("only the node that made this cache, or an administrator, can change it")]
     NotOwner,
     #[error(

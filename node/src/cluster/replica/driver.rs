@@ -82,7 +82,7 @@ pub(crate) struct ReplicaDriver {
     /// The chunk transfer service, which is used here only to ban peers.
     exchange: ChunkExchange,
     topic: GossipTopic,
-    pending: PendingEvents,
+    pending: ReactorEventBacklog,
     reads: mpsc::Sender<ReactorEvent>,
     /// The reply channels of the peers' requests that the replica has not replied to yet.
     responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
@@ -105,9 +105,9 @@ pub(crate) struct ReplicaDriver {
 
 /// The events that are not yet delivered to the reactor. Consecutive changes of the directory are merged.
 #[derive(Default)]
-struct PendingEvents(VecDeque<ReactorEvent>);
+struct ReactorEventBacklog(VecDeque<ReactorEvent>);
 
-impl PendingEvents {
+impl ReactorEventBacklog {
     fn push(&mut self, event: ReactorEvent) {
         let is_full = self.0.len() >= PENDING_MAX;
         match (self.0.back_mut(), event) {
@@ -151,7 +151,7 @@ impl ReplicaDriver {
             context: context.clone(),
             exchange,
             topic,
-            pending: PendingEvents::default(),
+            pending: ReactorEventBacklog::default(),
             reads,
             responders: BTreeMap::new(),
             receipts: BTreeMap::new(),
@@ -488,7 +488,7 @@ mod tests {
             hash: StorePathHash::from_bytes([number; 20]),
         };
         let node = NodeId::from_bytes([7; 32]);
-        let mut pending = PendingEvents::default();
+        let mut pending = ReactorEventBacklog::default();
         pending.push(ReactorEvent::DirectoryChanged(vec![change(1)]));
         pending.push(ReactorEvent::DirectoryChanged(vec![change(2)]));
         pending.push(ReactorEvent::PeerUp(node));

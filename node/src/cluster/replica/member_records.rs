@@ -12,7 +12,7 @@ use attic_p2p::record::{DepartureRecord, MemberAbilities, MemberPresence, Record
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::membership::members::{MemberRegistry, now};
+use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::local::LocalNode;
 use crate::sys::interfaces;
@@ -23,7 +23,7 @@ use crate::sys::interfaces;
 /// sends no more heartbeats. The methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct MemberAnnouncer {
     pub(crate) writer: Arc<LogWriter>,
-    pub(crate) members: Arc<MemberRegistry>,
+    pub(crate) members: Arc<MembershipState>,
     pub(crate) view: DirectoryView,
     /// Whether this member is short-lived, like the node of a CI job.
     pub(crate) is_temporary: bool,
@@ -34,7 +34,7 @@ pub(crate) struct MemberAnnouncer {
 impl MemberAnnouncer {
     pub(crate) fn new(
         writer: Arc<LogWriter>,
-        members: Arc<MemberRegistry>,
+        members: Arc<MembershipState>,
         view: DirectoryView,
         local: Arc<LocalNode>,
         is_temporary: bool,

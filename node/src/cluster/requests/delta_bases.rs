@@ -22,7 +22,7 @@ use crate::local::delta_base::{BaseError, DeltaBase};
 use crate::sys::task::blocking;
 
 /// Opens the base that a member names in a delta request, if the member may read it. `provider/deltas.rs` calls it.
-pub(crate) trait DeltaBaseSource: Send + Sync + 'static {
+pub(crate) trait DeltaBaseOpener: Send + Sync + 'static {
     /// This call blocks.
     fn open(
         &self,
@@ -32,7 +32,7 @@ pub(crate) trait DeltaBaseSource: Send + Sync + 'static {
     ) -> Result<DeltaBase, BaseError>;
 }
 
-impl DeltaBaseSource for ClusterContext {
+impl DeltaBaseOpener for ClusterContext {
     fn open(&self, member: NodeId, id: CacheId, name: DeltaBaseId) -> Result<DeltaBase, BaseError> {
         let local = &self.local;
         let cache = local.caches.find_shared(&id).ok_or(BaseError::Unusable)?;

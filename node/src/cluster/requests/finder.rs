@@ -203,7 +203,7 @@ impl PathFinder {
 
     /// Returns whether a holder has a connection (`is_open`), but none that can carry NARs (`is_connected`). That is
     /// the case for a member of an older release behind a relay.
-    pub(crate) fn is_out_of_reach(&self, nar: &NarHash) -> bool {
+    pub(crate) fn has_unusable_holder(&self, nar: &NarHash) -> bool {
         let context = &self.context;
         context
             .view

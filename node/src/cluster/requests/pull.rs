@@ -5,7 +5,7 @@
 //! that was pushed to a member without the key. The sender is [`provider::upstream`](crate::provider::upstream).
 //!
 //! Each chunk arrives as a zstd *frame*. The frames are not trusted, so the caller must hash the NAR. A peer that is
-//! still downloading the NAR itself gets more time ([`TimeLimit`]), as a second download may be just as slow.
+//! still downloading the NAR itself gets more time ([`PullTimeLimits`]), as a second download may be just as slow.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,12 +30,12 @@ pub(crate) struct NarPullParams<'a> {
     pub(crate) frames: &'a Sender<PipeMessage>,
     /// This counts the bytes of the frames received.
     pub(crate) received: &'a AtomicU64,
-    pub(crate) time_limit: Option<TimeLimit>,
+    pub(crate) time_limit: Option<PullTimeLimits>,
 }
 
 /// The limits beyond which a peer is too slow to be worth waiting for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TimeLimit {
+pub(crate) struct PullTimeLimits {
     /// The limit for the transfer. After half of it, the transfer is abandoned if it would clearly take longer.
     pub(crate) transfer: Duration,
     /// During this time from the start, waiting for the peer's own download does not count against `transfer`.
@@ -107,11 +107,11 @@ struct PullProgress {
     /// measures the peer's speed.
     caught_up: (Instant, u64),
     started_at: Instant,
-    limit: Option<TimeLimit>,
+    limit: Option<PullTimeLimits>,
 }
 
 impl PullProgress {
-    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> Self {
+    fn new(now: Instant, from: u64, size: u64, limit: Option<PullTimeLimits>) -> Self {
         Self {
             size,
             offset: from,
@@ -174,8 +174,8 @@ const STALLED_MAX: Duration = Duration::from_secs(20);
 mod tests {
     use super::*;
 
-    fn limit(transfer: u64, peer_download: u64) -> Option<TimeLimit> {
-        Some(TimeLimit {
+    fn limit(transfer: u64, peer_download: u64) -> Option<PullTimeLimits> {
+        Some(PullTimeLimits {
             transfer: Duration::from_secs(transfer),
             peer_download: Duration::from_secs(peer_download),
         })

@@ -22,7 +22,7 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepAttachmentsRequest;
 use crate::cluster::network::request::FetchBlob;
 use crate::cluster::paths::attachments::AttachmentTracker;
-use crate::cluster::replica::change_error::{ShareError, log_failure};
+use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::requester::{begin_searches, run_searches};
@@ -117,7 +117,7 @@ impl AttachmentCopier {
         self: &Arc<Self>,
         id: CacheId,
         mut hashes: Vec<StorePathHash>,
-    ) -> Result<Vec<StorePathHash>, ShareError> {
+    ) -> Result<Vec<StorePathHash>, LogChangeError> {
         let paths: Vec<PathKey> = hashes.iter().map(|hash| (id, *hash)).collect();
         let unmoved = self.hand_over(&paths, SearchReason::Evict).await?;
         hashes.retain(|hash| unmoved.iter().all(|unmoved| unmoved.path != (id, *hash)));
@@ -192,7 +192,7 @@ impl AttachmentCopier {
         self: &Arc<Self>,
         paths: &[PathKey],
         goal: SearchReason,
-    ) -> Result<Vec<UntransferredAttachment>, ShareError> {
+    ) -> Result<Vec<UntransferredAttachment>, LogChangeError> {
         let paths = paths.to_vec();
         let offer = self.blocking(move |copier| copier.offer(&paths)).await?;
         let mut unmoved = offer.unmoved;
@@ -225,7 +225,7 @@ impl AttachmentCopier {
     }
 
     /// Announces the attachments of those paths that are still in their cache, and lists them.
-    fn offer(&self, paths: &[PathKey]) -> Result<AttachmentOffer, ShareError> {
+    fn offer(&self, paths: &[PathKey]) -> Result<AttachmentOffer, LogChangeError> {
         let ClusterContext { local, view, .. } = &self.context;
         let mut live = Vec::new();
         let mut commit = PendingCommit::default();
@@ -279,7 +279,7 @@ impl AttachmentCopier {
         self: &Arc<Self>,
         from: NodeId,
         request: KeepAttachmentsRequest,
-    ) -> Result<Vec<KeepReply>, ShareError> {
+    ) -> Result<Vec<KeepReply>, LogChangeError> {
         let ClusterContext { local, view, .. } = &self.context;
         let mut replies = vec![KeepReply::Declined; request.attachments.len()];
         let Some(cache) = local.caches.find_shared(&request.cache) else {
@@ -307,7 +307,7 @@ impl AttachmentCopier {
         cache: &SharedCache,
         hash: StorePathHash,
         key: String,
-    ) -> Result<KeepReply, ShareError> {
+    ) -> Result<KeepReply, LogChangeError> {
         let mut records = self.attachments.announced(cache, &hash)?;
         records.retain(|record| record.key == key);
         if records.is_empty() {

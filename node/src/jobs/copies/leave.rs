@@ -20,7 +20,7 @@ use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::exchange::ChunkExchange;
 use crate::jobs::copies::attachments::AttachmentCopier;
@@ -125,7 +125,7 @@ pub(crate) async fn hand_over_attachments(
     copier: &Arc<AttachmentCopier>,
     mut paths: Vec<PathKey>,
     exchange: &ChunkExchange,
-) -> Result<BTreeSet<String>, ShareError> {
+) -> Result<BTreeSet<String>, LogChangeError> {
     let mut progress = ProgressTimeout::new(exchange);
     let mut refused = BTreeSet::new();
     loop {

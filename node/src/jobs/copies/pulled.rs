@@ -11,7 +11,7 @@ use attic_store::CollectionOptions;
 
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::local::rows::for_each_row;
 use crate::sys::worker::{CpuShare, Worker};
@@ -32,13 +32,13 @@ impl PulledPathEvictor {
 }
 
 impl Worker for PulledPathEvictor {
-    type Error = ShareError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "evictor of pulled paths"
     }
 
-    async fn step(&mut self) -> Result<Duration, ShareError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let started_at = Instant::now();
         let store = self.planner.promises.context.local.store.clone();
         if store.usage().pack_bytes < COLLECT_LEN_MIN {
@@ -80,7 +80,7 @@ impl UncollectedGarbage {
 
 /// Evicts the paths that another cache has too, once a *server* (a member that keeps all paths) or enough other members
 /// have promised them. Returns their compressed size.
-pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, ShareError> {
+pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, LogChangeError> {
     let context = &planner.promises.context;
     let store = &context.local.store;
     let caches = context.local.caches.shared();

@@ -19,7 +19,7 @@ use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::planner::{DeferredActions, PathPlanner, PlanFailure};
-use crate::cluster::replica::change_error::{ShareError, log_failure};
+use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::handover::hand_over_batch;
@@ -37,20 +37,20 @@ pub(super) struct PathQueueWorker {
     pause_min: Duration,
     /// The paths whose last plan has failed. `status` shows `last_error` until none is left.
     failing: BTreeSet<PathKey>,
-    last_error: Option<Arc<ShareError>>,
+    last_error: Option<Arc<LogChangeError>>,
 }
 
 /// The paths that have to be planned again, each with the backoff to use.
 type RetryBackoffs = BTreeMap<StorePathHash, &'static Backoff>;
 
 impl Worker for PathQueueWorker {
-    type Error = Arc<ShareError>;
+    type Error = Arc<LogChangeError>;
 
     fn name(&self) -> &'static str {
         "planner of paths"
     }
 
-    async fn step(&mut self) -> Result<Duration, Arc<ShareError>> {
+    async fn step(&mut self) -> Result<Duration, Arc<LogChangeError>> {
         let queue = &self.planner.promises.queue;
         let events = &self.planner.context.events;
         let mut due = BTreeMap::<CacheId, BTreeMap<StorePathHash, u32>>::new();

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::network::query::KeepRequest;
+use crate::cluster::network::query::KeepPathsRequest;
 use crate::cluster::network::request::{
     CheckIsLeaving, LegacyCopyRequest, LegacyFindStoredPaths, LegacyPromisePaths,
 };
@@ -84,7 +84,7 @@ impl PromiseRequester {
             })
             .await;
         }
-        let request = KeepRequest {
+        let request = KeepPathsRequest {
             cache,
             versions,
             is_handover,
@@ -116,7 +116,7 @@ impl PromiseRequester {
         &self,
         members: &CacheMembers,
         node: NodeId,
-        request: &KeepRequest,
+        request: &KeepPathsRequest,
     ) -> Option<Vec<KeepReply>> {
         let PromiseLedger { context, older, .. } = &*self.responder.promises;
         let cache = self.cache;

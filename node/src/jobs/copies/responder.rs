@@ -24,13 +24,13 @@ use tokio::time::{Instant, timeout_at};
 use crate::caches::SharedCache;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::network::query::KeepRequest;
+use crate::cluster::network::query::KeepPathsRequest;
 use crate::cluster::paths::eviction::is_safe_elsewhere;
 use crate::cluster::paths::promises::capacity::ReservationKind;
 use crate::cluster::paths::promises::{LogWriteFuture, PromiseLedger};
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::cluster::start::LogComponents;
+use crate::cluster::start::LogWritingComponents;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::spec::DownloadPurpose;
 use crate::source::cluster_path::PathFetcher;
@@ -90,7 +90,11 @@ impl Drop for CopyInProgress {
 }
 
 impl PromiseResponder {
-    pub(crate) fn new(parts: &LogComponents, paths: Arc<PathFetcher>, tasks: ClusterTasks) -> Self {
+    pub(crate) fn new(
+        parts: &LogWritingComponents,
+        paths: Arc<PathFetcher>,
+        tasks: ClusterTasks,
+    ) -> Self {
         let state = ResponderState {
             working: BTreeSet::new(),
             failed: expiring_map(FAILED_TTL, REMEMBERED_MAX),
@@ -109,7 +113,7 @@ impl PromiseResponder {
     pub(crate) async fn handle_request(
         self: &Arc<Self>,
         from: NodeId,
-        request: KeepRequest,
+        request: KeepPathsRequest,
     ) -> Vec<KeepReply> {
         let deadline = Instant::now() + REPLY_WITHIN;
         let id = request.cache;
@@ -166,7 +170,7 @@ impl PromiseResponder {
         cache: CacheId,
         versions: Vec<PathVersion>,
     ) -> Vec<StorePathHash> {
-        let request = KeepRequest {
+        let request = KeepPathsRequest {
             cache,
             versions: versions.clone(),
             is_handover: false,
@@ -204,7 +208,7 @@ impl PromiseResponder {
                 versions.push(PathVersion::of(&record.info));
             }
         }
-        let request = KeepRequest {
+        let request = KeepPathsRequest {
             cache: id,
             versions,
             is_handover,
@@ -220,7 +224,7 @@ impl PromiseResponder {
     }
 
     /// Queries the peers for the requested paths whose records gossip has not delivered yet.
-    async fn look_up_unannounced(self: &Arc<Self>, from: NodeId, request: &KeepRequest) {
+    async fn look_up_unannounced(self: &Arc<Self>, from: NodeId, request: &KeepPathsRequest) {
         let id = request.cache;
         let mut versions = request.versions.clone();
         let unannounced = self.blocking(move |responder| {
@@ -238,7 +242,7 @@ impl PromiseResponder {
         self: &Arc<Self>,
         from: NodeId,
         cache: &SharedCache,
-        request: &KeepRequest,
+        request: &KeepPathsRequest,
         deadline: Instant,
     ) -> Result<(Vec<KeepAction>, LogWriteFuture), StoreError> {
         let counter = self.promises.copy_counter(cache.id);

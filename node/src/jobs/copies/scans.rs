@@ -8,7 +8,7 @@ use attic_p2p::copies::SweepDepth;
 
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::monitor::ReplicationMonitor;
 use crate::jobs::copies::schedule::RepairSchedule;
@@ -38,13 +38,13 @@ impl PathScanWorker {
 }
 
 impl Worker for PathScanWorker {
-    type Error = ShareError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "sweeper of paths"
     }
 
-    async fn step(&mut self) -> Result<Duration, ShareError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         if !self.has_started {
             let announcer = &self.planner.announcer;
             announcer.writer.written().await;

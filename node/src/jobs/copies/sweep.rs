@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::CpuShare;
 
@@ -64,7 +64,7 @@ impl StoreReconciler {
     }
 
     /// Runs a sweep. If it fails, it is requested again.
-    pub(super) async fn run(&mut self, depth: SweepDepth) -> Result<(), ShareError> {
+    pub(super) async fn run(&mut self, depth: SweepDepth) -> Result<(), LogChangeError> {
         let planner = &self.planner;
         let started_at = Instant::now();
         let swept = planner.blocking(move |planner| sweep(planner, depth)).await;
@@ -78,7 +78,7 @@ impl StoreReconciler {
 
 /// Plans the paths that differ, and brings this node's promises (to keep a path) and announcements of stored NARs in
 /// line with the store. A `Records` sweep first completes the removals that members of older releases left unfinished.
-fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), ShareError> {
+fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), LogChangeError> {
     if depth == SweepDepth::Records {
         planner.announcer.review_removals();
     }

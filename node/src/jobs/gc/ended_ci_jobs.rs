@@ -16,7 +16,7 @@ use attic_p2p::signed::Signed;
 
 use crate::cluster::deletion::may_delete;
 use crate::cluster::membership::members::now;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{CommitError, HasLogWriter, PendingCommit};
 use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::gc::clock::clock_ahead;
@@ -28,7 +28,7 @@ use crate::sys::log::chain;
 pub(super) async fn forget_ended_ci_jobs(
     cluster: Arc<JobsCluster>,
     by_turn: bool,
-) -> Result<(), ShareError> {
+) -> Result<(), LogChangeError> {
     let Ok(key) = cluster.parts.member_records.members.admin_key() else {
         return Ok(());
     };
@@ -84,7 +84,11 @@ fn due_ci_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeI
 }
 
 /// Repeats the jobs' records, and then checks again, so that only logs with nothing left to repeat are dropped.
-fn forget_jobs(cluster: &JobsCluster, key: &ClusterKey, jobs: &[NodeId]) -> Result<(), ShareError> {
+fn forget_jobs(
+    cluster: &JobsCluster,
+    key: &ClusterKey,
+    jobs: &[NodeId],
+) -> Result<(), LogChangeError> {
     let writer = &cluster.parts.writer;
     if writer.is_stuck() {
         return Err(CommitError::TimedOut.into());
@@ -120,7 +124,10 @@ fn partition_jobs(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, Recor
     (forgettable, repeats)
 }
 
-fn republish(cluster: &JobsCluster, repeats: RecordsToRepeat) -> Result<PendingCommit, ShareError> {
+fn republish(
+    cluster: &JobsCluster,
+    repeats: RecordsToRepeat,
+) -> Result<PendingCommit, LogChangeError> {
     let writer = &cluster.parts.writer;
     let caches = &cluster.context.local.caches;
     let mut commit = PendingCommit::default();

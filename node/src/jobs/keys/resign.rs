@@ -17,7 +17,7 @@ use attic_store::{CacheName, PathInfo, PublicKey, StorePathHash, TrustedKeys};
 use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::{is_signed, sign, without_signatures};
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::state::{JobContext, JobsCluster};
@@ -59,14 +59,14 @@ impl ResignScan {
 }
 
 impl Worker for PathResigner {
-    type Error = ShareError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "resigner"
     }
 
     /// Scans one page of each cache.
-    async fn step(&mut self) -> Result<Duration, ShareError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let mut scans = std::mem::take(&mut self.scans);
         let Some(cluster) = self.jobs.cluster.get() else {
             return Ok(until_next_idle_poll());
@@ -83,7 +83,7 @@ impl Worker for PathResigner {
             let mut scan = known.unwrap_or(ResignScan::new(key));
             let task_cluster = Arc::clone(&cluster);
             let writer = &cluster.parts.writer;
-            let next = writer.blocking(move |_| -> Result<_, ShareError> {
+            let next = writer.blocking(move |_| -> Result<_, LogChangeError> {
                 if scan.stage == ResignStage::StoredPaths {
                     sign_page(&task_cluster, &cache, &mut scan)?;
                 } else {
@@ -129,7 +129,7 @@ pub(crate) fn sign_page(
     cluster: &JobsCluster,
     cache: &SharedCache,
     scan: &mut ResignScan,
-) -> Result<(), ShareError> {
+) -> Result<(), LogChangeError> {
     let local = &cluster.context.local;
     let rows = local.store.paths(&cache.name, scan.after, SIGN_PAGE)?;
     scan.after = rows.last().map(|row| *row.info.path.hash());
@@ -185,7 +185,7 @@ fn write_notes_page(
     cluster: &JobsCluster,
     cache: &SharedCache,
     scan: &mut ResignScan,
-) -> Result<(), ShareError> {
+) -> Result<(), LogChangeError> {
     let view = &cluster.context.view;
     let hashes = view.with_directory(|directory| directory.paths(cache.id, scan.after, SIGN_PAGE));
     scan.after = hashes.last().copied();

@@ -16,7 +16,7 @@ use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::without_signatures;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::keys::fetch_all::fetch_all;
@@ -32,13 +32,13 @@ use crate::sys::worker::Worker;
 pub(crate) struct KeyRetirer(pub(crate) Arc<JobContext>);
 
 impl Worker for KeyRetirer {
-    type Error = ShareError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "key retirer"
     }
 
-    async fn step(&mut self) -> Result<Duration, ShareError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let jobs = &self.0;
         let now = unix_now();
         let caches = jobs.local.caches.snapshot();
@@ -52,7 +52,7 @@ impl Worker for KeyRetirer {
                 continue;
             }
             match retire_keys(jobs, cache, due, UnreachablePathPolicy::LosePaths).await {
-                Ok(0) | Err(ShareError::NotOwner | ShareError::NoKey) => {}
+                Ok(0) | Err(LogChangeError::NotOwner | LogChangeError::NoKey) => {}
                 Ok(paths) => {
                     tracing::warn!(cache = %cache.name, paths, "members of an older version lose paths that no connected member has")
                 }
@@ -84,14 +84,14 @@ pub(crate) async fn retire_keys(
     cache: &Arc<Cache>,
     keys: Vec<PublicKey>,
     unreachable: UnreachablePathPolicy,
-) -> Result<u64, ShareError> {
+) -> Result<u64, LogChangeError> {
     let Some(shared) = SharedCache::from_cache(cache) else {
         let local = Arc::clone(&jobs.local);
         let cache = Arc::clone(cache);
         blocking(move || retire_local_keys(&local, &cache, &keys)).await?;
         return Ok(0);
     };
-    let cluster = jobs.cluster.get().ok_or(ShareError::NoKey)?;
+    let cluster = jobs.cluster.get().ok_or(LogChangeError::NoKey)?;
     let mut remaining = cache.own_keys.keys().to_vec();
     remaining.retain(|key| !keys.contains(key));
     let ending = Arc::new(SharedKeyRetirement {
@@ -131,19 +131,19 @@ struct SharedKeyRetirement {
 }
 
 impl SharedKeyRetirement {
-    fn check_rights(&self) -> Result<(), ShareError> {
+    fn check_rights(&self) -> Result<(), LogChangeError> {
         let parts = &self.cluster.parts;
         if !parts.configs.is_owner(&self.cache.id)? || !parts.writer.may_write(self.cache.id) {
-            return Err(ShareError::NotOwner);
+            return Err(LogChangeError::NotOwner);
         }
         if self.cache.secret.as_ref().map(SecretKey::public) != self.cache.public_key() {
-            return Err(ShareError::NoKey);
+            return Err(LogChangeError::NoKey);
         }
         Ok(())
     }
 
     /// Waits briefly for the paths that the connected members know, so that they are signed too.
-    async fn catch_up(self: &Arc<Self>) -> Result<(), ShareError> {
+    async fn catch_up(self: &Arc<Self>) -> Result<(), LogChangeError> {
         let context = &self.cluster.context;
         let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
         let deadline = Instant::now() + CATCH_UP_MAX;
@@ -158,7 +158,10 @@ impl SharedKeyRetirement {
     }
 
     /// Writes notes for those paths of the next page that only the retiring keys have signed. Returns the page.
-    fn sign_page(&self, after: Option<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
+    fn sign_page(
+        &self,
+        after: Option<StorePathHash>,
+    ) -> Result<Vec<StorePathHash>, LogChangeError> {
         let view = &self.cluster.context.view;
         let page =
             view.with_directory(|directory| directory.paths(self.cache.id, after, SIGN_PAGE));
@@ -177,7 +180,7 @@ impl SharedKeyRetirement {
     }
 
     /// Renews a page, downloading the NARs that this needs. Returns the number of paths that could not be renewed.
-    async fn renew_page(self: &Arc<Self>, page: Vec<StorePathHash>) -> Result<u64, ShareError> {
+    async fn renew_page(self: &Arc<Self>, page: Vec<StorePathHash>) -> Result<u64, LogChangeError> {
         let left = self.blocking(move |ending| ending.renew(page)).await?;
         if left.is_empty() {
             return Ok(0);
@@ -188,7 +191,7 @@ impl SharedKeyRetirement {
     }
 
     /// Writes new records for the paths that need one. Returns those that it could not renew, as for a missing NAR.
-    fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
+    fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, LogChangeError> {
         let view = &self.cluster.context.view;
         let mut left = Vec::new();
         let mut commit = PendingCommit::default();
@@ -205,7 +208,7 @@ impl SharedKeyRetirement {
             };
             // After a long absence, a new record could bring back a path whose removal this node has missed.
             if view.may_have_missed_removals() {
-                return Err(ShareError::OutOfTouch);
+                return Err(LogChangeError::OutOfTouch);
             }
             // A record vouches that the cache is entitled to the NAR, so one stored for another cache is not enough.
             let provenance = &self.cluster.paths.provenance;
@@ -224,7 +227,7 @@ impl SharedKeyRetirement {
     }
 
     /// Tells the members that the keys have ended, and removes them from the local paths and the cache's settings.
-    fn finish(&self) -> Result<(), ShareError> {
+    fn finish(&self) -> Result<(), LogChangeError> {
         let ended_keys = self.keys.iter().map(|key| key.name().to_owned()).collect();
         let notes = SignatureNotes {
             cache: self.cache.id,

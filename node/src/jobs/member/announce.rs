@@ -11,9 +11,9 @@ use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::paths::retention::uses::ExpireError;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::cluster::start::LogComponents;
+use crate::cluster::start::LogWritingComponents;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that announces the paths in the *outbox*, the persistent list of stored paths that may not be in the log
@@ -26,7 +26,7 @@ pub(super) struct OutboxAnnouncer {
 }
 
 impl OutboxAnnouncer {
-    pub(super) fn new(parts: &LogComponents) -> Self {
+    pub(super) fn new(parts: &LogWritingComponents) -> Self {
         Self {
             announcer: Arc::clone(&parts.announcer),
             configs: Arc::clone(&parts.configs),
@@ -34,7 +34,7 @@ impl OutboxAnnouncer {
         }
     }
 
-    async fn announce_outbox(&self) -> Result<(), ShareError> {
+    async fn announce_outbox(&self) -> Result<(), LogChangeError> {
         let announcer = &self.announcer;
         let pending = announcer.blocking(PathAnnouncer::backlog).await;
         // Records that are still on their way to the log must not be sent twice.
@@ -46,13 +46,13 @@ impl OutboxAnnouncer {
 }
 
 impl Worker for OutboxAnnouncer {
-    type Error = ShareError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "announcer"
     }
 
-    async fn step(&mut self) -> Result<Duration, ShareError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let Some(mut retry_at) = self.retry_at else {
             return Ok(UNTIL_WOKEN);
         };

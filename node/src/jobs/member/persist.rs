@@ -11,10 +11,10 @@ use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::member_records::MemberAnnouncer;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::cluster::start::LogComponents;
+use crate::cluster::start::LogWritingComponents;
 use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::worker::Worker;
@@ -28,7 +28,7 @@ pub(super) struct MembershipSaver {
 }
 
 impl MembershipSaver {
-    pub(super) fn new(parts: &LogComponents, addresses: &Arc<AddressBook>) -> Self {
+    pub(super) fn new(parts: &LogWritingComponents, addresses: &Arc<AddressBook>) -> Self {
         Self {
             records: Arc::clone(&parts.member_records),
             addresses: Arc::clone(addresses),
@@ -51,13 +51,13 @@ impl MembershipSaver {
 }
 
 impl Worker for MembershipSaver {
-    type Error = ShareError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "saver of the membership"
     }
 
-    async fn step(&mut self) -> Result<Duration, ShareError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         // The first step is skipped, because a node that has just started has met no peer and would count as absent.
         if !std::mem::replace(&mut self.has_begun, true) {
             return Ok(SAVE_EVERY);
@@ -81,7 +81,7 @@ impl Worker for MembershipSaver {
 
 /// Keeps this node's certificate and heartbeat (`introduce`) in its log, which all members read, along with the
 /// revocations that it has learnt in handshakes (`take_unlogged`). It also refreshes the cluster key's backup.
-fn update_records(records: &MemberAnnouncer) -> Result<(), ShareError> {
+fn update_records(records: &MemberAnnouncer) -> Result<(), LogChangeError> {
     // A long absence is saved, so that even after a restart this node brings back no path that was removed meanwhile.
     if records.view.may_have_missed_removals() {
         records.members.files.record_absence(unix_now())?;

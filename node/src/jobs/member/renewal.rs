@@ -14,7 +14,7 @@ use attic_p2p::signed::Signed;
 use bytes::Bytes;
 
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::membership::members::{MemberRegistry, now};
+use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::RenewCertificate;
 use crate::cluster::replica::member_records::MemberAnnouncer;
@@ -75,7 +75,7 @@ impl Worker for CertificateRenewer {
 
 /// Returns the time until the next check, which is capped because the clock may change. An administrator renews its own
 /// certificate. A member that was granted more rights than its certificate shows needs a new one at once.
-fn time_until_check(members: &MemberRegistry) -> Duration {
+fn time_until_check(members: &MembershipState) -> Duration {
     let due = members.certificate().filter(|_| !members.is_admin());
     let view = members.view();
     let left = due.map(|certificate| match view.rights_of(&view.node) {
@@ -89,7 +89,7 @@ fn time_until_check(members: &MemberRegistry) -> Duration {
 
 /// Requests a renewal from each administrator and peer in turn. Returns whether one has granted it.
 async fn request_renewal(
-    members: &Arc<MemberRegistry>,
+    members: &Arc<MembershipState>,
     context: &ClusterContext,
     certificate: Bytes,
 ) -> bool {
@@ -109,7 +109,7 @@ async fn request_renewal(
 }
 
 async fn install(
-    members: &Arc<MemberRegistry>,
+    members: &Arc<MembershipState>,
     from: NodeId,
     renewed: Signed<Certificate>,
 ) -> bool {

@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::nix_store_query::{StoreReply, encode_paths, path_weight};
+use crate::cluster::network::nix_store_query::{NixStoreReply, encode_paths, path_weight};
 use crate::cluster::requests::nix_store_access::paths_offered_to;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits, expiring_map};
 use crate::sys::task::blocking;
@@ -24,7 +24,7 @@ pub(super) struct NarinfoResponder {
     /// The narinfos that were sent lately. `add_references` skips them, so only an explicit request gets them again.
     sent: Mutex<ExpiringMap<PathAccessKey, ()>>,
     /// The replies that are being prepared. In this map and in `sent`, each entry is inserted with a weight of 1.
-    pending: Mutex<ExpiringMap<NarinfosRequest, Shared<BoxFuture<'static, StoreReply>>>>,
+    pending: Mutex<ExpiringMap<NarinfosRequest, Shared<BoxFuture<'static, NixStoreReply>>>>,
 }
 
 pub(super) type PathAccessKey = (NodeId, CacheId, StorePathHash);
@@ -55,7 +55,7 @@ impl NarinfoResponder {
     }
 
     /// Replies with the narinfos. If the future is dropped, the work continues and a repeated request joins it.
-    pub(super) async fn reply(self: &Arc<Self>, request: NarinfosRequest) -> StoreReply {
+    pub(super) async fn reply(self: &Arc<Self>, request: NarinfosRequest) -> NixStoreReply {
         let now = Instant::now();
         let running = self.pending.lock().find(&request, now).cloned();
         let work = running.unwrap_or_else(|| {
@@ -71,7 +71,7 @@ impl NarinfoResponder {
     }
 
     /// Reads and encodes the requested narinfos, and some of their references. This blocks the thread.
-    fn read(&self, request: &NarinfosRequest) -> StoreReply {
+    fn read(&self, request: &NarinfosRequest) -> NixStoreReply {
         let mut paths = self.find_all_allowed(request.member, request.cache, &request.hashes);
         self.add_references(request, &mut paths);
         let now = Instant::now();
@@ -80,7 +80,7 @@ impl NarinfoResponder {
             self.sent.lock().insert(key, (), 1, now);
         }
         let paths: Vec<&PathInfo> = paths.iter().map(Arc::as_ref).collect();
-        encode_paths(&paths).map_or(StoreReply::Unavailable, StoreReply::Bytes)
+        encode_paths(&paths).map_or(NixStoreReply::Unavailable, NixStoreReply::Bytes)
     }
 
     /// Adds the references that Nix will request next, breadth first. Each is checked as if it had been requested, and

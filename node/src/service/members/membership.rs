@@ -23,7 +23,7 @@ use crate::cluster::membership::members::founder;
 use crate::cluster::network::names::host_name;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::flush::announce_departure;
-use crate::cluster::replica::change_error::{ShareError, log_failure};
+use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::start::StartReason;
 use crate::jobs::attach::attach_uploads;
@@ -291,7 +291,7 @@ pub(crate) async fn found_cluster(
         }
         Ok(())
     });
-    done.await.map_err(|error: ShareError| {
+    done.await.map_err(|error: LogChangeError| {
         tracing::error!(cause = chain(&error), "a cache could not be shared");
         Failure::internal(error)
     })?;

@@ -9,7 +9,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::signed::Signed;
 use tokio::time::timeout;
 
-use crate::cluster::network::nix_store_query::StoreQuery;
+use crate::cluster::network::nix_store_query::NixStoreQuery;
 use crate::cluster::network::peer_exchange::{self, peers_for};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::replica::change_error::log_failure;
@@ -72,7 +72,7 @@ pub(crate) async fn respond(
         }
         PeerQuery::Store(query) => {
             // The query is about a shared Nix store. `Changed` reports that the sender's store offers other paths now.
-            if query == StoreQuery::Changed {
+            if query == NixStoreQuery::Changed {
                 cluster.sources.nix_stores.on_offer_changed(from);
             }
             PeerReply::Store(cluster.providers.nix_store.respond(from, query).await)

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use attic_p2p::directory::DirectoryEvent;
 use tokio::sync::mpsc;
 
-use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::apply::LocalCacheUpdater;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_at_start};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::replica::driver::{ReactorEvent, ReactorQueues};
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::cluster::start::LogComponents;
+use crate::cluster::start::LogWritingComponents;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::peer_requests::respond;
@@ -85,12 +85,12 @@ async fn handle_queue(
 }
 
 async fn run_step(cluster: &Cluster, step: ApplyStep) {
-    let follow = move |applier: &DirectoryApplier| applier.run_or_retry(ApplySteps::from([step]));
+    let follow = move |applier: &LocalCacheUpdater| applier.run_or_retry(ApplySteps::from([step]));
     cluster.parts.applier.blocking(follow).await;
 }
 
 /// Writes the records that had to wait at the start, until the peers confirmed where this node's log ends.
-fn write_due_records(services: &Services, parts: &LogComponents) {
+fn write_due_records(services: &Services, parts: &LogWritingComponents) {
     let records = &parts.member_records;
     records.introduce();
     records.announce_revoked_tokens(&services.tokens).detach();

@@ -17,7 +17,7 @@ use crate::caches::audience::{
     Audience, AudienceInputs, PrivateCacheId, UnknownAudienceCause, decide_audience,
 };
 use crate::caches::privacy::PrivacySnapshot;
-use crate::cluster::network::query::PrivateMatches;
+use crate::cluster::network::query::PrivatePathsAndKeys;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
@@ -78,7 +78,7 @@ fn build_report(
     services: &Services,
     caller: &Caller,
     query: &PrivatePathsQuery,
-    reported: Option<&PrivateMatches>,
+    reported: Option<&PrivatePathsAndKeys>,
 ) -> PrivatePathsReport {
     let privacy = &services.local.privacy;
     let snapshot = match &query.trusted_keys {
@@ -132,7 +132,7 @@ fn build_report(
 fn add_member_keys(
     inputs: &mut AudienceInputs,
     privacy: &PrivacySnapshot,
-    reported: &PrivateMatches,
+    reported: &PrivatePathsAndKeys,
     info: &PathInfo,
 ) {
     for (cache, key) in &reported.keys {

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::api::own_builds::{ServerLagReason, UnreplicatedBuilds};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::network::query::KeepRequest;
+use crate::cluster::network::query::KeepPathsRequest;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::service::cluster::Cluster;
 
@@ -30,7 +30,7 @@ struct ServerKeepRequest {
     context: ClusterContext,
     server: NodeId,
     name: String,
-    request: KeepRequest,
+    request: KeepPathsRequest,
 }
 
 impl SoleCopyFindings {
@@ -52,7 +52,7 @@ impl SoleCopyFindings {
                 .read(|directory, log| members.version_to_copy(directory, log, hash, nar));
             versions.push(PathVersion { hash, nar });
         }
-        let request = KeepRequest {
+        let request = KeepPathsRequest {
             cache: copies.cache.id,
             versions,
             // This node keeps its own copies, so the server need not first catch up to any log positions (`frontiers`).

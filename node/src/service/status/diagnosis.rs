@@ -15,7 +15,7 @@ use crate::api::failure::Failure;
 use crate::api::own_builds::{OnlyHereReason, UnreplicatedBuilds};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::metrics::Origin;
 use crate::nix_store::push_policy::local_builds::is_packages_only;
 use crate::push_queue::kept_local;
@@ -208,7 +208,7 @@ async fn query_members(
             StorePathHash::from_bytes(random())
         };
         let context = &cluster.context;
-        let reply = context.call(node, StoreQuery::Explain { cache, hash });
+        let reply = context.call(node, NixStoreQuery::Explain { cache, hash });
         let link = context.network.link(node);
         link.wait(TIMEOUT, reply).await.ok()?.ok()
     };
@@ -219,7 +219,7 @@ async fn query_members(
             diagnosis.silent_holders.push(cluster.name_of(node));
         }
         match reply {
-            Some(StoreReply::Explanation(offer)) => {
+            Some(NixStoreReply::Explanation(offer)) => {
                 diagnosis.stores.push((cluster.name_of(node), offer))
             }
             _ => {

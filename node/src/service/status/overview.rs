@@ -180,7 +180,7 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
     });
     let addresses = own_addresses(&cluster.context);
     let local = Arc::clone(&services.local);
-    let taken_port = blocking(move || port::replaced_default(&local)).await;
+    let taken_port = blocking(move || port::replaced_default_port(&local)).await;
     Ok(ClusterView {
         cluster: cluster.id,
         name: cluster.name.clone(),

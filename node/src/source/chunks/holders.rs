@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BUCKET;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::directory::provenance::NarProvenance;
+use crate::cluster::directory::provenance::ChunkReuseChecker;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
 use crate::cluster::requests::finder::PathFinder;
@@ -77,7 +77,7 @@ pub(crate) struct ClusterHolders {
     pub(crate) slow_holders: SlowHolderDetector,
     pub(crate) finder: Arc<PathFinder>,
     /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data.
-    pub(crate) provenance: Arc<NarProvenance>,
+    pub(crate) provenance: Arc<ChunkReuseChecker>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 

@@ -18,7 +18,7 @@ use attic_p2p::record::MemberAbilities;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::exchange::{BanCause, ChunkExchange};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::source::nix_stores::retry::{self, RequestPostponed};
@@ -144,7 +144,7 @@ impl MemberStoreLink {
     }
 
     /// Sends a query. If the future is dropped, the request continues, so a late reply still counts as a sign of life.
-    pub(super) async fn send(self: &Arc<Self>, query: StoreQuery) -> Option<StoreReply> {
+    pub(super) async fn send(self: &Arc<Self>, query: NixStoreQuery) -> Option<NixStoreReply> {
         let link = Arc::clone(self);
         spawn(async move { link.request(query).await }).await.ok()?
     }
@@ -152,12 +152,12 @@ impl MemberStoreLink {
     /// Sends a query like `send`, and repeats it for up to `wait_max` while the member replies `RetryLater`.
     pub(super) async fn send_until_ready(
         self: &Arc<Self>,
-        query: &StoreQuery,
+        query: &NixStoreQuery,
         wait_max: Duration,
-    ) -> Result<Option<StoreReply>, RequestPostponed> {
+    ) -> Result<Option<NixStoreReply>, RequestPostponed> {
         let request = || async {
             match self.send(query.clone()).await {
-                Some(StoreReply::RetryLater) => Err(RequestPostponed),
+                Some(NixStoreReply::RetryLater) => Err(RequestPostponed),
                 reply => Ok(reply),
             }
         };
@@ -167,24 +167,27 @@ impl MemberStoreLink {
     /// Requests a piece, and measures the link by it. A dropped future keeps the permit taken until the reply is in.
     pub(super) async fn fetch_piece(
         self: &Arc<Self>,
-        query: StoreQuery,
+        query: NixStoreQuery,
         permit: PiecePermit,
-    ) -> Option<StoreReply> {
+    ) -> Option<NixStoreReply> {
         let task = spawn(Arc::clone(self).request_piece(query, permit));
         task.await.ok()?
     }
 
     async fn request_piece(
         self: Arc<Self>,
-        query: StoreQuery,
+        query: NixStoreQuery,
         permit: PiecePermit,
-    ) -> Option<StoreReply> {
+    ) -> Option<NixStoreReply> {
         let requested_at = Instant::now().into_std();
         let reply = self.request_counting_late(query).await?;
         if let Some(bytes) = reply.frame() {
             let sample = TransferSample {
                 len: bytes.len() as u64,
-                is_delta: matches!(reply, StoreReply::Delta(_) | StoreReply::RegionDelta(..)),
+                is_delta: matches!(
+                    reply,
+                    NixStoreReply::Delta(_) | NixStoreReply::RegionDelta(..)
+                ),
                 requested_at,
             };
             self.exchange.traffic().add_received(self.node, sample.len);
@@ -194,7 +197,7 @@ impl MemberStoreLink {
         Some(reply)
     }
 
-    async fn request_counting_late(&self, query: StoreQuery) -> Option<StoreReply> {
+    async fn request_counting_late(&self, query: NixStoreQuery) -> Option<NixStoreReply> {
         let mut request = pin!(self.request(query));
         if let Ok(reply) = timeout(LATE_AFTER, &mut request).await {
             return reply;
@@ -205,14 +208,14 @@ impl MemberStoreLink {
         reply
     }
 
-    async fn request(&self, query: StoreQuery) -> Option<StoreReply> {
+    async fn request(&self, query: NixStoreQuery) -> Option<NixStoreReply> {
         // Until the reply is marked as arrived, the member owes one, and so can become silent.
         let expected = self.link.expect_reply();
         let reply = self.context.call(self.node, query).await.ok();
         if reply.is_some() {
             expected.mark_arrived();
         }
-        if reply == Some(StoreReply::RetryLater) {
+        if reply == Some(NixStoreReply::RetryLater) {
             sleep(RETRY_PAUSE).await;
         }
         reply

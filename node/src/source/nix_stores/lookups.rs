@@ -15,7 +15,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths, path_weight};
+use crate::cluster::network::nix_store_query::{
+    NixStoreQuery, NixStoreReply, decode_paths, path_weight,
+};
 use crate::cluster::network::query::HASHES_MAX;
 use crate::source::nix_stores::link::MemberStoreLink;
 use crate::source::nix_stores::retry::RequestPostponed;
@@ -152,9 +154,9 @@ impl NarinfoBatcher {
         let mut hashes: Vec<StorePathHash> = batch.iter().map(|lookup| lookup.key.1).collect();
         hashes.sort_unstable();
         hashes.dedup();
-        let query = StoreQuery::Paths { cache, hashes };
+        let query = NixStoreQuery::Paths { cache, hashes };
         match self.link.send_until_ready(&query, READ_TIME_MAX).await {
-            Ok(Some(StoreReply::Bytes(frame))) => decode_paths(&frame),
+            Ok(Some(NixStoreReply::Bytes(frame))) => decode_paths(&frame),
             Ok(_) => None,
             Err(RequestPostponed) => {
                 tracing::warn!(peer = %self.link.node, "a member cannot read its Nix store in time: it is skipped for five minutes");
@@ -166,8 +168,8 @@ impl NarinfoBatcher {
 
     async fn send_single(&self, lookup: QueuedLookup) {
         let (cache, hash) = lookup.key;
-        let info = match self.link.send(StoreQuery::Path { cache, hash }).await {
-            Some(StoreReply::Bytes(json)) => serde_json::from_slice(&json).ok(),
+        let info = match self.link.send(NixStoreQuery::Path { cache, hash }).await {
+            Some(NixStoreReply::Bytes(json)) => serde_json::from_slice(&json).ok(),
             Some(_) => None,
             None => return,
         };

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::caches::private_history::short_hash;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
 use crate::nix_store::rules::OfferScope;
@@ -128,7 +128,7 @@ impl MemberStore {
     }
 
     async fn fetch_sets(&self) -> Option<Vec<(OfferScope, ApproximatePathSet)>> {
-        let StoreReply::Offer(offer) = self.link.send(StoreQuery::Offer).await? else {
+        let NixStoreReply::Offer(offer) = self.link.send(NixStoreQuery::Offer).await? else {
             return None;
         };
         let mut sets = Vec::new();
@@ -150,8 +150,8 @@ impl MemberStore {
         }
         let mut filter = Vec::with_capacity(summary.filter_len as usize);
         for piece in 0..u64::from(summary.filter_len).div_ceil(PIECE_LEN) {
-            let query = StoreQuery::Filter { name, piece };
-            let StoreReply::Bytes(bytes) = self.link.send(query).await? else {
+            let query = NixStoreQuery::Filter { name, piece };
+            let NixStoreReply::Bytes(bytes) = self.link.send(query).await? else {
                 return None;
             };
             filter.extend_from_slice(&bytes);

@@ -1,4 +1,4 @@
-//! Repeats a request to a member's Nix store for as long as the member replies `StoreReply::RetryLater`.
+//! Repeats a request to a member's Nix store for as long as the member replies `NixStoreReply::RetryLater`.
 
 use std::time::Duration;
 

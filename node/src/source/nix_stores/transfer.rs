@@ -26,7 +26,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::download::active::Download;
 use crate::download::block::{Block, ReceivedBlock, decode_frame};
 use crate::download::error::DownloadError;
@@ -263,7 +263,7 @@ impl PieceFetcher {
                 Some((peer, region, reply)) = replies.next() => {
                     let node = peer.link.node;
                     requested_from.retain(|other| *other != node);
-                    if reply == Some(StoreReply::RetryLater) {
+                    if reply == Some(NixStoreReply::RetryLater) {
                         self.put_last(node);
                         if replies.is_empty() {
                             return Err(RequestPostponed);
@@ -271,7 +271,7 @@ impl PieceFetcher {
                     } else if reply.is_none() && retries < RETRIES_MAX && peer.link.is_worth_retrying() {
                         retries += 1;
                         self.put_last(node);
-                    } else if let (Some(region), Some(StoreReply::Delta(delta))) = (region, &reply) {
+                    } else if let (Some(region), Some(NixStoreReply::Delta(delta))) = (region, &reply) {
                         // After a delta that does not decode, the piece is requested again without the base.
                         if let Some(block) = self.decode(region, delta.clone(), len).await {
                             return Ok(block.map(|block| (peer, block)));
@@ -337,7 +337,7 @@ impl PieceFetcher {
         peer: Arc<MemberStore>,
         permit: PiecePermit,
         piece: u64,
-    ) -> (Arc<MemberStore>, Option<BaseRegion>, Option<StoreReply>) {
+    ) -> (Arc<MemberStore>, Option<BaseRegion>, Option<NixStoreReply>) {
         // The member may have failed another piece while this one waited for its permit.
         let is_this_peer = |source: &Arc<MemberStore>| Arc::ptr_eq(source, &peer);
         if !self.members.lock().iter().any(is_this_peer) {
@@ -354,7 +354,7 @@ impl PieceFetcher {
             (decoder.base.name, region)
         });
         let check = self.unhashed.check_for(&peer);
-        let query = StoreQuery::Nar {
+        let query = NixStoreQuery::Nar {
             cache: self.cache,
             hash: *self.info.path.hash(),
             nar: self.info.nar_hash,
@@ -364,25 +364,27 @@ impl PieceFetcher {
             takes_any_region: true,
         };
         let mut reply = peer.link.fetch_piece(query, permit).await;
-        if let Some(frame) = reply.as_ref().and_then(StoreReply::frame) {
+        if let Some(frame) = reply.as_ref().and_then(NixStoreReply::frame) {
             let wire_bytes = &self.download.wire_bytes;
             let nar_bytes = &self.download.nar_bytes;
             wire_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
             nar_bytes.fetch_add(range.end - range.start, Ordering::Relaxed);
         }
         let is_unhashed = match reply {
-            Some(StoreReply::Unhashed(_)) => true,
+            Some(NixStoreReply::Unhashed(_)) => true,
             // A delta does not say how its sender has checked the path.
-            Some(StoreReply::Delta(_) | StoreReply::RegionDelta(..)) => check == CheckLevel::Size,
+            Some(NixStoreReply::Delta(_) | NixStoreReply::RegionDelta(..)) => {
+                check == CheckLevel::Size
+            }
             Some(_) | None => false,
         };
         // `admit` notes who is to blame if the NAR turns out wrong. It refuses if the sender's copy proves damaged.
         if is_unhashed && !self.unhashed.admit(&peer).await {
-            reply = Some(StoreReply::Unavailable);
+            reply = Some(NixStoreReply::Unavailable);
         }
         match reply {
-            Some(StoreReply::RegionDelta(region, delta)) if base.is_some() => {
-                (peer, Some(region), Some(StoreReply::Delta(delta)))
+            Some(NixStoreReply::RegionDelta(region, delta)) if base.is_some() => {
+                (peer, Some(region), Some(NixStoreReply::Delta(delta)))
             }
             reply => (peer, base.map(|(_, region)| region), reply),
         }
@@ -419,10 +421,10 @@ impl PieceFetcher {
     /// Decompresses a piece of `len` bytes. Its zstd frame is kept too, unless the NAR is served without storage.
     async fn unpack(
         &self,
-        reply: Option<StoreReply>,
+        reply: Option<NixStoreReply>,
         len: u64,
     ) -> Option<Result<Block, DownloadError>> {
-        let (StoreReply::Bytes(frame) | StoreReply::Unhashed(frame)) = reply? else {
+        let (NixStoreReply::Bytes(frame) | NixStoreReply::Unhashed(frame)) = reply? else {
             return None;
         };
         let download = Arc::clone(&self.download);

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::download::spec::WithheldBytes;
 use crate::nix_store::checks::CheckLevel;
 use crate::source::nix_stores::member::MemberStore;
@@ -23,7 +23,7 @@ use crate::sys::task::spawn;
 /// The senders of unhashed pieces in one attempt of a `PieceTransfer`, which creates this and consults it.
 pub(super) struct UnhashedCopySenders {
     nar: NarHash,
-    query: StoreQuery,
+    query: NixStoreQuery,
     check: CheckLevel,
     withheld: WithheldBytes,
     started_at: Instant,
@@ -42,7 +42,7 @@ impl UnhashedCopySenders {
         let nar = info.nar_hash;
         Self {
             nar,
-            query: StoreQuery::Hash { cache, hash, nar },
+            query: NixStoreQuery::Hash { cache, hash, nar },
             check,
             withheld,
             started_at: Instant::now(),
@@ -100,7 +100,9 @@ impl UnhashedCopySenders {
     fn has_intact_copy(&self, member: &MemberStore) -> impl Future<Output = bool> + use<> {
         let link = Arc::clone(&member.link);
         let query = self.query.clone();
-        async move { link.send_until_ready(&query, WITHHOLD_MAX).await == Ok(Some(StoreReply::Intact)) }
+        async move {
+            link.send_until_ready(&query, WITHHOLD_MAX).await == Ok(Some(NixStoreReply::Intact))
+        }
     }
 }
 

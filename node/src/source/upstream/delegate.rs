@@ -25,7 +25,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::NarPartRequest;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::finder::PathFinder;
-use crate::cluster::requests::pull::{NarPullParams, PullClient, TimeLimit};
+use crate::cluster::requests::pull::{NarPullParams, PullClient, PullTimeLimits};
 use crate::download::publish::{PathToPublish, PublicationKind};
 use crate::sys::clock::unix_now;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
@@ -47,7 +47,7 @@ pub(super) struct DownloadDelegate {
     finder: Arc<DelegateFinder>,
     pub(super) node: NodeId,
     cache: CacheId,
-    time_limit: TimeLimit,
+    time_limit: PullTimeLimits,
 }
 
 impl DelegateFinder {
@@ -171,7 +171,12 @@ impl DownloadDelegate {
 
 /// Gives a delegate twice the `direct` time for the `transfer`. The time that it waits for its own download from the
 /// upstream does not count, up to `peer_download`.
-fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u32) -> TimeLimit {
+fn time_limit(
+    nar_size: u64,
+    direct: Option<Duration>,
+    running: u32,
+    members: u32,
+) -> PullTimeLimits {
     let unknown = Duration::from_secs(nar_size / RATE_UNKNOWN).max(DIRECT_UNKNOWN);
     let expected = direct
         .unwrap_or(unknown)
@@ -184,7 +189,7 @@ fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u3
         None if nar_size <= 2 * RATE_UNKNOWN => Duration::ZERO,
         None => Duration::MAX,
     };
-    TimeLimit {
+    PullTimeLimits {
         transfer,
         peer_download,
     }

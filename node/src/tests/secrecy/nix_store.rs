@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::builder::{FakeNixStore, LONG_DEADLINE};
 use super::{PrivateFixture, ProbeClient, VAULT, calls, check_names_nothing, comparable, queries};
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply, decode_paths};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::tests::member::TestMember;
 use crate::tests::world::until;
@@ -33,7 +33,7 @@ async fn collect_responses(
     }
     for query in queries(builder.cache_id("main"), secret, "") {
         // The offer changes with every public build. `events` checks its filters.
-        if matches!(&query, PeerQuery::Store(query) if !matches!(query, StoreQuery::Offer)) {
+        if matches!(&query, PeerQuery::Store(query) if !matches!(query, NixStoreQuery::Offer)) {
             responses.insert(
                 format!("{query:?}"),
                 format!("{:?}", reader.send_query(builder, query).await),
@@ -149,14 +149,14 @@ async fn a_reply_has_the_closure_of_a_path_but_nothing_of_a_private_reference() 
     secret.add_to(founder).await;
     builder.await_offer_at(&reader, 2).await;
 
-    let query = PeerQuery::Store(StoreQuery::Paths {
+    let query = PeerQuery::Store(NixStoreQuery::Paths {
         cache: founder.cache_id("main"),
         hashes: vec![root],
     });
     let paths = loop {
         match PeerReply::decode(&reader.send_query(founder, query.clone()).await) {
-            Some(PeerReply::Store(StoreReply::RetryLater)) => {}
-            Some(PeerReply::Store(StoreReply::Bytes(frame))) => {
+            Some(PeerReply::Store(NixStoreReply::RetryLater)) => {}
+            Some(PeerReply::Store(NixStoreReply::Bytes(frame))) => {
                 break decode_paths(&frame).unwrap();
             }
             other => panic!("{other:?}"),

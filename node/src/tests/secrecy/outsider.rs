@@ -11,7 +11,7 @@ use tokio::time::{interval, timeout_at};
 
 use super::VAULT;
 use crate::caches::private_history::short_hash;
-use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
 use crate::tests::member::TestMember;
@@ -97,14 +97,15 @@ impl UnauthorisedMember {
     async fn is_offered(&self, member: &TestMember, hash: StorePathHash) -> bool {
         let cache = self.0.cache_id("main");
         let reply = self
-            .query_store(member, StoreQuery::Path { cache, hash })
+            .query_store(member, NixStoreQuery::Path { cache, hash })
             .await;
-        matches!(reply, Some(StoreReply::Bytes(_)))
+        matches!(reply, Some(NixStoreReply::Bytes(_)))
     }
 
     /// `None` if the offer has changed meanwhile.
     async fn filters(&self, member: &TestMember) -> Option<Vec<ApproximatePathSet>> {
-        let StoreReply::Offer(summaries) = self.query_store(member, StoreQuery::Offer).await?
+        let NixStoreReply::Offer(summaries) =
+            self.query_store(member, NixStoreQuery::Offer).await?
         else {
             return None;
         };
@@ -119,15 +120,19 @@ impl UnauthorisedMember {
     async fn filter(&self, member: &TestMember, summary: &FilterHashAndDiff) -> Option<Bytes> {
         let name = summary.filter;
         match self
-            .query_store(member, StoreQuery::Filter { name, piece: 0 })
+            .query_store(member, NixStoreQuery::Filter { name, piece: 0 })
             .await?
         {
-            StoreReply::Bytes(filter) => Some(filter),
+            NixStoreReply::Bytes(filter) => Some(filter),
             _ => None,
         }
     }
 
-    async fn query_store(&self, member: &TestMember, query: StoreQuery) -> Option<StoreReply> {
+    async fn query_store(
+        &self,
+        member: &TestMember,
+        query: NixStoreQuery,
+    ) -> Option<NixStoreReply> {
         match self.send(member, PeerQuery::Store(query)).await? {
             PeerReply::Store(reply) => Some(reply),
             _ => None,
@@ -144,8 +149,8 @@ impl UnauthorisedMember {
         let queries = |hash| {
             let hashes = vec![hash];
             [
-                PeerQuery::Store(StoreQuery::Path { cache, hash }),
-                PeerQuery::Store(StoreQuery::Explain { cache, hash }),
+                PeerQuery::Store(NixStoreQuery::Path { cache, hash }),
+                PeerQuery::Store(NixStoreQuery::Explain { cache, hash }),
                 PeerQuery::FindPrivate(hashes.clone()),
                 PeerQuery::Paths { cache, hashes },
             ]

@@ -16,16 +16,16 @@ use attic_store::{CacheName, SecretKey};
 
 use crate::caches::settings::CacheSettings;
 use crate::caches::{Cache, CacheError, SharedCache};
-use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::apply::LocalCacheUpdater;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 
-impl DirectoryApplier {
+impl LocalCacheUpdater {
     /// Updates the local caches. One whose name is taken locally gets a permanent distinct name ([`fallback_names`]).
     ///
     /// **Errors**: returns the first error, after it has tried all caches. Changed settings take effect even if they
     /// cannot be saved.
-    pub(super) fn adopt_caches(&self) -> Result<(), ShareError> {
+    pub(super) fn adopt_caches(&self) -> Result<(), LogChangeError> {
         let adopting = self.adopting.lock();
         let mut outcome = Ok(());
         for cache in self.local.caches.shared() {
@@ -51,7 +51,7 @@ impl DirectoryApplier {
     }
 
     /// Destroys the local cache if the cluster has deleted it, which frees its name.
-    fn destroy_if_gone(&self, cache: &SharedCache) -> Result<(), ShareError> {
+    fn destroy_if_gone(&self, cache: &SharedCache) -> Result<(), LogChangeError> {
         if !self.view.is_gone(cache.id) {
             return Ok(());
         }
@@ -63,7 +63,7 @@ impl DirectoryApplier {
     }
 
     /// Applies the directory's settings to one local cache, unless the local settings are newer.
-    fn apply_cache(&self, id: CacheId, name: &CacheName) -> Result<(), ShareError> {
+    fn apply_cache(&self, id: CacheId, name: &CacheName) -> Result<(), LogChangeError> {
         let is_changing = self.configs.is_changing(id);
         // The configuration is read after `is_changing`, so that it includes this node's last change.
         let Some(mut config) = self.view.cache(id) else {
@@ -136,7 +136,7 @@ impl DirectoryApplier {
         id: CacheId,
         name: &CacheName,
         config: &CacheConfig,
-    ) -> Result<Option<Arc<Cache>>, ShareError> {
+    ) -> Result<Option<Arc<Cache>>, LogChangeError> {
         let is_new = self.local.caches.find_shared(&id).is_none();
         let founded = &config.genesis.name;
         let fallbacks = fallback_names(founded, id);
@@ -202,8 +202,8 @@ impl DirectoryApplier {
         Ok(left.into_iter().find(can_reattach))
     }
 
-    /// Reattaches a detached cache. [`DirectoryApplier::finish_rejoining`] reconciles its paths later.
-    fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, ShareError> {
+    /// Reattaches a detached cache. [`LocalCacheUpdater::finish_rejoining`] reconciles its paths later.
+    fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, LogChangeError> {
         let leads = self.configs.leads(config, true)?;
         let founded = &config.genesis.name;
         let cache = self.local.caches.reshare(&left.name, |here, settings| {

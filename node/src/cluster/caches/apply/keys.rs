@@ -9,16 +9,16 @@ use attic_p2p::signed::StatementSigner;
 use attic_store::SecretKey;
 
 use crate::caches::{Cache, CacheError, SharedCache};
-use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::apply::LocalCacheUpdater;
 use crate::cluster::caches::configs::grants::secret_context;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 
-impl DirectoryApplier {
+impl LocalCacheUpdater {
     /// Installs the signing keys granted to this node, and deletes those that it may no longer use.
     /// The [`resign`](crate::jobs::keys::resign) job signs the existing paths soon after.
     ///
     /// **Errors**: returns the first error, after it has tried all caches.
-    pub(super) fn install_signing_keys(&self) -> Result<(), ShareError> {
+    pub(super) fn install_signing_keys(&self) -> Result<(), LogChangeError> {
         let _adopting = self.adopting.lock();
         let mut outcome = Ok(());
         for cache in self.local.caches.shared() {
@@ -83,7 +83,7 @@ impl DirectoryApplier {
     }
 
     /// Removes the signatures of keys that a cache no longer has from its stored paths.
-    pub(super) fn drop_retired_keys(&self) -> Result<(), ShareError> {
+    pub(super) fn drop_retired_keys(&self) -> Result<(), LogChangeError> {
         let retired = std::mem::take(&mut *self.retired.lock());
         let mut outcome = Ok(());
         for (id, keys) in retired {

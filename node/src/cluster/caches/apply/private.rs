@@ -12,9 +12,9 @@ use attic_store::StorePathHash;
 use crate::caches::CacheError;
 use crate::caches::audience::PrivateCacheId;
 use crate::caches::private_history::HistoryUpdate;
-use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::apply::LocalCacheUpdater;
 
-impl DirectoryApplier {
+impl LocalCacheUpdater {
     pub(super) fn remember_private_caches(&self) -> Result<(), CacheError> {
         self.remember_private(|id| self.view.directory().all_known_paths(id))
     }

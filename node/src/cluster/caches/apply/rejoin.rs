@@ -1,15 +1,15 @@
 //! Reconciles the caches that this node had before it left the cluster, and has *reattached* (shared again) on its
 //! return. Meanwhile, members may have removed paths, and this node may have changed paths, settings and keys.
 
-use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::apply::LocalCacheUpdater;
 use crate::cluster::caches::apply::adopt::is_rejoining;
 use crate::cluster::paths::inspector::left_long_ago;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 
-impl DirectoryApplier {
+impl LocalCacheUpdater {
     /// Reconciles reattached caches once this node has caught up with a member: it deletes removed paths and announces
     /// unknown ones. Returns false if that has to wait. After an error, the next call starts over.
-    pub(super) fn finish_rejoining(&self) -> Result<bool, ShareError> {
+    pub(super) fn finish_rejoining(&self) -> Result<bool, LogChangeError> {
         let mut rejoining = self.local.caches.shared();
         rejoining.retain(|cache| is_rejoining(cache));
         if rejoining.is_empty() || !self.view.has_caught_up() {

@@ -9,21 +9,21 @@ use attic_p2p::copies::SweepDepth;
 use attic_p2p::directory::DirectoryEvent;
 use thiserror::Error;
 
-use crate::cluster::caches::apply::DirectoryApplier;
+use crate::cluster::caches::apply::LocalCacheUpdater;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_for};
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The background worker that retries the steps that have failed or had to wait.
-pub(crate) struct StepRetrier(pub(crate) Arc<DirectoryApplier>);
+pub(crate) struct StepRetrier(pub(crate) Arc<LocalCacheUpdater>);
 
 #[derive(Debug, Error)]
 #[error("{step}")]
 pub(crate) struct ApplyStepError {
     step: ApplyStep,
-    source: Box<ShareError>,
+    source: Box<LogChangeError>,
 }
 
 /// The state of one pass over a set of steps. A step can add further steps to the pass.
@@ -45,7 +45,7 @@ impl Worker for StepRetrier {
     }
 
     async fn step(&mut self) -> Result<Duration, ApplyStepError> {
-        self.0.blocking(DirectoryApplier::retry_due_steps).await
+        self.0.blocking(LocalCacheUpdater::retry_due_steps).await
     }
 
     async fn woken(&mut self) {
@@ -53,11 +53,11 @@ impl Worker for StepRetrier {
     }
 }
 
-impl DirectoryApplier {
+impl LocalCacheUpdater {
     /// Runs `steps` for a command that needs to know the result.
     ///
     /// **Errors**: returns the error of the first of `steps` that failed. That step stays due, and the others have run.
-    pub(crate) fn run_steps(&self, steps: &[ApplyStep]) -> Result<(), ShareError> {
+    pub(crate) fn run_steps(&self, steps: &[ApplyStep]) -> Result<(), LogChangeError> {
         let pass = self.run_pass(steps.iter().copied().collect());
         self.mark_due(pass.still_due);
         let mut errors = pass.errors.into_iter();
@@ -129,7 +129,7 @@ impl DirectoryApplier {
     }
 
     /// Runs one step. Even a step that fails may have changed state in memory, so it still adds its follow-up steps.
-    fn run_step(&self, step: ApplyStep, pass: &mut StepPass) -> Result<(), ShareError> {
+    fn run_step(&self, step: ApplyStep, pass: &mut StepPass) -> Result<(), LogChangeError> {
         let events = &self.planner.context.events;
         let retention = &self.configs.retention;
         match step {

@@ -17,13 +17,13 @@ use crate::caches::settings::KEYS_MAX;
 use crate::caches::{Cache, CacheError};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::PendingCommit;
 
 impl CacheConfigWriter {
     /// Merges concurrent changes, removes ended keys that an older program version has brought back, and adds a key
     /// history to caches that such a version created here. It does not wait for the log.
-    pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), ShareError> {
+    pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), LogChangeError> {
         for cache in self.local.caches.shared() {
             let Some(config) = self.view.cache(cache.id) else {
                 continue;
@@ -86,18 +86,18 @@ impl CacheConfigWriter {
         id: CacheId,
         secret: Option<&SecretKey>,
         change: impl FnOnce(&mut CacheConfig),
-    ) -> Result<PendingCommit, ShareError> {
-        let seed = self.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
+    ) -> Result<PendingCommit, LogChangeError> {
+        let seed = self.owner_seed(&id)?.ok_or(LogChangeError::NotOwner)?;
         if !self.writer.may_write(id) {
-            return Err(ShareError::NotOwner);
+            return Err(LogChangeError::NotOwner);
         }
         let caches = &self.local.caches;
-        let cache = caches.find_shared(&id).ok_or(ShareError::NotInLog)?;
-        let logged = self.view.cache(id).ok_or(ShareError::NotInLog)?;
+        let cache = caches.find_shared(&id).ok_or(LogChangeError::NotInLog)?;
+        let logged = self.view.cache(id).ok_or(LogChangeError::NotInLog)?;
         let leads = self.leads(&logged, cache.settings.left.is_some())?;
         // The creator runs an older release, which would ignore a change by anybody else.
         if !leads && !logged.has_history() && self.has_present_creator(id) {
-            return Err(ShareError::OldOwner);
+            return Err(LogChangeError::OldOwner);
         }
         let merged = self.view.directory().merged_cache(id);
         let version = logged.version;

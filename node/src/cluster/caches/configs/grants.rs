@@ -13,14 +13,14 @@ use attic_store::SecretKey;
 
 use crate::caches::Cache;
 use crate::cluster::caches::configs::CacheConfigWriter;
-use crate::cluster::membership::members::MemberRegistry;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::membership::members::MembershipState;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::sys::random::random;
 
 impl CacheConfigWriter {
     /// Issues the missing grants for owned caches: signing keys to writers, read keys of private caches to readers, and
     /// both to the cluster key, so that administrators can recover them ([`escrow`](super::escrow)).
-    pub(in crate::cluster::caches) fn grant_missing_keys(&self) -> Result<(), ShareError> {
+    pub(in crate::cluster::caches) fn grant_missing_keys(&self) -> Result<(), LogChangeError> {
         for cache in self.local.caches.shared() {
             // A cache that is not in the log yet got its grants when it was shared.
             if let Some(seed) = self.owner_seed(&cache.id)?
@@ -36,7 +36,7 @@ impl CacheConfigWriter {
 
     /// Grants the read keys of destroyed private caches. Without them, a new member would mistake their paths for
     /// public ones, and wait for keys that never come.
-    fn grant_destroyed_caches(&self) -> Result<(), ShareError> {
+    fn grant_destroyed_caches(&self) -> Result<(), LogChangeError> {
         let destroyed: Vec<CacheGenesis> = self
             .view
             .directory()
@@ -61,7 +61,7 @@ impl CacheConfigWriter {
         cache: &Cache,
         config: &CacheConfig,
         seed: &[u8; 32],
-    ) -> Result<(), ShareError> {
+    ) -> Result<(), LogChangeError> {
         let id = config.genesis.cache_id();
         let grants = if cache.settings.public {
             Vec::new()
@@ -135,7 +135,7 @@ impl CacheConfigWriter {
 
 /// Returns the data that a sealed key is bound to, so that it cannot be reused for another cache or recipient.
 pub(crate) fn secret_context(
-    members: &MemberRegistry,
+    members: &MembershipState,
     cache: CacheId,
     recipient: NodeId,
 ) -> SecretContext {

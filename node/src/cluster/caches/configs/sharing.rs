@@ -14,14 +14,14 @@ use attic_store::CacheName;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::PendingCommit;
 use crate::sys::random::random;
 
 impl CacheConfigWriter {
     /// Shares a local cache with the cluster (a private one only with its readers) and begins to
     /// announce its paths. After an error a second attempt finishes the work.
-    pub(crate) fn share(&self, cache: &Cache) -> Result<CacheId, ShareError> {
+    pub(crate) fn share(&self, cache: &Cache) -> Result<CacheId, LogChangeError> {
         let seed = random();
         let genesis = derive_genesis(&cache.name, &seed);
         let id = genesis.cache_id();
@@ -47,7 +47,7 @@ impl CacheConfigWriter {
     }
 
     /// Announces the next page of paths of each cache that is being announced. Returns whether pages remain.
-    pub(crate) fn announce_next_pages(&self) -> Result<bool, ShareError> {
+    pub(crate) fn announce_next_pages(&self) -> Result<bool, LogChangeError> {
         self.announcer
             .lock_paging()
             .announce_next(&|cache| self.retention.announce_pins(cache))
@@ -59,7 +59,7 @@ impl CacheConfigWriter {
         cache: &SharedCache,
         config: CacheConfig,
         seed: &[u8; 32],
-    ) -> Result<PendingCommit, ShareError> {
+    ) -> Result<PendingCommit, LogChangeError> {
         let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
         self.versions.lock().insert(cache.id, config.version);
         let mut commit = self.writer.append_for(cache, vec![Record::Cache(signed)]);
@@ -70,7 +70,7 @@ impl CacheConfigWriter {
 
     /// Announces again, with all their paths, caches that this node created but that a crash kept
     /// out of the log. After an error the next attempt resumes the work.
-    pub(in crate::cluster::caches) fn reannounce_caches(&self) -> Result<(), ShareError> {
+    pub(in crate::cluster::caches) fn reannounce_caches(&self) -> Result<(), LogChangeError> {
         for cache in self.local.caches.shared() {
             let Some(seed) = self.members.files.owner_seed(&cache.id)? else {
                 continue;
@@ -101,14 +101,14 @@ impl CacheConfigWriter {
     /// Revokes a cache with the cluster key. This is for a cache that is not in escrow and whose creators are all
     /// revoked: no member can change it, yet the creators may still sign for it.
     ///
-    /// **Errors**: [`ShareError::NotOwner`] if the cache is not orphaned, and [`ShareError::Orphaned`] if
+    /// **Errors**: [`LogChangeError::NotOwner`] if the cache is not orphaned, and [`LogChangeError::Orphaned`] if
     /// this node does not have the cluster key.
-    pub(crate) fn revoke_orphaned_cache(&self, id: CacheId) -> Result<(), ShareError> {
+    pub(crate) fn revoke_orphaned_cache(&self, id: CacheId) -> Result<(), LogChangeError> {
         if !self.is_orphaned(id) {
-            return Err(ShareError::NotOwner);
+            return Err(LogChangeError::NotOwner);
         }
         let signed = self.members.sign_revocation(RevokeTarget::Cache(id));
-        let revocation = signed.map_err(|_| ShareError::Orphaned)?;
+        let revocation = signed.map_err(|_| LogChangeError::Orphaned)?;
         let commit = self.writer.append(vec![Record::Revoke(revocation)]);
         Ok(commit.wait()?)
     }
@@ -127,11 +127,11 @@ impl CacheConfigWriter {
     }
 
     /// Returns the error for an attempt to change a cache that this node does not own.
-    pub(crate) fn not_owner_error(&self, id: CacheId) -> ShareError {
+    pub(crate) fn not_owner_error(&self, id: CacheId) -> LogChangeError {
         if self.is_orphaned(id) {
-            ShareError::Orphaned
+            LogChangeError::Orphaned
         } else {
-            ShareError::NotOwner
+            LogChangeError::NotOwner
         }
     }
 

@@ -32,7 +32,7 @@ impl DirectoryView {
     }
 
     /// Returns whether a member may read every cache.
-    pub(crate) fn may_read_any(&self, node: NodeId) -> bool {
+    pub(crate) fn may_read_every_cache(&self, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| {
             let scopes = &member.scopes;
             let mut patterns = scopes.read().iter().chain(scopes.write());

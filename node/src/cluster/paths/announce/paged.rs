@@ -10,10 +10,10 @@ use parking_lot::MutexGuard;
 
 use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 
 /// A callback that announces a cache's pins, which protect paths from deletion. It is called with the first page.
-pub(crate) type AnnouncePinsFn<'a> = &'a dyn Fn(&SharedCache) -> Result<(), ShareError>;
+pub(crate) type AnnouncePinsFn<'a> = &'a dyn Fn(&SharedCache) -> Result<(), LogChangeError>;
 
 /// A guard with exclusive access to the page cursors. `cluster/caches/configs/sharing.rs` announces pages through it.
 pub(crate) struct PagedAnnouncer<'a> {
@@ -23,7 +23,7 @@ pub(crate) struct PagedAnnouncer<'a> {
 
 impl PagedAnnouncer<'_> {
     /// Durably marks all paths of a cache as pending.
-    pub(crate) fn mark_all_pending(&self, id: CacheId) -> Result<(), ShareError> {
+    pub(crate) fn mark_all_pending(&self, id: CacheId) -> Result<(), LogChangeError> {
         self.announcer.outbox.lock().mark_all_pending(id)?;
         self.announcer.pages_due.notify_one();
         Ok(())
@@ -34,7 +34,7 @@ impl PagedAnnouncer<'_> {
     pub(crate) fn announce_next(
         &self,
         announce_pins: AnnouncePinsFn<'_>,
-    ) -> Result<bool, ShareError> {
+    ) -> Result<bool, LogChangeError> {
         let announcer = self.announcer;
         let caches = announcer.pending.read().caches().clone();
         let mut has_more = false;
@@ -57,7 +57,7 @@ impl PagedAnnouncer<'_> {
         cache: &SharedCache,
         after: Option<StorePathHash>,
         announce_pins: AnnouncePinsFn<'_>,
-    ) -> Result<(), ShareError> {
+    ) -> Result<(), LogChangeError> {
         let announcer = self.announcer;
         let rows = announcer.local.store.paths(&cache.name, after, PAGE_LEN)?;
         let page: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();

@@ -17,7 +17,7 @@ use attic_store::{StoreError, StorePathHash};
 use crate::caches::{CacheError, SharedCache};
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{CommitError, PendingCommit};
 use crate::local::removals::{QuarantineTimes, QuarantinedVersions};
 
@@ -31,7 +31,7 @@ impl PathAnnouncer {
         hashes: &[StorePathHash],
         rows: &[PathRow],
         reason: RemovalReason,
-    ) -> Result<(), ShareError> {
+    ) -> Result<(), LogChangeError> {
         if hashes.is_empty() {
             return Ok(());
         }
@@ -74,7 +74,7 @@ impl PathAnnouncer {
     pub(crate) fn announce_quarantines(
         &self,
         cache: &SharedCache,
-    ) -> Result<PendingCommit, ShareError> {
+    ) -> Result<PendingCommit, LogChangeError> {
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
         let quarantines = self.local.removals.quarantines(&cache.name);
         for (hash, at) in quarantines.map_err(CacheError::from)? {

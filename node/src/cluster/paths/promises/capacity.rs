@@ -23,7 +23,7 @@ pub(crate) struct CapacityTracker {
 
 #[derive(Default)]
 struct CapacityState {
-    protected: Option<ProtectedBytes>,
+    protected: Option<CachedUnevictableBytes>,
     /// The size of the copies that are being fetched.
     reserved: u64,
     /// The size of a push that is about to arrive, and until when that space is kept free.
@@ -177,7 +177,7 @@ impl CapacityTracker {
             Some(_) | None => {
                 let started_at = Instant::now();
                 let bytes = self.store.protected_bytes()? + usage.derived_bytes;
-                self.state.lock().protected = Some(ProtectedBytes {
+                self.state.lock().protected = Some(CachedUnevictableBytes {
                     bytes,
                     pack_bytes: usage.pack_bytes,
                     counted_at: Instant::now(),
@@ -193,7 +193,7 @@ impl CapacityTracker {
 
 /// A cached count of the bytes that may not be evicted. Counting them requires a scan of the store.
 #[derive(Clone, Copy)]
-struct ProtectedBytes {
+struct CachedUnevictableBytes {
     bytes: u64,
     /// The size of the pack files at the time of the count.
     pack_bytes: u64,
@@ -201,7 +201,7 @@ struct ProtectedBytes {
     took: Duration,
 }
 
-impl ProtectedBytes {
+impl CachedUnevictableBytes {
     /// Returns whether the count may be reused: a new scan would take too much CPU time, or the store is unchanged.
     fn is_fresh(&self, pack_bytes: u64) -> bool {
         let age = self.counted_at.elapsed();

@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::PathRetention;
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::PendingCommit;
 
 impl PathRetention {
@@ -32,7 +32,7 @@ impl PathRetention {
         cache: &SharedCache,
         pin: &record::Pin,
         dropped: Option<&StorePath>,
-    ) -> Result<(), ShareError> {
+    ) -> Result<(), LogChangeError> {
         let _guard = self.expiry_lock.lock();
         let mut older = self.view.pins_named(cache.id, &pin.name);
         older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
@@ -53,7 +53,7 @@ impl PathRetention {
     }
 
     /// Withdraws all generations of a pin cluster-wide, even if the store then fails, and returns their number.
-    pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, ShareError> {
+    pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, LogChangeError> {
         let _guard = self.expiry_lock.lock();
         let mut pins = self.view.pins_named(id, name);
         // The newest generation goes last, so that no member briefly takes an older one for the current release.
@@ -120,7 +120,7 @@ impl PathRetention {
     }
 
     /// Announces local pins that never appeared in a log, because the cache was not shared when they were set.
-    pub(crate) fn announce_pins(&self, cache: &SharedCache) -> Result<(), ShareError> {
+    pub(crate) fn announce_pins(&self, cache: &SharedCache) -> Result<(), LogChangeError> {
         let known = self.view.pins(cache.id);
         let mut unannounced = self.local.store.pins(&cache.name)?;
         unannounced.retain(|pin| {

@@ -14,7 +14,7 @@ use thiserror::Error;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
-use crate::cluster::replica::change_error::ShareError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::PendingCommit;
 use crate::local::retention_period;
 use crate::local::rows::{for_each_page, for_each_row};
@@ -66,7 +66,7 @@ impl PathRetention {
             }
             commit.add(self.announcer.remove_records(&dots, RemovalReason::Expired));
         }
-        commit.wait().map_err(ShareError::from)?;
+        commit.wait().map_err(LogChangeError::from)?;
         Ok(UnusedPaths {
             paths: expired,
             ..unused
@@ -87,7 +87,7 @@ impl PathRetention {
             {
                 let caches = &self.local.caches;
                 let seen = caches.record_period(&cache.name, period.as_secs(), unix_now());
-                seen.map_err(ShareError::Cache)?;
+                seen.map_err(LogChangeError::Cache)?;
                 for_each_page(&self.local, &cache, |page| {
                     let mut uses = Vec::new();
                     for row in page {
@@ -263,7 +263,7 @@ pub(crate) enum ExpireError {
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(transparent)]
-    Share(#[from] ShareError),
+    Share(#[from] LogChangeError),
 }
 
 pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
