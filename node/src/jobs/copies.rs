@@ -17,7 +17,7 @@ use crate::jobs::copies::handover::HandoverJob;
 use crate::jobs::copies::monitor::ReplicationMonitor;
 use crate::jobs::copies::pulled::PulledPathEvictor;
 use crate::jobs::copies::queue_worker::PathQueueWorker;
-use crate::jobs::copies::repair::CopyRepair;
+use crate::jobs::copies::repair::CopyRepairer;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::copies::scans::PathScanWorker;
 
@@ -43,7 +43,7 @@ pub(crate) fn start_workers(
     planner: &Arc<PathPlanner>,
 ) {
     tasks.start_worker(PathQueueWorker::new(planner, responder, copier));
-    let monitor = ReplicationMonitor::new(CopyRepair::new(planner, responder), tasks);
+    let monitor = ReplicationMonitor::new(CopyRepairer::new(planner, responder), tasks);
     tasks.start_worker(PathScanWorker::new(planner, monitor));
     if responder.context.local.store.usage().size_cap.is_some() {
         tasks.start_worker(HandoverJob::new(planner, responder));

@@ -10,11 +10,11 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::start::LogWritingComponents;
 use crate::cluster::tasks::ClusterTasks;
-use crate::jobs::member::announce::{OutboxAnnouncer, UnstoredReadAnnouncer};
+use crate::jobs::member::announce::{OutboxAnnouncer, UnstoredPathUseAnnouncer};
 use crate::jobs::member::cluster_key::ClusterKeyWorker;
 use crate::jobs::member::contact::ContactAnnouncer;
 use crate::jobs::member::pauses::{PauseAnnouncer, RelayAvoidanceUpdater};
-use crate::jobs::member::persist::{MembershipSaver, PeerNameSaver};
+use crate::jobs::member::persist::{MembershipUpkeepWorker, PeerNameSaver};
 use crate::jobs::member::renewal::CertificateRenewer;
 
 mod announce;
@@ -34,10 +34,10 @@ pub(crate) fn start(
 ) {
     let records = &parts.member_records;
     tasks.start_worker(StepRetrier(Arc::clone(&parts.applier)));
-    tasks.start_worker(MembershipSaver::new(parts, addresses));
+    tasks.start_worker(MembershipUpkeepWorker::new(parts, addresses));
     tasks.start_worker(PeerNameSaver::new(records, context, names));
     tasks.start_worker(OutboxAnnouncer::new(parts));
-    tasks.start_worker(UnstoredReadAnnouncer(Arc::clone(&parts.retention)));
+    tasks.start_worker(UnstoredPathUseAnnouncer(Arc::clone(&parts.retention)));
     tasks.start_worker(ContactAnnouncer::new(&parts.writer, context));
     tasks.start_worker(PauseAnnouncer::new(records, context));
     tasks.start_worker(RelayAvoidanceUpdater::new(context));

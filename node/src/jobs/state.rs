@@ -14,13 +14,13 @@ use crate::source::cluster_path::PathFetcher;
 /// job reads it anew in each step.
 pub(crate) struct JobContext {
     pub(crate) local: Arc<LocalNode>,
-    pub(crate) cluster: ClusterSlot<Arc<JobsCluster>>,
+    pub(crate) cluster: ClusterSlot<Arc<JobClusterParts>>,
     pub(crate) history: Arc<GcHistory>,
 }
 
 /// The cluster components that these jobs use while the node is a member. `parts` publishes this node's changes,
 /// `context` reaches the members and what they have published, and `paths` downloads from them or the S3 `bucket`.
-pub(crate) struct JobsCluster {
+pub(crate) struct JobClusterParts {
     pub(crate) parts: LogWritingComponents,
     pub(crate) context: ClusterContext,
     pub(crate) paths: Arc<PathFetcher>,

@@ -45,10 +45,10 @@ use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::leave::hand_over_attachments;
-use crate::jobs::copies::repair::CopyRepair;
+use crate::jobs::copies::repair::CopyRepairer;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::member;
-use crate::jobs::state::{JobContext, JobsCluster};
+use crate::jobs::state::{JobClusterParts, JobContext};
 use crate::local::LocalNode;
 use crate::provider::bucket::BucketNarOffers;
 use crate::provider::chunks::{ChunkServerHandle, ChunkServerParts};
@@ -295,8 +295,8 @@ impl Cluster {
         Some(collector)
     }
 
-    pub(super) fn for_jobs(&self) -> JobsCluster {
-        JobsCluster {
+    pub(super) fn for_jobs(&self) -> JobClusterParts {
+        JobClusterParts {
             parts: self.parts.clone(),
             context: self.context.clone(),
             paths: Arc::clone(self.paths()),
@@ -327,7 +327,7 @@ impl Cluster {
     /// Before a shutdown, announces recent uses, and has peers copy new pushes and their attachments. A keeper then
     /// completes its *journal*, the copy of the logs in the bucket.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
-        let repair = CopyRepair::new(&self.parts.planner, &self.promiser);
+        let repair = CopyRepairer::new(&self.parts.planner, &self.promiser);
         let _ = timeout(STOP_HANDOVER_MAX, async {
             let retention = &self.parts.retention;
             let announced = retention.blocking(PathRetention::announce_unstored_uses);

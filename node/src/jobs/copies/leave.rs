@@ -45,7 +45,7 @@ struct PathToTransfer {
     is_sole: bool,
 }
 
-type CacheTransfers = BTreeMap<CacheId, Vec<PathToTransfer>>;
+type TransfersByCache = BTreeMap<CacheId, Vec<PathToTransfer>>;
 
 /// Finds a successor for each path. It gives up at the [`ProgressTimeout`], and counts the paths that remain.
 ///
@@ -155,7 +155,7 @@ pub(crate) async fn hand_over_attachments(
 async fn drop_durable(
     promises: &PromiseLedger,
     announcer: &PathAnnouncer,
-    transfers: &mut CacheTransfers,
+    transfers: &mut TransfersByCache,
 ) {
     for (id, paths) in transfers.iter_mut() {
         // Each `confirm` stops after some seconds, so a long list takes several calls.
@@ -175,9 +175,9 @@ async fn drop_durable(
 }
 
 /// Lists the paths that only the bucket has: they are not on this node, another member or an upstream cache.
-fn only_in_bucket(promises: &PromiseLedger) -> CacheTransfers {
+fn only_in_bucket(promises: &PromiseLedger) -> TransfersByCache {
     let context = &promises.context;
-    let mut transfers = CacheTransfers::new();
+    let mut transfers = TransfersByCache::new();
     if context.view.bucket.get().is_none() {
         return transfers;
     }
@@ -208,10 +208,10 @@ fn only_in_bucket(promises: &PromiseLedger) -> CacheTransfers {
 fn list_transfers(
     promises: &PromiseLedger,
     announcer: &PathAnnouncer,
-) -> Result<(CacheTransfers, u64), StoreError> {
+) -> Result<(TransfersByCache, u64), StoreError> {
     let context = &promises.context;
     let connected = context.connected();
-    let mut transfers = CacheTransfers::new();
+    let mut transfers = TransfersByCache::new();
     let mut unrecorded = 0;
     for cache in context.local.caches.shared() {
         let counter = promises.copy_counter(cache.id);

@@ -1,4 +1,4 @@
-//! Counts the paths that have too few copies, for example after a member has gone, and starts their [`CopyRepair`].
+//! Counts the paths that have too few copies, for example after a member has gone, and starts their [`CopyRepairer`].
 //!
 //! A copy counts once a member has *promised* to keep it. `status` shows the counts (`shortage`). The repair runs as a
 //! separate task, so that a long one delays neither a removal nor the copy of a new push.
@@ -17,7 +17,7 @@ use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::lost::count_lost;
-use crate::jobs::copies::repair::{CopyRepair, RepairResult};
+use crate::jobs::copies::repair::{CopyRepairer, RepairResult};
 use crate::jobs::copies::schedule::RepairSchedule;
 use crate::jobs::copies::shortfalls::{PathsByCache, find_shortfalls};
 
@@ -25,7 +25,7 @@ use crate::jobs::copies::shortfalls::{PathsByCache, find_shortfalls};
 pub(super) struct ReplicationMonitor {
     pub(super) schedule: RepairSchedule,
     promises: Arc<PromiseLedger>,
-    repair: CopyRepair,
+    repair: CopyRepairer,
     tasks: ClusterTasks,
     peers_changed: EventSubscription,
     copies_changed: EventSubscription,
@@ -33,7 +33,7 @@ pub(super) struct ReplicationMonitor {
 }
 
 impl ReplicationMonitor {
-    pub(super) fn new(repair: CopyRepair, tasks: &ClusterTasks) -> Self {
+    pub(super) fn new(repair: CopyRepairer, tasks: &ClusterTasks) -> Self {
         let events = &repair.planner.context.events;
         Self {
             schedule: RepairSchedule::new(),

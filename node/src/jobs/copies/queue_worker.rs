@@ -41,7 +41,7 @@ pub(super) struct PathQueueWorker {
 }
 
 /// The paths that have to be planned again, each with the backoff to use.
-type RetryBackoffs = BTreeMap<StorePathHash, &'static Backoff>;
+type RetryBackoffByPath = BTreeMap<StorePathHash, &'static Backoff>;
 
 impl Worker for PathQueueWorker {
     type Error = Arc<LogChangeError>;
@@ -130,10 +130,10 @@ impl PathQueueWorker {
     }
 
     /// Groups the actions by kind, because one request can name many paths, and executes them.
-    async fn execute_actions(&self, id: CacheId, remaining: DeferredActions) -> RetryBackoffs {
+    async fn execute_actions(&self, id: CacheId, remaining: DeferredActions) -> RetryBackoffByPath {
         let mut batch = PathsByAction::default();
         let mut unwanted = Vec::new();
-        let mut retries = RetryBackoffs::new();
+        let mut retries = RetryBackoffByPath::new();
         for (hash, action) in remaining {
             match action {
                 PathAction::RequestCopies(nar) => {
@@ -199,8 +199,8 @@ impl PathQueueWorker {
 
     /// Evicts versions that this node need not keep, once a member (the `successor`) has taken them over and enough
     /// copies exist without this node. All are planned again, as their attachments remain.
-    async fn hand_over(&self, id: CacheId, versions: Vec<PathVersion>) -> RetryBackoffs {
-        let mut retries: RetryBackoffs = versions
+    async fn hand_over(&self, id: CacheId, versions: Vec<PathVersion>) -> RetryBackoffByPath {
+        let mut retries: RetryBackoffByPath = versions
             .iter()
             .map(|version| (version.hash, &SOON))
             .collect();

@@ -29,7 +29,7 @@ use crate::jobs::copies::shortfalls::{PathsByCache, SOLE_MAX, sole_paths};
 
 /// Runs repairs. The replication monitor starts one after it has counted copies, and a stopping node runs a short one.
 #[derive(Clone)]
-pub(crate) struct CopyRepair {
+pub(crate) struct CopyRepairer {
     pub(super) planner: Arc<PathPlanner>,
     responder: Arc<PromiseResponder>,
 }
@@ -42,7 +42,7 @@ pub(super) struct RepairResult {
     pub(super) took: Duration,
 }
 
-impl CopyRepair {
+impl CopyRepairer {
     pub(crate) fn new(planner: &Arc<PathPlanner>, responder: &Arc<PromiseResponder>) -> Self {
         Self {
             planner: Arc::clone(planner),
@@ -58,7 +58,7 @@ impl CopyRepair {
         for (id, hashes) in &paths {
             caches.push_back((*id, &hashes[..], self.requester(*id)));
         }
-        let mut clients = ClientActivity::default();
+        let mut clients = ClientActivityDetector::default();
         let mut result = RepairResult::default();
         while let Some((id, hashes, requester)) = caches.pop_front() {
             let requests = self.planner.context.local.metrics.client_requests();
@@ -215,12 +215,12 @@ impl CopyRepair {
 
 /// Detects whether clients are using the node, from changes in the count of their requests.
 #[derive(Default)]
-struct ClientActivity {
+struct ClientActivityDetector {
     requests: Option<u64>,
     active_until: Option<Instant>,
 }
 
-impl ClientActivity {
+impl ClientActivityDetector {
     fn is_active(&mut self, requests: u64) -> bool {
         let before = self.requests.replace(requests);
         if before.is_some_and(|before| before != requests) {

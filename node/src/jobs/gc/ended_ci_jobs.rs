@@ -20,13 +20,13 @@ use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{CommitError, HasLogWriter, PendingCommit};
 use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::gc::clock::clock_ahead;
-use crate::jobs::state::JobsCluster;
+use crate::jobs::state::JobClusterParts;
 use crate::sys::log::chain;
 
 /// Drops the logs of ended jobs, if this node is an administrator. With `by_turn`, only the connected
 /// administrator with the lowest id does so. If two do it, records are merely repeated twice.
 pub(super) async fn forget_ended_ci_jobs(
-    cluster: Arc<JobsCluster>,
+    cluster: Arc<JobClusterParts>,
     by_turn: bool,
 ) -> Result<(), LogChangeError> {
     let Ok(key) = cluster.parts.member_records.members.admin_key() else {
@@ -61,7 +61,7 @@ pub(super) async fn forget_ended_ci_jobs(
 }
 
 /// Lists the disconnected jobs whose logs are due to be dropped. It lists none if it is another administrator's turn.
-fn due_ci_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeId> {
+fn due_ci_jobs(cluster: &JobClusterParts, now: UnixTime, by_turn: bool) -> Vec<NodeId> {
     let context = &cluster.context;
     let view = &context.view;
     let is_first = view
@@ -85,7 +85,7 @@ fn due_ci_jobs(cluster: &JobsCluster, now: UnixTime, by_turn: bool) -> Vec<NodeI
 
 /// Repeats the jobs' records, and then checks again, so that only logs with nothing left to repeat are dropped.
 fn forget_jobs(
-    cluster: &JobsCluster,
+    cluster: &JobClusterParts,
     key: &ClusterKey,
     jobs: &[NodeId],
 ) -> Result<(), LogChangeError> {
@@ -107,7 +107,7 @@ fn forget_jobs(
 }
 
 /// Returns the jobs whose logs can be dropped now, and the records that must be repeated before the others can.
-fn partition_jobs(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
+fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
     let view = &cluster.context.view;
     let mut forgettable = Vec::new();
     let mut repeats = RecordsToRepeat::default();
@@ -125,7 +125,7 @@ fn partition_jobs(cluster: &JobsCluster, jobs: &[NodeId]) -> (Vec<NodeId>, Recor
 }
 
 fn republish(
-    cluster: &JobsCluster,
+    cluster: &JobClusterParts,
     repeats: RecordsToRepeat,
 ) -> Result<PendingCommit, LogChangeError> {
     let writer = &cluster.parts.writer;

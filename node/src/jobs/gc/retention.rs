@@ -30,7 +30,7 @@ use crate::caches::{Cache, SharedCache};
 use crate::cluster::deletion::{DeletionBlocked, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
-use crate::jobs::state::{JobContext, JobsCluster};
+use crate::jobs::state::{JobClusterParts, JobContext};
 use crate::local::{LocalNode, retention_period};
 use crate::sys::clock::unix_now;
 
@@ -52,11 +52,11 @@ pub(crate) fn expire(
             (Some(shared), Some(cluster)) => {
                 expire_shared(&cluster, &shared, period, options, ahead)?
             }
-            (Some(_), None) => CacheExpiry::blocked(NO_CLUSTER),
+            (Some(_), None) => CacheExpiryOutcome::blocked(NO_CLUSTER),
             (None, _) => {
                 let before = store.time_before(period);
                 let reach = cache.settings.scope();
-                CacheExpiry::expired(if options.dry_run {
+                CacheExpiryOutcome::expired(if options.dry_run {
                     store.unused_since(&cache.name, before, reach)?
                 } else {
                     store.expire(&cache.name, before, reach)?
@@ -173,12 +173,12 @@ pub(crate) fn needs_clock_check(local: &LocalNode) -> bool {
 
 /// The result of expiry for one cache: its unused paths, and the reason if none may expire now.
 #[derive(Default)]
-struct CacheExpiry {
+struct CacheExpiryOutcome {
     unused: UnusedPaths,
     blocked: Option<String>,
 }
 
-impl CacheExpiry {
+impl CacheExpiryOutcome {
     fn expired(unused: UnusedPaths) -> Self {
         Self {
             unused,
@@ -200,7 +200,10 @@ pub(crate) struct UseAnnounceSchedule(BTreeMap<CacheName, (Duration, Instant)>);
 
 impl UseAnnounceSchedule {
     /// Publishes the periods and uses that are due, and returns how long to sleep. Blocks.
-    pub(crate) fn announce_uses(&mut self, cluster: &JobsCluster) -> Result<Duration, ExpireError> {
+    pub(crate) fn announce_uses(
+        &mut self,
+        cluster: &JobClusterParts,
+    ) -> Result<Duration, ExpireError> {
         let local = &cluster.context.local;
         cluster.parts.applier.announce_periods()?;
         let announced_at = |cache: &Cache, period: Duration| {
@@ -225,19 +228,21 @@ impl UseAnnounceSchedule {
 
 /// Expires the unused paths of one shared cache, unless it is another node's turn or expiry is blocked.
 fn expire_shared(
-    JobsCluster { parts, context, .. }: &JobsCluster,
+    JobClusterParts { parts, context, .. }: &JobClusterParts,
     cache: &SharedCache,
     period: Duration,
     options: ExpireOptions,
     ahead: Option<Duration>,
-) -> Result<CacheExpiry, ExpireError> {
+) -> Result<CacheExpiryOutcome, ExpireError> {
     // After rejoining, the cache is marked `left` until this node has caught up with the members' logs.
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
-        return Ok(CacheExpiry::blocked(DeletionBlocked::LogsNotCompared));
+        return Ok(CacheExpiryOutcome::blocked(
+            DeletionBlocked::LogsNotCompared,
+        ));
     }
     let now = unix_now();
     if options.by_turn && !is_own_turn(context, cache.id, now) {
-        return Ok(CacheExpiry::default());
+        return Ok(CacheExpiryOutcome::default());
     }
     let (unused, blocked) = match expiry_cutoff(context, cache, period, now, ahead) {
         Ok(before) => (parts.retention.expire(cache, before, options.dry_run), None),
@@ -245,10 +250,10 @@ fn expire_shared(
         Err(why) => (parts.retention.expire(cache, 0, true), Some(why)),
     };
     match unused {
-        Ok(unused) => Ok(CacheExpiry { unused, blocked }),
+        Ok(unused) => Ok(CacheExpiryOutcome { unused, blocked }),
         Err(ExpireError::Log(error)) => {
             tracing::warn!(%error, "nothing expires while a log cannot be read");
-            Ok(CacheExpiry::blocked(UNREADABLE_LOG))
+            Ok(CacheExpiryOutcome::blocked(UNREADABLE_LOG))
         }
         Err(error) => Err(error),
     }

@@ -20,7 +20,7 @@ use crate::caches::{Cache, SharedCache};
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
 use crate::jobs::keys::notes::write_notes;
-use crate::jobs::state::{JobContext, JobsCluster};
+use crate::jobs::state::{JobClusterParts, JobContext};
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
 use crate::sys::worker::Worker;
 
@@ -126,7 +126,7 @@ fn due_key(cache: &Cache) -> Option<PublicKey> {
 /// of this node. That signature is then dropped, as the cluster no longer trusts it. Paths that others pushed with a
 /// retired key are skipped, because they may be why it was retired. Retrying after an error is safe.
 pub(crate) fn sign_page(
-    cluster: &JobsCluster,
+    cluster: &JobClusterParts,
     cache: &SharedCache,
     scan: &mut ResignScan,
 ) -> Result<(), LogChangeError> {
@@ -182,7 +182,7 @@ pub(crate) fn sign_page(
 
 /// Writes the notes for the next page of the cluster's paths, by the rules of [`sign_page`].
 fn write_notes_page(
-    cluster: &JobsCluster,
+    cluster: &JobClusterParts,
     cache: &SharedCache,
     scan: &mut ResignScan,
 ) -> Result<(), LogChangeError> {

@@ -22,7 +22,7 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::keys::resign::is_by;
-use crate::jobs::state::{JobContext, JobsCluster};
+use crate::jobs::state::{JobClusterParts, JobContext};
 use crate::local::LocalNode;
 use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
 use crate::sys::task::blocking;
@@ -51,7 +51,7 @@ impl Worker for KeyRetirer {
             {
                 continue;
             }
-            match retire_keys(jobs, cache, due, UnreachablePathPolicy::LosePaths).await {
+            match retire_keys(jobs, cache, due, UnfetchablePathPolicy::LosePaths).await {
                 Ok(0) | Err(LogChangeError::NotOwner | LogChangeError::NoKey) => {}
                 Ok(paths) => {
                     tracing::warn!(cache = %cache.name, paths, "members of an older version lose paths that no connected member has")
@@ -71,7 +71,7 @@ impl Worker for KeyRetirer {
 
 /// What to do if older members need a new record of a path, but this node cannot fetch the path to write one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UnreachablePathPolicy {
+pub(crate) enum UnfetchablePathPolicy {
     /// The keys are not retired.
     KeepKeys,
     /// The keys are retired, and older members lose the path until they are upgraded.
@@ -83,7 +83,7 @@ pub(crate) async fn retire_keys(
     jobs: &JobContext,
     cache: &Arc<Cache>,
     keys: Vec<PublicKey>,
-    unreachable: UnreachablePathPolicy,
+    unreachable: UnfetchablePathPolicy,
 ) -> Result<u64, LogChangeError> {
     let Some(shared) = SharedCache::from_cache(cache) else {
         let local = Arc::clone(&jobs.local);
@@ -94,13 +94,13 @@ pub(crate) async fn retire_keys(
     let cluster = jobs.cluster.get().ok_or(LogChangeError::NoKey)?;
     let mut remaining = cache.own_keys.keys().to_vec();
     remaining.retain(|key| !keys.contains(key));
-    let ending = Arc::new(SharedKeyRetirement {
+    let ending = Arc::new(SharedCacheKeyRetirer {
         remaining_keys: remaining.into_iter().collect(),
         cache: shared,
         cluster,
         keys,
     });
-    ending.blocking(SharedKeyRetirement::check_rights).await?;
+    ending.blocking(SharedCacheKeyRetirer::check_rights).await?;
     ending.catch_up().await?;
     let mut lost = 0;
     let mut after = None;
@@ -116,21 +116,21 @@ pub(crate) async fn retire_keys(
             lost += ending.renew_page(page).await?;
         }
     }
-    if lost == 0 || unreachable == UnreachablePathPolicy::LosePaths {
-        ending.blocking(SharedKeyRetirement::finish).await?;
+    if lost == 0 || unreachable == UnfetchablePathPolicy::LosePaths {
+        ending.blocking(SharedCacheKeyRetirer::finish).await?;
     }
     Ok(lost)
 }
 
 /// One retirement of `keys` from a shared cache. Its paths must first be signed with one of the `remaining_keys`.
-struct SharedKeyRetirement {
-    cluster: Arc<JobsCluster>,
+struct SharedCacheKeyRetirer {
+    cluster: Arc<JobClusterParts>,
     cache: SharedCache,
     keys: Vec<PublicKey>,
     remaining_keys: TrustedKeys,
 }
 
-impl SharedKeyRetirement {
+impl SharedCacheKeyRetirer {
     fn check_rights(&self) -> Result<(), LogChangeError> {
         let parts = &self.cluster.parts;
         if !parts.configs.is_owner(&self.cache.id)? || !parts.writer.may_write(self.cache.id) {
@@ -251,7 +251,7 @@ impl SharedKeyRetirement {
     }
 }
 
-impl HasLogWriter for SharedKeyRetirement {
+impl HasLogWriter for SharedCacheKeyRetirer {
     fn writer(&self) -> &LogWriter {
         &self.cluster.parts.writer
     }

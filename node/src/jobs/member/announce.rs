@@ -87,9 +87,9 @@ impl Worker for OutboxAnnouncer {
 
 /// The worker that announces reads of paths that this node does not store, so that the paths do not expire. Such reads
 /// are recorded only in memory, so they cannot wait for the periodic announcement.
-pub(super) struct UnstoredReadAnnouncer(pub(super) Arc<PathRetention>);
+pub(super) struct UnstoredPathUseAnnouncer(pub(super) Arc<PathRetention>);
 
-impl Worker for UnstoredReadAnnouncer {
+impl Worker for UnstoredPathUseAnnouncer {
     type Error = ExpireError;
 
     fn name(&self) -> &'static str {

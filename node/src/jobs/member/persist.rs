@@ -20,14 +20,14 @@ use crate::sys::file::FileError;
 use crate::sys::worker::Worker;
 
 /// The worker that saves peers' addresses to a file, and keeps this node's membership current with [`update_records`].
-pub(super) struct MembershipSaver {
+pub(super) struct MembershipUpkeepWorker {
     records: Arc<MemberAnnouncer>,
     addresses: Arc<AddressBook>,
     saved: Vec<Multiaddr>,
     has_begun: bool,
 }
 
-impl MembershipSaver {
+impl MembershipUpkeepWorker {
     pub(super) fn new(parts: &LogWritingComponents, addresses: &Arc<AddressBook>) -> Self {
         Self {
             records: Arc::clone(&parts.member_records),
@@ -50,7 +50,7 @@ impl MembershipSaver {
     }
 }
 
-impl Worker for MembershipSaver {
+impl Worker for MembershipUpkeepWorker {
     type Error = LogChangeError;
 
     fn name(&self) -> &'static str {

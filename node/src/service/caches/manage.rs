@@ -14,7 +14,7 @@ use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
 use crate::auth::Caller;
 use crate::caches::announce::ClusterPublishing;
 use crate::caches::{Cache, CacheError, SharedCache, generate_key, patched_settings};
-use crate::jobs::keys::retire::{UnreachablePathPolicy, retire_keys};
+use crate::jobs::keys::retire::{UnfetchablePathPolicy, retire_keys};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::add_admin_hint;
@@ -306,9 +306,9 @@ pub(crate) async fn retire_key(
     let owned = services.blocking(move |services| require_ownership(services, &checked).map(drop));
     owned.await?;
     let unreachable = if force {
-        UnreachablePathPolicy::LosePaths
+        UnfetchablePathPolicy::LosePaths
     } else {
-        UnreachablePathPolicy::KeepKeys
+        UnfetchablePathPolicy::KeepKeys
     };
     match retire_keys(&services.jobs, &cache, keys, unreachable).await? {
         paths @ 1.. if !force => Err(Failure::new(
