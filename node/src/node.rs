@@ -35,7 +35,7 @@ use crate::service::Services;
 use crate::service::members::declared_config::{ConfigApplier, make_declared_caches_private};
 use crate::service::members::membership::resume;
 use crate::service::push::session_reaper::SessionReaper;
-use crate::service::status::stalls::LogWatcher;
+use crate::service::status::stalls::LogStallWatcher;
 use crate::sys::file::{FileError, FileMode, overwrite_file, remove_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::task::{TaskSet, blocking};
@@ -174,7 +174,7 @@ impl Node {
         // the priorities of the upstream caches.
         node.workers.spawn(NixStoreWatcher::new(Arc::clone(local)));
         node.workers.spawn(key_files);
-        node.workers.spawn(LogWatcher(Arc::clone(&services)));
+        node.workers.spawn(LogStallWatcher(Arc::clone(&services)));
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
         node.workers.spawn(upstreams.priority_fetcher());
         resume(&services).await?;

@@ -38,7 +38,7 @@ use crate::http::state::HttpServer;
 use crate::http::{bucket, builds, cluster, insight, members, push, sharing, tokens};
 use crate::service::caches::listing::PathLister;
 use crate::service::caches::manage::{
-    create_cache, destroy_cache, older_writers, patch_cache, replace_key, shared_to_write,
+    create_cache, destroy_cache, older_writers, patch_cache, replace_key, require_write_access,
     tenant_mark_refusal,
 };
 use crate::service::caches::pinning::{self, pin_view};
@@ -315,7 +315,7 @@ async fn switch_key(
 ) -> ApiResult<CacheView> {
     let services = Arc::clone(&server.services);
     let cache = blocking(move || replace_key(&services, &name, secret, keep_old_seconds)).await?;
-    manage::journal_keys(&server.services).await;
+    manage::wait_for_key_journal(&server.services).await;
     Ok(Json(cache.view()))
 }
 
@@ -367,7 +367,7 @@ async fn remove(
     }
     let cache = server.cache(&name)?;
     // This refuses a shared cache that this node may not write.
-    shared_to_write(&server.services, &cache)?;
+    require_write_access(&server.services, &cache)?;
     server.services.store_downloads().await;
     let is_dry_run = request.dry_run;
     let cluster = server.services.cluster.get();

@@ -11,7 +11,7 @@ use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;
 use crate::service::Services;
-use crate::service::state::fetches::{BuildCountState, ClientIp};
+use crate::service::state::fetches::{ClientIp, SavingsCountState};
 use crate::sys::clock::unix_now;
 use crate::sys::task::spawn;
 
@@ -82,19 +82,21 @@ impl TrackedFetch {
         };
         let output = build.deriver().and_then(output_of);
         let seconds = match output {
-            Some(output) if *counted != BuildCountState::WithTime => self.build_seconds(output)?,
+            Some(output) if *counted != SavingsCountState::WithTime => {
+                self.build_seconds(output)?
+            }
             Some(_) | None => None,
         };
         savings.build_seconds = seconds.unwrap_or(0);
-        if *counted == BuildCountState::NotCounted {
-            *counted = BuildCountState::WithoutTime;
+        if *counted == SavingsCountState::NotCounted {
+            *counted = SavingsCountState::WithoutTime;
             savings.builds = 1;
             savings.untimed_builds = u64::from(seconds.is_none());
         } else if seconds.is_some() {
             local.traffic.remove_untimed_build();
         }
         if seconds.is_some() {
-            *counted = BuildCountState::WithTime;
+            *counted = SavingsCountState::WithTime;
         }
         local.traffic.add_savings(&savings, unix_now());
         Ok(())

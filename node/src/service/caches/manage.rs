@@ -263,7 +263,7 @@ pub(crate) fn replace_key(
 
 /// A *keeper*, a member that writes the S3 bucket, copies the logs to a *journal* there. On a keeper, this waits until
 /// a key change is in the journal, so that a cluster that is rebuilt from the bucket keeps the change.
-pub(crate) async fn journal_keys(services: &Services) {
+pub(crate) async fn wait_for_key_journal(services: &Services) {
     if let Some(cluster) = services.cluster.get()
         && let Some(keeper) = cluster.keeper()
     {
@@ -319,7 +319,7 @@ pub(crate) async fn retire_key(
             ),
         )),
         _ => {
-            journal_keys(services).await;
+            wait_for_key_journal(services).await;
             find_cache(services, name)
         }
     }
@@ -348,7 +348,7 @@ fn require_ownership(
 ///
 /// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, until
 /// its log shows the permission.
-pub(crate) fn shared_to_write(
+pub(crate) fn require_write_access(
     services: &Services,
     cache: &Cache,
 ) -> Result<Option<(SharedCache, Arc<Cluster>)>, Failure> {

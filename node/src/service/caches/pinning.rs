@@ -18,7 +18,7 @@ use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::cluster::requests::nix_store_access::is_removed;
 use crate::push_queue::is_about_to_be_pushed;
 use crate::service::Services;
-use crate::service::caches::manage::shared_to_write;
+use crate::service::caches::manage::require_write_access;
 use crate::service::caches::remove::find_remote_path;
 use crate::sys::clock::unix_now;
 
@@ -99,7 +99,7 @@ async fn set_revision(
             let message = format!("{} is not in cache {}", pin.path, cache.name);
             return Err(Failure::new(ErrorKind::NotFound, message));
         }
-        let Some((shared, cluster)) = shared_to_write(services, &cache)? else {
+        let Some((shared, cluster)) = require_write_access(services, &cache)? else {
             services.local.store.pin(pin.clone())?;
             if let Some(dropped) = dropped {
                 services.local.store.unpin_generation(dropped)?;
@@ -136,12 +136,15 @@ pub(crate) async fn unpin(
     cache: Arc<Cache>,
     pin: String,
 ) -> Result<(), Failure> {
-    let removed = services.blocking(move |services| match shared_to_write(services, &cache)? {
-        Some((shared, cluster)) => {
-            Ok::<_, Failure>(cluster.parts.retention.unpin(shared.id, &pin)?)
-        }
-        None => Ok(services.local.store.unpin(&cache.name, &pin)?),
-    });
+    let removed =
+        services.blocking(
+            move |services| match require_write_access(services, &cache)? {
+                Some((shared, cluster)) => {
+                    Ok::<_, Failure>(cluster.parts.retention.unpin(shared.id, &pin)?)
+                }
+                None => Ok(services.local.store.unpin(&cache.name, &pin)?),
+            },
+        );
     match removed.await? {
         0 => Err(Failure::new(ErrorKind::NotFound, "no such pin")),
         _ => Ok(()),

@@ -23,7 +23,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PeerReply, PushedByQuery};
 use crate::cluster::replica::change_error::log_failure;
 use crate::service::Services;
-use crate::service::caches::manage::shared_to_write;
+use crate::service::caches::manage::require_write_access;
 use crate::service::cluster::Cluster;
 
 impl Services {
@@ -77,7 +77,7 @@ pub(crate) async fn find_pushed_paths(
     cache: Arc<Cache>,
     subject: String,
 ) -> Result<PathsByPusherReply, Failure> {
-    let shared = shared_to_write(services, &cache)?;
+    let shared = require_write_access(services, &cache)?;
     let by = subject.clone();
     let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
     let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];

@@ -150,7 +150,7 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
 
 /// Gives a member the rights of a ticket (an invitation) unless it has used that before, and returns whether it did. A
 /// *counted* ticket has a limited number of uses, and an *open* one does not. Blocks on the disk.
-pub(crate) fn redeem_for(
+pub(crate) fn redeem_ticket_for(
     cluster: &Cluster,
     member: NodeId,
     text: &str,

@@ -131,7 +131,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             cluster, from,
         ))),
         PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(cluster.members.is_admin())),
-        PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_for(
+        PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_ticket_for(
             cluster, from, &ticket.0,
         ))),
         PeerQuery::IsLeaving => Some(PeerReply::IsLeaving(cluster.parts.promises.is_leaving())),

@@ -171,7 +171,7 @@ pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
 }
 
 /// Counts the recent builds that `--packages-only` has left out, and that no push has sent since.
-pub(crate) fn count_stayed(services: &Services) -> u64 {
+pub(crate) fn count_kept_local(services: &Services) -> u64 {
     let local = &services.local;
     let mut builds = kept_local::read(&local.data.queue(), unix_now());
     for cache in local.caches.snapshot().values() {

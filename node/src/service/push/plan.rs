@@ -45,7 +45,7 @@ pub(crate) fn plan_push(
     let local = &services.local;
     let check = QuarantineCheck::new(services, cache)?;
     let quarantines = check.find_among(&plan.paths)?;
-    let job = CiJobCluster::for_cache(services, cache);
+    let job = CiJobSkipCheck::for_cache(services, cache);
     let mut paths = partition_paths(&local.store, job.as_ref(), plan, &quarantines, plan.recheck)?;
     if !plan.dry_run {
         let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
@@ -158,7 +158,7 @@ pub(crate) fn plan_push(
 #[derive(Default)]
 struct PathsByPresence<'a> {
     present: Vec<&'a PlanPath>,
-    /// Paths that are not stored here, and need not be sent: see [`CiJobCluster::is_fetchable`].
+    /// Paths that are not stored here, and need not be sent: see [`CiJobSkipCheck::is_fetchable`].
     with_members: Vec<&'a PlanPath>,
     absent: Vec<&'a PlanPath>,
 }
@@ -166,7 +166,7 @@ struct PathsByPresence<'a> {
 /// Sorts the paths of a plan. With `recheck`, a stored path is present only if its NAR still has the right hash.
 fn partition_paths<'a>(
     store: &Store,
-    job: Option<&CiJobCluster>,
+    job: Option<&CiJobSkipCheck>,
     plan: &'a PlanRequest,
     quarantines: &QuarantineTimes,
     recheck: bool,
@@ -192,14 +192,14 @@ fn partition_paths<'a>(
 }
 
 /// Finds the paths that a CI job need not push, because the cluster has them. It exists only on the node of a CI job.
-struct CiJobCluster {
+struct CiJobSkipCheck {
     cluster: Arc<Cluster>,
     cache: CacheId,
     /// The *servers* that are online: members that stay on and keep all paths of the cache.
     servers: Vec<NodeId>,
 }
 
-impl CiJobCluster {
+impl CiJobSkipCheck {
     fn for_cache(services: &Services, cache: &Cache) -> Option<Self> {
         let (shared, cluster) = services.as_shared(cache)?;
         if !cluster.members.files.is_temporary() {

@@ -19,7 +19,7 @@ pub(crate) struct RecentFetches {
     /// The NARs whose first byte a client has requested.
     begun: Mutex<ExpiringMap<(ClientIp, NarHash), ()>>,
     counted: Mutex<ExpiringMap<(ClientIp, StorePathHash), ()>>,
-    pub(crate) builds: Mutex<SavedBuilds>,
+    pub(crate) builds: Mutex<AvoidedBuilds>,
 }
 
 impl RecentFetches {
@@ -55,9 +55,9 @@ impl RecentFetches {
 
 /// The builds that clients have recently avoided by fetching one or more of their outputs.
 #[derive(Default)]
-pub(crate) struct SavedBuilds {
+pub(crate) struct AvoidedBuilds {
     /// By rising number, so the oldest is first.
-    builds: BTreeMap<u64, SavedBuild>,
+    builds: BTreeMap<u64, AvoidedBuild>,
     /// For each client and derivation, the numbers of the builds that may belong to it.
     by_deriver: HashMap<(ClientIp, StorePathHash), Vec<u64>>,
     last_number: u64,
@@ -65,7 +65,7 @@ pub(crate) struct SavedBuilds {
 
 /// One build that a client has avoided, with the outputs that it has fetched so far.
 #[derive(Clone)]
-pub(crate) struct SavedBuild {
+pub(crate) struct AvoidedBuild {
     client: ClientIp,
     at: Instant,
     /// The build is of one of these derivations. A NAR does not show which, if several produce the same one.
@@ -73,19 +73,19 @@ pub(crate) struct SavedBuild {
     /// The outputs that were fetched.
     nars: BTreeSet<NarHash>,
     /// This has its own lock, so that reading a build's time blocks only the other outputs of that build.
-    pub(crate) counted: Arc<Mutex<BuildCountState>>,
+    pub(crate) counted: Arc<Mutex<SavingsCountState>>,
 }
 
 /// Whether a build was added to the savings yet, and with its build time or without.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum BuildCountState {
+pub(crate) enum SavingsCountState {
     #[default]
     NotCounted,
     WithoutTime,
     WithTime,
 }
 
-impl SavedBuilds {
+impl AvoidedBuilds {
     /// Records a fetch of an output of one of the `derivers`, and returns its build: a recent one, whose possible
     /// derivations this narrows down, or else a new one. Expired builds are dropped first.
     pub(crate) fn record_output(
@@ -94,7 +94,7 @@ impl SavedBuilds {
         nar: NarHash,
         derivers: BTreeSet<StorePathHash>,
         now: Instant,
-    ) -> SavedBuild {
+    ) -> AvoidedBuild {
         while let Some((&oldest, build)) = self.builds.first_key_value()
             && now - build.at >= TTL
         {
@@ -113,7 +113,7 @@ impl SavedBuilds {
         {
             self.remove(oldest);
         }
-        let build = SavedBuild {
+        let build = AvoidedBuild {
             client,
             at: now,
             derivers,
@@ -142,7 +142,7 @@ impl SavedBuilds {
             .max()
     }
 
-    fn insert(&mut self, number: u64, build: SavedBuild) {
+    fn insert(&mut self, number: u64, build: AvoidedBuild) {
         for deriver in &build.derivers {
             let key = (build.client, *deriver);
             self.by_deriver.entry(key).or_default().push(number);
@@ -150,7 +150,7 @@ impl SavedBuilds {
         self.builds.insert(number, build);
     }
 
-    fn remove(&mut self, number: u64) -> Option<SavedBuild> {
+    fn remove(&mut self, number: u64) -> Option<AvoidedBuild> {
         let build = self.builds.remove(&number)?;
         for deriver in &build.derivers {
             let key = (build.client, *deriver);
@@ -164,7 +164,7 @@ impl SavedBuilds {
     }
 }
 
-impl SavedBuild {
+impl AvoidedBuild {
     /// Returns the build's derivation, or `None` while it could be any of several.
     pub(crate) fn deriver(&self) -> Option<&StorePathHash> {
         if self.derivers.len() == 1 {
@@ -209,14 +209,14 @@ mod tests {
                 if is_reversed {
                     fetches.reverse();
                 }
-                let mut builds = SavedBuilds::default();
+                let mut builds = AvoidedBuilds::default();
                 for (nar, derivers) in &fetches {
                     let derivers = derivers.iter().map(|&n| StorePathHash::from_bytes([n; 20]));
                     let nar = NarHash::of(nar.as_bytes());
                     builds.record_output(None, nar, derivers.collect(), Instant::now());
                 }
                 let number =
-                    |build: &SavedBuild| build.deriver().map_or(0, |hash| hash.as_bytes()[0]);
+                    |build: &AvoidedBuild| build.deriver().map_or(0, |hash| hash.as_bytes()[0]);
                 let mut counted: Vec<u8> = builds.builds.values().map(number).collect();
                 counted.sort_unstable();
                 assert_eq!(counted, expected, "{fetches:?}");
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn old_builds_are_forgotten_with_their_derivers() {
-        let mut builds = SavedBuilds::default();
+        let mut builds = AvoidedBuilds::default();
         let nar = NarHash::of(b"nar");
         let start = Instant::now();
         let deriver = |number: usize| {

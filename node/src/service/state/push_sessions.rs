@@ -18,7 +18,7 @@ use crate::api::LISTED_MAX;
 use crate::auth::Caller;
 use crate::auth::token::TokenIssuer;
 use crate::service::state::push_sessions::commits::{CommittedPath, SessionCommits};
-use crate::service::state::push_sessions::planned::AccumulatedPlans;
+use crate::service::state::push_sessions::planned::PublishingHints;
 use crate::sys::random::random;
 
 pub(crate) mod commits;
@@ -63,7 +63,7 @@ pub(crate) struct Session {
     usage: Arc<ClientUsage>,
     uploads: Mutex<ProvenChunks>,
     lists: Mutex<ChunkLists>,
-    pub(crate) planned: Mutex<AccumulatedPlans>,
+    pub(crate) planned: Mutex<PublishingHints>,
     pub(crate) commits: SessionCommits,
     used_at: Mutex<Instant>,
     /// Whether the store was too full for this session. It may commit stored chunks, but is the first to be ended.

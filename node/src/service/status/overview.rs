@@ -32,7 +32,7 @@ use crate::prerequisites::{bucket_key_fault, unmet_prerequisites};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::keyless::leaking_members;
-use crate::service::push::own_builds::count_stayed;
+use crate::service::push::own_builds::count_kept_local;
 use crate::service::push::servers::SERVER_WAIT;
 use crate::service::state::probes::{BUCKET_TIMEOUT, ProbeFreshness};
 use crate::service::status::health;
@@ -101,7 +101,9 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
         now: Some(unix_now()),
         own_builds,
         dropped_builds: stalls.dropped,
-        stayed_builds: services.blocking(|services| count_stayed(services)).await,
+        stayed_builds: services
+            .blocking(|services| count_kept_local(services))
+            .await,
     };
     let mut problems = health::find_problems(&status, &peers, &gc, unix_now());
     problems.extend(

@@ -26,7 +26,7 @@ pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
         return Vec::new();
     };
     let status = cluster.context.network.status();
-    let mut nodes: BTreeMap<NodeId, PeerRecords> = BTreeMap::new();
+    let mut nodes: BTreeMap<NodeId, KnownPeerFacts> = BTreeMap::new();
     // Members that left are listed until their certificates expire.
     for (member, at) in cluster.view.former_members() {
         if now() <= member.not_after {
@@ -54,9 +54,9 @@ pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
 /// Describes this node in the same form as its peers.
 pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     let cluster = services.cluster.get()?;
-    let records = PeerRecords {
+    let records = KnownPeerFacts {
         member: cluster.members.effective_certificate(),
-        ..PeerRecords::default()
+        ..KnownPeerFacts::default()
     };
     let NodeLabel { name, version, .. } =
         NodeLabel::from_agent(&agent_string(services.local.config.cluster.name.as_deref()));
@@ -77,7 +77,7 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
 
 /// What the logs and the network know about one node.
 #[derive(Default)]
-struct PeerRecords<'a> {
+struct KnownPeerFacts<'a> {
     member: Option<Certificate>,
     left_at: Option<u64>,
     peer: Option<&'a PeerInfo>,
@@ -86,7 +86,12 @@ struct PeerRecords<'a> {
 
 /// Describes one node. `behind` and `lacks` count the log segments that this node and the peer miss, `strikes` its
 /// recent bans. `quarantined` means that it wrote two logs with one key. `verdict`, its health, is filled in later.
-fn peer_view(cluster: &Cluster, node: NodeId, records: &PeerRecords, started_at: u64) -> PeerView {
+fn peer_view(
+    cluster: &Cluster,
+    node: NodeId,
+    records: &KnownPeerFacts,
+    started_at: u64,
+) -> PeerView {
     let member = records.member.as_ref();
     let peer = records.peer;
     let presented = cluster.members.presented_certificate(&node);
@@ -157,7 +162,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, records: &PeerRecords, started_at:
 fn peer_state(
     cluster: &Cluster,
     node: NodeId,
-    records: &PeerRecords,
+    records: &KnownPeerFacts,
     started_at: u64,
 ) -> (PeerState, u64) {
     match (records.peer, records.ban, records.left_at) {

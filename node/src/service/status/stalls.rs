@@ -279,9 +279,9 @@ fn stalled_logs(services: &Services) -> Vec<Problem> {
 
 /// A worker that checks the logs regularly, so that the first `status` knows how long they have been stalled.
 /// It also prunes the garbage collector roots of the push queue, which may have no worker.
-pub(crate) struct LogWatcher(pub(crate) Arc<Services>);
+pub(crate) struct LogStallWatcher(pub(crate) Arc<Services>);
 
-impl Worker for LogWatcher {
+impl Worker for LogStallWatcher {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {

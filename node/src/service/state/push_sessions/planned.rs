@@ -9,14 +9,14 @@ use crate::local::removals::QuarantineTimes;
 
 /// The sum of all plans of one session. A large closure is sent as several plans.
 #[derive(Default)]
-pub(crate) struct AccumulatedPlans {
+pub(crate) struct PublishingHints {
     /// The quarantines (removals of bad paths) that the client was told of, and that its push may therefore lift.
     pub(crate) quarantines: QuarantineTimes,
     /// The paths that the client has not built, and sends only as dependencies. It is not recorded as their pusher.
     pub(crate) references: BTreeSet<StorePathHash>,
 }
 
-impl AccumulatedPlans {
+impl PublishingHints {
     pub(crate) fn add(&mut self, plan: &PlanRequest, quarantines: &QuarantineTimes) {
         self.quarantines.extend(quarantines);
         let capacity = REFERENCES_MAX.saturating_sub(self.references.len());
