@@ -33,7 +33,7 @@ use crate::source::bucket::BucketSource;
 use crate::source::nix_stores::NixStoreSource;
 use crate::source::own_store::OwnStoreSource;
 use crate::source::peers::PeerSource;
-use crate::source::race::RaceFinder;
+use crate::source::race::RaceSourceFinder;
 use crate::source::race::reader::RaceReader;
 use crate::source::race::running::DownloadRace;
 use crate::source::race::sides::RaceSources;
@@ -60,7 +60,7 @@ pub(crate) struct ClusterSources {
     pub(crate) peers: Arc<PeerSource>,
     pub(crate) bucket: Arc<BucketSource>,
     pub(crate) nix_stores: Arc<NixStoreSource>,
-    pub(crate) races: RaceFinder,
+    pub(crate) races: RaceSourceFinder,
 }
 
 /// Whether this machine's Nix store is a source for a client. `Hidden` marks a client that uses that store itself.

@@ -13,12 +13,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::UploadBacklog;
-use crate::source::cluster_path::PathFetcher;
+use crate::source::cluster_path::ClusterPathFetcher;
 use crate::sys::task::{blocking, joined};
 
 /// The downloads that the `WriteBehindWorker` has started, at most one for each path. Dropping it cancels them.
 pub(super) struct NarDownloader {
-    source: Arc<PathFetcher>,
+    source: Arc<ClusterPathFetcher>,
     backlog: Arc<UploadBacklog>,
     tasks: JoinSet<()>,
     paths: Arc<Mutex<BTreeSet<PathKey>>>,
@@ -26,7 +26,7 @@ pub(super) struct NarDownloader {
 }
 
 impl NarDownloader {
-    pub(super) fn new(source: Arc<PathFetcher>, backlog: Arc<UploadBacklog>) -> Self {
+    pub(super) fn new(source: Arc<ClusterPathFetcher>, backlog: Arc<UploadBacklog>) -> Self {
         Self {
             source,
             backlog,
@@ -80,7 +80,7 @@ impl NarDownloader {
 }
 
 /// Downloads a path's NAR into the local store. Returns whether it is stored.
-pub(super) async fn download(source: &Arc<PathFetcher>, record: Arc<PathRecord>) -> bool {
+pub(super) async fn download(source: &Arc<ClusterPathFetcher>, record: Arc<PathRecord>) -> bool {
     timeout(DOWNLOAD_TIMEOUT, source.copy(record)).await == Ok(true)
 }
 

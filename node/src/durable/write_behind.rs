@@ -49,7 +49,7 @@ use crate::durable::missing_nars::NarDownloader;
 use crate::durable::packing::{PackUploader, PathToUpload};
 use crate::durable::reupload_list::ReuploadList;
 use crate::exchange::announced::AnnouncedNar;
-use crate::source::cluster_path::PathFetcher;
+use crate::source::cluster_path::ClusterPathFetcher;
 use crate::sys::clock::until_next_second;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
@@ -66,7 +66,7 @@ pub(crate) struct BucketUploader {
     pub(super) files: ClusterFiles,
     members: Arc<MembershipState>,
     pub(super) context: ClusterContext,
-    pub(super) paths: Arc<PathFetcher>,
+    pub(super) paths: Arc<ClusterPathFetcher>,
     pub(crate) backlog: Arc<UploadBacklog>,
     reuploads: ReuploadList,
     /// The cell is empty until the end of the journal has been found.
@@ -166,7 +166,7 @@ impl Worker for WriteBehindWorker {
 impl BucketUploader {
     pub(crate) fn new(
         bucket: Arc<SharedBucket>,
-        paths: Arc<PathFetcher>,
+        paths: Arc<ClusterPathFetcher>,
         configs: Arc<CacheConfigWriter>,
     ) -> Self {
         let reuploads = ReuploadList::open(ClusterFiles::new(&paths.context.local.data));

@@ -8,7 +8,7 @@ use crate::cluster::slot::ClusterSlot;
 use crate::cluster::start::LogWritingComponents;
 use crate::jobs::history::GcHistory;
 use crate::local::LocalNode;
-use crate::source::cluster_path::PathFetcher;
+use crate::source::cluster_path::ClusterPathFetcher;
 
 /// The context of the jobs that run for the node's entire life. `cluster` is set only while the node is a member, so a
 /// job reads it anew in each step.
@@ -23,7 +23,7 @@ pub(crate) struct JobContext {
 pub(crate) struct JobClusterParts {
     pub(crate) parts: LogWritingComponents,
     pub(crate) context: ClusterContext,
-    pub(crate) paths: Arc<PathFetcher>,
+    pub(crate) paths: Arc<ClusterPathFetcher>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 

@@ -61,10 +61,10 @@ use crate::source::bucket::BucketSource;
 use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::ClusterHolders;
 use crate::source::chunks::slow_holders::SlowHolderDetector;
-use crate::source::cluster_path::PathFetcher;
+use crate::source::cluster_path::ClusterPathFetcher;
 use crate::source::nix_stores::{MemberStoreWatcher, NixStoreSource};
 use crate::source::peers::PeerSource;
-use crate::source::race::RaceFinder;
+use crate::source::race::RaceSourceFinder;
 use crate::source::upstream::delegate::DelegateFinder;
 use crate::sys::task::blocking;
 
@@ -274,7 +274,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn paths(&self) -> &Arc<PathFetcher> {
+    pub(crate) fn paths(&self) -> &Arc<ClusterPathFetcher> {
         &self.sources.peers.paths
     }
 
@@ -411,7 +411,7 @@ fn build_sources(
         bucket: bucket.clone(),
     });
     let (chunks, progress) = ChunkFetcher::new(exchange.clone(), bucket.clone(), holders);
-    let paths = Arc::new(PathFetcher {
+    let paths = Arc::new(ClusterPathFetcher {
         downloads: Arc::clone(&resolver.downloads),
         planner: Arc::clone(&parts.planner),
         finder: Arc::clone(finder),
@@ -434,7 +434,7 @@ fn build_sources(
     );
     let finder = Arc::clone(finder);
     let sources = ClusterSources {
-        races: RaceFinder::new(Arc::clone(&finder), Arc::clone(&resolver.upstreams)),
+        races: RaceSourceFinder::new(Arc::clone(&finder), Arc::clone(&resolver.upstreams)),
         view: context.view.clone(),
         peers: Arc::new(PeerSource { finder, paths }),
         bucket,

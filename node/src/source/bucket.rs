@@ -23,14 +23,14 @@ use crate::caches::Cache;
 use crate::cluster::requests::finder::PathFinder;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
-use crate::source::cluster_path::PathFetcher;
+use crate::source::cluster_path::ClusterPathFetcher;
 use crate::source::{LookupFuture, NarQuery, PathSource, SearchScope};
 
 /// Finds for the resolver the announced paths whose NAR the bucket can deliver, directly or through a delegate.
 pub(crate) struct BucketSource {
     pub(crate) bucket: Option<Arc<SharedBucket>>,
     pub(crate) finder: Arc<PathFinder>,
-    pub(crate) paths: Arc<PathFetcher>,
+    pub(crate) paths: Arc<ClusterPathFetcher>,
 }
 
 impl PathSource for BucketSource {

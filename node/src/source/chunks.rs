@@ -40,7 +40,7 @@ mod scheduler; // Requests each chunk from a suitable peer.
 pub(crate) mod slow_holders; // Ranks slow wired holders after wireless ones.
 mod transfer; // Runs the main loop for one NAR.
 
-/// Creates the chunk transfers for the `PathFetcher`, and ends them all when the node leaves its cluster.
+/// Creates the chunk transfers for the `ClusterPathFetcher`, and ends them all when the node leaves its cluster.
 pub(crate) struct ChunkFetcher(Arc<ChunkTransferContext>);
 
 impl ChunkFetcher {

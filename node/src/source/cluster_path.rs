@@ -25,7 +25,7 @@ use crate::source::chunks::ChunkFetcher;
 use crate::sys::clock::unix_now;
 
 /// Downloads the paths that records announce. The peer source, the bucket source and the copy jobs share it.
-pub(crate) struct PathFetcher {
+pub(crate) struct ClusterPathFetcher {
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) chunks: Arc<ChunkFetcher>,
     pub(crate) planner: Arc<PathPlanner>,
@@ -38,7 +38,7 @@ pub(crate) struct PathFetcher {
     pub(crate) copy_permits: Arc<Semaphore>,
 }
 
-impl PathFetcher {
+impl ClusterPathFetcher {
     /// Returns the path as a narinfo shows it: with a signature of the cache's newest key, if possible.
     pub(super) async fn remote(
         self: &Arc<Self>,
@@ -102,7 +102,7 @@ impl PathFetcher {
 }
 
 struct ClusterNar {
-    paths: Arc<PathFetcher>,
+    paths: Arc<ClusterPathFetcher>,
     cache: Arc<Cache>,
     record: Arc<PathRecord>,
     used_at: u64,

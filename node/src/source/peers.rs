@@ -20,14 +20,14 @@ use crate::caches::Cache;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::requests::finder::PathFinder;
 use crate::metrics::Origin;
-use crate::source::cluster_path::PathFetcher;
+use crate::source::cluster_path::ClusterPathFetcher;
 use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 use crate::sys::task::blocking;
 
 /// Finds the paths that other members have in their caches, for the resolver.
 pub(crate) struct PeerSource {
     pub(crate) finder: Arc<PathFinder>,
-    pub(crate) paths: Arc<PathFetcher>,
+    pub(crate) paths: Arc<ClusterPathFetcher>,
 }
 
 impl PeerSource {

@@ -19,7 +19,7 @@ use crate::nix_conf::{self, KEY_SETTINGS, SettingAssignment, words};
 use crate::source::upstream::UpstreamSource;
 use crate::sys::task::blocking;
 
-/// Finds the public cache that has signed a path, for the `RaceFinder`. It returns only caches that Nix itself uses.
+/// Finds the public cache that has signed a path, for the `RaceSourceFinder`. It returns only caches that Nix itself uses.
 pub(super) struct PublicCacheFinder {
     local: Arc<LocalNode>,
     upstreams: Arc<UpstreamSource>,

@@ -39,7 +39,7 @@ pub(crate) mod sides;
 mod splice;
 
 /// Decides for the resolver whether a path of the cluster can race, and against which public cache or upstream.
-pub(crate) struct RaceFinder {
+pub(crate) struct RaceSourceFinder {
     finder: Arc<PathFinder>,
     upstreams: Arc<UpstreamSource>,
     public_caches: PublicCacheFinder,
@@ -55,7 +55,7 @@ type ServedNarinfoKey = (u32, StorePathHash, NarHash);
 /// The URL of a public cache (`None` for the configured upstreams), and the distance of the members that it races.
 type SpeedMeterKey = (Option<Url>, HolderDistance);
 
-impl RaceFinder {
+impl RaceSourceFinder {
     pub(crate) fn new(finder: Arc<PathFinder>, upstreams: Arc<UpstreamSource>) -> Self {
         let local = Arc::clone(&finder.context.local);
         Self {

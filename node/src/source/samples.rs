@@ -25,7 +25,7 @@ impl PathSource for SubstitutionProbes {
         Box::pin(async move {
             let (info, bytes) = self.find(cache, &hash)?;
             Some(RemotePath {
-                nar: Arc::new(SampleNar(info.nar_hash, bytes)),
+                nar: Arc::new(SubstitutionTestNar(info.nar_hash, bytes)),
                 origin: Origin::Local,
                 is_confirmed: true,
                 info,
@@ -42,9 +42,9 @@ impl PathSource for SubstitutionProbes {
 }
 
 #[derive(Clone)]
-struct SampleNar(NarHash, Bytes);
+struct SubstitutionTestNar(NarHash, Bytes);
 
-impl RemoteNar for SampleNar {
+impl RemoteNar for SubstitutionTestNar {
     fn spec(&self) -> DownloadSpec {
         DownloadSpec {
             key: DownloadKey::new(Origin::Local, self.0),
@@ -62,7 +62,7 @@ impl RemoteNar for SampleNar {
     }
 }
 
-impl NarTransfer for SampleNar {
+impl NarTransfer for SubstitutionTestNar {
     fn run<'a>(
         &'a mut self,
         download: &'a Arc<Download>,

@@ -79,9 +79,9 @@ impl PathSource for UpstreamSource {
 }
 
 /// A background worker that fetches the upstreams' priorities. A failure shows in that upstream's status, not here.
-pub(crate) struct CacheInfoFetcher(Arc<NarinfoFinder>);
+pub(crate) struct UpstreamPriorityFetcher(Arc<NarinfoFinder>);
 
-impl Worker for CacheInfoFetcher {
+impl Worker for UpstreamPriorityFetcher {
     type Error = Infallible;
 
     fn name(&self) -> &'static str {
@@ -185,8 +185,8 @@ impl UpstreamSource {
         health.failing_since.and(health.last_error.clone())
     }
 
-    pub(crate) fn priority_fetcher(&self) -> CacheInfoFetcher {
-        CacheInfoFetcher(Arc::clone(&self.lookups))
+    pub(crate) fn priority_fetcher(&self) -> UpstreamPriorityFetcher {
+        UpstreamPriorityFetcher(Arc::clone(&self.lookups))
     }
 
     /// Sets the finder of delegates when the node joins a cluster, and clears it when the node leaves.

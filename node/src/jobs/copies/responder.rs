@@ -33,7 +33,7 @@ use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::cluster::start::LogWritingComponents;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::spec::DownloadPurpose;
-use crate::source::cluster_path::PathFetcher;
+use crate::source::cluster_path::ClusterPathFetcher;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Replies to the keep requests of other members, and of this node's own repairs. It replies `Promised` only once the
@@ -41,7 +41,7 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 pub(crate) struct PromiseResponder {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<PromiseLedger>,
-    paths: Arc<PathFetcher>,
+    paths: Arc<ClusterPathFetcher>,
     tasks: ClusterTasks,
     state: Mutex<ResponderState>,
 }
@@ -92,7 +92,7 @@ impl Drop for CopyInProgress {
 impl PromiseResponder {
     pub(crate) fn new(
         parts: &LogWritingComponents,
-        paths: Arc<PathFetcher>,
+        paths: Arc<ClusterPathFetcher>,
         tasks: ClusterTasks,
     ) -> Self {
         let state = ResponderState {

@@ -8,12 +8,12 @@ use futures::{StreamExt, stream};
 
 use crate::caches::SharedCache;
 use crate::download::spec::DownloadPurpose;
-use crate::source::cluster_path::PathFetcher;
+use crate::source::cluster_path::ClusterPathFetcher;
 use crate::sys::task::blocking;
 
 /// Downloads the paths that are not stored yet, and skips failures. Returns the paths that are stored afterwards.
 pub(crate) async fn fetch_all(
-    paths: &Arc<PathFetcher>,
+    paths: &Arc<ClusterPathFetcher>,
     cache: &SharedCache,
     mut hashes: Vec<StorePathHash>,
 ) -> Vec<StorePathHash> {
@@ -33,7 +33,11 @@ pub(crate) async fn fetch_all(
 
 /// Downloads one path if it is missing and fits into the store. It counts against `copy_permits`, the limit on
 /// concurrent downloads of the replicas that other members ask this node to keep.
-async fn fetch(paths: &Arc<PathFetcher>, cache: &SharedCache, hash: StorePathHash) -> Option<()> {
+async fn fetch(
+    paths: &Arc<ClusterPathFetcher>,
+    cache: &SharedCache,
+    hash: StorePathHash,
+) -> Option<()> {
     let store = paths.context.local.store.clone();
     let name = cache.name.clone();
     let stored = blocking(move || store.path(&name, &hash)).await.ok()?;

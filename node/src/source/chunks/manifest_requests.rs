@@ -21,7 +21,7 @@ pub(super) struct ManifestRequests {
     /// The time of the last reason to keep waiting, from which `has_failed` counts. The reasons are progress as above,
     /// a "busy" from a peer that has sent no part yet, and a call of `defer`.
     deferred_at: Instant,
-    open: BTreeMap<NodeId, OpenRequest>,
+    open: BTreeMap<NodeId, PendingManifestRequest>,
     /// The time from which each peer that has refused may get another request.
     refused: BTreeMap<NodeId, Instant>,
     /// The most bytes that each peer has sent for one request.
@@ -29,7 +29,7 @@ pub(super) struct ManifestRequests {
     next_request_at: Option<Instant>,
 }
 
-struct OpenRequest {
+struct PendingManifestRequest {
     request: PendingCall,
     parts: ManifestAssembler,
     /// The time of the request or of the last part.
@@ -60,7 +60,7 @@ impl ManifestRequests {
     /// Returns whether to give up: 5 s (`NO_SOURCE_AFTER`) after `deferred_at`, unless a peer still owes a reply over a
     /// link that delivers, and in any case 240 s (`WAIT_MAX`) after `progressed_at`.
     pub(super) fn has_failed(&self) -> bool {
-        let is_awaited = |(node, open): (&NodeId, &OpenRequest)| {
+        let is_awaited = |(node, open): (&NodeId, &PendingManifestRequest)| {
             let since = match self.refused.get(node) {
                 None => self.deferred_at,
                 // This retry came long after the last reason to wait. If it counted, a peer could keep the download
@@ -80,7 +80,7 @@ impl ManifestRequests {
     /// active, or two stalled peers would hide every other holder.
     pub(super) fn needs_another(&self) -> bool {
         let now = Instant::now();
-        let is_active = |open: &&OpenRequest| now < open.active_at + STALLED_AFTER;
+        let is_active = |open: &&PendingManifestRequest| now < open.active_at + STALLED_AFTER;
         let active = self.open.values().filter(is_active);
         let has_capacity = self.open.len() < OPEN_MAX && active.count() < ACTIVE_MAX;
         self.open.is_empty() || (has_capacity && self.next_request_at <= Some(now))
@@ -98,7 +98,7 @@ impl ManifestRequests {
 
     pub(super) fn add(&mut self, node: NodeId, request: PendingCall) {
         let now = Instant::now();
-        let open = OpenRequest {
+        let open = PendingManifestRequest {
             request,
             parts: ManifestAssembler::default(),
             active_at: now,
@@ -108,7 +108,10 @@ impl ManifestRequests {
     }
 
     /// Records a reply, and returns the assembler that it belongs to, or `None` if it is for another request.
-    pub(super) fn parts_for(&mut self, response: &ReplyEnvelope) -> Option<&mut ManifestAssembler> {
+    pub(super) fn assembler_for_reply(
+        &mut self,
+        response: &ReplyEnvelope,
+    ) -> Option<&mut ManifestAssembler> {
         let open = self.open.get_mut(&response.node);
         let open = open.filter(|open| open.request.id == response.call)?;
         open.active_at = Instant::now();

@@ -123,7 +123,7 @@ impl TransferPeer {
     }
 
     /// Returns whether a far source of `tier` must wait, because this peer is nearer and may yet report its sections.
-    pub(super) fn is_blocking(&self, tier: SourceTier) -> bool {
+    pub(super) fn is_worth_awaiting_before(&self, tier: SourceTier) -> bool {
         if self.have.is_some() || self.tier >= tier || !tier.is_far() {
             return false;
         }

@@ -172,7 +172,7 @@ impl RunningChunkTransfer {
             tokio::select! {
                 Some(response) = self.inbox.recv() => {
                     let node = response.node;
-                    let Some(parts) = requests.parts_for(&response) else {
+                    let Some(parts) = requests.assembler_for_reply(&response) else {
                         self.on_reply(response, None);
                         continue;
                     };
@@ -404,7 +404,7 @@ impl RunningChunkTransfer {
     /// Returns whether `peer` is far, and a nearer peer has yet to report what it has. That wait has a time limit.
     fn is_blocked(&self, peer: &TransferPeer) -> bool {
         let mut others = self.peers.values();
-        others.any(|other| other.is_blocking(peer.tier))
+        others.any(|other| other.is_worth_awaiting_before(peer.tier))
     }
 
     /// Returns whether a holder's stream has just broken although it is still connected, as after a change of route.

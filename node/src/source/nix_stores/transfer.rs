@@ -38,7 +38,7 @@ use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::DeltaBaseFinder;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::retry::{self, RequestPostponed};
-use crate::source::nix_stores::unhashed::UnhashedCopySenders;
+use crate::source::nix_stores::unhashed::UnverifiedPieceSenders;
 use crate::source::nix_stores::window::{DownloadPriority, PiecePermit, QueuedPiece};
 use crate::sys::task::{blocking, joined, spawn};
 
@@ -94,7 +94,7 @@ impl PieceTransfer {
             priority: DownloadPriority::new(move || shared.urgency() == DownloadUrgency::Client),
             bases: is_first.then(|| Arc::clone(&self.bases)),
             decoder: OnceCell::new(),
-            unhashed: UnhashedCopySenders::new(
+            unhashed: UnverifiedPieceSenders::new(
                 self.cache,
                 &self.info,
                 check,
@@ -178,7 +178,7 @@ struct PieceFetcher {
     /// This is set once a base has been sought, and contains `None` if there is none.
     decoder: OnceCell<Option<Arc<DeltaDecoder>>>,
     /// The members that have sent pieces after checking only the size of their copy, which may thus be damaged.
-    unhashed: UnhashedCopySenders,
+    unhashed: UnverifiedPieceSenders,
     cache: CacheId,
     info: PathInfo,
     /// The members that have not failed yet.

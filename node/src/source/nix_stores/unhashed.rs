@@ -21,7 +21,7 @@ use crate::source::nix_stores::member::MemberStore;
 use crate::sys::task::spawn;
 
 /// The senders of unhashed pieces in one attempt of a `PieceTransfer`, which creates this and consults it.
-pub(super) struct UnhashedCopySenders {
+pub(super) struct UnverifiedPieceSenders {
     nar: NarHash,
     query: NixStoreQuery,
     check: CheckLevel,
@@ -30,7 +30,7 @@ pub(super) struct UnhashedCopySenders {
     senders: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
 }
 
-impl UnhashedCopySenders {
+impl UnverifiedPieceSenders {
     /// Creates an empty set. `check` is the least check that members must make in this attempt.
     pub(super) fn new(
         cache: CacheId,

@@ -23,7 +23,7 @@ use crate::source::upstream::UpstreamSource;
 use crate::source::upstream::transfer::DelegationPolicy;
 use crate::sys::task::spawn;
 
-/// Describes both sides of a race, with the speed meter that compares them. The `RaceFinder` creates it.
+/// Describes both sides of a race, with the speed meter that compares them. The `RaceSourceFinder` creates it.
 pub(crate) struct RaceSources {
     pub(super) finder: Arc<PathFinder>,
     pub(super) members: Arc<dyn RemoteNar>,

@@ -34,7 +34,7 @@ pub(super) struct FailoverReader {
     lookups: Arc<NarinfoFinder>,
     /// The first upstream to try.
     first: Arc<FoundNarinfo>,
-    control: Arc<TransferControl>,
+    control: Arc<TransferLimitsAndCounters>,
     delegates: VecDeque<DownloadDelegate>,
     /// The indices of the upstreams that were tried.
     tried: BTreeSet<usize>,
@@ -54,7 +54,7 @@ pub(super) struct FailoverReader {
 }
 
 /// Admits, counts and stops the requests of one transfer.
-pub(super) struct TransferControl {
+pub(super) struct TransferLimitsAndCounters {
     /// Limits the downloads from upstreams.
     pub(super) permits: DownloadPermits,
     pub(super) stop: CancellationToken,
@@ -64,7 +64,7 @@ pub(super) struct TransferControl {
     pub(super) nar_bytes: Arc<AtomicU64>,
 }
 
-impl TransferControl {
+impl TransferLimitsAndCounters {
     /// Waits for a permit to download a NAR. Returns `None` if the transfer is cancelled.
     pub(super) async fn permit(
         &self,
@@ -103,7 +103,7 @@ impl FailoverReader {
     pub(super) fn new(
         lookups: &Arc<NarinfoFinder>,
         first: Arc<FoundNarinfo>,
-        control: &Arc<TransferControl>,
+        control: &Arc<TransferLimitsAndCounters>,
         delegates: VecDeque<DownloadDelegate>,
         permit: Option<DownloadPermit>,
     ) -> Self {
@@ -165,7 +165,7 @@ impl FailoverReader {
     }
 
     /// Checks the file hash after the NAR is verified. A mismatch is harmless, but indicates a problem at the upstream.
-    pub(super) fn check_file(&self) {
+    pub(super) fn check_file_hash(&self) {
         if let Some(fault) = &self.fault {
             tracing::info!(nar = %self.first.info.nar_hash, fault, "NAR taken from elsewhere");
         }
@@ -333,7 +333,7 @@ struct BodyForwarder {
     lookups: Arc<NarinfoFinder>,
     narinfo: Arc<FoundNarinfo>,
     parts: Sender<PipeMessage>,
-    control: Arc<TransferControl>,
+    control: Arc<TransferLimitsAndCounters>,
     interruption: Arc<OnceLock<InterruptionCause>>,
     /// The HTTP content encoding, which is set before the first part. Nix decodes it before the narinfo's compression.
     content_encoding: Arc<OnceLock<CompressionFormat>>,

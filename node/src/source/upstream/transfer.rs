@@ -27,7 +27,7 @@ use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
 use crate::source::upstream::delegate::{DelegateFinder, DownloadDelegate};
-use crate::source::upstream::failover::{FailoverReader, TransferControl};
+use crate::source::upstream::failover::{FailoverReader, TransferLimitsAndCounters};
 use crate::source::upstream::lookup::NarinfoFinder;
 use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::source::upstream::permits::{DownloadPermit, DownloadPermits};
@@ -205,7 +205,7 @@ impl NarTransfer for UpstreamTransfer {
 
     fn on_verified(&mut self) {
         if let Some(reader) = &self.reader {
-            reader.check_file();
+            reader.check_file_hash();
         }
     }
 
@@ -269,7 +269,7 @@ impl UpstreamTransfer {
     ) -> FailoverReader {
         let context = &self.nar.context;
         let narinfo = &self.nar.narinfo;
-        let control = Arc::new(TransferControl {
+        let control = Arc::new(TransferLimitsAndCounters {
             permits: context.direct_permits.clone(),
             stop: self.stop.clone(),
             wire_bytes: Arc::clone(&download.wire_bytes),
