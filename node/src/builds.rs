@@ -213,7 +213,7 @@ impl BuildAdvisor {
         work(waiter)
     }
 
-    fn describe_builder(&self, builder: claims::RemoteBuilder) -> BuildingMember {
+    fn describe_builder(&self, builder: claims::PeerBuildInfo) -> BuildingMember {
         BuildingMember {
             member: self.names.display_name(&self.context.network, builder.node),
             seconds: builder.time.as_secs_f64().round() as u64,

@@ -62,7 +62,7 @@ pub use crate::collector::plan::{
 pub use crate::collector::references::{ReferenceIndex, ReferenceOverflow};
 pub use crate::collector::writer::{
     CheckPacksStep, DurabilityResult, DurabilityStateMachine, ListCondemnationKeysStep,
-    WriteReferencesStep, WriterReadStep,
+    ReadCondemnedPacksStep, WriteReferencesStep,
 };
 pub use crate::directory::RecordLiveness;
 

@@ -22,8 +22,8 @@ pub use crate::copies::request::{EvaluatedKeepRequest, KeepStep, LocalCopyState}
 pub use crate::copies::search::{KeepReply, PromiseSearch, SearchReason};
 pub use crate::copies::shortfall::ShortfallReasons;
 pub use crate::copies::state::{
-    LogSyncState, PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
-    RivalAvailability, StoredPath, SweepDepth,
+    LogSyncState, PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
+    StoredPath, SweepDepth, WinningVersionAvailability,
 };
 
 mod cache_members; // The members that may keep a cache's paths, and their promises.

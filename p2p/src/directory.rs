@@ -52,10 +52,10 @@ pub(crate) use crate::directory::author::{NODES_MAX, log_dependencies};
 pub use crate::directory::changes::{DirectoryEvent, FoldResult};
 pub use crate::directory::checkpoint::{LiveRecord, LiveRecords};
 pub use crate::directory::rejection::SegmentRejection;
-pub use crate::directory::repeats::RecordsToRepeat;
+pub use crate::directory::repeats::CiRecordsToCopy;
 
 pub use crate::directory::views::{
-    CacheView, PathRetentionInfo, PathStatus, PinView, PushInvolvement, RecordLiveness,
+    CacheView, PathRetentionInfo, PathStatus, PinView, PushResponsibility, RecordLiveness,
     RenewalOfRemovedPush, fallback_names,
 };
 
@@ -128,7 +128,7 @@ pub struct Directory {
     attachments: SortedSet<AttachmentRow>,
     /// The `key`, `hash` and `author` of each attachment.
     attached_keys: SortedSet<([u8; 8], [u8; 20], u32)>,
-    durable: SortedSet<DurableRow>,
+    durable: SortedSet<StoredInBucketRow>,
     touches: SortedSet<LastReadRow>,
     /// Revoked client tokens, by the id of the token or of its subject, and by the author that revoked it.
     revoked_tokens: BTreeMap<([u8; 16], u32), UnixTime>,
@@ -460,7 +460,7 @@ struct AttachmentRow {
 
 /// A statement, by node `by`, that the data of the record at `position` of `author` is in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct DurableRow {
+struct StoredInBucketRow {
     author: u32,
     position: RecordPosition,
     by: u32,

@@ -44,7 +44,7 @@ use attic_store::NarHash;
 use attic_store::split_mix::SplitMix64;
 
 use crate::fetch::chunks::ChunkStates;
-use crate::fetch::intents::IntentTable;
+use crate::fetch::intents::SectionIntentTable;
 use crate::fetch::rendezvous::CrowdRanking;
 use crate::fetch::requests::{RequestProgress, RequestTable};
 use crate::fetch::sources::SourceTable;
@@ -99,7 +99,7 @@ pub struct FetchScheduler {
     sources: SourceTable,
     requests: RequestTable,
     rendezvous: CrowdRanking,
-    intents: IntentTable,
+    intents: SectionIntentTable,
     random: SplitMix64,
     /// The chunk that the client needs next.
     reader_chunk: u32,
@@ -138,7 +138,7 @@ impl FetchScheduler {
             sources: SourceTable::new(options.nar, layout.sections()),
             requests: RequestTable::default(),
             rendezvous: CrowdRanking::new(now),
-            intents: IntentTable::default(),
+            intents: SectionIntentTable::default(),
             random: SplitMix64::new(options.seed),
             layout,
             reader_chunk: 0,

@@ -100,11 +100,11 @@ pub fn journal_prefix(keeper: &NodeId) -> String {
 
 /// The key of an entry. `random` must differ each time: an upload whose response was lost may have used the number.
 pub fn entry_key(keeper: &NodeId, number: u64, random: u32) -> String {
-    format!("{}-{random:08x}", before_entry(keeper, number))
+    format!("{}-{random:08x}", key_before_entry(keeper, number))
 }
 
 /// A key that sorts before those of all entries from `number` on, and after those of earlier entries.
-pub fn before_entry(keeper: &NodeId, number: u64) -> String {
+pub fn key_before_entry(keeper: &NodeId, number: u64) -> String {
     format!("{JOURNALS}{keeper}/{number:016x}")
 }
 
@@ -140,7 +140,7 @@ fn parse_key(rest: &str) -> Option<(NodeId, u64)> {
 
 /// The highest version of one keeper's condemnations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NewestCondemnations<'a> {
+pub struct NewestPacksToDelete<'a> {
     /// The version number.
     pub version: u64,
     /// Its keys. After a lost response there can be several, and their union counts.
@@ -150,8 +150,8 @@ pub struct NewestCondemnations<'a> {
 /// Each keeper's highest version in a listing. Other keys are skipped.
 pub fn newest_condemnations<'a>(
     keys: impl IntoIterator<Item = &'a str>,
-) -> BTreeMap<NodeId, NewestCondemnations<'a>> {
-    let mut newest: BTreeMap<NodeId, NewestCondemnations<'_>> = BTreeMap::new();
+) -> BTreeMap<NodeId, NewestPacksToDelete<'a>> {
+    let mut newest: BTreeMap<NodeId, NewestPacksToDelete<'_>> = BTreeMap::new();
     for key in keys {
         let Some((keeper, version)) = parse_condemnations_key(key) else {
             continue;
@@ -444,7 +444,7 @@ mod tests {
         assert_eq!(parse_condemnations_key(&old[..old.len() - 9]), None);
         let newest = newest_condemnations([new.as_str(), old.as_str(), "gc/other", &late]);
         let keys = vec![new.as_str(), late.as_str()];
-        let expected = NewestCondemnations { version: 10, keys };
+        let expected = NewestPacksToDelete { version: 10, keys };
         assert_eq!(newest, BTreeMap::from([(keeper, expected)]));
     }
 

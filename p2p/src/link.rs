@@ -21,7 +21,7 @@ use crate::ids::NodeId;
 use crate::link_speed::{LinkSpeed, TransferSample};
 use crate::peer_state::PeerHealth;
 use crate::progress::{LinkProgress, REQUEST_DEADLINE};
-use crate::request_queue::RequestQueue;
+use crate::request_queue::RequestLimiter;
 
 /// The links to all peers. A link lasts as long as a connection or a caller references it. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ pub struct PeerLink {
 #[derive(Debug, Default)]
 struct LinkState {
     peer: Mutex<PeerHealth>,
-    requests: RequestQueue,
+    requests: RequestLimiter,
 }
 
 /// A guard for an open request. Dropping it before [`Self::mark_arrived`] counts the request as failed.
@@ -230,7 +230,7 @@ impl PeerLink {
     }
 
     /// The queue that limits how many requests this node sends to the peer at once.
-    pub(crate) fn requests(&self) -> &RequestQueue {
+    pub(crate) fn requests(&self) -> &RequestLimiter {
         &self.state.requests
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use libp2p::Multiaddr;
 
 use crate::ids::NodeId;
-use crate::record::HubKind;
+use crate::record::RelayHubReason;
 
 /// The current members, this node included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub struct MemberList {
     /// Whether this node has synced the cluster's logs with a peer. Until then, any other node may be a member too.
     pub is_complete: bool,
     /// How many of them this node connects to.
-    pub limits: PeerLimits,
+    pub limits: MeshLimits,
 }
 
 /// The properties that decide whether a member is dialed.
@@ -27,7 +27,7 @@ pub struct ListedMember {
     /// The addresses that the member has published.
     pub addresses: Vec<Multiaddr>,
     /// Set if it is a *hub*, which relays connections between networks, with the reason why it counts as one.
-    pub hub: Option<HubKind>,
+    pub hub: Option<RelayHubReason>,
     /// Whether it is a *keeper*, which may write the cluster's S3 bucket. Every administrator may.
     pub is_keeper: bool,
     /// Whether it takes a copy of every path.
@@ -38,7 +38,7 @@ pub struct ListedMember {
 
 /// How many peers a node has. Only tests change these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerLimits {
+pub struct MeshLimits {
     /// Up to this many members all connect to each other.
     pub full_mesh: usize,
     /// In a larger cluster, a node stays connected to this many peers, plus a few with special roles.
@@ -47,7 +47,7 @@ pub struct PeerLimits {
     pub linger: Duration,
 }
 
-impl Default for PeerLimits {
+impl Default for MeshLimits {
     fn default() -> Self {
         Self {
             full_mesh: 128,

@@ -25,7 +25,7 @@ use crate::link::{LinkTable, PeerLink};
 use crate::member_list::MemberList;
 use crate::network::command::{NetworkCommand, OutboundControlRequest};
 use crate::network::supervisor::SwarmSupervisor;
-use crate::network::swarm::state::NetworkState;
+use crate::network::swarm::state::PersistentNetworkState;
 use crate::request_queue::SlotWaitPolicy;
 use crate::transport::gate::AdmissionGate;
 
@@ -84,7 +84,8 @@ impl NetworkHandle {
         let (happened, events) = mpsc::channel(EVENTS_MAX);
         let (opened, streams) = mpsc::channel(STREAMS_MAX);
         let (publisher, status) = watch::channel(Arc::default());
-        let state = NetworkState::new(options, identity.node_id(), happened, opened, publisher);
+        let state =
+            PersistentNetworkState::new(options, identity.node_id(), happened, opened, publisher);
         let links = state.links.clone();
         let supervisor = SwarmSupervisor {
             gate,
@@ -234,7 +235,7 @@ impl NetworkHandle {
     }
 
     /// Sets the peers that are used as relays only if no other peer can relay.
-    pub async fn spare_relays(&self, nodes: BTreeSet<NodeId>) {
+    pub async fn set_last_resort_relays(&self, nodes: BTreeSet<NodeId>) {
         let _ = self.commands.send(NetworkCommand::SpareRelays(nodes)).await;
     }
 

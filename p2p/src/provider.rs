@@ -31,8 +31,8 @@ use crate::fetch::WAIT_MAX;
 use crate::ids::NodeId;
 use crate::provider::requester::{PendingResponse, ResponsePart, ServedPeer};
 use crate::wire::{
-    BaseRegions, ChunkRange, ChunkedNarId, Frame, RequestErrorCode, RequestNumber, RequestPriority,
-    SectionAvailability,
+    ChunkRange, ChunkedNarId, DeltaBaseOffer, Frame, RequestErrorCode, RequestNumber,
+    RequestPriority, SectionAvailability,
 };
 
 pub use event::{
@@ -114,7 +114,7 @@ enum RequestedContent {
         ranges: Vec<ChunkRange>,
         priority: RequestPriority,
         expires_at: Duration,
-        base: Option<Box<BaseRegions>>,
+        base: Option<Box<DeltaBaseOffer>>,
     },
 }
 

@@ -25,13 +25,13 @@ use crate::signed::Signed;
 
 pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
 pub use crate::record::cache::{
-    CacheConfig, CacheGenesis, CacheRight, KeyGrant, RequiredKeys, TenantMark,
+    CacheConfig, CacheGenesis, CacheRight, KeyGrant, RequiredSigners, TenantOwnershipFlag,
 };
-pub use crate::record::contact::{HubKind, MemberContact};
+pub use crate::record::contact::{MemberContact, RelayHubReason};
 pub use crate::record::key_history::KeyPeriod;
 pub use crate::record::path::{OriginalPush, PathRecord};
 pub use crate::record::presence::{CopyPolicy, MemberAbilities, MemberPresence};
-pub use crate::record::signature_notes::{SignatureNote, SignatureNotes};
+pub use crate::record::signature_notes::{AddedPathSignatures, AddedSignatures};
 
 mod cache;
 mod contact;
@@ -66,13 +66,13 @@ pub enum Record {
     /// Pins that are withdrawn.
     Unpin(Vec<RecordId>),
     /// Paths that are removed: exactly these records, which the author has seen.
-    Remove(RemovalRecord),
+    Remove(PathRemovalRecord),
     /// An encrypted record of a private cache.
     Sealed(SealedRecord),
     /// Proof that a node signed two conflicting versions of its log, which excludes it from the cluster.
     Fork(ForkProof),
     /// In a checkpoint (a compacted log): the positions up to which its author had applied other logs.
-    DependsOn(Vec<LogFrontier>),
+    DependsOn(Vec<LogPosition>),
     /// The author left the cluster and is not a member until it publishes a certificate again.
     Left(DepartureRecord),
     /// A keeper (a member that writes the S3 bucket) verified that the bucket has the data of these records, which are
@@ -84,10 +84,10 @@ pub enum Record {
     PathPart(PathPart),
     /// The rights of a member.
     Rights(Signed<MemberRights>),
-    /// Paths that were removed on request. Outlasts the [`RemovalRecord`] that names their records.
+    /// Paths that were removed on request. Outlasts the [`PathRemovalRecord`] that names their records.
     Tombstones(TombstoneRecord),
     /// New signatures for paths that are published already.
-    Notes(SignatureNotes),
+    Notes(AddedSignatures),
     /// The author *promises* to keep its copy of these paths until it withdraws. Only promised copies count.
     Promise(PromiseRecord),
     /// The author no longer promises to keep these paths.
@@ -297,7 +297,7 @@ fn false_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D
 
 /// Removed paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemovalRecord {
+pub struct PathRemovalRecord {
     /// The records that are removed.
     pub dots: Vec<RecordId>,
     /// The reason.
@@ -330,7 +330,7 @@ pub struct SealedRecord {
 
 /// A position in one node's log, given as the last segment that is included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct LogFrontier {
+pub struct LogPosition {
     /// The log's author.
     pub node: NodeId,
     /// Number of its last segment.
@@ -415,7 +415,7 @@ fn decode_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::REMOVE => {
             let (dots, reason) = read(body)?;
             let dots = ungroup(dots);
-            Record::Remove(RemovalRecord { dots, reason })
+            Record::Remove(PathRemovalRecord { dots, reason })
         }
         kind::SEALED => Record::Sealed(read(body)?),
         kind::FORK => Record::Fork(read(body)?),
@@ -426,7 +426,7 @@ fn decode_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::PATH_PART => Record::PathPart(read(body)?),
         kind::RIGHTS => Record::Rights(Signed::decode(body).ok()?),
         kind::TOMBSTONES => Record::Tombstones(TombstoneRecord::decode(body)?),
-        kind::NOTES => Record::Notes(SignatureNotes::decode(body)?),
+        kind::NOTES => Record::Notes(AddedSignatures::decode(body)?),
         kind::PROMISE => Record::Promise(read(body)?),
         kind::WITHDRAW => Record::Withdraw(read(body)?),
         kind::CONTACT => Record::Contact(MemberContact::decode(body)?),
@@ -521,7 +521,7 @@ mod tests {
         let tags = vec![NarTag([1; 8]), NarTag([2; 8])];
         let dots = vec![dot(1, 2, 3), dot(1, 900, 0), dot(2, 1, 1)];
         let reason = RemovalReason::Removed;
-        let frontier = LogFrontier {
+        let frontier = LogPosition {
             node: NodeId::from_bytes([3; 32]),
             seq: 77,
         };
@@ -539,7 +539,7 @@ mod tests {
                 mark: [9; 16],
                 at: UnixTime(1_700_000_000),
             }]),
-            Record::Remove(RemovalRecord { dots, reason }),
+            Record::Remove(PathRemovalRecord { dots, reason }),
             Record::Sealed(SealedRecord {
                 cache: CacheId::from_bytes([4; 16]),
                 epoch: 1,
@@ -566,7 +566,7 @@ mod tests {
     fn a_removed_dot_costs_few_bytes() {
         let dots = (0..100).map(|seq| dot(1, 1000 + seq, 3)).collect();
         let reason = RemovalReason::Expired;
-        let encoded = Record::Remove(RemovalRecord { dots, reason })
+        let encoded = Record::Remove(PathRemovalRecord { dots, reason })
             .encode()
             .unwrap();
         assert!(encoded.len() < 100 * 4 + 50, "{}", encoded.len());

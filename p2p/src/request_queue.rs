@@ -30,7 +30,7 @@ pub enum SlotWaitPolicy {
 
 /// Grants the requests to one peer their turns, in the order of their arrival.
 #[derive(Debug)]
-pub(crate) struct RequestQueue {
+pub(crate) struct RequestLimiter {
     slots: Arc<Semaphore>,
     transfers: Semaphore,
     polls: Semaphore,
@@ -38,7 +38,7 @@ pub(crate) struct RequestQueue {
     paced_until: Mutex<Instant>,
 }
 
-impl Default for RequestQueue {
+impl Default for RequestLimiter {
     fn default() -> Self {
         Self {
             slots: Arc::new(Semaphore::new(REQUESTS_PER_PEER_MAX)),
@@ -49,7 +49,7 @@ impl Default for RequestQueue {
     }
 }
 
-impl RequestQueue {
+impl RequestLimiter {
     /// Waits until requests of this kind are below their share of the slots. Cancel safe.
     pub(crate) async fn acquire_share(&self, policy: SlotWaitPolicy) -> Vec<SemaphorePermit<'_>> {
         let limits = match policy {
@@ -112,7 +112,7 @@ mod tests {
 
     /// Sends as many requests of each kind as need not wait, and counts them.
     fn admitted<const N: usize>(kinds: [SlotWaitPolicy; N]) -> [usize; N] {
-        let queue = RequestQueue::default();
+        let queue = RequestLimiter::default();
         let mut open = Vec::new();
         kinds.map(|slot| {
             let before = open.len();

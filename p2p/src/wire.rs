@@ -29,7 +29,7 @@
 //! | 14 | [`Frame::Manifest`] | responder | offset `u32`, total `u32`, part |
 //! | 15 | [`Frame::Others`] | responder | nodes, 32 bytes each |
 //! | 16 | – | requester | cache 16: the cache that the next frame refers to |
-//! | 17 | [`BaseRegions`] of the next `Get` | requester | store path hash 20, NarHash 32, regions (offset `u64`, length `u32`) |
+//! | 17 | [`DeltaBaseOffer`] of the next `Get` | requester | store path hash 20, NarHash 32, regions (offset `u64`, length `u32`) |
 //! | 18 | [`Frame::Delta`] | responder | chunk `u32`, the delta; flag 1: last of the request |
 //! | 19 | [`Frame::Intent`] | responder | sections, `u32` each |
 //!
@@ -46,11 +46,11 @@ mod sections;
 #[cfg(test)]
 mod tests;
 
-pub use credit::{CREDIT_WINDOW, CreditMeter};
+pub use credit::{CREDIT_WINDOW, PendingCreditCounter};
 pub use decoder::WireDecoder;
 pub use encode::EncodedFrame;
 pub use frame::{
-    BaseRegions, ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseId, Frame, FrameDecodeError,
+    ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseId, DeltaBaseOffer, Frame, FrameDecodeError,
     HEADER_LEN, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, OBJECTS_MAX, OTHERS_MAX, PAYLOAD_LEN_MAX,
     PROTOCOL, RANGES_MAX, REGIONS_MAX, RequestErrorCode, RequestNumber, RequestPriority,
     SectionAvailability, StreamHello,

@@ -2,7 +2,7 @@
 //! has written. A journal only grows, so these searches avoid listing all of it.
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::journal::{before_entry, journal_prefix, parse_entry_key};
+use attic_p2p::journal::{journal_prefix, key_before_entry, parse_entry_key};
 use attic_store::bucket::{Bucket, BucketError, ListPage, ListedObject};
 
 pub(crate) struct JournalEnd {
@@ -29,7 +29,8 @@ pub(crate) async fn find_journal_end(
     let mut from = hint.map_or(0, entry_number);
     let mut step = FIRST_STEP;
     while high.saturating_sub(low) > 1 {
-        let mut page = list_entries_after(remote, keeper, &before_entry(keeper, from), 1).await?;
+        let mut page =
+            list_entries_after(remote, keeper, &key_before_entry(keeper, from), 1).await?;
         is_hint_gone &= page.objects.iter().all(|entry| Some(&*entry.key) != hint);
         match page.objects.pop() {
             Some(entry) if page.is_last => {
@@ -52,7 +53,7 @@ pub(crate) async fn find_journal_end(
         step = step.saturating_mul(4);
     }
     // The last number is known now. A retried upload may have left several entries with it, so the rest is listed.
-    let after = last.clone().unwrap_or_else(|| before_entry(keeper, 0));
+    let after = last.clone().unwrap_or_else(|| key_before_entry(keeper, 0));
     let mut rest = list_entries_after(remote, keeper, &after, usize::MAX).await?;
     let last = rest.objects.pop().map(|entry| entry.key).or(last);
     Ok(JournalEnd { last, is_hint_gone })

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use attic_p2p::collector::ListedPack;
 use attic_p2p::ids::NodeId;
-use attic_p2p::journal::{JournalEntry, before_entry, journal_prefix};
+use attic_p2p::journal::{JournalEntry, journal_prefix, key_before_entry};
 use attic_store::PackId;
 use attic_store::bucket::pack::{PACK_END_LEN, PACKS, PackContents, ParsedPackEnd, read_pack_end};
 use attic_store::bucket::{BucketError, BucketOp, ListedObject, for_each_object};
@@ -164,7 +164,7 @@ impl SharedBucket {
         for keeper in keepers {
             let mut position = self.journal_end(keeper);
             // The listing starts at the last known entry. If that is gone, the bucket has lost data.
-            let from = before_entry(keeper, position.as_deref().map_or(0, entry_number));
+            let from = key_before_entry(keeper, position.as_deref().map_or(0, entry_number));
             let page = list_entries_after(&*self.remote, keeper, &from, unread_max + 1).await?;
             let mut unread = page.objects;
             if let Some(position) = &position {
@@ -196,7 +196,9 @@ impl SharedBucket {
         after: Option<String>,
     ) -> Result<Option<JournaledSegments>, BucketError> {
         let end = self.journal_end(&keeper);
-        let from = after.clone().unwrap_or_else(|| before_entry(&keeper, 0));
+        let from = after
+            .clone()
+            .unwrap_or_else(|| key_before_entry(&keeper, 0));
         let page = list_entries_after(&*self.remote, &keeper, &from, 1).await?;
         let mut skipped = page.objects;
         skipped.retain(|entry| Some(&entry.key) <= end.as_ref());

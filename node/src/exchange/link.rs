@@ -19,8 +19,8 @@ use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::link_speed::TransferSample;
 use attic_p2p::network::NetworkHandle;
 use attic_p2p::wire::{
-    BaseRegions, CREDIT_WINDOW, ChunkRange, ChunkedNarId, CreditMeter, EncodedFrame, Frame,
-    MANIFEST_LEN_MAX, RequestNumber, RequestPriority, SectionAvailability,
+    CREDIT_WINDOW, ChunkRange, ChunkedNarId, DeltaBaseOffer, EncodedFrame, Frame, MANIFEST_LEN_MAX,
+    PendingCreditCounter, RequestNumber, RequestPriority, SectionAvailability,
 };
 use attic_store::frame::checksum;
 use attic_store::manifest::ManifestEntry;
@@ -49,7 +49,7 @@ pub(crate) enum DataRequest {
         ranges: Vec<ChunkRange>,
         priority: RequestPriority,
         deadline: Duration,
-        base: Option<BaseRegions>,
+        base: Option<DeltaBaseOffer>,
     },
 }
 
@@ -331,7 +331,7 @@ impl RequestLink {
         mut queue: mpsc::Receiver<EncodedFrame>,
     ) -> Result<(), LinkError> {
         send(&mut sender, greeting(self.context.cluster).encode()).await?;
-        let mut meter = CreditMeter::default();
+        let mut meter = PendingCreditCounter::default();
         loop {
             let frame = tokio::select! {
                 Some(frame) = queue.recv() => frame,

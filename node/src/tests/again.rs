@@ -7,7 +7,7 @@ use std::thread;
 
 use attic_p2p::copies::SweepDepth;
 use attic_p2p::ids::{CacheId, RecordId};
-use attic_p2p::record::{Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{PathRemovalRecord, Record, RemovalReason};
 use attic_store::record::PathRow;
 use attic_store::{SecretKey, StorePath, StorePathHash};
 use serde_json::json;
@@ -99,7 +99,7 @@ impl WriterPair {
     async fn remove_first_at_two(&self) {
         let dots = self.first.clone();
         let reason = RemovalReason::Removed;
-        let removal = Record::Remove(RemovalRecord { dots, reason });
+        let removal = Record::Remove(PathRemovalRecord { dots, reason });
         self.two.append(vec![removal]).await;
         for member in [&self.one, &self.two] {
             let removals = || member.cluster().view.sizes().0.removals;

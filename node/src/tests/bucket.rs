@@ -11,7 +11,7 @@ use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::journal::{
     Condemnations, JOURNALS, JournalEntry, PackReference, condemnations_key, parse_entry_key,
 };
-use attic_p2p::record::{Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{PathRemovalRecord, Record, RemovalReason};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use attic_store::bucket::pack::PACKS;
@@ -197,7 +197,7 @@ impl TestKeeper {
     async fn remove(&self, path: &StorePathHash) {
         let dots = self.dots(path);
         let reason = RemovalReason::Removed;
-        let removal = Record::Remove(RemovalRecord { dots, reason });
+        let removal = Record::Remove(PathRemovalRecord { dots, reason });
         self.member.append(vec![removal]).await;
         until("it is removed", || self.dots(path).is_empty()).await;
     }

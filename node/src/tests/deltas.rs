@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
-use attic_p2p::wire::{BaseRegions, ChunkRange, DeltaBaseId, RequestPriority};
+use attic_p2p::wire::{ChunkRange, DeltaBaseId, DeltaBaseOffer, RequestPriority};
 use attic_store::delta::BaseRegion;
 use attic_store::{CollectionOptions, StorePathHash};
 use bytes::Bytes;
@@ -299,7 +299,7 @@ pub(super) async fn first_chunk(
         ranges: vec![ChunkRange { first: 0, count: 1 }],
         priority: RequestPriority::Client,
         deadline: Duration::from_secs(60),
-        base: Some(BaseRegions { name, regions }),
+        base: Some(DeltaBaseOffer { name, regions }),
     };
     let (listener, mut replies) = mpsc::channel(1);
     let _call = member

@@ -53,7 +53,7 @@ pub enum ClaimStage {
 
 /// Another member that is running a build, or has finished it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RemoteBuilder {
+pub struct PeerBuildInfo {
     /// The member.
     pub node: NodeId,
     /// The cache that has the outputs, or will.
@@ -73,7 +73,7 @@ pub struct ClaimTable {
     own: BTreeMap<BuildId, OwnClaim>,
     members: BTreeMap<NodeId, MemberClaims>,
     /// The finished builds of other members. They outlast their reports, as Nix may request one much later.
-    results: BTreeMap<BuildId, RemoteBuilder>,
+    results: BTreeMap<BuildId, PeerBuildInfo>,
     result_order: VecDeque<BuildId>,
 }
 
@@ -252,7 +252,7 @@ impl ClaimTable {
         let Some(cache) = report.cache else { return };
         for BuildClaim { build, millis, .. } in built {
             let time = Duration::from_millis(millis);
-            let builder = RemoteBuilder { node, cache, time };
+            let builder = PeerBuildInfo { node, cache, time };
             if self.results.insert(build, builder).is_none() {
                 self.result_order.push_back(build);
             }
@@ -264,12 +264,12 @@ impl ClaimTable {
     }
 
     /// The member that last said that it has finished this build.
-    pub fn result(&self, build: BuildId) -> Option<RemoteBuilder> {
+    pub fn result(&self, build: BuildId) -> Option<PeerBuildInfo> {
         self.results.get(&build).copied()
     }
 
     /// The members whose claims to a build take precedence over this node's, in the order of their ids.
-    pub fn rivals(&self, build: BuildId, now: UnixMillis) -> impl Iterator<Item = RemoteBuilder> {
+    pub fn rivals(&self, build: BuildId, now: UnixMillis) -> impl Iterator<Item = PeerBuildInfo> {
         let has_proposed = self.own.contains_key(&build);
         self.members.iter().filter_map(move |(node, member)| {
             let claim = member.claims.get(&build)?;
@@ -282,7 +282,7 @@ impl ClaimTable {
     }
 
     /// The builds that other members run.
-    pub fn remote_builds(&self, now: UnixMillis) -> impl Iterator<Item = (BuildId, RemoteBuilder)> {
+    pub fn remote_builds(&self, now: UnixMillis) -> impl Iterator<Item = (BuildId, PeerBuildInfo)> {
         self.members.iter().flat_map(move |(node, member)| {
             let claims = member.claims.values();
             claims.filter_map(move |claim| Some((claim.build, member.builder(*node, claim, now)?)))
@@ -292,9 +292,9 @@ impl ClaimTable {
 
 impl MemberClaims {
     /// Describes this member as the builder of `claim`. `None` once the claim has lapsed.
-    fn builder(&self, node: NodeId, claim: &BuildClaim, now: UnixMillis) -> Option<RemoteBuilder> {
+    fn builder(&self, node: NodeId, claim: &BuildClaim, now: UnixMillis) -> Option<PeerBuildInfo> {
         let age = Some(now.since(self.last_report_at?)).filter(|age| *age < LEASE)?;
-        Some(RemoteBuilder {
+        Some(PeerBuildInfo {
             node,
             cache: self.cache?,
             time: Duration::from_millis(claim.millis) + age,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::builds::claims::{ClaimTable, RemoteBuilder};
+use crate::builds::claims::{ClaimTable, PeerBuildInfo};
 use crate::ids::{BuildId, CacheId, NodeId};
 use crate::time::UnixMillis;
 
@@ -17,9 +17,9 @@ pub enum BuildDecision {
     /// Build it locally, since no other member will deliver it.
     Build,
     /// Wait for this builder, and call [`BuildWaiter::advise`] again later.
-    Wait(RemoteBuilder),
+    Wait(PeerBuildInfo),
     /// Fetch the outputs, for at most this long.
-    Fetch(RemoteBuilder, Duration),
+    Fetch(PeerBuildInfo, Duration),
 }
 
 /// Tracks which remote builds one Nix command is waiting for, and which members have let it down.
@@ -65,7 +65,7 @@ impl BuildWaiter {
         let wait = self.waits.remove(&build);
         let since = wait.map_or(now, |wait| wait.since);
         let time_left = self.limit.saturating_sub(now.since(since));
-        let delivers = |builder: &RemoteBuilder| {
+        let delivers = |builder: &PeerBuildInfo| {
             uses_cache(builder.cache) && !self.failed_to_deliver.contains(&builder.node)
         };
         if let Some(builder) = claims.result(build).filter(delivers) {
@@ -74,7 +74,7 @@ impl BuildWaiter {
             return BuildDecision::Fetch(builder, time_left.max(FETCH_TIME_MIN));
         }
         let is_awaited =
-            |builder: &RemoteBuilder| wait.is_some_and(|wait| wait.builder == builder.node);
+            |builder: &PeerBuildInfo| wait.is_some_and(|wait| wait.builder == builder.node);
         // The member that is already awaited is preferred, so that the wait does not move between builders.
         let rivals = claims.rivals(build, now);
         let rival = rivals

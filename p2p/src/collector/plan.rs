@@ -268,7 +268,7 @@ impl CollectionPlan {
     }
 
     /// The packs worth rewriting, ascending. All records that need them are known to be live, with no better reference.
-    pub fn repack(&self) -> impl Iterator<Item = (PackId, RepackReason)> {
+    pub fn packs_to_repack(&self) -> impl Iterator<Item = (PackId, RepackReason)> {
         let packs = self.packs.iter();
         packs.filter_map(|(listed, state)| match *state {
             PackState::Kept(KeepReason::Live { len_max, mixed }) if !mixed => {

@@ -19,8 +19,8 @@ use crate::journal::{Condemnations, PackReference};
 /// **Memory**: 20 bytes for each reference, 8 for each pack that it names.
 #[derive(Debug, Default)]
 pub struct ReferenceIndex {
-    nodes: NumberedValues<NodeId, u32>,
-    pub(super) packs: NumberedValues<PackId, u32>,
+    nodes: ValueInterner<NodeId, u32>,
+    pub(super) packs: ValueInterner<PackId, u32>,
     rows: Vec<ReferenceRow>,
     needs: Vec<NeededPack>,
 }
@@ -168,19 +168,19 @@ impl ReferenceIndex {
 
 /// Numbers values in the order in which they are first seen, so that rows can store small numbers instead of long ids.
 #[derive(Debug)]
-pub(super) struct NumberedValues<T, N> {
+pub(super) struct ValueInterner<T, N> {
     pub(super) values: Vec<T>,
     numbers: HashMap<T, N>,
 }
 
-impl<T, N> Default for NumberedValues<T, N> {
+impl<T, N> Default for ValueInterner<T, N> {
     fn default() -> Self {
         let (values, numbers) = Default::default();
-        NumberedValues { values, numbers }
+        ValueInterner { values, numbers }
     }
 }
 
-impl<T: Copy + Eq + Hash, N: Copy + TryFrom<usize>> NumberedValues<T, N> {
+impl<T: Copy + Eq + Hash, N: Copy + TryFrom<usize>> ValueInterner<T, N> {
     fn intern(&mut self, value: T) -> Result<N, ReferenceOverflow> {
         if let Some(number) = self.numbers.get(&value) {
             return Ok(*number);

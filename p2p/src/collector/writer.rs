@@ -22,7 +22,7 @@ pub enum DurabilityStateMachine {
     /// List all condemnation keys.
     List(ListCondemnationKeysStep),
     /// Read the condemnations.
-    Read(WriterReadStep),
+    Read(ReadCondemnedPacksStep),
     /// Check that the packs exist.
     CheckPacks(CheckPacksStep),
     /// Finished.
@@ -43,7 +43,7 @@ pub struct ListCondemnationKeysStep {
 
 /// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct WriterReadStep {
+pub struct ReadCondemnedPacksStep {
     references: Vec<PackReference>,
     reader: CondemnationReader,
 }
@@ -97,7 +97,7 @@ impl ListCondemnationKeysStep {
     }
 }
 
-impl WriterReadStep {
+impl ReadCondemnedPacksStep {
     /// The keeper and key of the next object to read.
     pub fn next(&self) -> (&NodeId, &str) {
         self.reader.next()
@@ -112,7 +112,7 @@ impl WriterReadStep {
 
 fn next_step(references: Vec<PackReference>, reader: CondemnationReader) -> DurabilityStateMachine {
     if !reader.is_done() {
-        return DurabilityStateMachine::Read(WriterReadStep { references, reader });
+        return DurabilityStateMachine::Read(ReadCondemnedPacksStep { references, reader });
     }
     let condemned = reader.condemned;
     let unchecked = packs(&references).filter(|pack| !condemned.contains(pack));

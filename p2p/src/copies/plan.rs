@@ -1,6 +1,6 @@
 //! Decides what happens to one path on one node. This pure function is run by both the node and the simulator.
 //!
-//! Gather a [`PathState`], call [`plan`], and execute the [`PathAction`]s. A node does so whenever the path changes in
+//! Gather a [`PathPlanInputs`], call [`plan`], and execute the [`PathAction`]s. A node does so whenever the path changes in
 //! its store or in the directory, and when a *sweep* (a scan of all paths) finds that the two differ. Planning a path
 //! again is harmless, so no rule depends on when that happens.
 //!
@@ -23,7 +23,7 @@ use attic_store::PathInfo;
 
 use crate::copies::shortfall::ShortfallReasons;
 use crate::copies::state::{
-    LogSyncState, PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
+    LogSyncState, PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
     StoredPath,
 };
 use crate::directory::PathStatus;
@@ -66,7 +66,7 @@ pub enum PathAction {
 }
 
 /// Returns the actions for a path. An empty list means that nothing has to change.
-pub fn plan(path: &PathState) -> Vec<PathAction> {
+pub fn plan(path: &PathPlanInputs) -> Vec<PathAction> {
     // Without the cache's configuration its writers are unknown, so every path would look removed.
     if !path.is_cache_known {
         let has_data = path.stored.is_some() || path.has_attachments;
@@ -91,7 +91,7 @@ pub fn plan(path: &PathState) -> Vec<PathAction> {
 
 /// Plans a stored path that differs from the directory. The first matching arm decides.
 fn resolve_mismatch(
-    path: &PathState,
+    path: &PathPlanInputs,
     stored: &StoredPath,
     mismatch: &PathMismatch,
 ) -> Vec<PathAction> {
@@ -136,7 +136,7 @@ fn resolve_mismatch(
 
 /// Plans a path that no log mentions. Either its record was lost, or it has expired and the compaction of a log has
 /// dropped all traces of it. So the retention period decides again, in the form of `is_needed`.
-fn plan_unrecorded(path: &PathState, is_needed: bool) -> Vec<PathAction> {
+fn plan_unrecorded(path: &PathPlanInputs, is_needed: bool) -> Vec<PathAction> {
     if path.sync_state != LogSyncState::CaughtUp {
         vec![PathAction::Wait]
     } else if !is_needed {
@@ -150,7 +150,11 @@ fn plan_unrecorded(path: &PathState, is_needed: bool) -> Vec<PathAction> {
 
 /// Plans a path for which another version, the *rival*, has won. A bound copy is dropped only if the path loses no copy
 /// by that. A rival *is kept* if the bucket or any member has it, even an offline one.
-fn plan_replaced(path: &PathState, replacement: &ReplacedVersion, is_bound: bool) -> PathAction {
+fn plan_replaced(
+    path: &PathPlanInputs,
+    replacement: &ReplacedVersion,
+    is_bound: bool,
+) -> PathAction {
     let ReplacedVersion {
         dot, record, rival, ..
     } = replacement;
@@ -175,7 +179,7 @@ fn plan_replaced(path: &PathState, replacement: &ReplacedVersion, is_bound: bool
 }
 
 /// Plans more copies of each version that has too few (a *shortfall*), and the handover of an unwanted stored one.
-fn plan_copies(path: &PathState) -> Vec<PathAction> {
+fn plan_copies(path: &PathPlanInputs) -> Vec<PathAction> {
     let intact = path.stored.as_ref().filter(|stored| stored.is_intact);
     let mut actions = Vec::new();
     for shortfall in &path.shortfalls {
@@ -213,7 +217,7 @@ pub fn should_request_copies(shortfall: &ShortfallReasons, is_stored: bool) -> b
 
 /// Build logs and realisations are stored on the members that promise their path. A link to debug information
 /// consists only of its record, so every member has it for as long as its path lives.
-fn plan_attachments(path: &PathState) -> Vec<PathAction> {
+fn plan_attachments(path: &PathPlanInputs) -> Vec<PathAction> {
     let mut actions = Vec::new();
     if path.has_attachments && path.is_announced && path.may_write {
         actions.push(PathAction::AnnounceAttachments);

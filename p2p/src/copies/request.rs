@@ -7,7 +7,7 @@ use crate::copies::search::KeepReply;
 use crate::directory::Directory;
 use crate::ids::NodeId;
 use crate::log::LogStore;
-use crate::record::{CopyPolicy, LogFrontier, VersionTag};
+use crate::record::{CopyPolicy, LogPosition, VersionTag};
 
 /// A request to keep one version, evaluated against the directory. `jobs/copies/responder.rs` in the node executes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl CacheMembers {
         log: &impl LogStore,
         copies: &PromisedCopies,
         requester: NodeId,
-        handover: Option<&[LogFrontier]>,
+        handover: Option<&[LogPosition]>,
         stored: Option<VersionTag>,
     ) -> EvaluatedKeepRequest {
         let is_promised = copies.promised_by.contains(&self.me);

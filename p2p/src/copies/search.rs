@@ -83,7 +83,7 @@ impl CacheMembers {
         let push = self.first_push(directory, log, copies);
         let key = push.map_or_else(
             || copies.hash.as_bytes().to_vec(),
-            PlacementPush::placement_key,
+            PusherAndPushTime::placement_key,
         );
         let prefers_near = push.is_some_and(|push| self.is_new_and_near(push));
         let mut order = rank(&key, willing);
@@ -107,13 +107,13 @@ impl CacheMembers {
         directory: &Directory,
         log: &impl LogStore,
         copies: &PromisedCopies,
-    ) -> Option<PlacementPush> {
+    ) -> Option<PusherAndPushTime> {
         let dots = directory.dots_of_version(self.cache, copies.hash, copies.nar);
         let dot = dots.into_iter().min()?;
         let Ok(Some(Record::Path(record))) = directory.record(log, dot) else {
             return None;
         };
-        Some(PlacementPush {
+        Some(PusherAndPushTime {
             by: dot.node,
             at: record.pushed_at(),
         })
@@ -121,7 +121,7 @@ impl CacheMembers {
 
     /// Returns whether the push is recent and from a neighbour, so near members go first. The pusher's neighbours
     /// agree on which members are near. Later repairs may begin at any site, and need the ranking that all sites share.
-    fn is_new_and_near(&self, push: PlacementPush) -> bool {
+    fn is_new_and_near(&self, push: PusherAndPushTime) -> bool {
         self.now.0.abs_diff(push.at.0) < NEW_FOR_SECONDS
             && self.is_connected(push.by)
             && self.tier(push.by) == SourceTier::Lan
@@ -130,12 +130,12 @@ impl CacheMembers {
 
 /// The push that decides on which members a version is placed.
 #[derive(Clone, Copy)]
-struct PlacementPush {
+struct PusherAndPushTime {
     by: NodeId,
     at: UnixTime,
 }
 
-impl PlacementPush {
+impl PusherAndPushTime {
     /// The ranking key consists of the pusher and the day. Paths with the same key go to the same members, so a closure
     /// is spread over few of them.
     fn placement_key(self) -> Vec<u8> {

@@ -18,7 +18,7 @@ use crate::record::{Attachment, CopyPolicy, NarTag, OriginalPush, PathRecord, Re
 
 /// Everything that one node knows about one path. The node's `PathInspector` and the simulator fill it in.
 #[derive(Clone, Debug)]
-pub struct PathState {
+pub struct PathPlanInputs {
     /// Whether the directory has the configuration of its cache.
     pub is_cache_known: bool,
     /// Whether this node may write that cache.
@@ -129,7 +129,7 @@ pub struct ReplacedVersion {
     /// The rival's record.
     pub record: Box<PathRecord>,
     /// The rival's copies.
-    pub rival: RivalAvailability,
+    pub rival: WinningVersionAvailability,
     /// Whether the stored version still has a live record too.
     pub is_announced: bool,
     /// Whether the stored version has a valid signature of the cache.
@@ -158,7 +158,7 @@ pub enum LogSyncState {
 
 /// How available the winning version of a path is, as seen by a node that stores another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RivalAvailability {
+pub struct WinningVersionAvailability {
     /// Whether the bucket or any member has it, even one that is offline.
     pub is_kept: bool,
     /// Whether it can be fetched now.
@@ -267,14 +267,14 @@ impl CacheMembers {
         directory: &Directory,
         hash: StorePathHash,
         nar: NarTag,
-    ) -> RivalAvailability {
+    ) -> WinningVersionAvailability {
         let promisers = self.copies(directory, &hash, nar, &[]).promised_by;
         let copies = promisers.iter().filter(|node| **node != self.me).count()
             + self.count_legacy_holders(directory, nar);
         let others = self.members.keys().filter(|node| **node != self.me).count();
         let is_durable = self.is_durable(directory, hash, nar);
         let is_in_reach = self.is_in_reach(directory, hash, nar);
-        RivalAvailability {
+        WinningVersionAvailability {
             is_kept: copies > 0 || is_durable || is_in_reach,
             is_in_reach,
             has_enough_copies: copies >= self.replicas.min(others).max(1),
@@ -290,7 +290,7 @@ impl CacheMembers {
     }
 
     /// Returns whether `info` equals the path's record. That is the usual case, and saves checking a signature. The
-    /// answer is false if later records may have added signatures or removed the path (`is_annotated`).
+    /// answer is false if later records may have added signatures or removed the path (`has_note_or_tombstone`).
     fn equals_record(
         &self,
         directory: &Directory,
@@ -298,7 +298,7 @@ impl CacheMembers {
         info: &PathInfo,
     ) -> Result<bool, LogError> {
         let hash = *info.path.hash();
-        if directory.is_annotated(self.cache, hash) {
+        if directory.has_note_or_tombstone(self.cache, hash) {
             return Ok(false);
         }
         let dots = directory.dots_of_version(self.cache, hash, NarTag::of(&info.nar_hash));

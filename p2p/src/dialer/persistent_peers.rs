@@ -3,7 +3,7 @@
 
 use crate::ids::NodeId;
 use crate::member_list::{ListedMember, MemberList};
-use crate::record::HubKind;
+use crate::record::RelayHubReason;
 
 /// Members in order of preference. A node connects to the first `count` of them that it can reach.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl CandidateGroup {
     }
 
     fn hubs(list: &MemberList, origin: NodeId, count: usize) -> [Self; 2] {
-        [HubKind::Configured, HubKind::Public]
+        [RelayHubReason::Configured, RelayHubReason::Public]
             .map(|hub| Self::ranked(list, origin, count, |member| member.hub == Some(hub)))
     }
 

@@ -25,7 +25,7 @@ pub(super) struct PeerSelection {
     /// Whether `persistent` has to be chosen again.
     pub(super) is_stale: bool,
     /// The unconnected members that were requested on demand.
-    requests: BTreeMap<NodeId, ConnectionRequest>,
+    requests: BTreeMap<NodeId, OnDemandDialRequest>,
     /// The connected peers, each with the time at which it was last needed.
     peers: BTreeMap<NodeId, Instant>,
     /// The members whose last dial has failed.
@@ -33,7 +33,7 @@ pub(super) struct PeerSelection {
 }
 
 #[derive(Debug)]
-struct ConnectionRequest {
+struct OnDemandDialRequest {
     since: Instant,
     has_tried_hubs: bool,
 }
@@ -162,7 +162,7 @@ impl PeerSelection {
         }
         due.retain(|node| !self.peers.contains_key(node) && !self.requests.contains_key(node));
         for node in &due {
-            let request = ConnectionRequest {
+            let request = OnDemandDialRequest {
                 since: now,
                 has_tried_hubs: false,
             };

@@ -25,7 +25,7 @@ impl Directory {
         let mut attachments = Vec::new();
         for row in self.attachment_rows(number, hash) {
             let dot = self.dot(row.author, row.position);
-            if self.records_count(dot.node, &config.genesis.name)
+            if self.was_ever_writer(dot.node, &config.genesis.name)
                 && let Some(Record::Attachment(attachment)) = self.record(log, dot)?
             {
                 attachments.push(attachment);

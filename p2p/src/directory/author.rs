@@ -11,7 +11,7 @@ use crate::directory::path_parts::PathPartIndex;
 use crate::directory::position::RecordPosition;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::time::UnixTime;
-use crate::record::{MemberContact, MemberPresence, Record, RemovalRecord, kind};
+use crate::record::{MemberContact, MemberPresence, PathRemovalRecord, Record, kind};
 use crate::segment::{Segment, SegmentHead, SegmentId, SegmentKind};
 
 /// The last folded segment of a log.
@@ -187,7 +187,7 @@ pub(crate) struct DerivedState {
 }
 
 /// The private cache that a record was sealed (encrypted) for. `None` for an unsealed record.
-pub(crate) type SealedForCache = Option<CacheId>;
+pub(crate) type EncryptedForCacheId = Option<CacheId>;
 
 /// Counts open and sealed records separately, since not every node can read the sealed ones.
 #[derive(Clone, Debug, Default)]
@@ -195,7 +195,7 @@ pub(crate) struct RecordQuota([u32; 2]);
 
 impl RecordQuota {
     /// Counts a record. `None` if `max` is reached.
-    pub(crate) fn take(&mut self, seal: SealedForCache, max: u32) -> Option<()> {
+    pub(crate) fn take(&mut self, seal: EncryptedForCacheId, max: u32) -> Option<()> {
         let used = &mut self.0[usize::from(seal.is_some())];
         (*used < max).then(|| *used += 1)
     }
@@ -331,7 +331,7 @@ pub(crate) fn log_dependencies(segment: &Segment) -> BTreeMap<NodeId, LogDepende
             continue;
         }
         match raw.decode() {
-            Record::Remove(RemovalRecord { dots, .. }) | Record::Unpin(dots) => {
+            Record::Remove(PathRemovalRecord { dots, .. }) | Record::Unpin(dots) => {
                 for dot in dots {
                     let dependency = needs.entry(dot.node).or_default();
                     dependency.received = dependency.received.max(dot.seq);

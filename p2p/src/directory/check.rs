@@ -10,7 +10,7 @@ use crate::directory::author::{AuthorLog, LogDependency, log_dependencies};
 use crate::directory::rejection::SegmentRejection;
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
-use crate::record::{LogFrontier, Record, RemovalRecord, kind};
+use crate::record::{LogPosition, PathRemovalRecord, Record, kind};
 use crate::segment::{ForkProof, Segment, SegmentEntry, SegmentKind};
 
 impl Directory {
@@ -45,7 +45,7 @@ impl Directory {
     pub(crate) fn may_publish(&self, node: NodeId, record: &Record) -> bool {
         let is_known = |other, seq| other == node || self.has_folded(other, seq);
         match record {
-            Record::Remove(RemovalRecord { dots, .. }) | Record::Unpin(dots) => {
+            Record::Remove(PathRemovalRecord { dots, .. }) | Record::Unpin(dots) => {
                 dots.iter().all(|dot| is_known(dot.node, dot.seq))
             }
             Record::DependsOn(logs) => logs.iter().all(|log| is_known(log.node, log.seq)),
@@ -88,7 +88,7 @@ impl Directory {
             return Ok(());
         }
         for (node, dependency) in log_dependencies(segment) {
-            let waiting = |seq| Err(SegmentRejection::Waiting(LogFrontier { node, seq }));
+            let waiting = |seq| Err(SegmentRejection::Waiting(LogPosition { node, seq }));
             if !self.has_received(node, dependency.received) {
                 return waiting(dependency.received);
             }
@@ -139,7 +139,7 @@ impl Directory {
         let node = segment.head().node;
         segment.entries().any(|SegmentEntry { record, .. }| {
             record.kind == kind::MEMBER
-                && matches!(record.decode(), Record::Member(own) if self.is_certificate(node, &own))
+                && matches!(record.decode(), Record::Member(own) if self.is_valid_certificate(node, &own))
         })
     }
 }

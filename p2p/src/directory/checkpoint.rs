@@ -7,7 +7,7 @@ use std::ops::RangeBounds;
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
-use crate::record::{LogFrontier, Record};
+use crate::record::{LogPosition, Record};
 use crate::segment::{Segment, SegmentEntry};
 use crate::signed::Signed;
 
@@ -136,8 +136,8 @@ impl LiveRecords {
             }
         }
         let certificates = needed.into_iter().cloned().map(Record::Member);
-        let frontier = |(&node, &seq): (&NodeId, &u64)| LogFrontier { node, seq };
-        let logs: Vec<LogFrontier> = self.dependencies.iter().map(frontier).collect();
+        let frontier = |(&node, &seq): (&NodeId, &u64)| LogPosition { node, seq };
+        let logs: Vec<LogPosition> = self.dependencies.iter().map(frontier).collect();
         let batches = logs.chunks(LOGS_PER_RECORD);
         let dependencies = batches.map(|batch| Record::DependsOn(batch.to_vec()));
         certificates.chain(dependencies).collect()

@@ -12,7 +12,7 @@ use attic_store::StorePathHash;
 use crate::directory::Directory;
 use crate::directory::position::RecordPosition;
 use crate::directory::removals::unix_seconds;
-use crate::directory::repeats::RecordsToRepeat;
+use crate::directory::repeats::CiRecordsToCopy;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::Role;
@@ -21,8 +21,8 @@ use crate::membership::gate::RENEWAL_GRACE;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::record::{
-    Attachment, MemberAbilities, OriginalPush, PathReads, PathRecord, Record, RemovalReason,
-    RemovalRecord, TombstoneRecord,
+    Attachment, MemberAbilities, OriginalPush, PathReads, PathRecord, PathRemovalRecord, Record,
+    RemovalReason, TombstoneRecord,
 };
 
 impl Directory {
@@ -85,7 +85,7 @@ impl Directory {
         log: &L,
         heir: NodeId,
         job: NodeId,
-        repeats: &mut RecordsToRepeat,
+        repeats: &mut CiRecordsToCopy,
     ) -> Result<bool, LogError> {
         let may_write_all = self
             .member(heir)
@@ -100,7 +100,7 @@ impl Directory {
         let (Some(heir), Some(number)) = (self.nodes.number(&heir), self.nodes.number(&job)) else {
             return Ok(false);
         };
-        let mut review = JobLogReview {
+        let mut review = JobLogDropCheck {
             directory: self,
             log,
             heir,
@@ -139,7 +139,7 @@ impl Directory {
         };
         let mut pushed_at = repeat.pushed_at();
         for dot in self.live_dots(cache, hash) {
-            if !self.records_count(dot.node, &config.genesis.name) {
+            if !self.was_ever_writer(dot.node, &config.genesis.name) {
                 continue;
             }
             let Some(Record::Path(other)) = self.record(log, dot)? else {
@@ -164,15 +164,15 @@ impl Directory {
 
 /// Reviews the log of one CI job. Each method that takes a record, or its contents, returns whether the record may be
 /// dropped. If not, it adds the record to `repeats`, provided that it can be repeated. The `u32`s are node numbers.
-struct JobLogReview<'a, L> {
+struct JobLogDropCheck<'a, L> {
     directory: &'a Directory,
     log: &'a L,
     heir: u32,
     job: u32,
-    repeats: &'a mut RecordsToRepeat,
+    repeats: &'a mut CiRecordsToCopy,
 }
 
-impl<L: LogStore> JobLogReview<'_, L> {
+impl<L: LogStore> JobLogDropCheck<'_, L> {
     fn may_drop(&mut self, position: RecordPosition, record: Record) -> Result<bool, LogError> {
         let directory = self.directory;
         if let Some(cache) = written_cache(&record) {
@@ -187,7 +187,7 @@ impl<L: LogStore> JobLogReview<'_, L> {
             Record::Attachment(attachment) => self.may_drop_attachment(position, attachment)?,
             Record::Touch(touch) => self.may_drop_touch(touch),
             Record::Tombstones(tombstones) => self.may_drop_tombstones(tombstones),
-            Record::Remove(RemovalRecord { dots, reason }) => {
+            Record::Remove(PathRemovalRecord { dots, reason }) => {
                 self.may_drop_removals(dots, reason)?
             }
             Record::Unpin(dots) => self.may_drop_removals(dots, RemovalReason::Removed)?,
@@ -231,7 +231,7 @@ impl<L: LogStore> JobLogReview<'_, L> {
         let directory = self.directory;
         let name = &directory.cache(cache)?.genesis.name;
         let job = directory.nodes.name(self.job);
-        Some(directory.live_cache(cache).is_some() && directory.records_count(job, name))
+        Some(directory.live_cache(cache).is_some() && directory.was_ever_writer(job, name))
     }
 
     /// A path record may go if it is superseded or removed, or if the heir has one that says at least as much.
@@ -302,7 +302,7 @@ impl<L: LogStore> JobLogReview<'_, L> {
 
     /// A *touch* reports reads, which delay the expiry of paths. Only the latest read of each path is repeated.
     fn may_drop_touch(&mut self, mut touch: PathReads) -> bool {
-        self.directory.retain_last_touches(self.heir, &mut touch);
+        self.directory.retain_touches_to_copy(self.heir, &mut touch);
         if touch.paths.is_empty() {
             return true;
         }
@@ -365,10 +365,12 @@ impl<L: LogStore> JobLogReview<'_, L> {
         if missing.is_empty() {
             return Ok(true);
         }
-        self.repeats.removals.push(Record::Remove(RemovalRecord {
-            dots: missing,
-            reason,
-        }));
+        self.repeats
+            .removals
+            .push(Record::Remove(PathRemovalRecord {
+                dots: missing,
+                reason,
+            }));
         Ok(false)
     }
 }

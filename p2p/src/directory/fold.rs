@@ -13,11 +13,11 @@ use std::sync::Arc;
 
 use attic_store::StorePathHash;
 
-use crate::directory::author::{AuthorLog, DerivedState, SealedForCache, SegmentFoldAction};
+use crate::directory::author::{AuthorLog, DerivedState, EncryptedForCacheId, SegmentFoldAction};
 use crate::directory::changes::{DirectoryEvent, FoldResult};
 use crate::directory::position::RecordPosition;
 use crate::directory::{
-    Directory, DurableRow, PathRow, RecordUnsealer, RemovalRow, SegmentRejection, reversed,
+    Directory, PathRow, RecordUnsealer, RemovalRow, SegmentRejection, StoredInBucketRow, reversed,
 };
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
@@ -310,7 +310,7 @@ impl Directory {
         &mut self,
         author: u32,
         position: RecordPosition,
-        seal: SealedForCache,
+        seal: EncryptedForCacheId,
         record: Record,
     ) -> Option<()> {
         match record {
@@ -472,7 +472,7 @@ impl Directory {
     fn fold_holders(
         &mut self,
         author: u32,
-        seal: SealedForCache,
+        seal: EncryptedForCacheId,
         tags: Vec<NarTag>,
         is_stored: bool,
     ) {
@@ -539,7 +539,7 @@ impl Directory {
             }
             match (RecordPosition::of(dot), self.nodes.intern(dot.node)) {
                 (Some(position), Some(author)) => {
-                    _ = self.durable.insert(DurableRow {
+                    _ = self.durable.insert(StoredInBucketRow {
                         author,
                         position,
                         by,
@@ -555,7 +555,7 @@ impl Directory {
     /// Indexes the author's own certificate, the newest first. Publishing one also undoes an earlier `Left` record.
     fn fold_member(&mut self, author: u32, signed: Signed<Certificate>) -> Option<()> {
         let node = self.nodes.name(author);
-        if !self.is_certificate(node, &signed) {
+        if !self.is_valid_certificate(node, &signed) {
             return None;
         }
         self.set_left(author, None)?;
@@ -606,7 +606,7 @@ impl Directory {
     }
 
     /// Counts an in-memory record against its author's quota. `None` if the quota is used up.
-    fn charge_quota(&mut self, author: u32, seal: SealedForCache) -> Option<()> {
+    fn charge_quota(&mut self, author: u32, seal: EncryptedForCacheId) -> Option<()> {
         self.derived(author)?.statements.take(seal, STATEMENTS_MAX)
     }
 
@@ -753,7 +753,7 @@ impl Directory {
 pub(super) struct DecodedRecord {
     /// `None` if it is of a newer version, damaged, undecrypted, or not valid inside its seal.
     pub(super) record: Option<Record>,
-    pub(super) seal: SealedForCache,
+    pub(super) seal: EncryptedForCacheId,
     /// Whether the key of the seal is missing.
     is_undecrypted: bool,
 }

@@ -14,7 +14,7 @@ use crate::signed::Signed;
 #[derive(Default)]
 pub(super) struct ForgottenJobs {
     /// The lists, in the order in which they were applied to the directory.
-    lists: Vec<EndedJobsEntry>,
+    lists: Vec<EndedJobsList>,
     /// Each node with the index of its list.
     nodes: SortedSet<(NodeId, u32)>,
     /// The nodes of lists that have been received, but not applied yet. Other logs already stop waiting for theirs.
@@ -23,7 +23,7 @@ pub(super) struct ForgottenJobs {
     pub(super) to_drop: Vec<NodeId>,
 }
 
-pub(super) struct EndedJobsEntry {
+pub(super) struct EndedJobsList {
     signed: Signed<EndedJobs>,
     /// The list's position in the log of each author that carries it.
     pub(super) carriers: BTreeMap<u32, RecordPosition>,
@@ -46,11 +46,11 @@ impl ForgottenJobs {
             self.to_drop.push(*node);
         }
         let carriers = carrier.into_iter().collect();
-        self.lists.push(EndedJobsEntry { signed, carriers });
+        self.lists.push(EndedJobsList { signed, carriers });
     }
 
     /// The list that names `node` and all later ones, which a peer that missed it needs too. Empty if none names it.
-    pub(super) fn lists_from(&self, node: NodeId) -> &[EndedJobsEntry] {
+    pub(super) fn lists_from(&self, node: NodeId) -> &[EndedJobsList] {
         match self.nodes.range_from(&(node, 0)).next() {
             Some((found, index)) if *found == node => &self.lists[*index as usize..],
             Some(_) | None => &[],

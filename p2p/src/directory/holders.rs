@@ -96,7 +96,7 @@ impl HolderIndex {
 /// Interned, reference-counted sets.
 #[derive(Clone, Debug, Default)]
 struct HolderSets {
-    sets: Vec<HolderSet>,
+    sets: Vec<HolderSetSpan>,
     /// The [encoded](encode) members of all sets, end to end; freed ones leave holes.
     arena: Vec<u8>,
     holes: usize,
@@ -106,7 +106,7 @@ struct HolderSets {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct HolderSet {
+struct HolderSetSpan {
     start: u32,
     len: u32,
     /// 0 when the id is free.
@@ -133,7 +133,7 @@ impl HolderSets {
 
     fn add(&mut self, members: &[u8], hash: u32) -> u32 {
         reserve_slowly(&mut self.arena, members.len());
-        let set = HolderSet {
+        let set = HolderSetSpan {
             // Memory runs out long before the arena has 4 GiB.
             start: self.arena.len() as u32,
             len: members.len() as u32,

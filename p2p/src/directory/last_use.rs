@@ -6,7 +6,7 @@
 
 use attic_store::{CacheName, StorePathHash};
 
-use crate::directory::author::SealedForCache;
+use crate::directory::author::EncryptedForCacheId;
 use crate::directory::position::RecordPosition;
 use crate::directory::views::PathRetentionInfo;
 use crate::directory::{Directory, LastReadRow, RemovalRow};
@@ -85,7 +85,7 @@ impl Directory {
     pub(super) fn fold_touch(
         &mut self,
         author: u32,
-        seal: SealedForCache,
+        seal: EncryptedForCacheId,
         touch: &PathReads,
     ) -> Option<()> {
         let cache = self.intern_cache(author, touch.cache)?;
@@ -139,7 +139,7 @@ impl Directory {
 
     /// Before the log of an ended CI job is dropped, the administrator `heir` copies its touches into its own log. This
     /// keeps the paths of `touch` that need copying: nobody has read them later, and `heir` has not copied them yet.
-    pub(super) fn retain_last_touches(&self, heir: u32, touch: &mut PathReads) {
+    pub(super) fn retain_touches_to_copy(&self, heir: u32, touch: &mut PathReads) {
         let Some((cache, _)) = self.live_cache(touch.cache) else {
             touch.paths.clear();
             return;
@@ -169,7 +169,7 @@ impl Directory {
     ) -> impl Iterator<Item = &RemovalRow> {
         self.all_removals((author, position))
             .filter(move |removal| {
-                removal.by == author || self.records_count(self.nodes.name(removal.by), name)
+                removal.by == author || self.was_ever_writer(self.nodes.name(removal.by), name)
             })
     }
 

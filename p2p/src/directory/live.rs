@@ -16,7 +16,7 @@ use crate::directory::trust::is_unmerged;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::raw_record::RawRecord;
-use crate::record::{NarTag, PromiseRecord, Record, RemovalRecord};
+use crate::record::{NarTag, PathRemovalRecord, PromiseRecord, Record};
 
 /// One pass over the log of the node with the number `author`, which collects its result in `live`.
 struct LiveRecordScan<'a> {
@@ -186,7 +186,7 @@ impl LiveRecordScan<'_> {
                 }
                 return Ok(None);
             }
-            Record::Remove(RemovalRecord { dots, .. }) | Record::Unpin(dots) => {
+            Record::Remove(PathRemovalRecord { dots, .. }) | Record::Unpin(dots) => {
                 *dots = self.needed_removals(dots)?;
                 dots.len()
             }

@@ -61,8 +61,9 @@ impl Directory {
 
     /// Whether the node with the number `author` has ever had the right to write `cache`.
     fn is_by_writer(&self, cache: CacheId, author: u32) -> bool {
-        self.cache(cache)
-            .is_some_and(|config| self.records_count(self.nodes.name(author), &config.genesis.name))
+        self.cache(cache).is_some_and(|config| {
+            self.was_ever_writer(self.nodes.name(author), &config.genesis.name)
+        })
     }
 
     /// Whether `scopes` may cover an [undecrypted](Self::undecrypted_caches) cache, whose name is unknown here.

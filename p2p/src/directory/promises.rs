@@ -12,7 +12,7 @@ use crate::directory::Directory;
 use crate::directory::changes::DirectoryEvent;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::record::{
-    LogFrontier, MemberAbilities, MemberContact, MemberPresence, NarTag, PromiseRecord, VersionTag,
+    LogPosition, MemberAbilities, MemberContact, MemberPresence, NarTag, PromiseRecord, VersionTag,
 };
 
 impl Directory {
@@ -86,7 +86,7 @@ impl Directory {
 
     /// The log positions that cover the live records and tombstones of these paths. A member sends them when it
     /// requests that another take over its promise: see [`may_take_over`](Self::may_take_over).
-    pub fn frontiers(&self, cache: CacheId, hashes: &[StorePathHash]) -> Vec<LogFrontier> {
+    pub fn frontiers(&self, cache: CacheId, hashes: &[StorePathHash]) -> Vec<LogPosition> {
         let mut ends = BTreeMap::new();
         for dot in hashes.iter().flat_map(|hash| self.live_dots(cache, *hash)) {
             let end = ends.entry(dot.node).or_insert(0);
@@ -100,7 +100,7 @@ impl Directory {
             ends.insert(node, self.seq(node));
         }
         ends.into_iter()
-            .map(|(node, seq)| LogFrontier { node, seq })
+            .map(|(node, seq)| LogPosition { node, seq })
             .collect()
     }
 
@@ -111,7 +111,7 @@ impl Directory {
         &self,
         (cache, hash): (CacheId, StorePathHash),
         nar: NarTag,
-        frontiers: &[LogFrontier],
+        frontiers: &[LogPosition],
     ) -> bool {
         self.versions(cache, hash).contains(&nar)
             && frontiers

@@ -7,7 +7,7 @@ use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::{NarHash, StorePathHash};
 
 use crate::directory::Directory;
-use crate::directory::views::PushInvolvement;
+use crate::directory::views::PushResponsibility;
 use crate::ids::{CacheId, NodeId};
 use crate::log::{LogError, LogStore};
 use crate::record::{PathRecord, Record};
@@ -36,9 +36,9 @@ impl Directory {
         log: &L,
         (cache, hash): (CacheId, StorePathHash),
         member: NodeId,
-    ) -> Result<(PushInvolvement, u64), LogError> {
+    ) -> Result<(PushResponsibility, u64), LogError> {
         let records = self.authored_records(log, cache, hash)?;
-        let mut greatest = (PushInvolvement::None, 0);
+        let mut greatest = (PushResponsibility::None, 0);
         for (_, version) in &records {
             let of_version: Vec<_> = records
                 .iter()
@@ -76,7 +76,7 @@ impl Directory {
             return Ok(records);
         };
         for dot in self.live_dots(cache, hash) {
-            if self.records_count(dot.node, &config.genesis.name)
+            if self.was_ever_writer(dot.node, &config.genesis.name)
                 && let Some(Record::Path(record)) = self.record(log, dot)?
                 && self.stale_reason(log, dot, &record)?.is_none()
             {
@@ -88,7 +88,7 @@ impl Directory {
 }
 
 /// Computes the involvement of `member` from the `records` of one path version, each with its author.
-fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushInvolvement, u64) {
+fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushResponsibility, u64) {
     let id = member.as_bytes();
     let mut stated: Vec<PathPusher> = Vec::new();
     let mut latest = 0;
@@ -103,11 +103,11 @@ fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushInvolv
     let has_pushed = stated.iter().any(|pusher| pusher.node == *id);
     let has_other = stated.iter().any(is_independent_of(id));
     let involvement = match (has_pushed, has_other) {
-        (true, true) => PushInvolvement::Shared,
-        (false, true) => PushInvolvement::None,
-        (true, false) if stated.iter().all(|pusher| pusher.node == *id) => PushInvolvement::Sole,
-        (_, false) if stated.is_empty() => PushInvolvement::Unknown,
-        (_, false) => PushInvolvement::Unconfirmed,
+        (true, true) => PushResponsibility::Shared,
+        (false, true) => PushResponsibility::None,
+        (true, false) if stated.iter().all(|pusher| pusher.node == *id) => PushResponsibility::Sole,
+        (_, false) if stated.is_empty() => PushResponsibility::Unknown,
+        (_, false) => PushResponsibility::Unconfirmed,
     };
     (involvement, latest)
 }

@@ -21,7 +21,7 @@ use crate::signed::Signed;
 
 impl Directory {
     /// The name of the cache, live or destroyed, from which `key` was removed.
-    pub fn cache_that_dropped(&self, key: &PublicKey) -> Option<&CacheName> {
+    pub fn cache_that_dropped_key(&self, key: &PublicKey) -> Option<&CacheName> {
         let mut configs = self.caches.subjects().filter_map(|id| self.cache(*id));
         let config = configs.find(|config| config.has_dropped_key(key))?;
         Some(&config.genesis.name)
@@ -268,7 +268,7 @@ impl Directory {
         let mut views = Vec::new();
         for (&(author, position), pin) in keys.filter_map(|key| self.pins.get_key_value(&key)) {
             let dot = self.dot(author, position);
-            if self.records_count(dot.node, name) && !self.is_removed(author, position, name) {
+            if self.was_ever_writer(dot.node, name) && !self.is_removed(author, position, name) {
                 views.push(PinView { dot, pin });
             }
         }
@@ -444,7 +444,7 @@ impl Directory {
 
     /// Whether the row has an authorised author and no authorised removal.
     pub(super) fn is_published(&self, row: &PathRow, name: &CacheName) -> bool {
-        self.records_count(self.nodes.name(row.author), name)
+        self.was_ever_writer(self.nodes.name(row.author), name)
             && !self.is_removed(row.author, row.position, name)
     }
 

@@ -4,7 +4,7 @@
 use thiserror::Error;
 
 use crate::log::LogError;
-use crate::record::LogFrontier;
+use crate::record::LogPosition;
 use crate::segment::{ForkProof, SegmentError};
 
 /// Why a segment is not folded.
@@ -21,7 +21,7 @@ pub enum SegmentRejection {
     },
     /// The segment depends on a part of another log that is not received or folded yet.
     #[error("waiting for segment {} of {}", .0.seq, .0.node)]
-    Waiting(LogFrontier),
+    Waiting(LogPosition),
     /// The author *forked* its log by signing two conflicting segments, and is excluded once this proof is folded.
     #[error("author wrote two logs")]
     Fork(Box<ForkProof>),

@@ -2,7 +2,7 @@
 //! not be undone by a member that missed it. A *dot* is a record's id, a *row* is its index entry, and a path *version*
 //! is a path with one particular NAR. A record is *live*, or *published*, until a removal names it.
 //!
-//! A removal on request is two records. The [`RemovalRecord`](crate::record::RemovalRecord) names the path's records,
+//! A removal on request is two records. The [`PathRemovalRecord`](crate::record::PathRemovalRecord) names the path's records,
 //! so a concurrent push survives it, and a checkpoint (log compaction) drops it with them. The *tombstone* names the
 //! path and a time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
 //!
@@ -508,7 +508,7 @@ impl Directory {
         };
         for row in self.path_rows(number, hash) {
             let dot = self.dot(row.author, row.position);
-            if self.records_count(dot.node, &config.genesis.name)
+            if self.was_ever_writer(dot.node, &config.genesis.name)
                 && let Some(Record::Path(path)) = self.record(log, dot)?
             {
                 records.push(path);
@@ -533,7 +533,7 @@ impl Directory {
         all.filter(move |tombstone| {
             let by = self.nodes.name(tombstone.by);
             self.cache(cache)
-                .is_some_and(|config| self.records_count(by, &config.genesis.name))
+                .is_some_and(|config| self.was_ever_writer(by, &config.genesis.name))
         })
     }
 

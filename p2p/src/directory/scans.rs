@@ -25,7 +25,8 @@ impl Directory {
         let name = &config.genesis.name;
         let mut dots = Vec::new();
         for (&by, author) in &self.authors {
-            if author.derived.path_records == 0 || !self.records_count(self.nodes.name(by), name) {
+            if author.derived.path_records == 0 || !self.was_ever_writer(self.nodes.name(by), name)
+            {
                 continue;
             }
             // A long path is split into parts and a *head* record. `referrers` omits it, so each head is a candidate.
@@ -55,7 +56,7 @@ impl Directory {
         };
         let name = &config.genesis.name;
         for (&by, author) in &self.authors {
-            if !self.records_count(self.nodes.name(by), name) {
+            if !self.was_ever_writer(self.nodes.name(by), name) {
                 continue;
             }
             // Reads a candidate from the log. `None` if it is of another cache, removed, superseded or `ignored`.

@@ -10,7 +10,7 @@ use crate::directory::{AddedSignaturesRow, Directory};
 use crate::ids::CacheId;
 use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, PathRecord, Record, SignatureNotes};
+use crate::record::{AddedSignatures, CacheConfig, PathRecord, Record};
 
 impl Directory {
     /// Adds the valid signatures from a path's notes, and removes the signatures of retired keys.
@@ -26,7 +26,7 @@ impl Directory {
         let hash = *path.info.path.hash();
         // Only the notes of the cache's writers count. `author` is a node's short number.
         let counts =
-            |author: u32| self.records_count(self.nodes.name(author), &config.genesis.name);
+            |author: u32| self.was_ever_writer(self.nodes.name(author), &config.genesis.name);
         let fingerprint = path.info.fingerprint(&config.store_dir);
         let is_valid = |signature: &Signature| {
             config.public_keys.iter().any(|key| {
@@ -60,7 +60,7 @@ impl Directory {
     }
 
     /// Whether a note or a tombstone (the trace of a removal) may make a path differ from what its record says.
-    pub fn is_annotated(&self, cache: CacheId, hash: StorePathHash) -> bool {
+    pub fn has_note_or_tombstone(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let number = self.cache_numbers.number(&cache);
         number.is_some_and(|number| self.note_rows(number, hash).next().is_some())
             || self.removed_since(cache, hash, UnixTime(0)).is_some()
@@ -71,7 +71,7 @@ impl Directory {
         &mut self,
         author: u32,
         position: RecordPosition,
-        notes: SignatureNotes,
+        notes: AddedSignatures,
     ) -> Option<()> {
         let cache = self.intern_cache(author, notes.cache)?;
         for name in notes.ended_keys {
@@ -107,7 +107,7 @@ impl Directory {
         &self,
         author: u32,
         position: RecordPosition,
-        notes: &mut SignatureNotes,
+        notes: &mut AddedSignatures,
     ) -> bool {
         let id = notes.cache;
         if let Some(cache) = self.cache_numbers.number(&id)

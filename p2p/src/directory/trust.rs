@@ -19,7 +19,7 @@ use crate::membership::revocation::{Revocation, RevokeTarget};
 use crate::membership::rights::MemberRights;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, PathRecord, RequiredKeys, TenantMark};
+use crate::record::{CacheConfig, PathRecord, RequiredSigners, TenantOwnershipFlag};
 use crate::signed::Signed;
 
 impl Directory {
@@ -79,7 +79,7 @@ impl Directory {
 
     /// Whether the records of `node` count in the cache called `name`. They do if it ever had the
     /// right to write it, whatever [it may do now](Self::scopes).
-    pub fn records_count(&self, node: NodeId, name: &CacheName) -> bool {
+    pub fn was_ever_writer(&self, node: NodeId, name: &CacheName) -> bool {
         self.certificates(node)
             .any(|signed| signed.value().scopes.may_write(name))
     }
@@ -151,7 +151,11 @@ impl Directory {
     }
 
     /// Whether `signed` is a certificate for `author` that chains to the cluster key.
-    pub(crate) fn is_certificate(&self, author: NodeId, signed: &Signed<Certificate>) -> bool {
+    pub(crate) fn is_valid_certificate(
+        &self,
+        author: NodeId,
+        signed: &Signed<Certificate>,
+    ) -> bool {
         let certificate = signed.verify_chain(&self.genesis);
         certificate.is_ok_and(|certificate| certificate.node == author)
     }
@@ -207,14 +211,14 @@ impl Directory {
 
     /// The keys of which one must have signed a path before the cache takes it. An older program leaves them out when
     /// it changes the cache, so they may be in an earlier configuration.
-    pub fn required_keys(&self, cache: CacheId) -> Option<&RequiredKeys> {
+    pub fn required_keys(&self, cache: CacheId) -> Option<&RequiredSigners> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().required.as_ref())
             .max_by_key(|required| required.rank())
     }
 
     /// Whether a cache belongs to a tenant (a user outside the team). This too may be in an earlier configuration.
-    pub fn tenant_mark(&self, cache: CacheId) -> Option<TenantMark> {
+    pub fn tenant_mark(&self, cache: CacheId) -> Option<TenantOwnershipFlag> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().tenant)
             .max()

@@ -9,7 +9,7 @@ use crate::record::{CacheConfig, PathRecord, Pin, RemovalReason};
 
 /// How far one member is responsible for having pushed a path, from the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PushInvolvement {
+pub enum PushResponsibility {
     /// Only other members have pushed the path.
     None,
     /// The member has pushed it, and another has pushed the same NAR.

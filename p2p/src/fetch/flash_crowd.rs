@@ -17,7 +17,7 @@ impl FetchScheduler {
     pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
         self.rendezvous.rank_max = None;
         self.rendezvous.has_own_section = false;
-        if !self.sources.is_crowded() {
+        if !self.sources.should_divide_work() {
             return;
         }
         if self.rendezvous.sources_version != self.sources.version {

@@ -14,7 +14,7 @@ use crate::wire::DELTA_MAX;
 pub const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
-pub(super) struct IntentTable {
+pub(super) struct SectionIntentTable {
     own: BTreeSet<u32>,
     renew_at: Duration,
     neighbours: BTreeMap<NodeId, NeighbourIntent>,
@@ -28,7 +28,7 @@ struct NeighbourIntent {
     undelivered_since: Option<Duration>,
 }
 
-impl IntentTable {
+impl SectionIntentTable {
     pub(super) fn add_own(&mut self, section: u32) {
         if self.own.insert(section) {
             self.renew_at = Duration::ZERO;

@@ -232,7 +232,7 @@ impl SourceTable {
 
     /// Whether the fetching nodes should divide the work: they are at least as many as the complete
     /// sources, or share a line to them.
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(super) fn should_divide_work(&self) -> bool {
         (1..=self.crowd().count()).contains(&self.complete_sources().count()) || self.shares_line()
     }
 

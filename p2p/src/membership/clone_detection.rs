@@ -20,18 +20,18 @@ use crate::signed::{Signed, Statement};
 use crate::transport::gate::GATE_MESSAGE_LEN_MAX;
 
 /// Tracks the other starts of this node, and keeps the start notes of its peers.
-pub struct StartTracker {
+pub struct CloneDetector {
     identity: Identity,
     start_id: u64,
     notes_signed: u64,
     /// This node's other starts with the number of their latest note, oldest first.
     other_starts: VecDeque<(u64, u64)>,
     /// The latest note of each peer's latest starts, oldest first.
-    peer_notes: BTreeMap<NodeId, VecDeque<Signed<StartNote>>>,
+    peer_notes: BTreeMap<NodeId, VecDeque<Signed<ProcessStartNote>>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct StartNote {
+struct ProcessStartNote {
     start: u64,
     /// Counts the notes of this start, so that an old one proves nothing a second time.
     number: u64,
@@ -39,19 +39,19 @@ struct StartNote {
     others: Vec<u64>,
 }
 
-impl Statement for StartNote {
+impl Statement for ProcessStartNote {
     const DOMAIN: &'static str = "attic-node start note 1";
     const LEN_MAX: usize = 256;
 }
 
 #[derive(Serialize, Deserialize)]
-struct HandshakeNotes {
-    of_sender: Signed<StartNote>,
+struct HandshakeStartNotes {
+    of_sender: Signed<ProcessStartNote>,
     #[serde(deserialize_with = "bounded::list::<_, _, NOTES_MAX>")]
-    of_receiver: Vec<Signed<StartNote>>,
+    of_receiver: Vec<Signed<ProcessStartNote>>,
 }
 
-impl StartTracker {
+impl CloneDetector {
     /// Creates the detector for one start of the node. `start_id` must be random.
     pub fn new(identity: Identity, start_id: u64) -> Self {
         Self {
@@ -66,13 +66,13 @@ impl StartTracker {
     /// Appends the notes for `remote` to an admission message, if they fit.
     pub fn append(&mut self, remote: NodeId, message: &mut Vec<u8>) {
         self.notes_signed += 1;
-        let note = StartNote {
+        let note = ProcessStartNote {
             start: self.start_id,
             number: self.notes_signed,
             others: self.other_starts.iter().map(|(start, _)| *start).collect(),
         };
         let kept = self.peer_notes.get(&remote).into_iter().flatten();
-        let notes = HandshakeNotes {
+        let notes = HandshakeStartNotes {
             of_sender: Signed::new(note, &self.identity),
             of_receiver: kept.cloned().collect(),
         };
@@ -108,7 +108,7 @@ impl StartTracker {
         is_proven
     }
 
-    fn store_peer_note(&mut self, node: NodeId, note: Signed<StartNote>) {
+    fn store_peer_note(&mut self, node: NodeId, note: Signed<ProcessStartNote>) {
         if self.peer_notes.len() >= PEERS_MAX && !self.peer_notes.contains_key(&node) {
             self.peer_notes.pop_first();
         }
@@ -121,7 +121,7 @@ impl StartTracker {
     }
 
     /// Returns whether the note is of another start, and newer than those known of it.
-    fn record_own_note(&mut self, note: &StartNote) -> bool {
+    fn record_own_note(&mut self, note: &ProcessStartNote) -> bool {
         let is_as_new =
             |&(start, number): &(u64, u64)| start == note.start && number >= note.number;
         if note.start == self.start_id || self.other_starts.iter().any(is_as_new) {
@@ -136,7 +136,7 @@ impl StartTracker {
     }
 }
 
-fn parse_notes(message: &[u8]) -> Option<HandshakeNotes> {
+fn parse_notes(message: &[u8]) -> Option<HandshakeStartNotes> {
     let (rest, len) = message.strip_suffix(MARK)?.split_last_chunk()?;
     let start = rest.len().checked_sub(u16::from_be_bytes(*len).into())?;
     postcard::from_bytes(&rest[start..]).ok()
@@ -152,12 +152,12 @@ const PEERS_MAX: usize = 1024;
 mod tests {
     use super::*;
 
-    fn start(node: u8, start: u64) -> StartTracker {
-        StartTracker::new(Identity::from_seed([node; 32]), start)
+    fn start(node: u8, start: u64) -> CloneDetector {
+        CloneDetector::new(Identity::from_seed([node; 32]), start)
     }
 
     /// Returns whether the dialer has got proof of a clone.
-    fn handshake(dialer: &mut StartTracker, listener: &mut StartTracker) -> bool {
+    fn handshake(dialer: &mut CloneDetector, listener: &mut CloneDetector) -> bool {
         let mut hello = b"hello".to_vec();
         dialer.append(listener.identity.node_id(), &mut hello);
         listener.receive(dialer.identity.node_id(), &hello);
@@ -199,7 +199,7 @@ mod tests {
     fn a_member_cannot_forge_a_proof() {
         let mut node = start(1, 1);
         let mut liar = start(2, 2);
-        let note = StartNote {
+        let note = ProcessStartNote {
             start: 9,
             number: 1,
             others: vec![1],

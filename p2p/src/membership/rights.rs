@@ -111,7 +111,7 @@ impl Signed<MemberRights> {
 
 /// What a node has to do so that it has the cluster key exactly if it is an administrator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyCustodyAction {
+pub enum ClusterKeyAction {
     /// Request the key from the connected members.
     Fetch,
     /// Become an administrator: this node founded the cluster, or all administrators removed each other.
@@ -120,7 +120,7 @@ pub enum KeyCustodyAction {
     Release,
 }
 
-impl KeyCustodyAction {
+impl ClusterKeyAction {
     /// `None` if nothing is to do: the node has the key if and only if its `own` rights say so.
     pub fn of(has_key: bool, own: Option<&MemberRights>, has_other_admin: bool) -> Option<Self> {
         match (has_key, own.map(|own| own.admin)) {

@@ -25,7 +25,7 @@ use crate::network::behaviour::Behaviour;
 use crate::network::command::NetworkCommand;
 use crate::network::error::NetworkStartError;
 use crate::network::swarm::listening::listen;
-use crate::network::swarm::state::NetworkState;
+use crate::network::swarm::state::PersistentNetworkState;
 use crate::network::swarm::{SwarmExit, SwarmTask};
 use crate::transport::circuits::RelayTransport;
 use crate::transport::gate::AdmissionGate;
@@ -53,7 +53,7 @@ const NEGOTIATING_MAX: usize = 64;
 pub(crate) struct SwarmSupervisor {
     pub(crate) gate: Arc<dyn AdmissionGate>,
     pub(crate) identity: Identity,
-    pub(crate) state: NetworkState,
+    pub(crate) state: PersistentNetworkState,
     pub(crate) commands: mpsc::Receiver<NetworkCommand>,
 }
 

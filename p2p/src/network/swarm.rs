@@ -32,7 +32,7 @@ use crate::network::options::GossipTopic;
 use crate::network::swarm::peers::{PeerConnection, PeerConnections};
 use crate::network::swarm::rate_limit::{PeerActivity, RateLimitDecision};
 use crate::network::swarm::reservation::RelayReservation;
-use crate::network::swarm::state::NetworkState;
+use crate::network::swarm::state::PersistentNetworkState;
 use crate::relay_search::{RelayRoute, RelaySearches};
 use crate::replica::GossipDecision;
 
@@ -69,7 +69,7 @@ pub(crate) enum SwarmExit {
 /// The event loop of one swarm. Its submodules add the methods for dialing, connections, relays and requests.
 pub(crate) struct SwarmTask<'a> {
     swarm: Swarm<Behaviour>,
-    state: &'a mut NetworkState,
+    state: &'a mut PersistentNetworkState,
     peers: BTreeMap<NodeId, PeerConnections>,
     listen_addresses: Vec<Multiaddr>,
     /// Keeps a lasting failure to listen from being logged at every tick.
@@ -111,7 +111,10 @@ struct DialAttempt {
 }
 
 impl<'a> SwarmTask<'a> {
-    pub(crate) fn new(mut swarm: Swarm<Behaviour>, state: &'a mut NetworkState) -> SwarmTask<'a> {
+    pub(crate) fn new(
+        mut swarm: Swarm<Behaviour>,
+        state: &'a mut PersistentNetworkState,
+    ) -> SwarmTask<'a> {
         for peer in state.bans.keys().filter_map(NodeId::peer_id) {
             swarm.behaviour_mut().blocked.block_peer(peer);
         }
@@ -191,7 +194,7 @@ impl<'a> SwarmTask<'a> {
             }
             NetworkCommand::Request(request) => self.request(request),
             NetworkCommand::OpenBulk(node, reply) => self.open_bulk(node, reply),
-            NetworkCommand::Dial(address, reply) => self.dial_for(&address, reply),
+            NetworkCommand::Dial(address, reply) => self.dial_for_caller(&address, reply),
             NetworkCommand::SuggestAddresses(addresses) => {
                 self.state.suggest_addresses(&addresses);
                 self.dial_due();

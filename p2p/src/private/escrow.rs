@@ -9,7 +9,7 @@ use crate::ids::{CacheId, ClusterId};
 use crate::membership::genesis::{ClusterGenesis, ClusterKey};
 use crate::membership::sealing::{OpeningKey, SealError, SealingKey, SecretContext};
 use crate::private::EpochKey;
-use crate::private::read_grant::GrantSecret;
+use crate::private::read_grant::KeyGrantPlaintext;
 use crate::record::{CacheGenesis, CacheRight, KeyGrant};
 use crate::signed::Signed;
 
@@ -46,7 +46,7 @@ pub fn put_into_escrow(
         cache: genesis.cache_id(),
         recipient: cluster.cluster_key,
     };
-    let secret = GrantSecret {
+    let secret = KeyGrantPlaintext {
         genesis: genesis.clone(),
         key: *owner_seed,
     };
@@ -68,7 +68,7 @@ pub fn open_escrow(
     cluster: ClusterId,
 ) -> Option<EscrowedKey> {
     let opening_key = OpeningKey::of_cluster(key);
-    let secret = GrantSecret::open(grant, CacheRight::Own, &opening_key, cluster)?;
+    let secret = KeyGrantPlaintext::open(grant, CacheRight::Own, &opening_key, cluster)?;
     let owner_seed = Zeroizing::new(secret.key);
     let owner = Identity::from_seed(*owner_seed).node_id();
     (owner == secret.genesis.owner).then(|| EscrowedKey {

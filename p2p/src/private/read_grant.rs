@@ -14,12 +14,12 @@ use crate::signed::Signed;
 /// The plaintext of a grant: the key, and the *genesis* record that founded the cache. The cache's id is the hash of
 /// that record, which names the owner. So even a node that does not know the cache yet can check the grant's signature.
 #[derive(Serialize, Deserialize)]
-pub(super) struct GrantSecret {
+pub(super) struct KeyGrantPlaintext {
     pub(super) genesis: CacheGenesis,
     pub(super) key: [u8; 32],
 }
 
-impl GrantSecret {
+impl KeyGrantPlaintext {
     /// Encrypts the secret for `context.recipient`, whose key is `to`. `random` must be fresh for every call.
     pub(super) fn seal(
         &self,
@@ -71,7 +71,7 @@ pub fn grant_read(
         cache,
         recipient: reader.node,
     };
-    let secret = GrantSecret {
+    let secret = KeyGrantPlaintext {
         genesis: genesis.clone(),
         key: *key.key().as_bytes(),
     };
@@ -91,7 +91,7 @@ pub fn open_read_grant(
     opening_key: &OpeningKey,
     cluster: ClusterId,
 ) -> Option<(CacheGenesis, EpochKey)> {
-    let secret = GrantSecret::open(grant, CacheRight::Read, opening_key, cluster)?;
+    let secret = KeyGrantPlaintext::open(grant, CacheRight::Read, opening_key, cluster)?;
     let key = EpochKey::new(grant.value().epoch, ScopeKey::from_bytes(secret.key))?;
     Some((secret.genesis, key))
 }

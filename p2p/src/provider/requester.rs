@@ -29,12 +29,12 @@ pub(super) struct ServedPeer {
     pub(super) turn_began: Duration,
     /// Bytes that the peer is ready to receive.
     credit: u64,
-    pub(super) watches: BTreeMap<RequestNumber, SectionWatch>,
+    pub(super) watches: BTreeMap<RequestNumber, SectionSubscription>,
 }
 
 /// A peer's subscription to the sections (runs of chunks) of an object that this node gains.
 #[derive(Debug)]
-pub(super) struct SectionWatch {
+pub(super) struct SectionSubscription {
     pub(super) object: ChunkedNarId,
     /// The sections gained while the lookup runs; `None` once the reply is sent.
     pub(super) queued_sections: Option<Vec<u32>>,

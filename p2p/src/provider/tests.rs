@@ -479,7 +479,7 @@ fn get_with_base(count: u32, regions: impl Iterator<Item = u32>) -> Frame {
         ranges: vec![ChunkRange { first: 0, count }],
         priority: RequestPriority::Client,
         deadline: Duration::from_secs(5),
-        base: Some(Box::new(BaseRegions { name, regions })),
+        base: Some(Box::new(DeltaBaseOffer { name, regions })),
     }
 }
 

@@ -6,7 +6,7 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use super::requester::SectionWatch;
+use super::requester::SectionSubscription;
 use super::{PendingLookup, ProviderScheduler, RequestedContent, WATCHES_MAX};
 use crate::fetch::INTENT_LIFETIME;
 use crate::ids::NodeId;
@@ -23,7 +23,7 @@ impl ProviderScheduler {
             None if watches.len() < WATCHES_MAX => false,
             _ => return self.send_not_found(peer, req),
         };
-        let watch = SectionWatch {
+        let watch = SectionSubscription {
             object,
             queued_sections: Some(Vec::new()),
             is_stale: false,

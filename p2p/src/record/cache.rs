@@ -60,17 +60,17 @@ pub struct CacheConfig {
     /// `None` if nobody has set it, or an older version wrote this configuration and so dropped it. The value in force
     /// is [`Directory::required_keys`](crate::directory::Directory::required_keys).
     #[serde(deserialize_with = "default_if_absent")]
-    pub required: Option<RequiredKeys>,
+    pub required: Option<RequiredSigners>,
     /// `None` if the cache was never marked, or an older version wrote this configuration and so dropped the mark. The
     /// value in force is [`Directory::tenant_mark`](crate::directory::Directory::tenant_mark).
     #[serde(deserialize_with = "default_if_absent")]
-    pub tenant: Option<TenantMark>,
+    pub tenant: Option<TenantOwnershipFlag>,
 }
 
 /// Whether a cache belongs to a tenant (a user outside the team). The greatest mark counts, so setting it wins over a
 /// concurrent removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TenantMark {
+pub struct TenantOwnershipFlag {
     /// The version of the configuration that set or lifted it.
     pub since: u64,
     /// False if it was lifted.
@@ -79,14 +79,14 @@ pub struct TenantMark {
 
 /// The keys of which one must have signed a path before the cache signs it too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequiredKeys {
+pub struct RequiredSigners {
     /// The version of the configuration that set them.
     pub since: u64,
     /// Empty if the limit was lifted.
     pub keys: Vec<PublicKey>,
 }
 
-impl RequiredKeys {
+impl RequiredSigners {
     /// The highest rank counts. Of two concurrent changes, one that requires keys wins over one that requires none.
     pub(crate) fn rank(&self) -> (u64, Vec<String>) {
         let keys = self.keys.iter().map(PublicKey::to_string);
@@ -155,13 +155,13 @@ impl CacheConfig {
     /// From this version on, a pushed path needs a signature by one of `keys`, unless that is empty.
     pub fn require_signed_by(&mut self, keys: Vec<PublicKey>) {
         let since = self.version;
-        self.required = Some(RequiredKeys { since, keys });
+        self.required = Some(RequiredSigners { since, keys });
     }
 
     /// From this version on, the cache is a tenant's, or no longer.
     pub fn set_tenant_mark(&mut self, is_set: bool) {
         let since = self.version;
-        self.tenant = Some(TenantMark { since, is_set });
+        self.tenant = Some(TenantOwnershipFlag { since, is_set });
     }
 
     /// Whether the encoding is so long that members would refuse to read it.

@@ -13,12 +13,12 @@ pub struct MemberContact {
     /// The member's addresses, the best first, without relays and `/p2p/…`.
     pub addresses: Vec<Multiaddr>,
     /// Whether other sites are likely to reach it, and it relays for them.
-    pub hub: Option<HubKind>,
+    pub hub: Option<RelayHubReason>,
 }
 
 /// Why a member counts as a *hub*, which relays connections for other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HubKind {
+pub enum RelayHubReason {
     /// Its operator has asked it to relay.
     Configured,
     /// It has a public address, or announces one. A firewall may still hide it.
@@ -30,7 +30,7 @@ impl MemberContact {
     pub fn new(
         agent: &str,
         addresses: impl IntoIterator<Item = Multiaddr>,
-        hub: Option<HubKind>,
+        hub: Option<RelayHubReason>,
     ) -> Self {
         let agent = agent.chars().take(AGENT_LEN_MAX).collect();
         let is_usable = |address: &Multiaddr| is_dialable(address) && !is_circuit(address);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use attic_store::PublicKey;
 
-use super::cache::{CacheConfig, RequiredKeys};
+use super::cache::{CacheConfig, RequiredSigners};
 use super::key_history::{KeyPeriod, KeyTag, key_tag};
 use crate::membership::time::UnixTime;
 
@@ -107,7 +107,7 @@ impl CacheConfig {
     /// later change of the `required` signers or the `tenant` flag. The newest key becomes the signing key.
     pub fn merge(&mut self, other: &Self) {
         let required = self.required.iter().chain(&other.required).cloned();
-        self.required = required.max_by_key(RequiredKeys::rank);
+        self.required = required.max_by_key(RequiredSigners::rank);
         self.tenant = self.tenant.max(other.tenant);
         // A configuration from an older program has no history, so its keys cannot be merged.
         if !self.has_history() || !other.has_history() {

@@ -8,49 +8,49 @@ use crate::record::path::WireSignature;
 /// New signatures for paths of a cache. A note publishes no path: it applies only to a live path record for which its
 /// signatures are valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SignatureNotes {
+pub struct AddedSignatures {
     /// The cache.
     pub cache: CacheId,
     /// The names of keys that have expired. No path of the cache is served with their signatures.
     pub ended_keys: Vec<String>,
     /// The paths.
-    pub paths: Vec<SignatureNote>,
+    pub paths: Vec<AddedPathSignatures>,
 }
 
 /// Signatures for one path. They replace its author's earlier note.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SignatureNote {
+pub struct AddedPathSignatures {
     /// The path's hash part.
     pub hash: StorePathHash,
     /// Signatures by keys of the cache.
     pub signatures: Vec<Signature>,
 }
 
-type WireSignatureNotes<'a> = (
+type WireAddedSignatures<'a> = (
     CacheId,
     Vec<String>,
     Vec<(StorePathHash, Vec<WireSignature<'a>>)>,
 );
 
-impl SignatureNotes {
+impl AddedSignatures {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut paths = Vec::new();
         for note in &self.paths {
             let signatures = note.signatures.iter().map(WireSignature::new).collect();
             paths.push((note.hash, signatures));
         }
-        let wire: WireSignatureNotes<'_> = (self.cache, self.ended_keys.clone(), paths);
+        let wire: WireAddedSignatures<'_> = (self.cache, self.ended_keys.clone(), paths);
         postcard::to_stdvec(&wire).expect("plain data")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let ((cache, ended_keys, wire), _) =
-            postcard::take_from_bytes::<WireSignatureNotes<'_>>(bytes).ok()?;
+            postcard::take_from_bytes::<WireAddedSignatures<'_>>(bytes).ok()?;
         let mut paths = Vec::new();
         for (hash, signatures) in wire {
             let parsed = signatures.iter().map(WireSignature::parse);
             let signatures = parsed.collect::<Option<_>>()?;
-            paths.push(SignatureNote { hash, signatures });
+            paths.push(AddedPathSignatures { hash, signatures });
         }
         Some(Self {
             cache,

@@ -56,7 +56,7 @@ pub(super) struct SyncSession {
     pub(super) sent_at: UnixMillis,
     pub(super) step: SyncStep,
     /// The logs to fetch, each with the peer's last segment.
-    pub(super) targets: Vec<FetchTarget>,
+    pub(super) targets: Vec<LogToFetch>,
     /// The logs for which [`SyncStep::Awaited`] was tried, so that each is tried only once.
     pub(super) awaited: BTreeSet<NodeId>,
     pub(super) has_received: bool,
@@ -106,16 +106,16 @@ pub(super) enum SyncStep {
 
 /// A log to fetch: the peer has segments of it that this node is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FetchTarget {
+pub(super) struct LogToFetch {
     pub(super) node: NodeId,
     /// The number of the peer's last segment.
     pub(super) to: u64,
-    pub(super) kind: FetchKind,
+    pub(super) kind: LogFetchMode,
 }
 
-/// Which segments of a [`FetchTarget`] to fetch.
+/// Which segments of a [`LogToFetch`] to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FetchKind {
+pub(super) enum LogFetchMode {
     /// The ones that follow this node's last.
     Next,
     /// The peer no longer has the next segment, since a checkpoint has replaced the start of the log.

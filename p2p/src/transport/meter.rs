@@ -14,19 +14,19 @@ use crate::link::PeerLink;
 use crate::transport::tap::{StreamHook, WritePoll};
 
 #[derive(Clone, Default)]
-pub(crate) struct ActivityReporter {
+pub(crate) struct PeerTrafficReporter {
     link: Arc<OnceLock<PeerLink>>,
     blocked_since: Option<Instant>,
 }
 
-impl ActivityReporter {
+impl PeerTrafficReporter {
     /// Starts reporting, for all clones. The hook is installed before the handshake, when the peer is still unknown.
     pub(crate) fn report_to(&self, link: PeerLink) {
         self.link.get_or_init(|| link);
     }
 }
 
-impl<T: AsyncWrite + Unpin> StreamHook<T> for ActivityReporter {
+impl<T: AsyncWrite + Unpin> StreamHook<T> for PeerTrafficReporter {
     fn on_read(&mut self, len: usize) {
         if let Some(link) = self.link.get() {
             link.record_raw_bytes(len);

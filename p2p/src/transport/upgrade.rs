@@ -38,7 +38,7 @@ use crate::ids::NodeId;
 use crate::link::LinkTable;
 use crate::transport::circuits::RelayTransport;
 use crate::transport::gate::{AdmissionGate, GATE_MESSAGE_LEN_MAX, RefusalReason};
-use crate::transport::meter::ActivityReporter;
+use crate::transport::meter::PeerTrafficReporter;
 use crate::transport::muxer::YamuxUpgrade;
 use crate::transport::relay_server::CIRCUITS_PER_PEER_MAX;
 use crate::transport::tap::{HookedStream, StreamHook};
@@ -119,14 +119,14 @@ impl UpgradeInfo for GatedNoise {
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrade<T>
     for GatedNoise
 {
-    type Output = (PeerId, noise::Output<HookedStream<T, ActivityReporter>>);
+    type Output = (PeerId, noise::Output<HookedStream<T, PeerTrafficReporter>>);
     type Error = UpgradeError;
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
 
     fn upgrade_inbound(self, socket: T, info: Self::Info) -> Self::Future {
         with_deadline(async move {
             // The meter sits below the encryption, so that it sees the bytes of a message before that is complete.
-            let meter = ActivityReporter::default();
+            let meter = PeerTrafficReporter::default();
             let socket = meter.clone().wrap(socket);
             let (peer, mut channel) = self.noise.upgrade_inbound(socket, info).await?;
             let remote = node_of(&peer)?;
@@ -148,13 +148,13 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgrade<T>
     for GatedNoise
 {
-    type Output = (PeerId, noise::Output<HookedStream<T, ActivityReporter>>);
+    type Output = (PeerId, noise::Output<HookedStream<T, PeerTrafficReporter>>);
     type Error = UpgradeError;
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
 
     fn upgrade_outbound(self, socket: T, info: Self::Info) -> Self::Future {
         with_deadline(async move {
-            let meter = ActivityReporter::default();
+            let meter = PeerTrafficReporter::default();
             let socket = meter.clone().wrap(socket);
             let (peer, mut channel) = self.noise.upgrade_outbound(socket, info).await?;
             let remote = node_of(&peer)?;

@@ -8,11 +8,11 @@ pub const CREDIT_WINDOW: u32 = 32 << 20;
 ///
 /// Credit is given for bytes that have left the receiver's memory, so a sender never has over one window in flight.
 #[derive(Clone, Debug, Default)]
-pub struct CreditMeter {
+pub struct PendingCreditCounter {
     owed: u32,
 }
 
-impl CreditMeter {
+impl PendingCreditCounter {
     /// Records that `bytes` were verified and passed on. Returns the credit to send, if any is due.
     ///
     /// Credit is sent a quarter of a window at a time.

@@ -8,8 +8,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::ids::CacheId;
 use crate::wire::frame::{
-    BASE_NAME_LEN, BaseRegions, CACHE_LEN, ChunkedNarId, FLAG_LAST, Frame, FrameHeader, HEADER_LEN,
-    REGION_LEN, SectionAvailability, kind,
+    BASE_NAME_LEN, CACHE_LEN, ChunkedNarId, DeltaBaseOffer, FLAG_LAST, Frame, FrameHeader,
+    HEADER_LEN, REGION_LEN, SectionAvailability, kind,
 };
 
 /// A frame as it is sent: first `head`, then `body`, which is shared and not copied.
@@ -200,7 +200,7 @@ fn put_header(mut out: impl BufMut, (kind, flags, req): FrameHeader, len: usize)
     out.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
 }
 
-fn put_base(out: &mut BytesMut, base: &BaseRegions) {
+fn put_base(out: &mut BytesMut, base: &DeltaBaseOffer) {
     let len = BASE_NAME_LEN + REGION_LEN * base.regions.len();
     put_header(&mut *out, (kind::BASE, 0, 0), len);
     out.put_slice(base.name.path.as_bytes());

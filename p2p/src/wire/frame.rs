@@ -21,7 +21,7 @@ pub const HEADER_LEN: usize = 10;
 pub const PAYLOAD_LEN_MAX: usize = (1 << 20) + 64;
 /// The most ranges of one [`Frame::Get`].
 pub const RANGES_MAX: usize = 64;
-/// The most regions of one [`BaseRegions`].
+/// The most regions of one [`DeltaBaseOffer`].
 pub const REGIONS_MAX: usize = 1024;
 /// The most objects of one [`Frame::GetMany`].
 pub const OBJECTS_MAX: usize = 256;
@@ -58,7 +58,7 @@ pub struct DeltaBaseId {
 
 /// The requester's offer to take chunks as deltas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BaseRegions {
+pub struct DeltaBaseOffer {
     /// The base.
     pub name: DeltaBaseId,
     /// A region of the base for each of the request's first chunks: 1 to [`REGIONS_MAX`].
@@ -177,7 +177,7 @@ pub enum Frame {
         /// The timeout, in whole milliseconds.
         deadline: Duration,
         /// Allows replies of [`Frame::Delta`]. Older versions ignore it.
-        base: Option<Box<BaseRegions>>,
+        base: Option<Box<DeltaBaseOffer>>,
     },
     /// Requests small NARs completely. The reply for object `i` has number `req + i`, and is its manifest and all its
     /// chunks, or [`Frame::NotFound`]. A missing object does not affect the others.

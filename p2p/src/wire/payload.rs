@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes};
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use crate::wire::SectionSet;
 use crate::wire::frame::{
-    BASE_NAME_LEN, BaseRegions, CACHE_LEN, ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseId,
+    BASE_NAME_LEN, CACHE_LEN, ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseId, DeltaBaseOffer,
     FLAG_LAST, Frame, FrameHeader, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, MANIFEST_LEN_MAX,
     MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, RANGE_LEN, RANGES_MAX,
     REGION_LEN, REGIONS_MAX, RequestErrorCode, RequestPriority, SectionAvailability, StreamHello,
@@ -23,9 +23,9 @@ use crate::wire::sections::bitmap_len;
 
 /// A request's cache and its *base* (an older NAR to make deltas against), which arrive in separate frames before it.
 #[derive(Debug, Default)]
-pub(super) struct RequestPreamble {
+pub(super) struct RequestCacheAndBase {
     pub(super) cache: Option<CacheId>,
-    pub(super) base: Option<BaseRegions>,
+    pub(super) base: Option<DeltaBaseOffer>,
 }
 
 /// The longest payload of a type; `None` if the type is unknown.
@@ -52,7 +52,7 @@ pub(super) fn len_max(kind: u8) -> Option<usize> {
 /// Decodes a frame of a known type. `None` unless the payload fits exactly.
 pub(super) fn read_frame(
     header: FrameHeader,
-    preamble: RequestPreamble,
+    preamble: RequestCacheAndBase,
     payload: &mut Bytes,
 ) -> Option<Frame> {
     let (kind, flags, req) = header;
@@ -140,13 +140,13 @@ pub(super) fn read_frame(
     payload.is_empty().then_some(frame)
 }
 
-pub(super) fn read_base(payload: &mut Bytes) -> Option<BaseRegions> {
+pub(super) fn read_base(payload: &mut Bytes) -> Option<DeltaBaseOffer> {
     let name = DeltaBaseId {
         path: StorePathHash::from_bytes(read_array(payload)?),
         nar: NarHash::from_bytes(read_array(payload)?),
     };
     let regions = read_list(payload, read_region)?;
-    Some(BaseRegions { name, regions })
+    Some(DeltaBaseOffer { name, regions })
 }
 
 fn read_region(payload: &mut Bytes) -> Option<BaseRegion> {

@@ -62,15 +62,15 @@ fn short_frame() -> impl Strategy<Value = Frame> {
     ]
 }
 
-fn base_with(regions: Vec<BaseRegion>) -> BaseRegions {
+fn base_with(regions: Vec<BaseRegion>) -> DeltaBaseOffer {
     let name = DeltaBaseId {
         path: attic_store::StorePathHash::from_bytes([3; 20]),
         nar: NarHash::from_bytes([4; 32]),
     };
-    BaseRegions { name, regions }
+    DeltaBaseOffer { name, regions }
 }
 
-fn base() -> impl Strategy<Value = BaseRegions> {
+fn base() -> impl Strategy<Value = DeltaBaseOffer> {
     let region =
         (any::<u64>(), 0..=REGION_LEN_MAX).prop_map(|(offset, len)| BaseRegion { offset, len });
     prop::collection::vec(region, 1..=REGIONS_MAX).prop_map(base_with)
@@ -273,7 +273,7 @@ fn fields_out_of_bounds_are_malformed() {
 
 #[test]
 fn credit_is_given_in_quarters() {
-    let mut meter = CreditMeter::default();
+    let mut meter = PendingCreditCounter::default();
     assert_eq!(meter.record_consumed(CREDIT_WINDOW / 4 - 1), None);
     assert_eq!(meter.record_consumed(2), Some(CREDIT_WINDOW / 4 + 1));
     assert_eq!(meter.record_consumed(1), None);

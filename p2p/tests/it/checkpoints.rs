@@ -6,7 +6,7 @@ use attic_p2p::directory::Directory;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    MemberPresence, PromiseRecord, Record, RemovalReason, SignatureNote, SignatureNotes,
+    AddedPathSignatures, AddedSignatures, MemberPresence, PromiseRecord, Record, RemovalReason,
     TombstoneRecord, VersionTag,
 };
 use attic_p2p::segment::Segment;
@@ -42,10 +42,10 @@ fn a_checkpoint_keeps_a_signature_that_only_a_note_has() {
         let signed = author.cluster.path(7);
         let signatures = signed.info.signatures.clone();
         author.append(Record::Path(author.cluster.unsigned_path(7)));
-        author.append(Record::Notes(SignatureNotes {
+        author.append(Record::Notes(AddedSignatures {
             cache,
             ended_keys: Vec::new(),
-            paths: vec![SignatureNote { hash, signatures }],
+            paths: vec![AddedPathSignatures { hash, signatures }],
         }));
         let (directory, log) = author.compacted();
         let found = directory.path(&log, cache, hash).unwrap();

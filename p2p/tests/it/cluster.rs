@@ -15,7 +15,7 @@ use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::private::{EpochKey, Keyring, grant_read, put_into_escrow};
 use attic_p2p::record::{
-    CacheConfig, CacheGenesis, NarTag, PathRecord, Record, RemovalReason, RemovalRecord,
+    CacheConfig, CacheGenesis, NarTag, PathRecord, PathRemovalRecord, Record, RemovalReason,
 };
 use attic_p2p::segment::{BODY_LEN_MAX, Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::{Signed, StatementSigner};
@@ -274,7 +274,7 @@ pub(crate) fn del(dots: Vec<RecordId>) -> Record {
 
 pub(crate) fn del_for(dots: &[RecordId], reason: RemovalReason) -> Record {
     let dots = dots.to_vec();
-    Record::Remove(RemovalRecord { dots, reason })
+    Record::Remove(PathRemovalRecord { dots, reason })
 }
 
 /// A log author, honest or not.

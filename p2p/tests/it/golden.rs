@@ -36,10 +36,10 @@ use attic_p2p::reconcile::{
     AbbreviatedTip, GROUPS, SHARDS_PER_REQUEST, SegmentRange, SyncRequest, SyncResponse,
 };
 use attic_p2p::record::{
-    Attachment, CacheConfig, CacheGenesis, CacheRight, CopyPolicy, DepartureRecord, HubKind,
-    KeyGrant, LogFrontier, MemberAbilities, MemberContact, MemberPresence, NarTag, OriginalPush,
-    PathReads, PathRecord, PathTag, Pin, PromiseRecord, Record, RemovalReason, SealedRecord,
-    SignatureNote, SignatureNotes, TombstoneRecord, VersionTag,
+    AddedPathSignatures, AddedSignatures, Attachment, CacheConfig, CacheGenesis, CacheRight,
+    CopyPolicy, DepartureRecord, KeyGrant, LogPosition, MemberAbilities, MemberContact,
+    MemberPresence, NarTag, OriginalPush, PathReads, PathRecord, PathTag, Pin, PromiseRecord,
+    Record, RelayHubReason, RemovalReason, SealedRecord, TombstoneRecord, VersionTag,
 };
 use attic_p2p::segment::{ForkProof, Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
@@ -404,7 +404,7 @@ fn golden_records() {
         nonce: [5; 24],
         ciphertext: vec![6; 30],
     };
-    let after = |node, seq| Record::DependsOn(vec![LogFrontier { node, seq }]);
+    let after = |node, seq| Record::DependsOn(vec![LogPosition { node, seq }]);
     let body = [1, 2, 3].into();
     let mut rotated = config.clone();
     rotated.begin_history();
@@ -486,10 +486,10 @@ fn golden_records_of_copies_and_removals() {
         versions: Vec::new(),
     };
     let signatures = test.path(1).info.signatures;
-    let notes = SignatureNotes {
+    let notes = AddedSignatures {
         cache,
         ended_keys: vec!["cache-0".to_owned()],
-        paths: vec![SignatureNote { hash, signatures }],
+        paths: vec![AddedPathSignatures { hash, signatures }],
     };
     let versions = vec![VersionTag::new(&hash, NarTag::from_bytes([1; 8]))];
     let promises = PromiseRecord { cache, versions };
@@ -595,7 +595,11 @@ fn golden_record_of_ended_jobs() {
 fn golden_record_of_a_contact() {
     let mut golden = GoldenFile::read();
     let address = "/ip4/10.0.0.1/tcp/7746".parse().unwrap();
-    let record = Record::Contact(MemberContact::new("desk", [address], Some(HubKind::Public)));
+    let record = Record::Contact(MemberContact::new(
+        "desk",
+        [address],
+        Some(RelayHubReason::Public),
+    ));
     golden.check(
         "record-contact",
         record,
@@ -742,7 +746,7 @@ fn golden_frames() {
         priority: RequestPriority::Background,
         deadline: Duration::from_millis(1500),
     };
-    let base = attic_p2p::wire::BaseRegions {
+    let base = attic_p2p::wire::DeltaBaseOffer {
         name: attic_p2p::wire::DeltaBaseId {
             path: attic_store::StorePathHash::from_bytes([3; 20]),
             nar: NarHash::from_bytes([4; 32]),

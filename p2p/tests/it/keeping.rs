@@ -2,8 +2,8 @@
 
 use attic_p2p::copies::{
     EvaluatedKeepRequest, KeepReply, KeepStep, LocalCopyState, LogSyncState, PathAction,
-    PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin, ReplacedVersion, RivalAvailability,
-    ShortfallReasons, StoredPath, plan,
+    PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
+    ShortfallReasons, StoredPath, WinningVersionAvailability, plan,
 };
 use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{Attachment, NarTag};
@@ -402,9 +402,9 @@ fn check(status: Option<&PathStatus>, rows: &[(&[PathCondition], &[&PathAction])
     }
 }
 
-fn state(status: Option<&PathStatus>, conditions: &[PathCondition]) -> PathState {
+fn state(status: Option<&PathStatus>, conditions: &[PathCondition]) -> PathPlanInputs {
     let is = |condition| conditions.contains(&condition);
-    let mut path = PathState {
+    let mut path = PathPlanInputs {
         is_cache_known: !is(PathCondition::UnknownCache),
         may_write: !is(PathCondition::Reader),
         sync_state: LogSyncState::CaughtUp,
@@ -466,7 +466,7 @@ fn difference(status: &PathStatus, conditions: &[PathCondition]) -> PathMismatch
             is_doubtful: is(PathCondition::Doubtful),
         },
         (PathStatus::Replaced(dot, record), _) => PathMismatch::Replaced(ReplacedVersion {
-            rival: RivalAvailability {
+            rival: WinningVersionAvailability {
                 is_kept: !is(PathCondition::RivalLost),
                 is_in_reach: !is(PathCondition::RivalLost) && !is(PathCondition::RivalOff),
                 has_enough_copies: is(PathCondition::RivalCopied),

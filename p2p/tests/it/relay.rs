@@ -165,7 +165,7 @@ async fn a_spared_relay_is_left_but_carries_a_request_on_when_the_other_ends() {
     let (first, mut a, mut b) = relayed_pair().await;
     let second = second_relay(&a, &b).await;
     for node in [&a, &b] {
-        node.network.spare_relays([first.id].into()).await;
+        node.network.set_last_resort_relays([first.id].into()).await;
     }
     for (node, peer) in [(&a, b.id), (&b, a.id)] {
         let has_moved = |info: &PeerInfo| info.relay == Some(second.id) && info.connections == 1;

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::membership::Role;
-use attic_p2p::membership::rights::{KeyCustodyAction, MemberRights};
+use attic_p2p::membership::rights::{ClusterKeyAction, MemberRights};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{CacheConfig, PathRemovalRecord, Record, RemovalReason};
 use attic_p2p::signed::Signed;
 use attic_store::{SecretKey, StorePathHash};
 
@@ -127,7 +127,7 @@ impl AdminSimulation {
                 let reason = RemovalReason::Removed;
                 member
                     .logs
-                    .append(&[Record::Remove(RemovalRecord { dots, reason })]);
+                    .append(&[Record::Remove(PathRemovalRecord { dots, reason })]);
                 self.expected.paths.remove(hash);
             }
             None => {
@@ -247,15 +247,15 @@ impl AdminSimulation {
         let has_other_admin = me.admins().iter().any(|id| *id != me.id);
         let is_handed_over = peer.is_admin() && me.admins().contains(&peer.id);
         let is_given = peer.has_key && peer.admins().contains(&me.id);
-        match KeyCustodyAction::of(me.has_key, me.rights(me.id), has_other_admin) {
-            Some(KeyCustodyAction::Release | KeyCustodyAction::Claim)
+        match ClusterKeyAction::of(me.has_key, me.rights(me.id), has_other_admin) {
+            Some(ClusterKeyAction::Release | ClusterKeyAction::Claim)
                 if self.mutant == Some(Mutant::ReleasesUnasked) && me.rights(me.id).is_some() =>
             {
                 self.members[at].has_key = false;
             }
-            Some(KeyCustodyAction::Fetch) => self.members[at].has_key = is_given,
-            Some(KeyCustodyAction::Release) => self.members[at].has_key = !is_handed_over,
-            Some(KeyCustodyAction::Claim) => self.sign_rights(at, at, Scopes::all(), true),
+            Some(ClusterKeyAction::Fetch) => self.members[at].has_key = is_given,
+            Some(ClusterKeyAction::Release) => self.members[at].has_key = !is_handed_over,
+            Some(ClusterKeyAction::Claim) => self.sign_rights(at, at, Scopes::all(), true),
             None => {}
         }
         self.renew(at, other);

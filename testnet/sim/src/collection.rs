@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::RecordId;
 use attic_p2p::journal::JOURNALS;
-use attic_p2p::record::{Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{PathRemovalRecord, Record, RemovalReason};
 
 use crate::batch::in_parallel;
 use crate::collection::bucket::{BucketMutation, SimulatedBucket};
@@ -360,7 +360,7 @@ impl CollectionSimulation {
         let dots = self.members[who].directory.live_dots(cache, hash);
         if !dots.is_empty() {
             let reason = RemovalReason::Removed;
-            self.publish(who, Record::Remove(RemovalRecord { dots, reason }));
+            self.publish(who, Record::Remove(PathRemovalRecord { dots, reason }));
         }
     }
 

@@ -25,7 +25,7 @@ use attic_p2p::copies::{KeepReply, PromiseSearch, SearchReason};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, CopyPolicy, LogFrontier, Record};
+use attic_p2p::record::{CacheConfig, CopyPolicy, LogPosition, Record};
 use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
@@ -210,7 +210,7 @@ struct PendingSearch {
     build: SimulatedVersion,
     goal: SearchReason,
     search: PromiseSearch,
-    frontiers: Vec<LogFrontier>,
+    frontiers: Vec<LogPosition>,
     /// A reply that is on its way back.
     reply: Option<(NodeId, KeepReply)>,
 }

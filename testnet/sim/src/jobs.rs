@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::thread;
 
-use attic_p2p::directory::RecordsToRepeat;
+use attic_p2p::directory::CiRecordsToCopy;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    CacheRight, DepartureRecord, KeyGrant, NarTag, OriginalPush, PathReads, PathTag, PromiseRecord,
-    Record, RemovalReason, RemovalRecord, TombstoneRecord, VersionTag,
+    CacheRight, DepartureRecord, KeyGrant, NarTag, OriginalPush, PathReads, PathRemovalRecord,
+    PathTag, PromiseRecord, Record, RemovalReason, TombstoneRecord, VersionTag,
 };
 use attic_p2p::signed::Signed;
 use attic_p2p::time::UnixMillis;
@@ -209,7 +209,7 @@ impl YearSimulation {
                     paths: vec![hash],
                 }));
             }
-            records.push(Record::Remove(RemovalRecord {
+            records.push(Record::Remove(PathRemovalRecord {
                 dots: known.dots,
                 reason,
             }));
@@ -267,9 +267,9 @@ impl YearSimulation {
         }
     }
 
-    fn review(&self, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
+    fn review(&self, jobs: &[NodeId]) -> (Vec<NodeId>, CiRecordsToCopy) {
         let admin = &self.members[ADMIN];
-        let mut repeats = RecordsToRepeat::default();
+        let mut repeats = CiRecordsToCopy::default();
         let mut inherited = jobs.to_vec();
         inherited.retain(|job| {
             admin

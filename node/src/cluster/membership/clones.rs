@@ -1,7 +1,7 @@
 //! Detects that a second process runs with this node's identity, as on a cloned machine.
 //!
 //! Other members mistake each copy's connection for a restart of the other copy, so neither stays connected. In each
-//! handshake a node signs a note about its current start, and members hand such notes back. From them, [`StartTracker`]
+//! handshake a node signs a note about its current start, and members hand such notes back. From them, [`CloneDetector`]
 //! proves that two starts overlap. Older members do not hand notes back, so a node without a lasting connection also
 //! dials its own former addresses, where the original may run.
 
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::membership::clone_detection::StartTracker;
+use attic_p2p::membership::clone_detection::CloneDetector;
 use attic_p2p::network::{NetworkHandle, NetworkStatus};
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use futures::future::{BoxFuture, join_all};
@@ -31,7 +31,7 @@ pub(crate) struct CloneTracker {
 }
 
 struct CloneEvidence {
-    starts: StartTracker,
+    starts: CloneDetector,
     /// When the latest proof arrived. It is cleared when the clone is gone.
     proven_at: Option<Instant>,
     was_proven: bool,
@@ -42,7 +42,7 @@ struct CloneEvidence {
 impl CloneTracker {
     pub(crate) fn new(identity: &Identity, files: ClusterFiles) -> Self {
         let state = Mutex::new(CloneEvidence {
-            starts: StartTracker::new(identity.clone(), u64::from_le_bytes(random())),
+            starts: CloneDetector::new(identity.clone(), u64::from_le_bytes(random())),
             proven_at: None,
             was_proven: false,
             had_handshake: false,

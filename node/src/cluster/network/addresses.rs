@@ -9,7 +9,7 @@ use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{PeerInfo, is_circuit, is_named, is_public};
-use attic_p2p::record::{HubKind, MemberContact};
+use attic_p2p::record::{MemberContact, RelayHubReason};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -136,9 +136,9 @@ pub(crate) fn own_contact(context: &ClusterContext) -> MemberContact {
     let config = &context.local.config.cluster;
     let addresses = own_addresses(context);
     let hub = match config.relay_server {
-        Some(true) => Some(HubKind::Configured),
+        Some(true) => Some(RelayHubReason::Configured),
         None if !config.announce.is_empty() || addresses.iter().any(is_likely_public) => {
-            Some(HubKind::Public)
+            Some(RelayHubReason::Public)
         }
         Some(false) | None => None,
     };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
-use attic_p2p::member_list::{ListedMember, MemberList, PeerLimits};
+use attic_p2p::member_list::{ListedMember, MemberList, MeshLimits};
 use attic_p2p::membership::Role;
 use attic_p2p::record::{CopyPolicy, MemberContact};
 use tokio::time::sleep;
@@ -107,15 +107,15 @@ pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
 }
 
 /// Returns the connection limits. In tests, an environment variable lowers them, so five members are a large cluster.
-pub(crate) fn peer_limits() -> PeerLimits {
+pub(crate) fn peer_limits() -> MeshLimits {
     if cfg!(feature = "testing") && env::var_os("ATTIC_NODE_TEST_FEW_PEERS").is_some() {
-        return PeerLimits {
+        return MeshLimits {
             full_mesh: 4,
             persistent: 1,
             linger: Duration::from_secs(3),
         };
     }
-    PeerLimits::default()
+    MeshLimits::default()
 }
 
 /// Returns whether `node` is a member, or may be one: this node is still fetching logs, and has none of it yet. Blocks.

@@ -15,7 +15,7 @@ use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::network::is_node_address;
-use attic_p2p::record::{LogFrontier, PathRecord};
+use attic_p2p::record::{LogPosition, PathRecord};
 use attic_store::{NarHash, PackId, PublicKey, StorePathHash};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -138,7 +138,7 @@ pub(crate) struct KeepPathsRequest {
     /// Whether this is a *handover*: the sender is about to give up its copies, so the peer must check its own.
     pub(crate) is_handover: bool,
     /// In a handover, the peer must have the logs up to these positions, so that it knows of the pushes.
-    pub(crate) frontiers: Vec<LogFrontier>,
+    pub(crate) frontiers: Vec<LogPosition>,
 }
 
 /// The reply to the [`PeerQuery`] of the same name.

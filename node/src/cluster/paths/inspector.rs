@@ -4,7 +4,7 @@
 //! *Attachments* are build logs and realisations, and a *dot* is the id of a record.
 
 use attic_p2p::copies::{
-    PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin, ReplacedVersion, StoredPath,
+    PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion, StoredPath,
 };
 use attic_p2p::directory::{Directory, PathStatus};
 use attic_p2p::membership::time::UnixTime;
@@ -24,7 +24,7 @@ use crate::cluster::paths::promises::CopyCounter;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 
-/// Builds a [`PathState`] for paths of one cache. The planner makes one for each batch. It blocks and changes nothing.
+/// Builds a [`PathPlanInputs`] for paths of one cache. The planner makes one for each batch. It blocks and changes nothing.
 pub(crate) struct PathInspector<'a> {
     pub(crate) announcer: &'a PathAnnouncer,
     pub(crate) attachments: &'a AttachmentTracker,
@@ -43,7 +43,7 @@ impl PathInspector<'_> {
         &self,
         hash: StorePathHash,
         row: Option<&PathRow>,
-    ) -> Result<PathState, LogChangeError> {
+    ) -> Result<PathPlanInputs, LogChangeError> {
         let ClusterContext { local, view, .. } = self.context();
         let id = self.cache.id;
         let stored = row.map(|row| self.inspect_stored(row)).transpose()?;
@@ -62,7 +62,7 @@ impl PathInspector<'_> {
                 .collect()
         });
         let dots = view.dots(id, &hash);
-        Ok(PathState {
+        Ok(PathPlanInputs {
             is_cache_known: self.is_cache_known,
             may_write: self.may_write,
             sync_state: view.sync_state(),

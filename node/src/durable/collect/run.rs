@@ -423,11 +423,13 @@ impl CollectionRun<'_> {
         plan: &CollectionPlan,
         journals: &JournalCache,
     ) -> Result<u64, CollectError> {
-        let small = plan.repack().filter(|(_, why)| *why == RepackReason::Small);
+        let small = plan
+            .packs_to_repack()
+            .filter(|(_, why)| *why == RepackReason::Small);
         // Replacing one small pack with another would never end.
         let are_small_many = small.count() >= SMALL_MIN;
         let without: BTreeSet<PackId> = plan
-            .repack()
+            .packs_to_repack()
             .filter(|(_, why)| *why == RepackReason::Sparse || are_small_many)
             .map(|(pack, _)| pack)
             .take(REPACKED_MAX)
@@ -528,7 +530,7 @@ fn summarize(plan: &CollectionPlan) -> BucketGcReply {
     BucketGcReply {
         packs: packs(plan.totals.packs as u64, plan.totals.bytes),
         going: packs(plan.totals.garbage as u64, plan.totals.freed),
-        sparse: plan.repack().count() as u64,
+        sparse: plan.packs_to_repack().count() as u64,
         unknown: count(PackState::Kept(KeepReason::Unknown)),
         young: count(PackState::Kept(KeepReason::Young)),
         ..BucketGcReply::default()

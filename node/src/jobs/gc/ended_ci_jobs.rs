@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::RecordsToRepeat;
+use attic_p2p::directory::CiRecordsToCopy;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
@@ -107,10 +107,10 @@ fn forget_jobs(
 }
 
 /// Returns the jobs whose logs can be dropped now, and the records that must be repeated before the others can.
-fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
+fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, CiRecordsToCopy) {
     let view = &cluster.context.view;
     let mut forgettable = Vec::new();
-    let mut repeats = RecordsToRepeat::default();
+    let mut repeats = CiRecordsToCopy::default();
     for &job in jobs {
         match view.read(|directory, log| directory.collect_repeats(log, view.me, job, &mut repeats))
         {
@@ -126,7 +126,7 @@ fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, R
 
 fn republish(
     cluster: &JobClusterParts,
-    repeats: RecordsToRepeat,
+    repeats: CiRecordsToCopy,
 ) -> Result<PendingCommit, LogChangeError> {
     let writer = &cluster.parts.writer;
     let caches = &cluster.context.local.caches;

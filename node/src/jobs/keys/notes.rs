@@ -2,7 +2,7 @@
 //! *log*, which all members read. A *note* is a record with only signatures. Unlike a new path record, it does not
 //! require the node to have the NAR, and cannot bring back a removed path.
 
-use attic_p2p::record::{PathRecord, Record, SignatureNote, SignatureNotes};
+use attic_p2p::record::{AddedPathSignatures, AddedSignatures, PathRecord, Record};
 use attic_store::PathInfo;
 
 use crate::caches::SharedCache;
@@ -18,7 +18,7 @@ pub(crate) fn write_notes(
     cache: &SharedCache,
     paths: Vec<PathInfo>,
 ) -> PendingCommit {
-    let mut notes: Vec<SignatureNote> = Vec::new();
+    let mut notes: Vec<AddedPathSignatures> = Vec::new();
     for mut info in paths {
         let hash = *info.path.hash();
         sign(cache, &mut info);
@@ -39,12 +39,12 @@ pub(crate) fn write_notes(
         {
             note.signatures.extend(signatures);
         } else if !signatures.is_empty() {
-            notes.push(SignatureNote { hash, signatures });
+            notes.push(AddedPathSignatures { hash, signatures });
         }
     }
     let mut commit = PendingCommit::default();
     for paths in notes.chunks(NOTES_MAX) {
-        let notes = SignatureNotes {
+        let notes = AddedSignatures {
             cache: cache.id,
             ended_keys: Vec::new(),
             paths: paths.to_vec(),

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::record::{Record, SignatureNotes};
+use attic_p2p::record::{AddedSignatures, Record};
 use attic_store::{PublicKey, SecretKey, StorePathHash, TrustedKeys};
 use tokio::time::{Instant, timeout};
 
@@ -229,7 +229,7 @@ impl SharedCacheKeyRetirer {
     /// Tells the members that the keys have ended, and removes them from the local paths and the cache's settings.
     fn finish(&self) -> Result<(), LogChangeError> {
         let ended_keys = self.keys.iter().map(|key| key.name().to_owned()).collect();
-        let notes = SignatureNotes {
+        let notes = AddedSignatures {
             cache: self.cache.id,
             ended_keys,
             paths: Vec::new(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::rights::{KeyCustodyAction, MemberRights};
+use attic_p2p::membership::rights::{ClusterKeyAction, MemberRights};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
 
@@ -55,14 +55,14 @@ impl Worker for ClusterKeyWorker {
             return withdrawn.map(|_| UNTIL_WOKEN);
         };
         match step {
-            KeyCustodyAction::Fetch => fetch_cluster_key(records, context).await?,
-            KeyCustodyAction::Claim => records.blocking(claim_admin_rights).await?,
-            KeyCustodyAction::Release if has_other_admin_with_key(context).await => {
+            ClusterKeyAction::Fetch => fetch_cluster_key(records, context).await?,
+            ClusterKeyAction::Claim => records.blocking(claim_admin_rights).await?,
+            ClusterKeyAction::Release if has_other_admin_with_key(context).await => {
                 records
                     .blocking(|records| records.members.release_cluster_key())
                     .await?;
             }
-            KeyCustodyAction::Release => {}
+            ClusterKeyAction::Release => {}
         }
         // The step is retried, because the other member may not have seen the change of rights yet.
         withdrawn.map(|_| RETRY_AFTER)
@@ -73,11 +73,11 @@ impl Worker for ClusterKeyWorker {
     }
 }
 
-fn due_key_action(records: &MemberAnnouncer) -> Option<KeyCustodyAction> {
+fn due_key_action(records: &MemberAnnouncer) -> Option<ClusterKeyAction> {
     let members = &records.members;
     let me = records.view.me;
     let has_other_admin = records.view.admins().iter().any(|node| *node != me);
-    let step = KeyCustodyAction::of(
+    let step = ClusterKeyAction::of(
         members.cluster_key().is_some(),
         members.view().rights_of(&me),
         has_other_admin,

@@ -89,7 +89,10 @@ impl Worker for RelayAvoidanceUpdater {
         let view = self.context.view.clone();
         let spared = blocking(move || view.with_directory(spared_relays)).await;
         if spared != self.spared {
-            self.context.network.spare_relays(spared.clone()).await;
+            self.context
+                .network
+                .set_last_resort_relays(spared.clone())
+                .await;
             self.spared = spared;
         }
         Ok(UNTIL_WOKEN)

@@ -276,7 +276,7 @@ fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> 
     if let Some(cluster) = services.cluster.get()
         && let Some(cache) = cluster
             .view
-            .with_directory(|directory| directory.cache_that_dropped(key).cloned())
+            .with_directory(|directory| directory.cache_that_dropped_key(key).cloned())
     {
         let key = key.name().to_owned();
         return Err(CacheError::EndedKey { key, cache });

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_p2p::directory::PushInvolvement;
+use attic_p2p::directory::PushResponsibility;
 use attic_p2p::ids::NodeId;
 use attic_store::pusher::{FirstPushers, PathPusher};
 use attic_store::record::PathRow;
@@ -165,11 +165,11 @@ pub(crate) fn pushes_of(
             continue;
         }
         let list = match involvement {
-            PushInvolvement::None => continue,
-            PushInvolvement::Shared => &mut found.also_pushed_by_others,
-            PushInvolvement::Unknown => &mut found.unknown_origin,
-            PushInvolvement::Unconfirmed => &mut found.attributed_to_others,
-            PushInvolvement::Sole => &mut found.pushed,
+            PushResponsibility::None => continue,
+            PushResponsibility::Shared => &mut found.also_pushed_by_others,
+            PushResponsibility::Unknown => &mut found.unknown_origin,
+            PushResponsibility::Unconfirmed => &mut found.attributed_to_others,
+            PushResponsibility::Sole => &mut found.pushed,
         };
         let record = view.unverified_path(shared.id, &hash);
         list.extend(record.map(|record| record.info.path));

@@ -2,7 +2,7 @@
 //! chunk as a delta against a *region* (byte range) of it.
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::{BaseRegions, ChunkRange, REGIONS_MAX};
+use attic_p2p::wire::{ChunkRange, DeltaBaseOffer, REGIONS_MAX};
 use attic_store::ChunkId;
 use attic_store::delta::BaseRegion;
 use attic_store::manifest::ManifestEntry;
@@ -25,7 +25,11 @@ impl ChunkDeltaBase {
     }
 
     /// Returns the base and regions to name in a request for these chunks, or `None` if this peer may not use the base.
-    pub(super) fn regions_for(&self, peer: &NodeId, ranges: &[ChunkRange]) -> Option<BaseRegions> {
+    pub(super) fn regions_for(
+        &self,
+        peer: &NodeId,
+        ranges: &[ChunkRange],
+    ) -> Option<DeltaBaseOffer> {
         if !self.decoder.may_offer_to(peer) {
             return None;
         }
@@ -33,7 +37,7 @@ impl ChunkDeltaBase {
             .iter()
             .flat_map(|range| range.first..range.first + range.count);
         let regions = chunks.map(|chunk| self.regions[chunk as usize]);
-        Some(BaseRegions {
+        Some(DeltaBaseOffer {
             name: self.decoder.base.name,
             regions: regions.take(REGIONS_MAX).collect(),
         })

@@ -126,7 +126,7 @@ fn each_pack_stays_or_goes_for_a_reason() {
     };
     assert_eq!(plan.totals, expected);
     assert_eq!(
-        plan.repack().collect::<Vec<_>>(),
+        plan.packs_to_repack().collect::<Vec<_>>(),
         [(pack(1), RepackReason::Sparse)]
     );
 }
@@ -142,7 +142,7 @@ fn sparse_and_small_packs_are_rewritten() {
         listed(4, 4 * MIB, 0),
     ];
     let plan = CollectionPlan::new(input(&packs, &entries), liveness);
-    let rewritten: Vec<_> = plan.repack().collect();
+    let rewritten: Vec<_> = plan.packs_to_repack().collect();
     assert_eq!(
         rewritten,
         [
@@ -169,7 +169,10 @@ fn replaced(
     };
     let plan = CollectionPlan::new(input, liveness);
     let states = plan.packs.iter().map(|(_, state)| *state).collect();
-    (states, plan.repack().map(|(pack, _)| pack).collect())
+    (
+        states,
+        plan.packs_to_repack().map(|(pack, _)| pack).collect(),
+    )
 }
 
 #[test]

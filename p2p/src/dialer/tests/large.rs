@@ -8,7 +8,7 @@ use super::{at, named, node};
 use crate::dialer::{AddressSource, Dialer, ON_DEMAND_INTERVAL, ON_DEMAND_TIMEOUT};
 use crate::ids::NodeId;
 use crate::member_list::{ListedMember, MemberList};
-use crate::record::HubKind;
+use crate::record::RelayHubReason;
 
 /// One node of a cluster, whose dials succeed or fail immediately.
 struct SimulatedNode {
@@ -168,7 +168,7 @@ fn many_jobs_leave_the_full_mesh_of_the_others() {
 
 #[test]
 fn a_member_behind_a_router_is_looked_for_at_its_hubs() {
-    let list = list(|seed, member| member.hub = (seed > 200).then_some(HubKind::Public));
+    let list = list(|seed, member| member.hub = (seed > 200).then_some(RelayHubReason::Public));
     let mut host = SimulatedNode::settled(node(0), &list);
     let holder = host.unconnected()[0];
     host.off.insert(holder);
@@ -189,7 +189,7 @@ fn rare_members_with_special_roles_are_persistent_peers() {
         member.is_keeper = seed <= 1;
         member.keeps_all = seed == 2;
         member.may_take_over = seed == 3;
-        member.hub = (seed == 4).then_some(HubKind::Configured);
+        member.hub = (seed == 4).then_some(RelayHubReason::Configured);
     });
     let host = SimulatedNode::settled(node(0), &list);
     assert!((1..=4).all(|seed| host.peers.contains(&node(seed))));

@@ -13,7 +13,7 @@ use crate::directory::changes::{DirectoryEvent, FoldResult};
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
 use crate::membership::legacy_nodes::LegacyNodePolicy;
-use crate::record::{LogFrontier, Record, kind};
+use crate::record::{LogPosition, Record, kind};
 use crate::segment::Segment;
 
 impl Directory {
@@ -93,10 +93,10 @@ impl Directory {
 
     /// Returns the segments with the `Forget` records for `node` and for later jobs, for a peer that has missed them.
     /// Each record is a list of jobs, and its `carriers` are the logs that contain it, by their authors' numbers.
-    pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = LogFrontier> {
+    pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = LogPosition> {
         let segments = self.forgotten.lists_from(node).iter().filter_map(|list| {
             let (author, position) = list.carriers.first_key_value()?;
-            Some(LogFrontier {
+            Some(LogPosition {
                 node: self.nodes.name(*author),
                 seq: self.authors.get(author)?.segment_of(*position)?,
             })
@@ -113,15 +113,15 @@ impl Directory {
         &self,
         node: NodeId,
         author: u32,
-    ) -> Option<LogFrontier> {
+    ) -> Option<LogPosition> {
         let list = self.forgotten.lists_from(node).first()?;
         list.carriers.iter().find_map(|(carrier, position)| {
             let node = self.nodes.name(*carrier);
             if *carrier == author {
-                return Some(LogFrontier { node, seq: 0 });
+                return Some(LogPosition { node, seq: 0 });
             }
             let base = self.authors.get(carrier)?.base.as_ref()?;
-            (u64::from(position.seq) < base.start).then(|| LogFrontier {
+            (u64::from(position.seq) < base.start).then(|| LogPosition {
                 node,
                 seq: base.end(),
             })

@@ -68,7 +68,11 @@ impl SwarmTask<'_> {
     }
 
     /// Dials an address for a caller of the network handle, who gets the result through `reply`.
-    pub(super) fn dial_for(&mut self, address: &Multiaddr, reply: ReplySender<NodeId, DialError>) {
+    pub(super) fn dial_for_caller(
+        &mut self,
+        address: &Multiaddr,
+        reply: ReplySender<NodeId, DialError>,
+    ) {
         let pending = self.attempts.len() + self.lookups.len();
         let outcome = match split(address).filter(|(_, address)| is_dialable(address)) {
             None => Err(DialError::Address(address.clone())),

@@ -10,7 +10,7 @@ use crate::multiaddr::socket_address;
 use crate::network::behaviour::Behaviour;
 use crate::network::error::NetworkStartError;
 use crate::network::swarm::SwarmTask;
-use crate::network::swarm::state::NetworkState;
+use crate::network::swarm::state::PersistentNetworkState;
 
 impl SwarmTask<'_> {
     /// Runs every second. A failure that lasts is logged only once.
@@ -29,7 +29,7 @@ impl SwarmTask<'_> {
 /// Listens on each configured address that exists and has no listener yet.
 pub(crate) fn listen(
     swarm: &mut Swarm<Behaviour>,
-    state: &mut NetworkState,
+    state: &mut PersistentNetworkState,
 ) -> Result<(), NetworkStartError> {
     let mut free = Vec::new();
     // All are checked before any is opened, because an IPv6 socket may also claim the IPv4 port.

@@ -25,7 +25,7 @@ use crate::network::swarm::rate_limit::{PeerActivity, RateLimitDecision, RateLim
 /// Maximum bans. On overflow, the ban that ends first is lifted.
 const BANS_MAX: usize = 1024;
 
-pub(crate) struct NetworkState {
+pub(crate) struct PersistentNetworkState {
     /// The options, with each port 0 replaced by the system's choice, so that a new swarm listens where the old did.
     pub(crate) options: NetworkOptions,
     /// For each listener of the current swarm, the index of its address in `options.listen`.
@@ -52,7 +52,7 @@ pub(crate) struct NetworkState {
     status: watch::Sender<Arc<NetworkStatus>>,
 }
 
-impl NetworkState {
+impl PersistentNetworkState {
     pub(crate) fn new(
         options: NetworkOptions,
         me: NodeId,

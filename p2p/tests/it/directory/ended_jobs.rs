@@ -1,6 +1,6 @@
 //! The log of a CI job is dropped only when nothing is lost with it.
 
-use attic_p2p::directory::{RecordLiveness, RecordsToRepeat, SegmentRejection};
+use attic_p2p::directory::{CiRecordsToCopy, RecordLiveness, SegmentRejection};
 use attic_p2p::ids::RecordId;
 use attic_p2p::log::LogStore;
 use attic_p2p::membership::Role;
@@ -265,12 +265,12 @@ fn a_killed_job_ends_once_every_member_has_sent_a_later_heartbeat() {
 
 /// Writes the repeats, and returns whether the job can go then.
 fn write_repeats(fold: &mut DirectoryFixture, admin: &mut TestLogWriter) -> bool {
-    let review = |fold: &DirectoryFixture, repeats: &mut RecordsToRepeat| {
+    let review = |fold: &DirectoryFixture, repeats: &mut CiRecordsToCopy| {
         fold.directory
             .collect_repeats(&fold.log, node(1), node(JOB), repeats)
             .unwrap()
     };
-    let mut repeats = RecordsToRepeat::default();
+    let mut repeats = CiRecordsToCopy::default();
     review(fold, &mut repeats);
     let mut records = repeats.removals;
     records.extend(repeats.cache_records.into_iter().map(|(_, record)| record));
@@ -286,7 +286,7 @@ fn write_repeats(fold: &mut DirectoryFixture, admin: &mut TestLogWriter) -> bool
     for record in records {
         fold.append(admin, record);
     }
-    review(fold, &mut RecordsToRepeat::default())
+    review(fold, &mut CiRecordsToCopy::default())
 }
 
 fn admin() -> TestLogWriter {

@@ -1,6 +1,6 @@
 //! Tests how the directory decides whether a member pushed a path, even if that member's own records lie.
 
-use attic_p2p::directory::PushInvolvement;
+use attic_p2p::directory::PushResponsibility;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{OriginalPush, PathRecord, Record};
 use attic_store::pusher::PathPusher;
@@ -18,8 +18,8 @@ type PusherStatement<'a> = (u8, OriginalPush, &'a [(u8, &'a [u8])]);
 
 #[test]
 fn only_the_records_of_others_clear_a_suspect_member() {
-    use PushInvolvement::{None, Shared, Sole, Unconfirmed, Unknown};
-    let cases: [(&[PusherStatement], PushInvolvement); 11] = [
+    use PushResponsibility::{None, Shared, Sole, Unconfirmed, Unknown};
+    let cases: [(&[PusherStatement], PushResponsibility); 11] = [
         (&[(THIEF, PUSH, &[(THIEF, &[])])], Sole),
         // An older version.
         (&[(THIEF, PUSH, &[])], Sole),
@@ -43,7 +43,7 @@ fn only_the_records_of_others_clear_a_suspect_member() {
     }
 }
 
-fn thief_involvement(statements: &[PusherStatement]) -> PushInvolvement {
+fn thief_involvement(statements: &[PusherStatement]) -> PushResponsibility {
     let id = |number: u8| *CLUSTER.writer(number).node().as_bytes();
     let mut founder = CLUSTER.writer(1);
     founder.append(&[CLUSTER.config(1)]);

@@ -202,7 +202,7 @@ impl CollectionSimulation {
             let is_ripe = |pack: &PackId| now - keeper.dead[pack] >= grace;
             drive.garbage.extend(plan.garbage().filter(is_ripe));
             let sparse = plan
-                .repack()
+                .packs_to_repack()
                 .filter(|(_, why)| *why == RepackReason::Sparse);
             drive.sparse.extend(sparse.map(|(pack, _)| pack));
         }

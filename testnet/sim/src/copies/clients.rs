@@ -3,7 +3,7 @@
 use attic_p2p::directory::PathStatus;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    NarTag, OriginalPush, PathRecord, Record, RemovalReason, RemovalRecord, TombstoneRecord,
+    NarTag, OriginalPush, PathRecord, PathRemovalRecord, Record, RemovalReason, TombstoneRecord,
 };
 use attic_store::NarHash;
 use attic_store::pusher::PathPusher;
@@ -165,7 +165,7 @@ impl CopySimulation {
                 paths: vec![path.hash],
             }));
         }
-        records.push(Record::Remove(RemovalRecord {
+        records.push(Record::Remove(PathRemovalRecord {
             dots: dots.into_iter().collect(),
             reason,
         }));

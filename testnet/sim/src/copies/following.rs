@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use attic_p2p::copies::{LogSyncState, PlanTrigger, SweepDepth};
 use attic_p2p::directory::{DirectoryEvent, PathStatus};
-use attic_p2p::record::{OriginalPush, Record, RemovalRecord};
+use attic_p2p::record::{OriginalPush, PathRemovalRecord, Record};
 
 use crate::copies::member::{IN_MEMORY, MemberRunState, SimulatedMember};
 use crate::copies::path::SimulatedPath;
@@ -168,7 +168,7 @@ impl SimulatedMember {
             if !self.may_write() && renewal.dot.node != self.logs.id {
                 continue;
             }
-            records.push(Record::Remove(RemovalRecord {
+            records.push(Record::Remove(PathRemovalRecord {
                 dots: vec![renewal.dot],
                 reason: renewal.reason,
             }));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{LogFrontier, RemovalReason};
+use attic_p2p::record::{LogPosition, RemovalReason};
 
 use crate::copies::member::SimulatedMember;
 use crate::copies::path::{SimulatedPath, SimulatedVersion};
@@ -14,7 +14,7 @@ use crate::logs::MemberLogs;
 pub(super) struct AcknowledgedHistory {
     pushes: BTreeMap<SimulatedPath, Vec<AcknowledgedPush>>,
     /// The quarantines of each path, the latest last.
-    quarantines: BTreeMap<SimulatedPath, Vec<(LogFrontier, UnixTime)>>,
+    quarantines: BTreeMap<SimulatedPath, Vec<(LogPosition, UnixTime)>>,
     /// The paths that were pushed after their last removal. One whose remover had not seen an
     /// earlier push may stay or go.
     pub(super) alive: BTreeSet<SimulatedPath>,
@@ -23,18 +23,18 @@ pub(super) struct AcknowledgedHistory {
     /// The pins that are set, with their authors.
     pub(super) pins: BTreeSet<(NodeId, SimulatedPath)>,
     /// For each member, the segments with the records of the paths that it has taken over.
-    pub(super) taken_over: BTreeMap<NodeId, Vec<LogFrontier>>,
+    pub(super) taken_over: BTreeMap<NodeId, Vec<LogPosition>>,
 }
 
 struct AcknowledgedPush {
     build: SimulatedVersion,
-    segment: LogFrontier,
+    segment: LogPosition,
     /// An older member's push states no time, so a quarantine is a removal like any other.
     is_older: bool,
     /// The removals whose authors had seen it.
-    removals: Vec<LogFrontier>,
+    removals: Vec<LogPosition>,
     /// The quarantines that it had not seen.
-    quarantines: Vec<LogFrontier>,
+    quarantines: Vec<LogPosition>,
 }
 
 impl AcknowledgedPush {
@@ -52,7 +52,7 @@ impl AcknowledgedHistory {
             .into_iter()
             .flatten()
             .rev();
-        let quarantines: Vec<LogFrontier> = latest_first
+        let quarantines: Vec<LogPosition> = latest_first
             .map(|(segment, _)| *segment)
             .take_while(|quarantine| !by.is_older && !has_seen(&by.logs, *quarantine))
             .collect();
@@ -137,17 +137,17 @@ impl AcknowledgedHistory {
 }
 
 /// The last segment that a member has written.
-fn tip(logs: &MemberLogs) -> LogFrontier {
-    LogFrontier {
+fn tip(logs: &MemberLogs) -> LogPosition {
+    LogPosition {
         node: logs.id,
         seq: logs.directory.seq(logs.id),
     }
 }
 
-pub(super) fn has_seen(logs: &MemberLogs, segment: LogFrontier) -> bool {
+pub(super) fn has_seen(logs: &MemberLogs, segment: LogPosition) -> bool {
     logs.directory.seq(segment.node) >= segment.seq
 }
 
-fn has_seen_any(logs: &MemberLogs, segments: &[LogFrontier]) -> bool {
+fn has_seen_any(logs: &MemberLogs, segments: &[LogPosition]) -> bool {
     segments.iter().any(|segment| has_seen(logs, *segment))
 }

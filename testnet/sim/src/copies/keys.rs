@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::{
-    CacheConfig, OriginalPush, PathRecord, Record, SignatureNote, SignatureNotes,
+    AddedPathSignatures, AddedSignatures, CacheConfig, OriginalPush, PathRecord, Record,
 };
 use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
@@ -76,7 +76,7 @@ impl CopySimulation {
             .filter_map(|path| self.renewal(next, path));
         let mut records: Vec<Record> = renewals.map(Record::Path).collect();
         let ended_keys = vec![old.name().to_owned()];
-        records.push(Record::Notes(SignatureNotes {
+        records.push(Record::Notes(AddedSignatures {
             cache,
             ended_keys,
             paths: Vec::new(),
@@ -164,14 +164,14 @@ impl CopySimulation {
                     self.keys.sign(config, &mut record);
                     signatures.extend(record.info.signatures);
                 }
-                notes.push(SignatureNote {
+                notes.push(AddedPathSignatures {
                     hash: path.hash,
                     signatures,
                 });
             }
         }
         if !notes.is_empty() {
-            records.push(Record::Notes(SignatureNotes {
+            records.push(Record::Notes(AddedSignatures {
                 cache,
                 ended_keys: Vec::new(),
                 paths: notes,

@@ -1,11 +1,11 @@
 //! Runs the node's [`plan`] for changed, queued and swept paths of a simulated member, and applies its actions.
 
 use attic_p2p::copies::{
-    KeepReply, LogSyncState, PathAction, PathMismatch, PathState, PlanTrigger, RejoinedPathOrigin,
-    ReplacedVersion, SearchReason, StoredPath, SweepDepth, plan,
+    KeepReply, LogSyncState, PathAction, PathMismatch, PathPlanInputs, PlanTrigger,
+    RejoinedPathOrigin, ReplacedVersion, SearchReason, StoredPath, SweepDepth, plan,
 };
 use attic_p2p::directory::PathStatus;
-use attic_p2p::record::{OriginalPush, Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{OriginalPush, PathRemovalRecord, Record, RemovalReason};
 
 use crate::copies::member::{IN_MEMORY, StoredPathRow};
 use crate::copies::path::{SimulatedPath, SimulatedVersion};
@@ -131,7 +131,7 @@ impl CopySimulation {
             PathAction::Promise => _ = self.promise(at, build),
             PathAction::RemoveRival(dot) => {
                 self.log_step(format!("{at} removes the rival of {build}"));
-                self.members[at].append(vec![Record::Remove(RemovalRecord {
+                self.members[at].append(vec![Record::Remove(PathRemovalRecord {
                     dots: vec![dot],
                     reason: RemovalReason::Expired,
                 })]);
@@ -174,11 +174,11 @@ impl CopySimulation {
     }
 
     /// Attachments are not simulated.
-    fn state(&self, at: usize, path: SimulatedPath, trigger: PlanTrigger) -> PathState {
+    fn state(&self, at: usize, path: SimulatedPath, trigger: PlanTrigger) -> PathPlanInputs {
         let member = &self.members[at];
         let dots = member.directory().live_dots(path.cache, path.hash);
         let row = member.rows.get(&path);
-        PathState {
+        PathPlanInputs {
             is_cache_known: member.directory().cache(path.cache).is_some(),
             may_write: member.may_write(),
             sync_state: member.sync_state,
@@ -272,7 +272,7 @@ impl CopySimulation {
 
 impl Mutant {
     /// Falsifies an input of the plan, as the active mutant requires.
-    fn apply_mutant(self, state: &mut PathState) {
+    fn apply_mutant(self, state: &mut PathPlanInputs) {
         match self {
             Mutant::OnlyPusherRepairs if !state.has_own_record => state.shortfalls.clear(),
             Mutant::PrunesWhileCatchingUp => state.sync_state = LogSyncState::CaughtUp,

@@ -3,7 +3,7 @@
 use attic_p2p::copies::{KeepReply, KeepStep, LocalCopyState, PlanTrigger, SearchReason};
 use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::NodeId;
-use attic_p2p::record::{LogFrontier, PathRecord, Record};
+use attic_p2p::record::{LogPosition, PathRecord, Record};
 
 use crate::copies::member::StoredPathRow;
 use crate::copies::path::{SimulatedPath, SimulatedVersion};
@@ -42,7 +42,7 @@ impl CopySimulation {
         at: usize,
         requester: usize,
         build: SimulatedVersion,
-        handover: Option<&[LogFrontier]>,
+        handover: Option<&[LogPosition]>,
     ) -> KeepReply {
         let path = build.path;
         let member = &self.members[at];

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::copies::LogSyncState;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Pin, Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{PathRemovalRecord, Pin, Record, RemovalReason};
 
 use crate::copies::CopySimulation;
 use crate::copies::member::{IN_MEMORY, SimulatedMember};
@@ -33,7 +33,7 @@ impl CopySimulation {
                 && !member.is_pinned(path)
             {
                 self.log_step(format!("{at} lets {path} expire"));
-                self.members[at].append(vec![Record::Remove(RemovalRecord {
+                self.members[at].append(vec![Record::Remove(PathRemovalRecord {
                     dots: known.dots,
                     reason: RemovalReason::Expired,
                 })]);

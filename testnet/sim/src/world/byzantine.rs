@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::RecordId;
 use attic_p2p::log::LogStore;
-use attic_p2p::record::{NarTag, Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{NarTag, PathRemovalRecord, Record, RemovalReason};
 use attic_p2p::replica::ReplicaEvent;
 use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use attic_p2p::wire::{ChunkedNarId, Frame};
@@ -78,7 +78,7 @@ impl SimulatedWorld {
                 let dots = self.random_dots(at);
                 let reason = RemovalReason::Quarantine;
                 if !dots.is_empty() {
-                    let del = Record::Remove(RemovalRecord { dots, reason });
+                    let del = Record::Remove(PathRemovalRecord { dots, reason });
                     self.drive_replica(at, ReplicaEvent::Local(vec![del]));
                 }
             }

@@ -9,7 +9,7 @@ use attic_p2p::peer_stats::DownloadUrgency;
 use attic_p2p::provider;
 use attic_p2p::record::Record;
 use attic_p2p::replica::ReplicaEvent;
-use attic_p2p::wire::{BaseRegions, ChunkRange, DeltaBaseId, Frame, RequestPriority};
+use attic_p2p::wire::{ChunkRange, DeltaBaseId, DeltaBaseOffer, Frame, RequestPriority};
 use attic_store::delta::BaseRegion;
 
 use crate::content::{ChunkIdentity, NarIndex, SimulatedNar};
@@ -440,9 +440,9 @@ impl SimulatedWorld {
 }
 
 /// Contents are not simulated, so only the number of regions matters.
-fn base_of(nar: &SimulatedNar, ranges: &[ChunkRange]) -> Box<BaseRegions> {
+fn base_of(nar: &SimulatedNar, ranges: &[ChunkRange]) -> Box<DeltaBaseOffer> {
     let chunks: u32 = ranges.iter().map(|range| range.count).sum();
-    Box::new(BaseRegions {
+    Box::new(DeltaBaseOffer {
         name: DeltaBaseId {
             path: nar.hash,
             nar: nar.object.nar,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use attic_p2p::directory::DirectoryEvent;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::LogStore;
-use attic_p2p::record::{NarTag, Record, RemovalReason, RemovalRecord};
+use attic_p2p::record::{NarTag, PathRemovalRecord, Record, RemovalReason};
 use attic_p2p::replica::{GossipDecision, ReplicaAction, ReplicaEvent};
 use attic_p2p::segment::Segment;
 use attic_store::StorePathHash;
@@ -332,7 +332,7 @@ impl SimulatedWorld {
         store.rows.remove(&nar);
         store.unannounced.remove(&nar);
         let reason = RemovalReason::Removed;
-        let del = Record::Remove(RemovalRecord { dots, reason });
+        let del = Record::Remove(PathRemovalRecord { dots, reason });
         self.drive_replica(at, ReplicaEvent::Local(vec![del]));
     }
 

@@ -4,7 +4,7 @@
 //! A *dot* is a [`RecordId`]: the position of a record in its author's log. A *version* is a path with one specific
 //! NAR, which a [`NarTag`], a short form of its hash, identifies.
 
-use attic_p2p::directory::{PathStatus, PushInvolvement};
+use attic_p2p::directory::{PathStatus, PushResponsibility};
 use attic_p2p::ids::{CacheId, NodeId, RecordId};
 use attic_p2p::log::LogError;
 use attic_p2p::membership::time::UnixTime;
@@ -56,7 +56,7 @@ impl DirectoryView {
         let name = &directory.cache(cache)?.genesis.name;
         let dots = directory.live_dots(cache, *hash).into_iter();
         let dot = dots
-            .filter(|dot| directory.records_count(dot.node, name))
+            .filter(|dot| directory.was_ever_writer(dot.node, name))
             .min()?;
         drop(directory);
         self.path_at(dot)
@@ -134,7 +134,7 @@ impl DirectoryView {
         &self,
         key: PathKey,
         member: NodeId,
-    ) -> Result<(PushInvolvement, u64), LogError> {
+    ) -> Result<(PushResponsibility, u64), LogError> {
         self.read(|directory, log| directory.involvement(log, key, member))
     }
 

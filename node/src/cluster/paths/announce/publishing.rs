@@ -26,7 +26,7 @@ impl ClusterPublishing for PathAnnouncer {
                 // A node's records count in a cache if it has ever had the right to write it.
                 self.view
                     .directory()
-                    .records_count(self.view.me, &config.genesis.name)
+                    .was_ever_writer(self.view.me, &config.genesis.name)
             })
     }
 

@@ -10,7 +10,7 @@ use std::io;
 use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{NarTag, Record, RemovalReason, RemovalRecord, TombstoneRecord};
+use attic_p2p::record::{NarTag, PathRemovalRecord, Record, RemovalReason, TombstoneRecord};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 
@@ -144,7 +144,7 @@ impl PathAnnouncer {
         let mut commit = PendingCommit::default();
         for dots in dots.chunks(DOTS_MAX) {
             let dots = dots.to_vec();
-            let record = Record::Remove(RemovalRecord { dots, reason });
+            let record = Record::Remove(PathRemovalRecord { dots, reason });
             commit.add(self.writer.append(vec![record]));
         }
         commit
