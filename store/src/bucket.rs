@@ -203,7 +203,7 @@ impl BucketCounters {
         }
     }
 
-    pub(crate) fn of_mut(&mut self, operation: BucketOp) -> &mut OperationCounters {
+    pub(crate) fn for_operation_mut(&mut self, operation: BucketOp) -> &mut OperationCounters {
         match operation {
             BucketOp::Put => &mut self.put,
             BucketOp::Get => &mut self.get,

@@ -4,7 +4,7 @@
 //! space itself. *Eviction* also removes least recently used paths. A member of a cluster may not evict a path that it
 //! has *promised* to keep, until a *handover* has passed that promise to another member.
 
-/// A fill level, in percent of the size cap. Eviction itself begins just below the cap: see `EvictLimits`.
+/// A fill level, in percent of the size cap. Eviction itself begins just below the cap: see `EvictionThresholds`.
 #[derive(Clone, Copy, Debug)]
 pub enum CapThreshold {
     /// A member accepts copies of other members' paths only while the paths that it may not evict fit in this level.
@@ -32,7 +32,7 @@ impl CapThreshold {
 /// The store sizes, in bytes, at which collection and eviction start and stop. They depend on the pack length too.
 #[cfg(feature = "backends")]
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct EvictLimits {
+pub(crate) struct EvictionThresholds {
     /// Writes are refused above this size.
     pub(crate) cap: u64,
     /// Collection starts above this size. Below it there is space to rewrite a pack.
@@ -45,15 +45,15 @@ pub(crate) struct EvictLimits {
 }
 
 #[cfg(feature = "backends")]
-impl EvictLimits {
+impl EvictionThresholds {
     /// The limits for a cap of `cap` bytes. Rewriting a pack needs space for a copy of it, and a pack may exceed its
     /// target length `pack_len`. So `start` leaves space for two packs, but at most an eighth of the cap.
-    pub(crate) fn for_cap(cap: u64, pack_len: u64) -> EvictLimits {
+    pub(crate) fn for_cap(cap: u64, pack_len: u64) -> EvictionThresholds {
         // Leaves a margin for pack footers and for index growth between measurements.
         const UNMEASURED_MAX: u64 = 1 << 20;
         let cap = cap - UNMEASURED_MAX.min(cap / 64);
         let start = cap - (2 * pack_len).min(cap / 8);
-        EvictLimits {
+        EvictionThresholds {
             cap,
             start,
             critical: start + (cap - start) / 4,

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
 
 use crate::cache_name::CacheName;
-use crate::cap_thresholds::EvictLimits;
+use crate::cap_thresholds::EvictionThresholds;
 use crate::collect::live::LiveRecord;
 use crate::error::{Result, StoreError};
 use crate::guard::{CachePathList, EvictDecision, EvictionGuard};
@@ -80,7 +80,7 @@ impl Store {
         }
         // On a full disk, a placeholder file is deleted to provide the space that collection needs.
         let space = &self.inner.emergency_space;
-        space.with_release(|| self.inner.collect(options))
+        space.retry_if_disk_full(|| self.inner.collect(options))
     }
 
     /// Predicts a collection as if the paths in `without` were removed. Changes nothing.
@@ -140,7 +140,7 @@ impl Store {
 
 impl StoreInner {
     /// Shrinks the store to `thresholds.target`, as far as pins and leases allow, so that `len` more bytes fit.
-    pub(crate) fn shrink(&self, thresholds: EvictLimits, len: u64) -> Result<()> {
+    pub(crate) fn shrink(&self, thresholds: EvictionThresholds, len: u64) -> Result<()> {
         let _housekeeping = self.housekeeping.lock();
         self.measure_size();
         if self.size.total() <= thresholds.target {
@@ -171,7 +171,7 @@ impl StoreInner {
         without: &CachePathSet,
     ) -> Result<CollectReport> {
         let bytes_before = self.packs.size_bytes();
-        let new_report = |scan: &PathScanResult| CollectReport {
+        let new_report = |scan: &UnreferencedNarScan| CollectReport {
             bytes_before,
             dropped_nars: scan.unreferenced.len() as u64,
             ..CollectReport::default()
@@ -201,9 +201,12 @@ impl StoreInner {
         Ok(report)
     }
 
-    pub(crate) fn eviction_thresholds(&self) -> Option<EvictLimits> {
+    pub(crate) fn eviction_thresholds(&self) -> Option<EvictionThresholds> {
         let cap = self.options.size_cap?;
-        Some(EvictLimits::for_cap(cap, self.options.pack_len_target))
+        Some(EvictionThresholds::for_cap(
+            cap,
+            self.options.pack_len_target,
+        ))
     }
 
     /// Drops unreferenced NARs and rewrites packs. Evicts only if the store is still near its cap after that.
@@ -236,7 +239,7 @@ impl StoreInner {
     fn collect_packs(
         &self,
         options: &CollectionOptions,
-        scan: &PathScanResult,
+        scan: &UnreferencedNarScan,
         report: &mut CollectReport,
     ) -> Result<()> {
         let rounds = if options.full { FULL_ROUNDS_MAX } else { 1 };
@@ -270,7 +273,7 @@ impl StoreInner {
     /// in its place, unless the store is so close to its cap that it cannot wait. Disk usage never exceeds the cap.
     fn free_space(
         &self,
-        thresholds: EvictLimits,
+        thresholds: EvictionThresholds,
         len: u64,
         report: &mut CollectReport,
     ) -> Result<()> {
@@ -294,9 +297,9 @@ impl StoreInner {
     /// Drops and rewrites until the target is reached or no garbage is left that can be freed now.
     fn clear_garbage(
         &self,
-        thresholds: EvictLimits,
+        thresholds: EvictionThresholds,
         report: &mut CollectReport,
-    ) -> Result<ClearedGarbage> {
+    ) -> Result<GarbagePassResult> {
         let scan = self.drop_nars()?;
         report.dropped_nars += scan.unreferenced.len() as u64;
         self.seal_for_collection()?;
@@ -308,7 +311,7 @@ impl StoreInner {
         };
         let deferred_garbage = self.rewrite_packs(&options, &scan, Some(thresholds), report)?;
         self.measure_size();
-        Ok(ClearedGarbage {
+        Ok(GarbagePassResult {
             deferred_garbage,
             freed: before.saturating_sub(self.size.total()),
         })
@@ -467,7 +470,7 @@ impl StoreInner {
     }
 
     /// Finds the live metadata rows and the droppable NARs, as if the paths in `removed` were gone.
-    fn scan_paths(&self, removed: &CachePathSet) -> Result<PathScanResult> {
+    fn scan_paths(&self, removed: &CachePathSet) -> Result<UnreferencedNarScan> {
         let index = self.index()?;
         let mut referenced = LiveHashSet::default();
         let mut rows = LiveHashSet::default();
@@ -485,7 +488,7 @@ impl StoreInner {
             }
         }
         let rows = rows.seal();
-        Ok(PathScanResult { unreferenced, rows })
+        Ok(UnreferencedNarScan { unreferenced, rows })
     }
 
     /// Returns a test for NARs that no upload waits on: unleased, and once published or past the upload grace period.
@@ -497,8 +500,8 @@ impl StoreInner {
     }
 
     /// Drops unreferenced NARs. Publishing is blocked only while a few are checked again and dropped.
-    fn drop_nars(&self) -> Result<PathScanResult> {
-        let PathScanResult { unreferenced, rows } = self.scan_paths(&HashSet::new())?;
+    fn drop_nars(&self) -> Result<UnreferencedNarScan> {
+        let UnreferencedNarScan { unreferenced, rows } = self.scan_paths(&HashSet::new())?;
         let mut candidates = Vec::from_iter(unreferenced);
         // A NAR whose manifest has vanished is listed only in the set of damaged NARs.
         candidates.extend(self.damaged.read().iter());
@@ -523,7 +526,7 @@ impl StoreInner {
             }
         }
         let unreferenced = dropped;
-        Ok(PathScanResult { unreferenced, rows })
+        Ok(UnreferencedNarScan { unreferenced, rows })
     }
 
     /// Every chunk that a lease, a NAR or a blob (such as a log) needs, and all manifests. Skips the NARs in `without`.
@@ -571,7 +574,7 @@ fn for_each_referenced(
 }
 
 /// The findings of one pass over the paths in the index.
-struct PathScanResult {
+struct UnreferencedNarScan {
     /// Unleased NARs past their grace period that no path refers to.
     unreferenced: BTreeSet<NarHash>,
     /// The metadata rows of the live paths, by their store-wide sequence numbers.
@@ -579,7 +582,7 @@ struct PathScanResult {
 }
 
 /// The outcome of `clear_garbage`, in bytes.
-struct ClearedGarbage {
+struct GarbagePassResult {
     /// Garbage bytes left in packs that are in use.
     deferred_garbage: u64,
     freed: u64,

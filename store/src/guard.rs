@@ -17,9 +17,9 @@ pub enum EvictDecision {
 
 /// `clearance` quickly decides on one path. `confirm` runs the slow check, whose result `clearance` then reports.
 pub(crate) struct EvictionGuard {
-    pub(crate) clearance: Box<ClearanceCallback>,
+    pub(crate) clearance: Box<EvictDecisionCallback>,
     pub(crate) confirm: Box<dyn Fn(CachePathList) + Send + Sync>,
 }
 
 pub(crate) type CachePathList = Vec<(CacheName, StorePathHash)>;
-type ClearanceCallback = dyn Fn(&CacheName, &StorePathHash) -> EvictDecision + Send + Sync;
+type EvictDecisionCallback = dyn Fn(&CacheName, &StorePathHash) -> EvictDecision + Send + Sync;

@@ -68,7 +68,7 @@ impl Store {
             appender: RecordAppender::new(&self.inner),
             store: &self.inner,
             lease,
-            state: NarAccumulator::new(self.inner.options.nar_size_max),
+            state: NarImportState::new(self.inner.options.nar_size_max),
         };
         import.read(nar)?;
         // Dropping the appender hands its pack back for reuse, so that the manifest follows its chunks in that pack.
@@ -104,7 +104,7 @@ impl Store {
                 return outcome;
             };
             outcome = outcome.and(checked.and_then(|checked| {
-                if let Some(FramedChunk { entry, frame }) = checked {
+                if let Some(CompressedChunk { entry, frame }) = checked {
                     appender.chunk(lease, &entry, &frame, CapEnforcement::Enforced)?;
                 }
                 Ok(())
@@ -135,7 +135,7 @@ impl Store {
             return Ok(AssembleResult::Missing(missing));
         }
         let mut located = chunks.iter().zip(found.into_iter().flatten());
-        let mut state = NarAccumulator::new(self.inner.options.nar_size_max);
+        let mut state = NarImportState::new(self.inner.options.nar_size_max);
         let mut tasks = OrderedPoolTasks(VecDeque::new());
         // The pool reads and decodes chunks ahead, while this thread hashes and parses them in order.
         for index in 0.. {
@@ -165,7 +165,7 @@ impl Store {
 }
 
 /// Accumulates a NAR during its import: hashes, parser and chunk list.
-struct NarAccumulator {
+struct NarImportState {
     nar_size_max: u64,
     nar_size: u64,
     nar_hash: Sha256,
@@ -176,7 +176,7 @@ struct NarAccumulator {
     new_bytes: u64,
 }
 
-impl NarAccumulator {
+impl NarImportState {
     fn new(nar_size_max: u64) -> Self {
         Self {
             nar_size_max,
@@ -200,8 +200,12 @@ impl NarAccumulator {
         Ok(())
     }
 
-    fn add(&mut self, framed: &FramedChunk, stored: ChunkWriteOutcome) -> Result<(), ImportError> {
-        let FramedChunk { entry, frame } = framed;
+    fn add(
+        &mut self,
+        framed: &CompressedChunk,
+        stored: ChunkWriteOutcome,
+    ) -> Result<(), ImportError> {
+        let CompressedChunk { entry, frame } = framed;
         if self.entries.len() == CHUNKS_MAX {
             return Err(ManifestError::Chunks(CHUNKS_MAX + 1).into());
         }
@@ -228,12 +232,12 @@ impl NarAccumulator {
 }
 
 /// A compressed chunk with its manifest entry. The store reads a frame as a pair of its bytes and their checksum.
-struct FramedChunk {
+struct CompressedChunk {
     entry: ManifestEntry,
     frame: Vec<u8>,
 }
 
-impl FramedChunk {
+impl CompressedChunk {
     fn new(id: ChunkId, raw_len: u32, (frame, frame_check): (Vec<u8>, u64)) -> Self {
         let entry = ManifestEntry {
             id,
@@ -298,11 +302,11 @@ struct StreamingImport<'a> {
     appender: RecordAppender<'a>,
     store: &'a Arc<StoreInner>,
     lease: &'a Lease,
-    state: NarAccumulator,
+    state: NarImportState,
 }
 
 /// A chunk's frame and the location it was read from; `None` if it was newly encoded.
-type PreparedChunk = (FramedChunk, Option<ChunkLocation>);
+type PreparedChunk = (CompressedChunk, Option<ChunkLocation>);
 
 impl StreamingImport<'_> {
     fn read(&mut self, nar: &mut dyn Read) -> Result<(), ImportError> {
@@ -362,7 +366,7 @@ impl StreamingImport<'_> {
             && read_at != Some(at)
             && let Some(there) = self.store.read_leased_frame(self.lease, &id, at)?
         {
-            framed = FramedChunk::new(id, raw_len, there);
+            framed = CompressedChunk::new(id, raw_len, there);
         }
         self.state.add(&framed, stored)
     }
@@ -376,14 +380,14 @@ fn check_frame(
     raw_len: u32,
     frame: &[u8],
     codecs: &mut WorkerCodecs,
-) -> Result<Option<FramedChunk>, ImportError> {
+) -> Result<Option<CompressedChunk>, ImportError> {
     let decoded = codecs.decoder.decode(frame, raw_len as usize);
     let chunk = decoded.map_err(|source| ImportError::Frame { id, source })?;
     if ChunkId::of(&chunk) != id {
         return Err(ImportError::WrongChunk(id));
     }
     let is_new = store.locate(lease, &id)?.is_none();
-    Ok(is_new.then(|| FramedChunk::encode(&mut codecs.encoder, id, &chunk)))
+    Ok(is_new.then(|| CompressedChunk::encode(&mut codecs.encoder, id, &chunk)))
 }
 
 /// The frame of a chunk. A stored frame is preferred, since the manifest must have the checksum of the served bytes.
@@ -397,9 +401,15 @@ fn prepare_chunk(
     if let Some(at) = store.locate(lease, &id)?
         && let Some(stored) = store.read_frame(&id, &at)?
     {
-        return Ok((FramedChunk::new(id, chunk.len() as u32, stored), Some(at)));
+        return Ok((
+            CompressedChunk::new(id, chunk.len() as u32, stored),
+            Some(at),
+        ));
     }
-    Ok((FramedChunk::encode(&mut codecs.encoder, id, chunk), None))
+    Ok((
+        CompressedChunk::encode(&mut codecs.encoder, id, chunk),
+        None,
+    ))
 }
 
 impl StoreInner {
@@ -413,7 +423,9 @@ impl StoreInner {
     ) -> Result<ImportedNar, ImportError> {
         let listing = match listing.json() {
             // The listing ignores the size cap, so that an import whose chunks all fitted does not fail at its end.
-            Some(json) => self.store_small(lease, json.as_bytes(), CapEnforcement::Ignored)?,
+            Some(json) => {
+                self.store_small_object(lease, json.as_bytes(), CapEnforcement::Ignored)?
+            }
             None => Vec::new(),
         };
         let manifest = Manifest::new(nar_hash, file_hash, entries, listing)?;
@@ -437,14 +449,17 @@ impl StoreInner {
         id: &ChunkId,
         at: ChunkLocation,
         codecs: &mut WorkerCodecs,
-    ) -> Result<Option<(FramedChunk, Vec<u8>)>> {
+    ) -> Result<Option<(CompressedChunk, Vec<u8>)>> {
         let mut at = Some(at);
         for _ in 0..COPIES_MAX {
             let Some(here) = at else { return Ok(None) };
             if let Some(stored) = self.read_frame(id, &here)? {
                 match codecs.decoder.decode(&stored.0, here.raw_len as usize) {
                     Ok(chunk) => {
-                        return Ok(Some((FramedChunk::new(*id, here.raw_len, stored), chunk)));
+                        return Ok(Some((
+                            CompressedChunk::new(*id, here.raw_len, stored),
+                            chunk,
+                        )));
                     }
                     Err(_) => self.quarantine(id, &here)?,
                 }
@@ -473,7 +488,7 @@ impl StoreInner {
     }
 
     /// Stores a small object, such as a build log or a file listing, as chunks without a manifest.
-    pub(crate) fn store_small(
+    pub(crate) fn store_small_object(
         &self,
         lease: &Lease,
         bytes: &[u8],
@@ -483,8 +498,8 @@ impl StoreInner {
         let mut appender = RecordAppender::new(self);
         let mut entries = Vec::new();
         let mut store = |chunk: &[u8]| {
-            let FramedChunk { entry, frame } =
-                FramedChunk::encode(&mut encoder, ChunkId::of(chunk), chunk);
+            let CompressedChunk { entry, frame } =
+                CompressedChunk::encode(&mut encoder, ChunkId::of(chunk), chunk);
             entries.push(appender.chunk(lease, &entry, &frame, cap).map(|_| entry));
         };
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
@@ -493,7 +508,7 @@ impl StoreInner {
         entries.into_iter().collect()
     }
 
-    /// The bytes that [`store_small`](Self::store_small) stored; `None` if a chunk is gone.
+    /// The bytes that [`store_small_object`](Self::store_small_object) stored; `None` if a chunk is gone.
     pub(crate) fn read_small(&self, ids: impl Iterator<Item = ChunkId>) -> Result<Option<Vec<u8>>> {
         let lease = self.lease();
         let mut decoder = frame::FrameDecoder::new();

@@ -41,7 +41,7 @@ use crate::store_path::{StorePath, StorePathHash};
 pub use families::FAMILY_NAR_LEN_MIN;
 use families::{DeltaBaseScanState, DeltaBaseTable};
 use panics::catch_panic;
-use reserve::LogSpaceReserve;
+use reserve::IndexDiskReserve;
 use seal::{IndexChecksumGuard, IndexChecksumStatus};
 pub use summary::CacheTotals;
 use summary::{CacheSummary, CacheSummaryTable, PathWithFileSize};
@@ -140,7 +140,7 @@ pub(crate) struct StoreIndex {
     replacing_nar: Mutex<()>,
     /// Whether the last process closed the index cleanly, and its files have not changed since.
     pub(crate) was_sealed: bool,
-    reserve: LogSpaceReserve,
+    reserve: IndexDiskReserve,
     /// Writes a checksum of the files when dropped. It must be declared after the database, which is then closed first.
     _seal: IndexChecksumGuard,
     /// The *summary* of each cache: its running totals and the referrers of its paths, kept in memory.
@@ -199,7 +199,7 @@ impl StoreIndex {
             db,
             replacing_nar: Mutex::default(),
             was_sealed: seal.is_some(),
-            reserve: LogSpaceReserve::open(dir.join("db"), reserve)?,
+            reserve: IndexDiskReserve::open(dir.join("db"), reserve)?,
             _seal: IndexChecksumGuard::new(dir),
             summaries: CacheSummaryTable::open(dir, seal),
             families: Mutex::default(),

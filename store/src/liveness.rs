@@ -4,7 +4,7 @@
 //! - A path is kept while it is in the closure of a *pin*, a root that a user has named.
 //! - Access times propagate from referrer to reference: a library is as recent as the most recent program that needs
 //!   it. Eviction therefore never removes the references of a remaining path. Neither does expiry ([`PathUseGraph`]),
-//!   unless configured to ([`RetentionScope`]).
+//!   unless configured to ([`ExpiryProtectionScope`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -91,7 +91,7 @@ pub fn eviction_order(
 
 /// The paths that a use protects from expiry. A pin always protects the whole closure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetentionScope {
+pub enum ExpiryProtectionScope {
     /// The path and its transitive references.
     Closure,
     /// The path alone.
@@ -139,7 +139,7 @@ impl PathUseGraph {
     pub fn unused_since(
         mut self,
         time: u64,
-        scope: RetentionScope,
+        scope: ExpiryProtectionScope,
         pinned: impl IntoIterator<Item = StorePathHash>,
     ) -> UnusedPaths {
         self.propagate(scope, pinned);
@@ -158,9 +158,9 @@ impl PathUseGraph {
     /// The number of referrers and the last uses of each inserted path, in no order.
     pub fn summaries(
         mut self,
-        scope: RetentionScope,
+        scope: ExpiryProtectionScope,
         pinned: impl IntoIterator<Item = StorePathHash>,
-    ) -> impl Iterator<Item = (StorePathHash, UseSummary)> {
+    ) -> impl Iterator<Item = (StorePathHash, PathUsageStats)> {
         let own_uses = self.used_at.clone();
         self.propagate(scope, pinned);
         let mut referrers = vec![0; own_uses.len()];
@@ -168,7 +168,7 @@ impl PathUseGraph {
             referrers[*to as usize] += 1;
         }
         self.numbers.into_iter().filter_map(move |(hash, path)| {
-            let summary = UseSummary {
+            let summary = PathUsageStats {
                 referrers: referrers[path as usize],
                 used_at: own_uses[path as usize]?,
                 protected_at: self.used_at[path as usize].filter(|time| *time != PINNED_TIME),
@@ -180,7 +180,7 @@ impl PathUseGraph {
     /// Gives each path the latest time among the pins and uses that protect it.
     fn propagate(
         &mut self,
-        scope: RetentionScope,
+        scope: ExpiryProtectionScope,
         pinned: impl IntoIterator<Item = StorePathHash>,
     ) {
         self.references.sort_unstable();
@@ -189,7 +189,7 @@ impl PathUseGraph {
             .into_iter()
             .filter_map(|path| self.numbers.get(&path));
         let mut roots: Vec<(u64, u32)> = pinned.map(|path| (PINNED_TIME, *path)).collect();
-        if scope == RetentionScope::Closure {
+        if scope == ExpiryProtectionScope::Closure {
             let used = (0..).zip(&self.used_at);
             roots.extend(used.filter_map(|(path, used_at)| Some(((*used_at)?, path))));
         }
@@ -213,7 +213,7 @@ impl PathUseGraph {
 
 /// One path's result in [`PathUseGraph::summaries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UseSummary {
+pub struct PathUsageStats {
     /// The number of other paths that refer to it.
     pub referrers: u64,
     /// Its own last use.
@@ -292,10 +292,14 @@ mod tests {
     }
 
     fn unused(rows: &[(u8, &[u8], u64)], pinned: &[u8]) -> Vec<u8> {
-        unused_beyond(RetentionScope::Closure, rows, pinned)
+        unused_beyond(ExpiryProtectionScope::Closure, rows, pinned)
     }
 
-    fn unused_beyond(scope: RetentionScope, rows: &[(u8, &[u8], u64)], pinned: &[u8]) -> Vec<u8> {
+    fn unused_beyond(
+        scope: ExpiryProtectionScope,
+        rows: &[(u8, &[u8], u64)],
+        pinned: &[u8],
+    ) -> Vec<u8> {
         let mut uses = PathUseGraph::default();
         for (path, references, used_at) in rows {
             uses.insert(hash(*path), *used_at, references.iter().copied().map(hash));
@@ -312,7 +316,7 @@ mod tests {
         uses.insert(hash(3), 10, [hash(9)]);
         uses.insert(hash(4), 150, []);
         let mut later = uses
-            .unused_since(100, RetentionScope::Closure, [hash(4)])
+            .unused_since(100, ExpiryProtectionScope::Closure, [hash(4)])
             .later;
         later.sort_unstable();
         assert_eq!(later, [200, 300, 300]);
@@ -345,7 +349,7 @@ mod tests {
     fn protection_scope_limits_uses_but_not_pins() {
         let rows: [(u8, &[u8], u64); 4] =
             [(1, &[2], 100), (2, &[3], 99), (3, &[], 100), (4, &[2], 1)];
-        let unused = |pinned: &[u8]| unused_beyond(RetentionScope::Path, &rows, pinned);
+        let unused = |pinned: &[u8]| unused_beyond(ExpiryProtectionScope::Path, &rows, pinned);
         assert_eq!(unused(&[]), [2, 4]);
         assert_eq!(unused(&[4]), [] as [u8; 0]);
     }

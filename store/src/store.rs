@@ -71,8 +71,8 @@ impl Store {
         // space*, a file that is deleted when needed. Both count towards the cap, so a small cap shrinks them.
         let reserve = INDEX_RESERVE.min(options.size_cap.unwrap_or(u64::MAX) / 32);
         let emergency_space = EmergencySpaceFile::new(dir, reserve / 2);
-        let index =
-            emergency_space.with_release(|| ReopenableIndex::new(dir.join("index"), reserve))?;
+        let index = emergency_space
+            .retry_if_disk_full(|| ReopenableIndex::new(dir.join("index"), reserve))?;
         let locator = ChunkLocator::open(&dir.join("locator"))?;
         let mut inner = StoreInner {
             lost_packs: 0,

@@ -222,7 +222,7 @@ const TEXT_LEN_MAX: u32 = 4096;
 
 #[cfg(test)]
 mod tests {
-    use attic_store::nix_wire::WireMessage;
+    use attic_store::nix_wire::NixWireMessageBuilder;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -320,7 +320,7 @@ mod tests {
             builds in prop::collection::vec((".{0,40}", "/[a-z]{1,40}\\.drv"), 0..5),
             part_len in 1..100usize,
         ) {
-            let mut message = WireMessage::default();
+            let mut message = NixWireMessageBuilder::default();
             for (id, (line, path)) in (0..).zip(&builds) {
                 message = message.number(START_ACTIVITY).number(id).number(3).number(BUILD);
                 message = message.text(line).number(1).number(1).text(path).number(0);

@@ -13,7 +13,9 @@ use attic_p2p::collector::ListedPack;
 use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{JournalEntry, journal_prefix, key_before_entry};
 use attic_store::PackId;
-use attic_store::bucket::pack::{PACK_END_LEN, PACKS, PackContents, ParsedPackEnd, read_pack_end};
+use attic_store::bucket::pack::{
+    FooterParseResult, PACK_END_LEN, PACKS, PackContents, read_pack_end,
+};
 use attic_store::bucket::{BucketError, BucketOp, ListedObject, for_each_object};
 use futures::StreamExt;
 
@@ -327,9 +329,9 @@ impl SharedBucket {
         for _ in 0..2 {
             let end = self.remote.get_range(&key, from..len).await?;
             match read_pack_end(len, &end) {
-                ParsedPackEnd::Complete(contents) => return Ok(contents),
-                ParsedPackEnd::NeedsMore(at) => from = at,
-                ParsedPackEnd::Damaged => break,
+                FooterParseResult::Complete(contents) => return Ok(contents),
+                FooterParseResult::NeedsMore(at) => from = at,
+                FooterParseResult::Damaged => break,
             }
         }
         Err(BucketError::InvalidResponse {

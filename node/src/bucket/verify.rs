@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use attic_store::PackId;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::{BucketLocation, damaged_copies};
+use attic_store::bucket::pack::{BucketLocation, find_damaged_records};
 use bytes::Bytes;
 use tokio::time::sleep;
 
@@ -159,10 +159,12 @@ impl SharedBucket {
             Err(error) if error.is_object_specific() => return Ok(Some(Vec::new())),
             read => read?,
         };
-        Ok(match blocking(move || damaged_copies(pack, &bytes)).await {
-            Some(copies) if copies.is_empty() => None,
-            copies => Some(copies.unwrap_or_default()),
-        })
+        Ok(
+            match blocking(move || find_damaged_records(pack, &bytes)).await {
+                Some(copies) if copies.is_empty() => None,
+                copies => Some(copies.unwrap_or_default()),
+            },
+        )
     }
 
     pub(crate) async fn write_damage_marks(&self, packs: &[PackId]) -> Result<(), BucketError> {

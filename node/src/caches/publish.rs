@@ -399,7 +399,7 @@ impl Publisher {
     pub(crate) fn is_readable(&self, cache: &Cache, nar: &NarHash) -> Result<bool, StoreError> {
         for other in self.caches.snapshot().values() {
             if (other.serial == cache.serial || other.settings.public)
-                && self.store.shows_nar(&other.name, nar)?
+                && self.store.exposes_nar(&other.name, nar)?
             {
                 return Ok(true);
             }

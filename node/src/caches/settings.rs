@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, ClusterId};
-use attic_store::liveness::RetentionScope;
+use attic_store::liveness::ExpiryProtectionScope;
 use attic_store::{CacheName, PublicKey, StoreDir};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -181,11 +181,11 @@ impl CacheSettings {
     }
 
     /// Whether using a path retains its closure or only the path.
-    pub(crate) fn scope(&self) -> RetentionScope {
+    pub(crate) fn scope(&self) -> ExpiryProtectionScope {
         if self.keep_references {
-            RetentionScope::Closure
+            ExpiryProtectionScope::Closure
         } else {
-            RetentionScope::Path
+            ExpiryProtectionScope::Path
         }
     }
 }

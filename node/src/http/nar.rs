@@ -365,7 +365,7 @@ fn find_served_file(
     let nar_hash = NarHash::from_bytes(file.hash);
     // Storage is shared by all caches, so knowing a hash must not grant access.
     if let Some(row) = store.nar(&nar_hash)?
-        && store.shows_nar(&cache.name, &nar_hash)?
+        && store.exposes_nar(&cache.name, &nar_hash)?
     {
         match file.suffix {
             NarSuffix::Zstd => {
@@ -378,7 +378,7 @@ fn find_served_file(
     let Some(upload) = store.visible_upload(&cache.name, &file.to_string())? else {
         return Ok(None);
     };
-    if needs_body && !store.shows_nar(&cache.name, &upload.nar_hash)? {
+    if needs_body && !store.exposes_nar(&cache.name, &upload.nar_hash)? {
         return Ok(None);
     }
     let Some(row) = store.nar(&upload.nar_hash)? else {

@@ -139,7 +139,7 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> ConsistencyRepor
         tries: 0,
         status: unknown("it could not be tried"),
     });
-    let mut findings = ResultCollector(untried);
+    let mut findings = GuaranteeResultCollector(untried);
     let mut write_error = None;
     let mut cleanup_error = None;
     if let Some(first) = clients.first() {
@@ -166,9 +166,9 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> ConsistencyRepor
 }
 
 /// Accumulates the results of a check, in the order of [`ConsistencyGuarantee::ALL`].
-struct ResultCollector([GuaranteeResult; 8]);
+struct GuaranteeResultCollector([GuaranteeResult; 8]);
 
-impl ResultCollector {
+impl GuaranteeResultCollector {
     /// Counts a try. The status is the first violation, or else the first failure.
     fn add(&mut self, guarantee: ConsistencyGuarantee, finding: Result<(), CheckStatus>) {
         let step = &mut self.0[guarantee as usize];
@@ -217,7 +217,7 @@ async fn try_round(
     clients: &[Arc<dyn Bucket>],
     round: usize,
     folder: &str,
-    findings: &mut ResultCollector,
+    findings: &mut GuaranteeResultCollector,
 ) -> Result<(), BucketError> {
     let client = |number: usize| Arc::clone(&clients[number % clients.len()]);
     let mut present = BTreeSet::new();
@@ -249,7 +249,7 @@ async fn check_key(
     folder: &str,
     key: &str,
     present: &BTreeSet<String>,
-    findings: &mut ResultCollector,
+    findings: &mut GuaranteeResultCollector,
 ) {
     use ConsistencyGuarantee::{
         DeleteThenGet, DeleteThenHead, DeleteThenList, PutThenGet, PutThenHead, PutThenList,
@@ -331,7 +331,7 @@ async fn check_paging(
     clients: &[Arc<dyn Bucket>],
     folder: &str,
     present: &BTreeSet<String>,
-    findings: &mut ResultCollector,
+    findings: &mut GuaranteeResultCollector,
 ) {
     let listings = clients.iter().map(|client| {
         let client = Arc::clone(client);

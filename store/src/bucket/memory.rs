@@ -241,7 +241,7 @@ impl MemoryBucket {
             client.health.clock_ahead_seconds = Some(0);
         }
         let has_failed = client.health.record(operation, error, server.now);
-        let counters = client.counters.of_mut(operation);
+        let counters = client.counters.for_operation_mut(operation);
         counters.requests += 1;
         counters.failures += u64::from(has_failed);
         counters.throttled += u64::from(matches!(error, Some(BucketError::Busy { .. })));

@@ -161,7 +161,7 @@ impl PackBuilder {
 
 /// The result of parsing the end of a pack.
 #[derive(Clone, Debug)]
-pub enum ParsedPackEnd {
+pub enum FooterParseResult {
     /// The complete footer.
     Complete(PackContents),
     /// The footer starts at this offset, before the supplied bytes.
@@ -171,15 +171,15 @@ pub enum ParsedPackEnd {
 }
 
 /// Parses the footer of a `len`-byte pack from its last bytes, ideally [`PACK_END_LEN`] of them.
-pub fn read_pack_end(len: u64, end: &[u8]) -> ParsedPackEnd {
+pub fn read_pack_end(len: u64, end: &[u8]) -> FooterParseResult {
     let Some(start) = len.checked_sub(end.len() as u64) else {
-        return ParsedPackEnd::Damaged;
+        return FooterParseResult::Damaged;
     };
     let Some((footer_at, salt)) = locate_footer(end, len) else {
-        return ParsedPackEnd::Damaged;
+        return FooterParseResult::Damaged;
     };
     let Some(from) = footer_at.checked_sub(start) else {
-        return ParsedPackEnd::NeedsMore(footer_at);
+        return FooterParseResult::NeedsMore(footer_at);
     };
     let record = &end[from as usize..end.len() - TAIL_LEN];
     let decoded = decode_footer(record, footer_at, &salt);
@@ -187,9 +187,9 @@ pub fn read_pack_end(len: u64, end: &[u8]) -> ParsedPackEnd {
         |entry: &FooterEntry| matches!(entry.kind, RecordKind::Chunk | RecordKind::Manifest);
     match decoded {
         Some(entries) if entries.iter().all(known) => {
-            ParsedPackEnd::Complete(PackContents { entries })
+            FooterParseResult::Complete(PackContents { entries })
         }
-        Some(_) | None => ParsedPackEnd::Damaged,
+        Some(_) | None => FooterParseResult::Damaged,
     }
 }
 
@@ -212,8 +212,8 @@ pub(super) fn locations(
 }
 
 /// Decompresses a whole pack and returns the records that do not match their keys. `None` if the object is not a pack.
-pub fn damaged_copies(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], BucketLocation)>> {
-    let ParsedPackEnd::Complete(contents) = read_pack_end(bytes.len() as u64, bytes) else {
+pub fn find_damaged_records(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], BucketLocation)>> {
+    let FooterParseResult::Complete(contents) = read_pack_end(bytes.len() as u64, bytes) else {
         return None;
     };
     let kinds = contents.entries.iter().map(|entry| entry.kind);
@@ -260,7 +260,7 @@ mod tests {
     fn footer_entries_point_at_their_records() {
         let (pack, id, frame) = built();
         let len = pack.bytes.len() as u64;
-        let ParsedPackEnd::Complete(contents) = read_pack_end(len, &pack.bytes) else {
+        let FooterParseResult::Complete(contents) = read_pack_end(len, &pack.bytes) else {
             panic!("a whole pack");
         };
         let found: Vec<_> = locations(pack.id, &contents).collect();
@@ -284,14 +284,14 @@ mod tests {
     fn short_tail_returns_the_footer_offset() {
         let (pack, ..) = built();
         let len = pack.bytes.len();
-        let ParsedPackEnd::NeedsMore(from) = read_pack_end(len as u64, &pack.bytes[len - 40..])
+        let FooterParseResult::NeedsMore(from) = read_pack_end(len as u64, &pack.bytes[len - 40..])
         else {
             panic!("too short");
         };
         let end = &pack.bytes[from as usize..];
         assert!(matches!(
             read_pack_end(len as u64, end),
-            ParsedPackEnd::Complete(_)
+            FooterParseResult::Complete(_)
         ));
     }
 
@@ -299,7 +299,7 @@ mod tests {
     fn any_damage_to_the_end_is_noticed() {
         let (pack, ..) = built();
         let len = pack.bytes.len();
-        let ParsedPackEnd::NeedsMore(from) = read_pack_end(len as u64, &pack.bytes[len - 32..])
+        let FooterParseResult::NeedsMore(from) = read_pack_end(len as u64, &pack.bytes[len - 32..])
         else {
             panic!("too short");
         };
@@ -307,12 +307,12 @@ mod tests {
             let mut bytes = pack.bytes.to_vec();
             bytes[at] ^= 1;
             let end = read_pack_end(len as u64, &bytes);
-            assert!(!matches!(end, ParsedPackEnd::Complete(_)), "byte {at}");
+            assert!(!matches!(end, FooterParseResult::Complete(_)), "byte {at}");
         }
         for cut in 1..100 {
             let end = &pack.bytes[..len - cut];
             let end = read_pack_end(end.len() as u64, end);
-            assert!(!matches!(end, ParsedPackEnd::Complete(_)), "cut {cut}");
+            assert!(!matches!(end, FooterParseResult::Complete(_)), "cut {cut}");
         }
     }
 

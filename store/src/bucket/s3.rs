@@ -40,7 +40,7 @@ use clock::ServerClock;
 use failure::{AttemptFailure, S3ErrorContext, invalid_response};
 use limiter::{ConcurrencyLimiter, RequestPermit};
 use options::build_client;
-use response::{check_range, content_length, declared_len, read_body, with_range};
+use response::{check_range, complete_truncated_error, content_length, declared_len, read_body};
 use tokio::time::{sleep, timeout, timeout_at};
 use uplink::UploadSpeedMeter;
 
@@ -179,7 +179,11 @@ impl S3Bucket {
                 return Err(self.record_failure(target, failure.error(target, may_be_applied)));
             }
             sleep(pause).await;
-            self.state.lock().counters.of_mut(target.operation).retries += 1;
+            self.state
+                .lock()
+                .counters
+                .for_operation_mut(target.operation)
+                .retries += 1;
             attempt += 1;
         }
     }
@@ -231,7 +235,7 @@ impl S3Bucket {
         if !state.breaker.try_admit(now) {
             return Err(AttemptFailure::BreakerOpen(state.outage_reason.clone()));
         }
-        state.counters.of_mut(operation).requests += 1;
+        state.counters.for_operation_mut(operation).requests += 1;
         Ok(now)
     }
 
@@ -256,7 +260,7 @@ impl S3Bucket {
         }
         state.breaker.close();
         if let Some(AttemptFailure::Busy { .. }) = failure {
-            state.counters.of_mut(operation).throttled += 1;
+            state.counters.for_operation_mut(operation).throttled += 1;
             permit.record_throttled();
         } else {
             permit.record_success();
@@ -268,7 +272,7 @@ impl S3Bucket {
         let mut state = self.state.lock();
         let now = SystemTime::now();
         if state.health.record(target.operation, Some(&error), now) {
-            state.counters.of_mut(target.operation).failures += 1;
+            state.counters.for_operation_mut(target.operation).failures += 1;
         }
         error
     }
@@ -304,7 +308,7 @@ impl S3Bucket {
         let output = timeout(time, get.send())
             .await
             .map_err(|_| failure::timed_out(time))?
-            .map_err(|error| with_range(self.classify_error(target, error), range))?;
+            .map_err(|error| complete_truncated_error(self.classify_error(target, error), range))?;
         let len = match range {
             Some(range) => check_range(target, range, &output).map(|()| range.end - range.start)?,
             None => declared_len(target, output.content_length())?,
@@ -334,7 +338,7 @@ impl S3Bucket {
         target: S3ErrorContext<'_>,
         after: Option<&str>,
         continuation: Option<String>,
-    ) -> Result<ListResponse, AttemptFailure> {
+    ) -> Result<ListPageOutcome, AttemptFailure> {
         let full_prefix = self.full_key(target.key);
         let list = self.client.list_objects_v2().bucket(&self.options.bucket);
         let output = list
@@ -355,7 +359,7 @@ impl S3Bucket {
         output: ListObjectsV2Output,
         full_prefix: &str,
         after: Option<&str>,
-    ) -> Result<ListResponse, &'static str> {
+    ) -> Result<ListPageOutcome, &'static str> {
         let mut objects = Vec::with_capacity(output.contents().len());
         for object in output.contents() {
             let key = object
@@ -376,9 +380,9 @@ impl S3Bucket {
         let is_last = !output.is_truncated().unwrap_or(false);
         match output.next_continuation_token {
             _ if is_last || !objects.is_empty() => {
-                Ok(ListResponse::Page(ListPage { objects, is_last }))
+                Ok(ListPageOutcome::Page(ListPage { objects, is_last }))
             }
-            Some(continuation) => Ok(ListResponse::EmptyPage { continuation }),
+            Some(continuation) => Ok(ListPageOutcome::EmptyPage { continuation }),
             None => Err("an empty page of a truncated listing has no continuation token"),
         }
     }
@@ -400,7 +404,7 @@ impl S3Bucket {
     }
 }
 
-enum ListResponse {
+enum ListPageOutcome {
     /// Some objects, or the end.
     Page(ListPage),
     /// An empty page that is not the last. Some servers scan a fixed number of keys per page and skip the deleted ones.
@@ -456,8 +460,8 @@ impl Bucket for S3Bucket {
             for _ in 0..PAGES_WITHOUT_KEYS_MAX {
                 let read = || self.read_page(target, after, next.clone());
                 match self.with_retries(target, 0, read).await? {
-                    ListResponse::Page(page) => return Ok(page),
-                    ListResponse::EmptyPage { continuation } => next = Some(continuation),
+                    ListPageOutcome::Page(page) => return Ok(page),
+                    ListPageOutcome::EmptyPage { continuation } => next = Some(continuation),
                 }
             }
             let reason = "the listing has too many empty pages";

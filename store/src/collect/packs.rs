@@ -7,10 +7,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::cap_thresholds::EvictLimits;
+use crate::cap_thresholds::EvictionThresholds;
 use crate::collect::live::{LiveHashSet, LiveRecord};
 use crate::collect::throttle::RewriteThrottle;
-use crate::collect::{CollectReport, CollectionOptions, PathScanResult};
+use crate::collect::{CollectReport, CollectionOptions, UnreferencedNarScan};
 use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{NarRow, SeqRange};
@@ -60,7 +60,7 @@ impl CollectReport {
 
 /// How a chunk record's liveness is decided.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LivenessRule {
+enum ChunkLivenessRule {
     /// It is live if its chunk is in use. This is cheap, but counts duplicates as live.
     Chunk,
     /// It is live if its chunk is in use, and lookups find no intact copy elsewhere.
@@ -73,8 +73,8 @@ impl StoreInner {
     pub(super) fn rewrite_packs(
         &self,
         options: &CollectionOptions,
-        scan: &PathScanResult,
-        thresholds: Option<EvictLimits>,
+        scan: &UnreferencedNarScan,
+        thresholds: Option<EvictionThresholds>,
         report: &mut CollectReport,
     ) -> Result<u64> {
         // The chunks of unsealed packs are listed first, so that each is either in the live set or really garbage.
@@ -111,7 +111,7 @@ impl StoreInner {
         &self,
         victims: &[PackUsage],
         condemned: &BTreeSet<PackId>,
-        thresholds: Option<EvictLimits>,
+        thresholds: Option<EvictionThresholds>,
         report: &mut CollectReport,
     ) -> Result<()> {
         let outcome = self.rewrite_condemned(victims, condemned, thresholds, report);
@@ -129,14 +129,14 @@ impl StoreInner {
         entry: &FooterEntry,
         live: &LiveHashSet,
     ) -> Result<bool> {
-        self.is_live(pack, entry, live, LivenessRule::Copy, 0)
+        self.is_live(pack, entry, live, ChunkLivenessRule::Copy, 0)
     }
 
     /// Dry run of [`rewrite_packs`](Self::rewrite_packs), as if unreferenced NARs were dropped and all packs sealed.
     pub(super) fn dry_run_packs(
         &self,
         options: &CollectionOptions,
-        scan: &PathScanResult,
+        scan: &UnreferencedNarScan,
         report: &mut CollectReport,
     ) -> Result<u64> {
         let mut deferred_garbage = 0;
@@ -156,7 +156,7 @@ impl StoreInner {
         &self,
         victims: &[PackUsage],
         condemned: &BTreeSet<PackId>,
-        thresholds: Option<EvictLimits>,
+        thresholds: Option<EvictionThresholds>,
         report: &mut CollectReport,
     ) -> Result<()> {
         if condemned.is_empty() {
@@ -214,13 +214,13 @@ impl StoreInner {
     fn choose_victims(
         &self,
         options: &CollectionOptions,
-        scan: &PathScanResult,
+        scan: &UnreferencedNarScan,
         live: &LiveHashSet,
     ) -> Result<Vec<PackUsage>> {
         let rule = if options.full {
-            LivenessRule::Copy
+            ChunkLivenessRule::Copy
         } else {
-            LivenessRule::Chunk
+            ChunkLivenessRule::Chunk
         };
         let mut usages = Vec::new();
         for (pack, len) in self.packs.sealed() {
@@ -259,9 +259,9 @@ impl StoreInner {
         file: &PackFile,
         len: u64,
         entries: &[FooterEntry],
-        scan: &PathScanResult,
+        scan: &UnreferencedNarScan,
         live: &LiveHashSet,
-        rule: LivenessRule,
+        rule: ChunkLivenessRule,
     ) -> Result<PackUsage> {
         let mut usage = PackUsage::empty(file.id, len);
         let oldest_elsewhere = self.oldest_seq_outside(file.id)?;
@@ -293,7 +293,7 @@ impl StoreInner {
         pack: &PackFile,
         entry: &FooterEntry,
         live: &LiveHashSet,
-        rule: LivenessRule,
+        rule: ChunkLivenessRule,
         oldest_elsewhere: u64,
     ) -> Result<bool> {
         match entry.kind {
@@ -301,7 +301,7 @@ impl StoreInner {
                 let id = ChunkId::from_bytes(entry.key);
                 let here = entry.location(pack.id);
                 Ok(live.contains(id.as_bytes())
-                    && (rule == LivenessRule::Chunk || !self.has_other_copy(&id, &here)?))
+                    && (rule == ChunkLivenessRule::Chunk || !self.has_other_copy(&id, &here)?))
             }
             RecordKind::Manifest => {
                 let row = self.index()?.nar(&NarHash::from_bytes(entry.key))?;
@@ -346,7 +346,13 @@ impl StoreInner {
         let mut moved = Vec::new();
         let mut throttle = RewriteThrottle::begin();
         for entry in read_contents(&file)?.entries {
-            if !self.is_live(&file, &entry, live, LivenessRule::Copy, oldest_elsewhere)? {
+            if !self.is_live(
+                &file,
+                &entry,
+                live,
+                ChunkLivenessRule::Copy,
+                oldest_elsewhere,
+            )? {
                 // The row leaves the packs for good, so the index drops what it still knows of it.
                 if let Some(row) = file.read_row(&entry)? {
                     self.index()?.forget(&row)?;

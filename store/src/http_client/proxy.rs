@@ -44,17 +44,17 @@ impl fmt::Debug for ProxySettings {
 pub(super) struct ProxyConnector {
     tcp: HttpConnector,
     matcher: Arc<Matcher>,
-    watcher: Option<Arc<AddressWatcher>>,
+    watcher: Option<Arc<LocalAddressWatcher>>,
 }
 
 /// Notices that the machine loses an IP address. Its task starts with the first connection that is not to the loopback.
 #[derive(Debug, Default)]
-struct AddressWatcher {
+struct LocalAddressWatcher {
     addresses: LocalAddressMonitor,
     task: OnceLock<AbortOnDropHandle<()>>,
 }
 
-impl AddressWatcher {
+impl LocalAddressWatcher {
     fn loss_of(&self, address: SocketAddr) -> AddressLossFuture {
         self.task.get_or_init(|| {
             // The monitor detects losses only while its stream is polled.

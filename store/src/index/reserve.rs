@@ -15,7 +15,7 @@ use crate::error::{IoContext, Result, StoreError};
 use crate::lock::Mutex;
 
 /// The space allocated past the end of a log.
-pub(super) struct LogSpaceReserve {
+pub(super) struct IndexDiskReserve {
     path: PathBuf,
     file: File,
     /// Bytes to keep allocated.
@@ -24,7 +24,7 @@ pub(super) struct LogSpaceReserve {
     growing: Mutex<()>,
 }
 
-impl LogSpaceReserve {
+impl IndexDiskReserve {
     /// A reserve of about `len` bytes for the existing log at `path`.
     pub(super) fn open(path: PathBuf, len: u64) -> Result<Self> {
         let opened = File::options().write(true).open(&path);
@@ -121,7 +121,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary folder");
         let path = dir.path().join("log");
         std::fs::write(&path, [1; 10_000]).expect("writes");
-        let reserve = LogSpaceReserve::open(path.clone(), 1 << 20).expect("opens");
+        let reserve = IndexDiskReserve::open(path.clone(), 1 << 20).expect("opens");
         for len in [0, 100, 3 << 20] {
             reserve.ensure(len).expect("there is space");
             reserve.ensure_for_removal(len).expect("there is space");

@@ -49,7 +49,7 @@ pub(super) struct SortedRun {
 #[derive(Debug)]
 pub(super) struct RunMetadata {
     pub(super) entries: u64,
-    pub(super) span: FlushSpan,
+    pub(super) span: FlushNumberRange,
     pub(super) fence: Vec<u64>,
     pub(super) filter: BloomFilter,
     pub(super) packs: Vec<PackEntryCount>,
@@ -57,7 +57,7 @@ pub(super) struct RunMetadata {
 
 /// The range of flushes whose entries a run contains, by sequence number, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct FlushSpan {
+pub(super) struct FlushNumberRange {
     pub(super) first: u64,
     pub(super) last: u64,
 }
@@ -166,7 +166,7 @@ impl SortedRun {
     }
 }
 
-impl FlushSpan {
+impl FlushNumberRange {
     /// The combined span of adjacent runs.
     pub(super) fn union(self, other: Self) -> Self {
         Self {
@@ -194,7 +194,7 @@ impl FlushSpan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RunTrailer {
     pub(super) entries: u64,
-    pub(super) span: FlushSpan,
+    pub(super) span: FlushNumberRange,
     pub(super) packs: u32,
     pub(super) filter_blocks: u32,
     pub(super) tail_check: u64,
@@ -220,7 +220,7 @@ impl RunTrailer {
             bytes.starts_with(MAGIC) && u64_at(bytes, 56) == XxHash3_64::oneshot(&bytes[..56]);
         intact.then(|| Self {
             entries: u64_at(bytes, 8),
-            span: FlushSpan {
+            span: FlushNumberRange {
                 first: u64_at(bytes, 16),
                 last: u64_at(bytes, 24),
             },

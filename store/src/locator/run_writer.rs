@@ -11,7 +11,7 @@ use twox_hash::XxHash3_64;
 use crate::atomic_file::{AtomicFile, DEFAULT_MODE};
 use crate::locator::filter::{BloomFilter, id_word};
 use crate::locator::page::{self, ENTRIES_PER_PAGE, PageEntry};
-use crate::locator::run::{FlushSpan, PackEntryCount, RunMetadata, RunTrailer, SortedRun};
+use crate::locator::run::{FlushNumberRange, PackEntryCount, RunMetadata, RunTrailer, SortedRun};
 use crate::pack_id::PackId;
 
 /// Writes a run to a temporary file, which is removed on drop.
@@ -28,7 +28,7 @@ impl RunWriter {
     /// range of those in this run. It names the file and seeds its checksums. `entries_max` sizes the Bloom filter.
     pub(super) fn create(
         dir: &Path,
-        span: FlushSpan,
+        span: FlushNumberRange,
         packs: impl IntoIterator<Item = PackId>,
         entries_max: u64,
     ) -> io::Result<Self> {

@@ -10,21 +10,21 @@ use std::sync::Arc;
 use crate::hash::ChunkId;
 use crate::locator::location::ChunkLocation;
 use crate::locator::page::PageEntry;
-use crate::locator::run::{FlushSpan, SortedRun};
+use crate::locator::run::{FlushNumberRange, SortedRun};
 use crate::pack_id::PackId;
 
 #[derive(Debug, Default)]
 pub(super) struct LocatorState {
     /// Entries of packs that are being filled.
-    filling: MemoryEntries,
+    filling: UnflushedChunkLocations,
     /// Entries of complete packs, to be written to a run.
-    complete: MemoryEntries,
+    complete: UnflushedChunkLocations,
     /// Entries that are being written to a run.
     frozen: Option<Arc<FlushBatch>>,
     /// Oldest first. Copy-on-write, so readers can keep a snapshot.
     runs: Arc<Vec<Arc<SortedRun>>>,
     /// Every pack seen since opening, even deleted ones. Each takes 40 bytes of memory.
-    packs: HashMap<PackId, PackStatus>,
+    packs: HashMap<PackId, PackIndexingStatus>,
     /// Damaged copies that lookups skip, by chunk, pack and offset.
     hidden_copies: HashSet<(ChunkId, PackId, u32)>,
     next_age: u32,
@@ -35,7 +35,7 @@ pub(super) struct LocatorState {
 }
 
 /// Entries in memory: by id, then pack, oldest first.
-type MemoryEntries = BTreeMap<MemoryEntryKey, ChunkLocation>;
+type UnflushedChunkLocations = BTreeMap<MemoryEntryKey, ChunkLocation>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct MemoryEntryKey {
@@ -46,7 +46,7 @@ struct MemoryEntryKey {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PackStatus {
+enum PackIndexingStatus {
     /// Some or all of its entries are missing.
     Absent,
     /// Its entries are being inserted.
@@ -62,9 +62,9 @@ enum PackStatus {
 /// Complete packs being flushed to a run.
 #[derive(Debug)]
 pub(super) struct FlushBatch {
-    entries: MemoryEntries,
+    entries: UnflushedChunkLocations,
     packs: BTreeSet<PackId>,
-    pub(super) span: FlushSpan,
+    pub(super) span: FlushNumberRange,
 }
 
 /// The runs to search for a chunk that is not in memory.
@@ -78,7 +78,9 @@ impl LocatorState {
     /// The state after opening these runs, oldest first.
     pub(super) fn new(runs: Vec<Arc<SortedRun>>) -> Self {
         let listed = runs.iter().flat_map(|run| &run.tail.packs);
-        let packs = listed.map(|pack| (pack.id, PackStatus::Covered)).collect();
+        let packs = listed
+            .map(|pack| (pack.id, PackIndexingStatus::Covered))
+            .collect();
         let last_flush = runs.iter().map(|run| run.tail.span.last).max();
         Self {
             packs,
@@ -89,13 +91,19 @@ impl LocatorState {
     }
 
     pub(super) fn insert(&mut self, id: ChunkId, at: ChunkLocation) {
-        let age = match self.packs.entry(at.pack).or_insert(PackStatus::Absent) {
-            PackStatus::Complete { .. } | PackStatus::Covered | PackStatus::Dead => return,
-            PackStatus::Filling { age } => *age,
-            absent @ PackStatus::Absent => {
+        let age = match self
+            .packs
+            .entry(at.pack)
+            .or_insert(PackIndexingStatus::Absent)
+        {
+            PackIndexingStatus::Complete { .. }
+            | PackIndexingStatus::Covered
+            | PackIndexingStatus::Dead => return,
+            PackIndexingStatus::Filling { age } => *age,
+            absent @ PackIndexingStatus::Absent => {
                 let age = self.next_age;
                 self.next_age = age.saturating_add(1);
-                *absent = PackStatus::Filling { age };
+                *absent = PackIndexingStatus::Filling { age };
                 age
             }
         };
@@ -105,28 +113,31 @@ impl LocatorState {
 
     /// Moves a pack's entries from `filling` to `complete`. A damaged run that also had them may then be dropped.
     pub(super) fn complete_pack(&mut self, pack: PackId) {
-        let status = self.packs.entry(pack).or_insert(PackStatus::Absent);
-        if matches!(status, PackStatus::Absent | PackStatus::Filling { .. }) {
+        let status = self.packs.entry(pack).or_insert(PackIndexingStatus::Absent);
+        if matches!(
+            status,
+            PackIndexingStatus::Absent | PackIndexingStatus::Filling { .. }
+        ) {
             let mut entries = 0;
             for (key, at) in self.filling.iter().filter(|(_, at)| at.pack == pack) {
                 self.complete.insert(*key, *at);
                 entries += 1;
             }
             self.filling.retain(|_, at| at.pack != pack);
-            *status = PackStatus::Complete { entries };
+            *status = PackIndexingStatus::Complete { entries };
             self.release_damaged_runs();
         }
     }
 
     pub(super) fn drop_pack(&mut self, pack: PackId) {
-        self.packs.insert(pack, PackStatus::Dead);
+        self.packs.insert(pack, PackIndexingStatus::Dead);
         self.remove_dead();
     }
 
     pub(super) fn retain_packs(&mut self, live: &BTreeSet<PackId>) {
         for (pack, status) in &mut self.packs {
             if !live.contains(pack) {
-                *status = PackStatus::Dead;
+                *status = PackIndexingStatus::Dead;
             }
         }
         self.remove_dead();
@@ -134,7 +145,7 @@ impl LocatorState {
 
     /// Drops what is known of deleted packs. Their entries in `complete` and in runs are only skipped by lookups.
     fn remove_dead(&mut self) {
-        let live = |pack: &PackId| self.packs.get(pack) != Some(&PackStatus::Dead);
+        let live = |pack: &PackId| self.packs.get(pack) != Some(&PackIndexingStatus::Dead);
         self.filling.retain(|_, at| live(&at.pack));
         self.hidden_copies.retain(|(_, pack, _)| live(pack));
         self.removals += 1;
@@ -152,12 +163,15 @@ impl LocatorState {
     }
 
     pub(super) fn is_live(&self, pack: PackId) -> bool {
-        !matches!(self.packs.get(&pack), None | Some(PackStatus::Dead))
+        !matches!(self.packs.get(&pack), None | Some(PackIndexingStatus::Dead))
     }
 
     pub(super) fn fully_indexed_packs(&self) -> BTreeSet<PackId> {
-        let is_indexed = |status: &PackStatus| {
-            matches!(status, PackStatus::Complete { .. } | PackStatus::Covered)
+        let is_indexed = |status: &PackIndexingStatus| {
+            matches!(
+                status,
+                PackIndexingStatus::Complete { .. } | PackIndexingStatus::Covered
+            )
         };
         let packs = self.packs.iter().filter(|(_, status)| is_indexed(status));
         packs.map(|(pack, _)| *pack).collect()
@@ -191,7 +205,7 @@ impl LocatorState {
     pub(super) fn len(&self) -> u64 {
         // Count by pack, because entries of dead packs stay in memory until the next flush.
         let complete = self.packs.values().map(|status| match status {
-            PackStatus::Complete { entries } => u64::from(*entries),
+            PackIndexingStatus::Complete { entries } => u64::from(*entries),
             _ => 0,
         });
         let in_runs = self.runs.iter().map(|run| self.live_entries(run));
@@ -217,14 +231,14 @@ impl LocatorState {
         let complete = self
             .packs
             .iter()
-            .filter(|(_, status)| matches!(status, PackStatus::Complete { .. }));
+            .filter(|(_, status)| matches!(status, PackIndexingStatus::Complete { .. }));
         let packs: BTreeSet<PackId> = complete.map(|(pack, _)| *pack).collect();
         let entries = take(&mut self.complete);
         if packs.is_empty() {
             return None;
         }
         let first = self.next_flush;
-        let span = FlushSpan { first, last: first };
+        let span = FlushNumberRange { first, last: first };
         let batch = Arc::new(FlushBatch {
             entries,
             packs,
@@ -240,8 +254,8 @@ impl LocatorState {
         self.next_flush = batch.span.last + 1;
         Arc::make_mut(&mut self.runs).push(Arc::new(run));
         for pack in &batch.packs {
-            if let Some(status @ PackStatus::Complete { .. }) = self.packs.get_mut(pack) {
-                *status = PackStatus::Covered;
+            if let Some(status @ PackIndexingStatus::Complete { .. }) = self.packs.get_mut(pack) {
+                *status = PackIndexingStatus::Covered;
             }
         }
     }
@@ -276,10 +290,10 @@ impl LocatorState {
                 .map(|pack| pack.id)
                 .collect();
             for pack in &run.tail.packs {
-                if let Some(status @ PackStatus::Covered) = self.packs.get_mut(&pack.id)
+                if let Some(status @ PackIndexingStatus::Covered) = self.packs.get_mut(&pack.id)
                     && !intact_packs.contains(&pack.id)
                 {
-                    *status = PackStatus::Absent;
+                    *status = PackIndexingStatus::Absent;
                 }
             }
             self.release_damaged_runs();
@@ -289,7 +303,7 @@ impl LocatorState {
 
     /// Whether there are packs whose entries may be in this damaged run only.
     fn is_run_needed(&self, run: &SortedRun) -> bool {
-        use PackStatus::{Absent, Filling};
+        use PackIndexingStatus::{Absent, Filling};
         run.tail.packs.iter().any(|pack| {
             let status = self.packs.get(&pack.id);
             matches!(status, Some(Absent | Filling { .. }))
@@ -340,7 +354,7 @@ impl FlushBatch {
 }
 
 /// The copies of a chunk, youngest pack first.
-fn copies(entries: &MemoryEntries, id: ChunkId) -> impl Iterator<Item = ChunkLocation> {
+fn copies(entries: &UnflushedChunkLocations, id: ChunkId) -> impl Iterator<Item = ChunkLocation> {
     let key = |age, offset| MemoryEntryKey { id, age, offset };
     let copies = entries.range(key(0, 0)..=key(u32::MAX, u32::MAX));
     copies.rev().map(|(_, at)| *at)

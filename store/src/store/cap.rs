@@ -93,7 +93,7 @@ impl Store {
     /// Runs `write`, and if the disk is full, releases the emergency space and runs it again. It is meant for small
     /// files outside the store that must be written before data can be removed.
     pub fn with_emergency_space<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        self.inner.emergency_space.with_release_for_file(write)
+        self.inner.emergency_space.retry_io_if_disk_full(write)
     }
 
     /// The bytes by which the store exceeds a threshold of its size cap.

@@ -66,12 +66,12 @@ impl EmergencySpaceFile {
     }
 
     /// Runs `work`. If it runs out of space, deletes the file, retries, and restores as much of the file as fits.
-    pub(crate) fn with_release<T>(&self, work: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) fn retry_if_disk_full<T>(&self, work: impl FnMut() -> Result<T>) -> Result<T> {
         self.retry_if(work, |error| matches!(error, StoreError::NoSpace { .. }))
     }
 
-    /// Like [`with_release`](Self::with_release), for a write outside the store.
-    pub(super) fn with_release_for_file<T>(
+    /// Like [`retry_if_disk_full`](Self::retry_if_disk_full), for a write outside the store.
+    pub(super) fn retry_io_if_disk_full<T>(
         &self,
         write: impl FnMut() -> io::Result<T>,
     ) -> io::Result<T> {

@@ -95,7 +95,7 @@ impl StoreInner {
     fn reopen_index(&self) -> Result<Arc<StoreIndex>> {
         let catch_up = |index: &StoreIndex| replay::catch_up(&self.packs, &self.damaged, index);
         let reopened = self.index.reopen(&self.emergency_space, catch_up);
-        self.count_loss();
+        self.advance_generation();
         reopened
     }
 
@@ -172,7 +172,7 @@ impl StoreInner {
             set.remove(nar)
         };
         if changed {
-            self.count_loss();
+            self.advance_generation();
             self.index()?.set_damaged(nar, damaged)?;
             self.nars.forget(nar);
         }
@@ -183,7 +183,7 @@ impl StoreInner {
         self.damaged.read().contains(nar)
     }
 
-    pub(super) fn count_loss(&self) {
+    pub(super) fn advance_generation(&self) {
         self.losses.fetch_add(1, Ordering::Release);
     }
 }

@@ -54,7 +54,7 @@ impl ReopenableIndex {
         // Close the database first: it allows only one user.
         drop(current.take());
         let reopen = || open(&self.dir, self.reserve);
-        let index = emergency_space.with_release(reopen)?;
+        let index = emergency_space.retry_if_disk_full(reopen)?;
         catch_up(&index)?;
         tracing::info!("the index is writable again");
         Ok(Arc::clone(current.insert(Arc::new(index))))

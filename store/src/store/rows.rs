@@ -15,7 +15,7 @@ use crate::cache_name::CacheName;
 use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
 use crate::index::{CacheTotals, NarRow, StoreIndex};
-use crate::liveness::{PathUseGraph, RetentionScope, UnusedPaths};
+use crate::liveness::{ExpiryProtectionScope, PathUseGraph, UnusedPaths};
 use crate::record::{BlobRow, MetadataChange, PathRow, Pin, UploadName};
 use crate::store::Store;
 use crate::store::append::CapEnforcement;
@@ -183,7 +183,7 @@ impl Store {
     /// Commits removals. If the disk is full, a placeholder file is deleted to provide the space for that.
     pub(super) fn commit_removals(&self, changes: &[MetadataChange]) -> Result<()> {
         let commit = || self.inner.commit(changes.to_vec());
-        self.inner.emergency_space.with_release(commit)
+        self.inner.emergency_space.retry_if_disk_full(commit)
     }
 
     /// Copies a cache's paths, small objects and pins to `to`, then purges `from`.
@@ -269,7 +269,7 @@ impl Store {
 
     /// Whether a path in the cache has this NAR, making it readable through the cache. Does not
     /// check that the NAR is stored.
-    pub fn shows_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
+    pub fn exposes_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
         Ok(self.inner.index()?.has_path_with_nar(cache, nar)? && !self.is_nar_withheld(cache, nar))
     }
 
@@ -286,7 +286,7 @@ impl Store {
         // Otherwise the NAR arrived another way or has left this cache, and the old name must not expose it.
         let upload_seq = self.inner.index()?.upload_seq(cache, file)?;
         let is_in_progress = !nar.published && upload_seq > Some(nar.seq);
-        let is_visible = is_in_progress || self.shows_nar(cache, &upload.nar_hash)?;
+        let is_visible = is_in_progress || self.exposes_nar(cache, &upload.nar_hash)?;
         Ok(is_visible.then_some(upload))
     }
 
@@ -295,7 +295,7 @@ impl Store {
         let lease = self.lease();
         let entries = self
             .inner
-            .store_small(&lease, bytes, CapEnforcement::Enforced)?;
+            .store_small_object(&lease, bytes, CapEnforcement::Enforced)?;
         let row = BlobRow {
             cache: cache.clone(),
             key: key.to_owned(),
@@ -374,7 +374,7 @@ impl Store {
         &self,
         cache: &CacheName,
         time: u64,
-        scope: RetentionScope,
+        scope: ExpiryProtectionScope,
     ) -> Result<UnusedPaths> {
         let mut uses = PathUseGraph::default();
         let index = self.inner.index()?;
@@ -400,7 +400,7 @@ impl Store {
         &self,
         cache: &CacheName,
         time: u64,
-        scope: RetentionScope,
+        scope: ExpiryProtectionScope,
     ) -> Result<UnusedPaths> {
         // Most runs find nothing, and need not block pushes for a scan.
         let unused = self.unused_since(cache, time, scope)?;
@@ -412,7 +412,7 @@ impl Store {
         for hashes in unused.paths.chunks(EXPIRE_BATCH_LEN) {
             let removed = self.remove(cache, hashes);
             // This tells callers to drop cached results, also after a partial failure.
-            self.inner.count_loss();
+            self.inner.advance_generation();
             removed?;
         }
         Ok(unused)

@@ -15,10 +15,10 @@ pub(super) struct SequenceAllocator {
     path: PathBuf,
     /// Numbers to skip after the highest known one: 0, or [`GAP`] if the file was damaged and more may be in use.
     gap: u64,
-    state: Mutex<ReservedNumbers>,
+    state: Mutex<ReservedSequenceRange>,
 }
 
-struct ReservedNumbers {
+struct ReservedSequenceRange {
     next: u64,
     /// The first number that is not reserved.
     limit: u64,
@@ -40,7 +40,7 @@ impl SequenceAllocator {
         Ok(Self {
             path,
             gap,
-            state: Mutex::new(ReservedNumbers { next, limit: next }),
+            state: Mutex::new(ReservedSequenceRange { next, limit: next }),
         })
     }
 

@@ -18,7 +18,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
 use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 use attic_store::PackId;
-use attic_store::liveness::{PathUseGraph, RetentionScope};
+use attic_store::liveness::{ExpiryProtectionScope, PathUseGraph};
 use testnet_sim::credentials::ClusterCredentials;
 
 use super::{ResultRow, mib, progress};
@@ -95,7 +95,7 @@ pub(super) fn plan() -> Vec<ResultRow> {
     }
     // Each path refers to the five before it, so every old path is reachable from a recent path.
     let expired = uses
-        .unused_since(PATHS as u64 / 2, RetentionScope::Closure, [])
+        .unused_since(PATHS as u64 / 2, ExpiryProtectionScope::Closure, [])
         .paths
         .len();
     let expiry = finish();

@@ -174,7 +174,7 @@ impl ChunkReuseChecker {
         };
         let nar = &object.nar;
         let has_nar =
-            |local: &Cache| matches!(self.local.store.shows_nar(&local.name, nar), Ok(true));
+            |local: &Cache| matches!(self.local.store.exposes_nar(&local.name, nar), Ok(true));
         let local = self.local.caches.find_shared(&cache);
         if self.was_supplied(object) || local.is_some_and(|local| has_nar(&local)) {
             return true;

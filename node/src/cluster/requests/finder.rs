@@ -121,7 +121,7 @@ impl PathFinder {
             let Some(cache) = local.caches.find_shared(&id) else {
                 return false;
             };
-            local.store.shows_nar(&cache.name, &nar).unwrap_or(false)
+            local.store.exposes_nar(&cache.name, &nar).unwrap_or(false)
                 && matches!(local.store.nar(&nar), Ok(Some(_)))
                 && !local.store.is_damaged(&nar)
         })

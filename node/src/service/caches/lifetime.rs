@@ -1,6 +1,6 @@
 //! Computes a path's reference count and expiry time, from the store and the records that members announce. A path
 //! expires a retention period after its last use. A pin (a name for a path) keeps its closure from expiring, and with
-//! `RetentionScope::Closure`, using a path also counts as a use of all that it needs. All functions block on the disk.
+//! `ExpiryProtectionScope::Closure`, using a path also counts as a use of all that it needs. All functions block on the disk.
 //!
 //! For one path, the search follows references backwards, so it reads only the paths that need that one. For all
 //! paths, the cache is read once.
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::directory::PathRetentionInfo;
 use attic_p2p::ids::RecordId;
-use attic_store::liveness::{PathUseGraph, RetentionScope};
+use attic_store::liveness::{ExpiryProtectionScope, PathUseGraph};
 use attic_store::record::Pin;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
@@ -32,7 +32,8 @@ pub(super) fn path_lifetime(
     path: &StorePath,
 ) -> Result<PathKeepReasons, Failure> {
     let period = retention_period(&services.local, cache);
-    let inherits_uses = period.is_some() && cache.settings.scope() == RetentionScope::Closure;
+    let inherits_uses =
+        period.is_some() && cache.settings.scope() == ExpiryProtectionScope::Closure;
     let mut pins = services.pins(cache, None)?;
     let mut search = ReferrerSearch::new(services, cache, path);
     let mut referrers = search.step()?;

@@ -258,7 +258,7 @@ fn classify(
     })
 }
 
-/// The error for a range that starts past the end of the object. `response::with_range` later sets `wanted` to the end
+/// The error for a range that starts past the end of the object. `response::complete_truncated_error` later sets `wanted` to the end
 /// of the requested range, and limits `len`, which is `u64::MAX` if the server did not state it.
 fn truncated(target: S3ErrorContext<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());

@@ -13,7 +13,10 @@ use super::failure::{AttemptFailure, S3ErrorContext, invalid_response, root_caus
 
 /// Completes a `Truncated` error from a 416 response: `wanted` becomes the end of the requested range, and the object's
 /// `len` is at most its start.
-pub(super) fn with_range(failure: AttemptFailure, range: Option<&Range<u64>>) -> AttemptFailure {
+pub(super) fn complete_truncated_error(
+    failure: AttemptFailure,
+    range: Option<&Range<u64>>,
+) -> AttemptFailure {
     match (failure, range) {
         (AttemptFailure::Permanent(BucketError::Truncated { key, len, .. }), Some(range)) => {
             let len = len.min(range.start);

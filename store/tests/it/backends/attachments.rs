@@ -1,7 +1,7 @@
 //! Tests that a build log is removed together with the last of its paths.
 
 use attic_store::Store;
-use attic_store::liveness::RetentionScope;
+use attic_store::liveness::ExpiryProtectionScope;
 
 use super::{StoreFixture, cache, nar_of, path};
 
@@ -26,7 +26,7 @@ fn a_log_expires_with_its_paths() {
         let fixture = two_outputs();
         fixture
             .store()
-            .expire(&cache(), time, RetentionScope::Closure)
+            .expire(&cache(), time, ExpiryProtectionScope::Closure)
             .expect("expires");
         assert_log_belongs_to(&fixture, &left);
     }

@@ -12,7 +12,7 @@ use attic_p2p::ids::ClusterId;
 use attic_p2p::journal::{JOURNALS, JournalEntry, parse_entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
-use attic_store::bucket::pack::{PACKS, ParsedPackEnd, read_pack_end};
+use attic_store::bucket::pack::{FooterParseResult, PACKS, read_pack_end};
 use attic_store::bucket::s3::S3Bucket;
 use attic_store::bucket::{Bucket, BucketOp};
 use bytes::Bytes;
@@ -158,7 +158,7 @@ fn contents(access: &S3Access, cluster: ClusterId) -> Vec<BTreeSet<[u8; 32]>> {
         for key in list(&client, &format!("{cluster}/{PACKS}")).await {
             let pack = client.get(&key, 1 << 30).await.expect("a pack");
             match read_pack_end(pack.len() as u64, &pack) {
-                ParsedPackEnd::Complete(entries) => {
+                FooterParseResult::Complete(entries) => {
                     contents.push(entries.keys().copied().collect())
                 }
                 other => panic!("{key}: {other:?}"),
