@@ -25,7 +25,7 @@ pub(crate) use self::address::TokenError;
 pub use self::address::{BearerToken, Endpoint};
 pub(crate) use self::error::ClientError;
 use self::error::{PLAIN_TEXT_ERROR, Result, error_body, is_web_page, root_cause};
-pub(crate) use self::local_node::{LocalNode, connectable_address, serving_address};
+pub(crate) use self::local_node::{LocalNodeCheck, connectable_address, serving_address};
 pub(crate) use self::retry::RetryPolicy;
 pub(crate) use self::service_port::PortOwnerCheck;
 use self::tls::ExtraCertificates;
@@ -48,7 +48,7 @@ pub struct Client {
     endpoint: Endpoint,
     token: Option<BearerToken>,
     /// The only node that may receive the token; `None` allows any listener at the endpoint.
-    local_node: Option<LocalNode>,
+    local_node: Option<LocalNodeCheck>,
     /// Set if the endpoint is the port of the machine's service.
     service_port: Option<PortOwnerCheck>,
     /// A client without a token, which repeats the GET requests that the token is not allowed to make.
@@ -94,7 +94,7 @@ impl Client {
     }
 
     /// Makes the client check before each request that `local_node` is running, and send nothing otherwise.
-    pub(crate) fn only_to_local_node(mut self, local_node: LocalNode) -> Self {
+    pub(crate) fn only_to_local_node(mut self, local_node: LocalNodeCheck) -> Self {
         self.local_node = Some(local_node);
         self
     }

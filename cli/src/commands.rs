@@ -63,7 +63,11 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Install(args) => install::run(&context, &args).await,
         CliCommand::Uninstall(args) => uninstall::run(&context, &args).await,
         CliCommand::Doctor(args) => {
-            doctor::run(&of_job(context, RequiredNodeApi::Caches).await, &args).await
+            doctor::run(
+                &redirect_to_job(context, RequiredNodeApi::Caches).await,
+                &args,
+            )
+            .await
         }
         CliCommand::Man { dir } => completions::write_man_pages(&dir),
         CliCommand::Stopped => {
@@ -75,7 +79,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Demo(args) => demo::run(&context.ui, args).await,
         CliCommand::Up(args) => up::run(context, args).await,
         CliCommand::Push(args) => {
-            let context = of_job(context, RequiredNodeApi::Changes).await;
+            let context = redirect_to_job(context, RequiredNodeApi::Changes).await;
             interruptible(push::run(&context, args)).await
         }
         CliCommand::Exec(args) => exec::run(&context, &args).await,
@@ -97,12 +101,20 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Rm(args) => rm::run(&context, &args).await,
         CliCommand::Quarantine(args) => rm::quarantine(&context, &args).await,
         CliCommand::Pin(subcommand) => {
-            pin::run(&of_job(context, RequiredNodeApi::Changes).await, subcommand).await
+            pin::run(
+                &redirect_to_job(context, RequiredNodeApi::Changes).await,
+                subcommand,
+            )
+            .await
         }
         CliCommand::Gc(args) => gc::run(&context, &args).await,
         CliCommand::Verify(args) => verify::run(&context, &args).await,
         CliCommand::Status(args) => {
-            status::run(&of_job(context, RequiredNodeApi::Status).await, args).await
+            status::run(
+                &redirect_to_job(context, RequiredNodeApi::Status).await,
+                args,
+            )
+            .await
         }
         CliCommand::Cluster(subcommand) => cluster::run(&context, subcommand).await,
         CliCommand::S3(subcommand) => s3::run(&context, subcommand).await,
@@ -112,7 +124,11 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Share(subcommand) => share::run(&context, subcommand).await,
         CliCommand::BuildOnce(subcommand) => build_once::run(&context, subcommand).await,
         CliCommand::Peers(args) => {
-            peers::run(&of_job(context, RequiredNodeApi::Status).await, args).await
+            peers::run(
+                &redirect_to_job(context, RequiredNodeApi::Status).await,
+                args,
+            )
+            .await
         }
         CliCommand::Revoke(args) => revoke::run(&context, &args).await,
         CliCommand::Ticket(subcommand) => ticket::run(&context, subcommand).await,

@@ -17,7 +17,7 @@ use crate::args::GlobalArgs;
 use crate::args::unattended::QueueDirArgs;
 use crate::client::tls::ExtraCertificates;
 use crate::client::{
-    BearerToken, Client, Endpoint, LocalNode, PortOwnerCheck, RetryPolicy, connectable_address,
+    BearerToken, Client, Endpoint, LocalNodeCheck, PortOwnerCheck, RetryPolicy, connectable_address,
 };
 use crate::exit::{CliError, Result};
 use crate::logins::{LoginsFile, StoredLoginRef};
@@ -133,7 +133,7 @@ impl Context {
 
     /// The endpoint of the data directory's node, or its configured endpoint if it is not running.
     pub(crate) fn own_endpoint(&self) -> Result<Endpoint> {
-        endpoint_at(LocalNode::from_config(&self.config()?).address())
+        endpoint_at(LocalNodeCheck::from_config(&self.config()?).address())
     }
 
     pub(crate) fn queue_dir(&self, args: &QueueDirArgs) -> Result<PathBuf> {
@@ -225,7 +225,7 @@ impl Context {
                 guest_socket: service::guest_socket(),
             }));
         }
-        let local_node = LocalNode::from_config(&config);
+        let local_node = LocalNodeCheck::from_config(&config);
         let endpoint = match local_node.socket() {
             Some(socket) => endpoint_of_socket(socket)?,
             None => endpoint_at(local_node.address())?,

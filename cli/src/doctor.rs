@@ -186,7 +186,7 @@ pub(crate) fn check_negative_ttl(settings: &NixSettings) -> Option<Problem> {
 }
 
 /// The caches of this node that Nix is set to use, and that the caller cannot see.
-pub(crate) fn unchecked(
+pub(crate) fn hidden_cache_notices(
     client: &Client,
     about: &NodeSummary,
     settings: &NixSettings,
@@ -319,7 +319,11 @@ pub(crate) fn unused_private_caches(
 }
 
 /// Runs a short check at the end of `use` or `join`, and prints its warnings and errors. Skips `is_reported` caches.
-pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
+pub(crate) async fn print_short_check(
+    ui: &Ui,
+    client: &Client,
+    is_reported: impl Fn(&CacheView) -> bool,
+) {
     // A node of an older version has no such route.
     if let Ok(about) = client.about().await {
         let settings = NixSettings::of_user();

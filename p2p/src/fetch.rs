@@ -248,7 +248,7 @@ impl FetchScheduler {
             {
                 Some(have) => {
                     // A wired neighbour has turned out to be slow, and a nearer source has everything.
-                    if self.is_overtaken(&node, tier) {
+                    if self.has_become_too_far(&node, tier) {
                         self.cancel_requests_to(node, peers);
                     }
                     self.sources.set(node, tier, have);

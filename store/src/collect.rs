@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 
 use crate::cache_name::CacheName;
 use crate::cap_thresholds::EvictionThresholds;
-use crate::collect::live::LiveRecord;
+use crate::collect::live::LiveRecordKey;
 use crate::error::{Result, StoreError};
 use crate::guard::{CachePathList, EvictDecision, EvictionGuard};
 use crate::hash::NarHash;
@@ -476,7 +476,7 @@ impl StoreInner {
         let mut rows = LiveHashSet::default();
         for_each_referenced(&index, removed, |nar, seq| {
             referenced.insert(nar.as_bytes());
-            rows.insert_record(LiveRecord::Row { seq });
+            rows.insert_record(LiveRecordKey::Row { seq });
         })?;
         let referenced = referenced.seal();
         let is_droppable = self.droppable_predicate();
@@ -540,7 +540,7 @@ impl StoreInner {
                 continue;
             }
             let NarRow { pack, offset, .. } = row;
-            live.insert_record(LiveRecord::Manifest { pack, offset });
+            live.insert_record(LiveRecordKey::Manifest { pack, offset });
             match self.manifest_at(&hash, &row)? {
                 Some(manifest) => manifest
                     .all_chunks()

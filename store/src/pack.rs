@@ -147,7 +147,7 @@ impl PackFile {
     pub(crate) fn read_record(&self, at: &FooterEntry) -> Result<Option<(RecordHeader, Vec<u8>)>> {
         let bytes = self.read_at(at.record_len() as usize, at.offset)?;
         Ok(bytes.and_then(|mut bytes| {
-            let header = intact(&bytes, at, &self.salt)?;
+            let header = verified_header(&bytes, at, &self.salt)?;
             bytes.drain(..HEADER_LEN);
             Some((header, bytes))
         }))
@@ -195,7 +195,11 @@ impl PackFile {
 }
 
 /// The header of the record in `bytes`, if the record is undamaged and the one `at` names.
-pub(crate) fn intact(bytes: &[u8], at: &FooterEntry, salt: &PackSalt) -> Option<RecordHeader> {
+pub(crate) fn verified_header(
+    bytes: &[u8],
+    at: &FooterEntry,
+    salt: &PackSalt,
+) -> Option<RecordHeader> {
     let (header, body) = bytes.split_first_chunk::<HEADER_LEN>()?;
     let header = RecordHeader::decode(header, salt)?;
     let named = header.kind == at.kind && header.key == at.key && header.body_len == at.body_len;

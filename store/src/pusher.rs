@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// One member's first push of a path version (a store path with one particular NAR).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PathPusher {
+pub struct PathPushRecord {
     /// The member's id.
     pub node: [u8; 32],
     /// The name that the member gave itself at the time. Empty if that is not known.
@@ -29,17 +29,17 @@ pub struct PathPusher {
 ///
 /// The first is the one to display. The second shows that the path does not depend on trust in the first alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<PathPusher>")]
-pub struct FirstPushers(Vec<PathPusher>);
+#[serde(from = "Vec<PathPushRecord>")]
+pub struct FirstPushers(Vec<PathPushRecord>);
 
 impl FirstPushers {
     /// The pushers, earliest first.
-    pub fn iter(&self) -> impl Iterator<Item = &PathPusher> {
+    pub fn iter(&self) -> impl Iterator<Item = &PathPushRecord> {
         self.0.iter()
     }
 
     /// The member that pushed first.
-    pub fn first(&self) -> Option<&PathPusher> {
+    pub fn first(&self) -> Option<&PathPushRecord> {
         self.0.first()
     }
 
@@ -59,7 +59,7 @@ impl FirstPushers {
     }
 
     /// Adds a push that happens now. It comes after the known ones, whatever the clocks say.
-    pub fn add_latest(&mut self, mut pusher: PathPusher) {
+    pub fn add_latest(&mut self, mut pusher: PathPushRecord) {
         if self.contains(&pusher.node) {
             return;
         }
@@ -85,8 +85,8 @@ impl FirstPushers {
 }
 
 /// Keeps the earliest push of each member, and of equally early ones the claim with the fewest witnesses.
-impl Extend<PathPusher> for FirstPushers {
-    fn extend<I: IntoIterator<Item = PathPusher>>(&mut self, more: I) {
+impl Extend<PathPushRecord> for FirstPushers {
+    fn extend<I: IntoIterator<Item = PathPushRecord>>(&mut self, more: I) {
         let mut all = std::mem::take(&mut self.0);
         all.extend(more);
         all.sort_by_key(|pusher| (pusher.at, pusher.node, pusher.witnesses.len()));
@@ -99,15 +99,15 @@ impl Extend<PathPusher> for FirstPushers {
     }
 }
 
-impl From<Vec<PathPusher>> for FirstPushers {
-    fn from(all: Vec<PathPusher>) -> Self {
+impl From<Vec<PathPushRecord>> for FirstPushers {
+    fn from(all: Vec<PathPushRecord>) -> Self {
         let mut pushers = Self::default();
         pushers.extend(all);
         pushers
     }
 }
 
-impl PathPusher {
+impl PathPushRecord {
     /// Limits and cleans the fields, because another member chooses them and people read them on a terminal.
     fn sanitize(&mut self) {
         for text in [&mut self.name, &mut self.subject] {
@@ -127,11 +127,11 @@ const TEXT_LEN_MAX: usize = 128;
 mod tests {
     use super::*;
 
-    fn pusher(node: u8, at: u64) -> PathPusher {
-        PathPusher {
+    fn pusher(node: u8, at: u64) -> PathPushRecord {
+        PathPushRecord {
             node: [node; 32],
             at,
-            ..PathPusher::default()
+            ..PathPushRecord::default()
         }
     }
 
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn an_author_cannot_hide_behind_made_up_witnesses() {
-        let made_up = PathPusher {
+        let made_up = PathPushRecord {
             witnesses: (10..200).map(|node| [node; 32]).collect(),
             name: "\u{1b}[2Jdesk\u{202e}".repeat(100),
             ..pusher(1, 5)

@@ -122,7 +122,7 @@ impl Store {
     }
 
     /// Whether a NAR is stored and matches its hash. A damaged NAR is hidden until it is pushed again.
-    pub fn recheck(&self, hash: &NarHash) -> Result<bool> {
+    pub fn verify_stored_nar(&self, hash: &NarHash) -> Result<bool> {
         // Retry if a collection moved the NAR during the read.
         while let Some(row) = self.nar(hash)? {
             if self.inner.is_nar_intact(hash, &row)? {

@@ -17,14 +17,14 @@ use crate::client::error::{ClientError, Result};
 /// points to that program. A running node holds the directory lock and removes the file before it
 /// stops listening, so the file is trusted only while the lock is held.
 #[derive(Clone, Debug)]
-pub(crate) struct LocalNode {
+pub(crate) struct LocalNodeCheck {
     data: DataDir,
     address: SocketAddr,
     /// The node's Unix socket, if it has to be used because `address` is not an address of this machine.
     socket: Option<PathBuf>,
 }
 
-impl LocalNode {
+impl LocalNodeCheck {
     /// The node that runs with `config`. If it is not serving, its address is assumed to be `http.listen`.
     pub(crate) fn from_config(config: &Config) -> Self {
         let data = DataDir::new(&config.data_dir);

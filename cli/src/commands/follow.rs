@@ -134,7 +134,9 @@ async fn select_caches(
     let store_dir = store_dir();
     let matches = |pattern: &CachePattern, cache: &NodeCache| {
         pattern.as_str() == cache.name.as_str()
-            || (cache.is_shared && cache.is_for_all(&store_dir) && pattern.matches(&cache.name))
+            || (cache.is_shared
+                && cache.is_safe_for_all_users(&store_dir)
+                && pattern.matches(&cache.name))
     };
     desired.caches.clear();
     for cache in &node.caches {

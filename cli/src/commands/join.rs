@@ -126,7 +126,7 @@ async fn finish_join(
     if !args.json.json {
         show_caches(ui, client, caches).await?;
     }
-    doctor::brief(ui, client, |_| false).await;
+    doctor::print_short_check(ui, client, |_| false).await;
     sharing::ask_and_set(context, args.share).await?;
     refreshed
 }

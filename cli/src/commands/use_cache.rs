@@ -109,7 +109,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     if fetches == Some(true) {
         fetches = Some(try_cache(ui, &client, &cache, &path).await);
     }
-    doctor::brief(ui, &client, |cache| cache.name == args.cache).await;
+    doctor::print_short_check(ui, &client, |cache| cache.name == args.cache).await;
     let is_unconfirmed = fetches.is_none() && !args.dry_run;
     if fetches == Some(false)
         || (is_unconfirmed && matches!(SystemConfKind::find(), SystemConfKind::Managed))

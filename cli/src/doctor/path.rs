@@ -190,7 +190,7 @@ impl<'a> PathDiagnoser<'a> {
             }
             // No cache serves it. It may be a shell, be offered to others only, be left out of pushes, or be withheld.
             Err(diagnoses) => {
-                if let Some(tools) = derivation.as_ref().and_then(shell::tools_if_left_out) {
+                if let Some(tools) = derivation.as_ref().and_then(shell::dev_shell_tools) {
                     return self.explain_shell(path, tools, needed_paths).await;
                 }
                 let mut problems = Vec::from_iter(self.never_substituted(path, derivation));

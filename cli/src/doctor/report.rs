@@ -97,7 +97,7 @@ impl DoctorReport {
         if let Ok(settings) = &settings {
             let problems = &mut report.problems;
             if name.is_none() {
-                problems.extend(unchecked(client, &about, settings));
+                problems.extend(hidden_cache_notices(client, &about, settings));
             }
             if name.is_none() && !report.is_for_tenant {
                 problems.extend(unused(client, &about, settings));

@@ -14,7 +14,7 @@ use crate::nix::{LocalStore, NixError, QueryExtent};
 
 /// The tools of a development shell: the outputs among its inputs that should come from a cache. Returns `None` if
 /// `derivation` is not a shell, or if a derivation cannot be read.
-pub(super) fn tools_if_left_out(derivation: &StorePath) -> Option<Vec<StorePath>> {
+pub(super) fn dev_shell_tools(derivation: &StorePath) -> Option<Vec<StorePath>> {
     // Only files are read, so the store's location is taken from the environment instead of by running Nix.
     let store = LocalStore::assumed();
     let text = store.derivation(derivation)?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use attic_node_core::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
-use crate::machine::hook::{HookDescriptor, HookState};
+use crate::machine::hook::{HookKindConstants, HookState};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::{daemon, proxy, service};
 use crate::nix::program::version_text;
@@ -144,7 +144,7 @@ const SIGNATURE: &str = "Written by `attic-node build-once on`.";
 pub(super) const DROP_IN: &str = "/etc/systemd/system/nix-daemon.service.d/00-attic-node.conf";
 /// Nix offers a postponed build to the hook again after this many seconds. The default of 5 slows short builds down.
 const POLL_LINE: &str = "build-poll-interval = 1\n";
-pub(super) const KIND: HookDescriptor = HookDescriptor {
+pub(super) const KIND: HookKindConstants = HookKindConstants {
     setting: SETTING,
     script_name: SCRIPT_NAME,
     block: SettingsBlockKind {

@@ -141,7 +141,10 @@ impl NodeCaches {
         new_caches.known.retain(|name| self.get(name).is_some());
         for cache in self.caches.iter().filter(|cache| cache.is_shared) {
             let is_new = new_caches.known.insert(cache.name.clone());
-            if is_new && new_caches.is_agreed == Some(true) && cache.is_for_all(store_dir) {
+            if is_new
+                && new_caches.is_agreed == Some(true)
+                && cache.is_safe_for_all_users(store_dir)
+            {
                 setup.use_cache(&cache.name, &cache.substituter);
             }
         }
@@ -159,7 +162,7 @@ impl NodeCaches {
     ) {
         if adds_all {
             let caches = self.caches.iter();
-            for cache in caches.filter(|cache| cache.is_for_all(store_dir)) {
+            for cache in caches.filter(|cache| cache.is_safe_for_all_users(store_dir)) {
                 setup.use_cache(&cache.name, &cache.substituter);
             }
         }
@@ -197,7 +200,7 @@ impl NodeCaches {
 impl NodeCache {
     /// Whether Nix may be set to use the cache for all users, without anybody naming it. A private cache would become
     /// readable to them all, and a tenant's would let the tenant run code here.
-    pub(crate) fn is_for_all(&self, store_dir: &str) -> bool {
+    pub(crate) fn is_safe_for_all_users(&self, store_dir: &str) -> bool {
         self.is_public && !self.is_tenant_cache && self.store_dir == store_dir
     }
 

@@ -30,7 +30,7 @@ impl RunningDaemon {
             started,
         };
         match ServiceManager::find() {
-            Some(ServiceManager::Launchd) => return Some(managed(job_start(launchd_job()))),
+            Some(ServiceManager::Launchd) => return Some(managed(job_started_at(launchd_job()))),
             Some(ServiceManager::Systemd) if has_unit() => {
                 if property("ActiveState").is_none_or(|state| state == "active") {
                     return Some(managed(unit_started_at(UNIT)));

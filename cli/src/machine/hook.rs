@@ -54,7 +54,7 @@ impl HookState {
 }
 
 /// The constants that describe one of our hooks, whose script is in the directory of nix.conf.
-pub(super) struct HookDescriptor {
+pub(super) struct HookKindConstants {
     pub(super) setting: &'static str,
     pub(super) script_name: &'static str,
     pub(super) block: SettingsBlockKind,
@@ -62,7 +62,7 @@ pub(super) struct HookDescriptor {
     pub(super) more_lines: &'static str,
 }
 
-impl HookDescriptor {
+impl HookKindConstants {
     pub(super) fn script_path(&self, conf: &Path) -> PathBuf {
         conf.with_file_name(self.script_name)
     }
@@ -226,7 +226,7 @@ pub(crate) const RESERVED_VARIABLE: &str = "ATTIC_NODE_RESERVED";
 const SIGNATURE: &str = "Written by `attic-node queue hook`.";
 
 /// The hook of `install --push`.
-pub(super) const PUSH: HookDescriptor = HookDescriptor {
+pub(super) const PUSH: HookKindConstants = HookKindConstants {
     setting: SETTING,
     script_name: "attic-node-push-hook",
     block: SettingsBlockKind {
@@ -237,7 +237,7 @@ pub(super) const PUSH: HookDescriptor = HookDescriptor {
 };
 
 /// The hook of `ci start`.
-pub(super) const JOB: HookDescriptor = HookDescriptor {
+pub(super) const JOB: HookKindConstants = HookKindConstants {
     setting: SETTING,
     script_name: JOB_HOOK,
     block: SettingsBlockKind {

@@ -15,7 +15,7 @@ use crate::exit::{CliError, Result};
 use crate::files;
 use crate::machine::build_hook::{self, BuildOnceSetup};
 use crate::machine::conf::ConfScope;
-use crate::machine::hook::{self, HookDescriptor, HookState};
+use crate::machine::hook::{self, HookKindConstants, HookState};
 use crate::machine::netrc::Netrc;
 use crate::machine::netrc_file::{self, DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::new_caches::{self, NewCachePolicy};
@@ -152,7 +152,7 @@ impl MachineSnapshot {
         }
     }
 
-    fn hook(&self, kind: &HookDescriptor, conf: &NixConf) -> HookState {
+    fn hook(&self, kind: &HookKindConstants, conf: &NixConf) -> HookState {
         let Some(file) = self.scope.conf_file() else {
             return HookState::default();
         };

@@ -7,7 +7,7 @@ use std::path::Path;
 use self::nix_conf::HookChange;
 use self::services::RELOAD;
 use crate::machine::conf::ConfScope;
-use crate::machine::hook::{self, HookDescriptor, HookState};
+use crate::machine::hook::{self, HookKindConstants, HookState};
 use crate::machine::observe::MachineSnapshot;
 use crate::machine::service::queue_roots;
 use crate::machine::setup::MachineSetup;
@@ -85,7 +85,7 @@ fn hook_changes<'a>(
         return Vec::new();
     };
     let change =
-        |kind: &'static HookDescriptor, hook_of: fn(&MachineSetup) -> &HookState| HookChange {
+        |kind: &'static HookKindConstants, hook_of: fn(&MachineSetup) -> &HookState| HookChange {
             kind,
             script: kind.script_path(conf),
             current: hook_of(current),

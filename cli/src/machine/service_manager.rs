@@ -40,7 +40,7 @@ pub(super) fn unit_started_at(unit: &str) -> Option<SystemTime> {
 
 /// When launchd started the job, or up to two seconds later. The age that Apple's `ps` prints can be up to a second too
 /// high, so a second is added: a file that was written just before the start must not seem newer.
-pub(super) fn job_start(job: &str) -> Option<SystemTime> {
+pub(super) fn job_started_at(job: &str) -> Option<SystemTime> {
     let printed = output_of(&format!("launchctl print system/{job}"))?;
     let pid = printed
         .lines()

@@ -176,7 +176,7 @@ impl UnitState {
             ServiceManager::Launchd => {
                 state.is_enabled = file.exists();
                 state.is_active = unit::is_job_loaded(name);
-                job_start(name)
+                job_started_at(name)
             }
         };
         if let Some(started) = started {

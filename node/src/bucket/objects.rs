@@ -100,7 +100,7 @@ impl ReadOnlyBucket {
 
 impl Debug for ReadOnlyBucket {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.write_str("Objects")
+        f.write_str("ReadOnlyBucket")
     }
 }
 

@@ -459,7 +459,10 @@ impl BucketUploader {
         // A record can name another cache's private NAR by its hash. As members trust what a keeper makes durable, a
         // local NAR is used only if this cache is entitled to it (its provenance).
         let is_stored = store.nar(&record.info.nar_hash)?.is_some()
-            && self.paths.provenance.may_take(&AnnouncedNar::of(&record));
+            && self
+                .paths
+                .provenance
+                .may_reuse_whole_nar(&AnnouncedNar::of(&record));
         let manifest = if is_stored {
             store.manifest(&record.info.nar_hash)?
         } else {

@@ -83,7 +83,7 @@ impl<'a> NixRequest<'a> {
         SessionKey {
             cache: cache.serial,
             ip: self.client.ip,
-            own: own_paths(self.head),
+            own: own_path_policy(self.head),
             user_agent: self.user_agent.chars().take(USER_AGENT_LEN_MAX).collect(),
         }
     }
@@ -104,7 +104,7 @@ impl<'a> NixRequest<'a> {
 ///
 /// The local Nix already has that store, and requests such a path only to repair it, so it needs another copy. Virtual
 /// machines of Docker Desktop and QEMU also connect from the loopback address, but they send another `Host`.
-pub(super) fn own_paths(head: &Parts) -> OwnNixStoreUse {
+pub(super) fn own_path_policy(head: &Parts) -> OwnNixStoreUse {
     let host = head.headers.get(HOST);
     if is_from_loopback(head) && host.is_none_or(|host| is_loopback(host.as_bytes())) {
         OwnNixStoreUse::Hidden
@@ -199,7 +199,11 @@ mod tests {
             ));
             let request = Request::get("/").extension(client).header(HOST, host);
             let (head, ()) = request.body(()).unwrap().into_parts();
-            assert_eq!(own_paths(&head), expected, "{address} asks for {host}");
+            assert_eq!(
+                own_path_policy(&head),
+                expected,
+                "{address} asks for {host}"
+            );
         }
     }
 

@@ -119,7 +119,14 @@ async fn diagnosis(
 ) -> ApiResult<PathDiagnosis> {
     let cache = server.cache(&name)?;
     let services = &server.services;
-    let mut found = diagnose(services, &caller, cache.clone(), hash, own_paths(&head)).await?;
+    let mut found = diagnose(
+        services,
+        &caller,
+        cache.clone(),
+        hash,
+        own_path_policy(&head),
+    )
+    .await?;
     if !query.brief {
         found.only_here = find_unreplicated(services, &caller, cache, hash, &found).await;
     }

@@ -262,7 +262,7 @@ impl NarRequest<'_> {
             ((response, sent.end - sent.start, fetch), range)
         };
         let resolver = &self.server.services.resolver;
-        let own = own_paths(self.head);
+        let own = own_path_policy(self.head);
         match resolver.resolve_nar(&query, own, started, select).await? {
             ResolvedNar::Remote((response, ..), None) => Some(response),
             ResolvedNar::Remote((response, len, fetch), Some(reader)) => Some(

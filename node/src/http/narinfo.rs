@@ -112,7 +112,7 @@ async fn from_source(
 ) -> Option<Response<Body>> {
     let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
     // `own` tells whether the paths in this machine's own Nix store are served to this client or hidden from it.
-    let own = match own_paths(head) {
+    let own = match own_path_policy(head) {
         // They are hidden from a client that may push, because `nix copy --to` skips a path whose narinfo it gets.
         OwnNixStoreUse::Served if may_push() => OwnNixStoreUse::Hidden,
         own => own,
@@ -130,7 +130,7 @@ async fn from_source(
     } else {
         None
     };
-    resolver.on_narinfo_served(cache, &path, own_paths(head));
+    resolver.on_narinfo_served(cache, &path, own_path_policy(head));
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd =
         supports_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);

@@ -5,7 +5,7 @@
 //! NAR. A *rival* is a version that wins over the stored one. A *promise* is a member's record that it keeps a version.
 //! A *pin* protects a closure from expiry. *Attachments* are the build log and the realisations of a path.
 
-use attic_store::pusher::PathPusher;
+use attic_store::pusher::PathPushRecord;
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::copies::cache_members::{CacheMembers, PromisedCopies};
@@ -243,7 +243,7 @@ impl CacheMembers {
             return false;
         };
         let pushers = &record.pushers;
-        let has_signed_for = |pusher: &PathPusher| has_needed_signer(pusher, &dots);
+        let has_signed_for = |pusher: &PathPushRecord| has_needed_signer(pusher, &dots);
         matches!(record.origin, OriginalPush::Push(_))
             && !pushers.contains(self.me.as_bytes())
             && (pushers.iter().count() == 1 || pushers.iter().any(has_signed_for))
@@ -315,6 +315,6 @@ impl CacheMembers {
 }
 
 /// Returns whether another member must have signed for this pusher: it was a CI job, or wrote none of `dots`.
-fn has_needed_signer(pusher: &PathPusher, dots: &[RecordId]) -> bool {
+fn has_needed_signer(pusher: &PathPushRecord, dots: &[RecordId]) -> bool {
     pusher.is_job || dots.iter().all(|dot| *dot.node.as_bytes() != pusher.node)
 }

@@ -3,7 +3,7 @@
 //! A record names the pushers that its author knew, so this information outlasts the pushers' own logs. Only the
 //! author's signature is checked, so its claims about other pushers are unverified, with the author as a *witness*.
 
-use attic_store::pusher::{FirstPushers, PathPusher};
+use attic_store::pusher::{FirstPushers, PathPushRecord};
 use attic_store::{NarHash, StorePathHash};
 
 use crate::directory::Directory;
@@ -90,7 +90,7 @@ impl Directory {
 /// Computes the involvement of `member` from the `records` of one path version, each with its author.
 fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushResponsibility, u64) {
     let id = member.as_bytes();
-    let mut stated: Vec<PathPusher> = Vec::new();
+    let mut stated: Vec<PathPushRecord> = Vec::new();
     let mut latest = 0;
     for (author, record) in records {
         let pushers = record.pushers_stated_by(*author);
@@ -113,6 +113,6 @@ fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushRespon
 }
 
 /// Tests that a pusher is not `member`, and that the claim has not passed through `member` either.
-fn is_independent_of(member: &[u8; 32]) -> impl Fn(&PathPusher) -> bool {
+fn is_independent_of(member: &[u8; 32]) -> impl Fn(&PathPushRecord) -> bool {
     move |pusher| pusher.node != *member && !pusher.witnesses.contains(member)
 }

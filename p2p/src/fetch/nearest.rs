@@ -64,7 +64,7 @@ impl FetchScheduler {
     }
 
     /// Whether to cancel the requests to `node`: it was wired, is now rated far, and a nearer source has the whole NAR.
-    pub(super) fn is_overtaken(&self, node: &NodeId, tier: SourceTier) -> bool {
+    pub(super) fn has_become_too_far(&self, node: &NodeId, tier: SourceTier) -> bool {
         let was_wired = matches!(
             self.sources.tier(node),
             Some(SourceTier::Lan | SourceTier::Crowded)

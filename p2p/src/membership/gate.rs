@@ -33,7 +33,8 @@ use crate::membership::certificate::{
 };
 use crate::membership::genesis::ClusterGenesis;
 use crate::membership::hello::{
-    Admission, Credential, Hello, HelloReply, JoinCredential, has_ability_mark, with_ability_mark,
+    AdmittedReply, Credential, Hello, HelloReply, JoinCredential, has_ability_mark,
+    with_ability_mark,
 };
 use crate::membership::invite::InviteKey;
 use crate::membership::legacy_nodes::LegacyNodePolicy;
@@ -240,7 +241,7 @@ pub fn check_reply(
     now: UnixTime,
     remote: NodeId,
     reply: HelloReply,
-) -> Result<Admission, AdmissionRefusal> {
+) -> Result<AdmittedReply, AdmissionRefusal> {
     let admission = match reply {
         HelloReply::Admitted(admission) => *admission,
         HelloReply::Refused(refusal) => return Err(refusal),
@@ -371,7 +372,7 @@ impl<S: GateBackend> MemberGate<S> {
         remote: NodeId,
         hello: &Hello,
         policy: LegacyNodePolicy,
-    ) -> Result<Admission, AdmissionRefusal> {
+    ) -> Result<AdmittedReply, AdmissionRefusal> {
         let view = self.state.view();
         let LocalMembership::Member(certificate) = &view.membership else {
             return Err(AdmissionRefusal::NotJoined);
@@ -397,9 +398,9 @@ impl<S: GateBackend> MemberGate<S> {
         let revocations = if hello.revocations_digest == view.revocations.digest() {
             Vec::new()
         } else {
-            view.revocations.latest(Admission::REVOCATIONS_MAX)
+            view.revocations.latest(AdmittedReply::REVOCATIONS_MAX)
         };
-        Ok(Admission {
+        Ok(AdmittedReply {
             certificate: certificate.clone(),
             granted,
             revocations,

@@ -102,24 +102,24 @@ impl Hello {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelloReply {
     /// The dialer is admitted.
-    Admitted(Box<Admission>),
+    Admitted(Box<AdmittedReply>),
     /// The dialer is refused.
     Refused(AdmissionRefusal),
 }
 
 /// The reply to an admitted dialer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Admission {
+pub struct AdmittedReply {
     /// The listener's own certificate.
     pub certificate: Signed<Certificate>,
     /// A new certificate for a dialer that redeemed a ticket or is due for renewal.
     pub granted: Option<Signed<Certificate>>,
     /// The latest revocations, if the dialer's digest differs.
-    #[serde(deserialize_with = "bounded::list::<_, _, { Admission::REVOCATIONS_MAX }>")]
+    #[serde(deserialize_with = "bounded::list::<_, _, { AdmittedReply::REVOCATIONS_MAX }>")]
     pub revocations: Vec<Signed<Revocation>>,
 }
 
-impl Admission {
+impl AdmittedReply {
     /// The most revocations in one message. The rest arrive later, when the nodes synchronise their logs of changes.
     pub const REVOCATIONS_MAX: usize = 48;
 }
@@ -187,7 +187,7 @@ const _: () = {
         3 + 64 + body
     }
     let certificates = 2 * signed(Certificate::LEN_MAX);
-    let revocations = Admission::REVOCATIONS_MAX * signed(Revocation::LEN_MAX);
+    let revocations = AdmittedReply::REVOCATIONS_MAX * signed(Revocation::LEN_MAX);
     let framing = 8 + FORGETS_JOBS.len();
     assert!(framing + certificates + revocations <= GATE_MESSAGE_LEN_MAX);
 };

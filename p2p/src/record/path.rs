@@ -3,7 +3,7 @@
 //! records whose authors had not seen it yet. A path's *version* is the path with one particular NAR.
 
 use attic_store::narinfo::ContentAddress;
-use attic_store::pusher::{FirstPushers, PathPusher};
+use attic_store::pusher::{FirstPushers, PathPushRecord};
 use attic_store::{FileHash, NarHash, PathInfo, Signature, StorePath, StorePathHash};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
@@ -75,10 +75,10 @@ impl PathRecord {
     pub fn pushers_stated_by(&self, author: NodeId) -> FirstPushers {
         match self.origin {
             OriginalPush::Push(at) if self.pushers.is_empty() => {
-                FirstPushers::from(vec![PathPusher {
+                FirstPushers::from(vec![PathPushRecord {
                     node: *author.as_bytes(),
                     at: at.0,
-                    ..PathPusher::default()
+                    ..PathPushRecord::default()
                 }])
             }
             _ => self.pushers.clone().stated_by(author.as_bytes()),
@@ -322,11 +322,11 @@ mod tests {
         let mut record = sample();
         record.seen_quarantine = Some(UnixTime(0));
         let older = record.encode();
-        record.pushers.add_latest(PathPusher {
+        record.pushers.add_latest(PathPushRecord {
             name: "build-server".to_owned(),
             at: 1_800_000_000,
             build_seconds: Some(600),
-            ..PathPusher::default()
+            ..PathPushRecord::default()
         });
         let encoded = record.encode();
         assert!(encoded.starts_with(&older) && encoded.len() <= older.len() + 60);

@@ -22,7 +22,7 @@ use attic_p2p::membership::certificate::{
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::{
-    Admission, AdmissionRefusal, Credential, Hello, HelloReply, JoinCredential,
+    AdmissionRefusal, AdmittedReply, Credential, Hello, HelloReply, JoinCredential,
 };
 use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
 use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
@@ -295,7 +295,7 @@ fn golden_handshake() {
         golden.check(name, hello, Hello::encode, Hello::decode);
     }
     let admission = |granted, revocations| {
-        HelloReply::Admitted(Box::new(Admission {
+        HelloReply::Admitted(Box::new(AdmittedReply {
             certificate: certificate(1),
             granted,
             revocations,

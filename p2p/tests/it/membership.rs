@@ -14,7 +14,7 @@ use attic_p2p::membership::gate::{
 };
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::{
-    Admission, AdmissionRefusal, Credential, Hello, HelloReply, JoinCredential,
+    AdmissionRefusal, AdmittedReply, Credential, Hello, HelloReply, JoinCredential,
 };
 use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
 use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
@@ -746,7 +746,7 @@ fn accepts(
     granted: Option<Signed<Certificate>>,
     revocations: Vec<Signed<Revocation>>,
 ) -> bool {
-    let admission = Admission {
+    let admission = AdmittedReply {
         certificate: by_cluster(certificate_subject(MEMBER), NOW),
         granted,
         revocations,
@@ -831,7 +831,7 @@ fn an_older_program_is_refused_only_if_it_cannot_follow_the_logs() {
         };
         let response = gate_response(&member, node(NEWCOMER), &hello.encode());
         assert_eq!(response.admit, is_admitted, "{rule:?}, {role:?}");
-        let reply = HelloReply::Admitted(Box::new(Admission {
+        let reply = HelloReply::Admitted(Box::new(AdmittedReply {
             certificate,
             granted: None,
             revocations: Vec::new(),

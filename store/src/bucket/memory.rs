@@ -151,7 +151,7 @@ impl MemoryBucket {
     }
 
     /// Injects random faults, determined by `seed`, into this client's later requests.
-    pub fn chances(&self, seed: u64, chances: FaultProbabilities) {
+    pub fn set_random_faults(&self, seed: u64, chances: FaultProbabilities) {
         let mut client = self.client.lock();
         client.random = SplitMix64::new(seed);
         client.chances = chances;

@@ -16,12 +16,12 @@ pub(crate) struct LiveHashSet {
 
 /// A live record that has no hash: a NAR's chunk list by its position in a pack file, or a metadata row by its number.
 #[derive(Clone, Copy, Hash)]
-pub(super) enum LiveRecord {
+pub(super) enum LiveRecordKey {
     Manifest { pack: PackId, offset: u32 },
     Row { seq: u64 },
 }
 
-impl LiveRecord {
+impl LiveRecordKey {
     fn prefix(self) -> u64 {
         BuildHasherDefault::<DefaultHasher>::new().hash_one(self)
     }
@@ -33,7 +33,7 @@ impl LiveHashSet {
         self.prefixes.push(u64_at(hash, 0));
     }
 
-    pub(super) fn insert_record(&mut self, record: LiveRecord) {
+    pub(super) fn insert_record(&mut self, record: LiveRecordKey) {
         debug_assert!(!self.sealed);
         self.prefixes.push(record.prefix());
     }
@@ -52,7 +52,7 @@ impl LiveHashSet {
         self.prefixes.binary_search(&prefix).is_ok()
     }
 
-    pub(super) fn contains_record(&self, record: LiveRecord) -> bool {
+    pub(super) fn contains_record(&self, record: LiveRecordKey) -> bool {
         debug_assert!(self.sealed);
         self.prefixes.binary_search(&record.prefix()).is_ok()
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use crate::cap_thresholds::EvictionThresholds;
-use crate::collect::live::{LiveHashSet, LiveRecord};
+use crate::collect::live::{LiveHashSet, LiveRecordKey};
 use crate::collect::throttle::RewriteThrottle;
 use crate::collect::{CollectReport, CollectionOptions, UnreferencedNarScan};
 use crate::error::Result;
@@ -268,13 +268,14 @@ impl StoreInner {
         for entry in entries {
             // `live` and `scan` already list most live manifests and rows, which saves a slow lookup in the index.
             let was_seen = match entry.kind {
-                RecordKind::Manifest => live.contains_record(LiveRecord::Manifest {
+                RecordKind::Manifest => live.contains_record(LiveRecordKey::Manifest {
                     pack: file.id,
                     offset: entry.offset,
                 }),
-                RecordKind::MetadataRow => file
-                    .read_row(entry)?
-                    .is_some_and(|row| scan.rows.contains_record(LiveRecord::Row { seq: row.seq })),
+                RecordKind::MetadataRow => file.read_row(entry)?.is_some_and(|row| {
+                    scan.rows
+                        .contains_record(LiveRecordKey::Row { seq: row.seq })
+                }),
                 RecordKind::Chunk | RecordKind::Footer => false,
             };
             if was_seen || self.is_live(file, entry, live, rule, oldest_elsewhere)? {

@@ -34,7 +34,7 @@ pub struct ProxySettings {
 
 impl fmt::Debug for ProxySettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Proxies")
+        f.debug_struct("ProxySettings")
             .field("except", &self.except)
             .finish_non_exhaustive()
     }

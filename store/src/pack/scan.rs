@@ -91,7 +91,7 @@ pub(crate) fn decode_footer(
         raw_len: 0,
         body_len: u32::try_from(record.len().checked_sub(HEADER_LEN)?).ok()?,
     };
-    intact(record, &at, salt)?;
+    verified_header(record, &at, salt)?;
     let (entries, rest) = record[HEADER_LEN..].as_chunks::<FOOTER_ENTRY_LEN>();
     let decoded = entries.iter().map(FooterEntry::decode);
     let entries: Vec<FooterEntry> = decoded.collect::<Option<_>>()?;

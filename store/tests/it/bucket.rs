@@ -199,7 +199,7 @@ async fn random_run(seed: u64) -> (WriteResults, BTreeMap<String, Bytes>) {
         busy: 200,
         delay_max: 5,
     };
-    bucket.chances(seed, chances);
+    bucket.set_random_faults(seed, chances);
     let mut outcomes = Vec::new();
     for number in 0..20 {
         let key = format!("object/{number}");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use attic_node_core::nix_conf::installed::RECORD;
 
 use crate::machine::conf::ConfScope;
-use crate::machine::hook::{self, HookDescriptor, HookState};
+use crate::machine::hook::{self, HookKindConstants, HookState};
 use crate::machine::netrc_file::{self, NetrcFile};
 use crate::machine::observe::MachineSnapshot;
 use crate::machine::setup::MachineSetup;
@@ -18,7 +18,7 @@ use crate::nix_conf::{NixConf, node_url};
 
 /// The current and the desired state of one of our Nix hooks, with the path of its script.
 pub(super) struct HookChange<'a> {
-    pub(super) kind: &'static HookDescriptor,
+    pub(super) kind: &'static HookKindConstants,
     pub(super) script: PathBuf,
     pub(super) current: &'a HookState,
     pub(super) desired: &'a HookState,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::machine::config_text::with_setting;
-use crate::machine::hook::{self, HookDescriptor};
+use crate::machine::hook::{self, HookKindConstants};
 use crate::machine::job_log;
 use crate::machine::observe::MachineSnapshot;
 use crate::machine::offline::node_config;
@@ -123,7 +123,7 @@ pub(super) fn take_down(
 pub(super) fn updated_script(
     observed: &MachineSnapshot,
     desired: &MachineSetup,
-    kind: &HookDescriptor,
+    kind: &HookKindConstants,
     script: &str,
 ) -> String {
     let mut script = script.to_owned();

@@ -92,7 +92,7 @@ impl ChunkReuseChecker {
     }
 
     /// Like `may_reuse`, for taking a complete local NAR, whose manifest does not matter. This call blocks.
-    pub(crate) fn may_take(&self, announced: &AnnouncedNar) -> bool {
+    pub(crate) fn may_reuse_whole_nar(&self, announced: &AnnouncedNar) -> bool {
         let cache = announced.cache;
         let object = announced.object();
 

@@ -212,7 +212,7 @@ impl SharedCacheKeyRetirer {
             }
             // A record vouches that the cache is entitled to the NAR, so one stored for another cache is not enough.
             let provenance = &self.cluster.paths.provenance;
-            if !provenance.may_take(&AnnouncedNar::of(&record)) {
+            if !provenance.may_reuse_whole_nar(&AnnouncedNar::of(&record)) {
                 left.push(hash);
                 continue;
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use attic_p2p::directory::PushResponsibility;
 use attic_p2p::ids::NodeId;
-use attic_store::pusher::{FirstPushers, PathPusher};
+use attic_store::pusher::{FirstPushers, PathPushRecord};
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError};
 
@@ -34,13 +34,13 @@ impl Services {
             Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
         };
         let cluster = self.cluster.get();
-        let by = PathPusher {
+        let by = PathPushRecord {
             node: *node.as_bytes(),
             name: self.name_of(node).unwrap_or_default(),
             is_job: cluster.is_some_and(|cluster| cluster.view.is_temporary(node)),
             subject: subject.unwrap_or_default(),
             at: unix_now(),
-            ..PathPusher::default()
+            ..PathPushRecord::default()
         };
         PushAttribution {
             by,
@@ -98,7 +98,7 @@ impl Services {
         pushers.first().map(|pusher| self.pusher_view(pusher))
     }
 
-    pub(crate) fn pusher_view(&self, pusher: &PathPusher) -> PusherView {
+    pub(crate) fn pusher_view(&self, pusher: &PathPushRecord) -> PusherView {
         let node = NodeId::from_bytes(pusher.node);
         let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         PusherView {

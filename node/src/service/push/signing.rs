@@ -25,7 +25,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::placement::rank;
 use attic_p2p::progress::RATE_MIN;
 use attic_p2p::record::{CopyPolicy, OriginalPush, PathRecord};
-use attic_store::pusher::{FirstPushers, PathPusher};
+use attic_store::pusher::{FirstPushers, PathPushRecord};
 use attic_store::{CacheName, Lease, PathInfo, StorePath};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -318,7 +318,7 @@ impl RemoteSigningJob {
         let mut record = blocking(move || build_record(&context, id, owned_info)).await?;
         if !self.push.references.contains(hash) {
             // The signer needs only the build's duration. The push time (`at`) is 0, so that a retry is identical.
-            record.pushers.add_latest(PathPusher {
+            record.pushers.add_latest(PathPushRecord {
                 at: 0,
                 ..self.push.pusher_of(hash)
             });

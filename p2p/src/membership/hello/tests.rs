@@ -40,7 +40,7 @@ fn revocations(count: usize) -> Vec<Signed<Revocation>> {
 }
 
 fn admission(revocation_count: usize) -> HelloReply {
-    HelloReply::Admitted(Box::new(Admission {
+    HelloReply::Admitted(Box::new(AdmittedReply {
         certificate: longest_certificate(20),
         granted: Some(longest_certificate(10)),
         revocations: revocations(revocation_count),
@@ -85,11 +85,11 @@ fn messages_read_back() {
 
 #[test]
 fn the_longest_messages_fit() {
-    let reply = admission(Admission::REVOCATIONS_MAX);
+    let reply = admission(AdmittedReply::REVOCATIONS_MAX);
     let bytes = reply.encode();
     assert!(bytes.len() <= GATE_MESSAGE_LEN_MAX, "{} bytes", bytes.len());
     assert_eq!(HelloReply::decode(&bytes), Ok(reply));
-    let too_many = admission(Admission::REVOCATIONS_MAX + 1).encode();
+    let too_many = admission(AdmittedReply::REVOCATIONS_MAX + 1).encode();
     assert_eq!(
         HelloReply::decode(&too_many),
         Err(AdmissionRefusal::Malformed)

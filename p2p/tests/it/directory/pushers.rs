@@ -3,7 +3,7 @@
 use attic_p2p::directory::PushResponsibility;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{OriginalPush, PathRecord, Record};
-use attic_store::pusher::PathPusher;
+use attic_store::pusher::PathPushRecord;
 
 use super::{CLUSTER, fold};
 use crate::cluster::path_hash;
@@ -49,10 +49,10 @@ fn thief_involvement(statements: &[PusherStatement]) -> PushResponsibility {
     founder.append(&[CLUSTER.config(1)]);
     let mut writers = vec![founder];
     for (author, origin, named) in statements {
-        let pushers = named.iter().map(|(node, witnesses)| PathPusher {
+        let pushers = named.iter().map(|(node, witnesses)| PathPushRecord {
             node: id(*node),
             witnesses: witnesses.iter().copied().map(id).collect(),
-            ..PathPusher::default()
+            ..PathPushRecord::default()
         });
         let mut writer = CLUSTER.writer(*author);
         writer.append(&[Record::Path(PathRecord {

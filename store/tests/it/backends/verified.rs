@@ -26,7 +26,12 @@ fn the_copy_has_the_manifest_of_its_source_and_only_new_chunks_are_stored() {
         .unwrap()
         .unwrap();
     assert_eq!(stored.encode(), manifest.encode());
-    assert!(target.store().recheck(&imported.nar_hash).unwrap());
+    assert!(
+        target
+            .store()
+            .verify_stored_nar(&imported.nar_hash)
+            .unwrap()
+    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use attic_p2p::record::{
     NarTag, OriginalPush, PathRecord, PathRemovalRecord, Record, RemovalReason, TombstoneRecord,
 };
 use attic_store::NarHash;
-use attic_store::pusher::PathPusher;
+use attic_store::pusher::PathPushRecord;
 
 use crate::copies::member::{IN_MEMORY, SimulatedMember, StoredPathRow};
 use crate::copies::path::{SimulatedPath, SimulatedVersion};
@@ -83,7 +83,7 @@ impl CopySimulation {
         }
         let mut record = self.record_of_push(at, path, contents);
         if contents == PushOrigin::OfJob {
-            record.pushers.add_latest(PathPusher::default());
+            record.pushers.add_latest(PathPushRecord::default());
         }
         let nar = record.info.nar_hash;
         let build = path.version(&record);
