@@ -79,7 +79,6 @@ impl From<LocalPath> for ValidPath {
 /// Paths of the local store, usually with their transitive references.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Closure {
-    /// The store directory of the paths.
     pub store_dir: StoreDir,
     /// Ordered by path, each once.
     pub paths: Vec<LocalPath>,
@@ -224,7 +223,6 @@ impl LocalStore {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Runs Nix to resolve an installable.
     fn evaluate(&self, installable: &Path) -> Result<Vec<StorePath>, NixError> {
         let mut command = nix("nix-command flakes");
         command.arg("path-info").args(&self.options);

@@ -181,7 +181,6 @@ impl NixConf {
         });
     }
 
-    /// The name and URL of each cache that has a block.
     pub(crate) fn caches(&self) -> Vec<(CacheName, String)> {
         let caches = self.substituters().into_iter();
         caches.map(|(name, cache)| (name, cache.url)).collect()

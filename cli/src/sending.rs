@@ -94,7 +94,6 @@ pub(crate) fn new_observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn
     }
 }
 
-/// Prints one line of a dry run.
 pub(crate) fn print_dry_run_line(
     ui: &Ui,
     json: bool,

@@ -157,7 +157,6 @@ impl Ui {
         self.lines((number > 0).then(|| format!("{name}: {}", count(number, noun))))
     }
 
-    /// Writes text to stdout as it is.
     pub(crate) fn text(&self, text: &str) -> Result<()> {
         let mut stdout = io::stdout().lock();
         let written = write!(stdout, "{text}").and_then(|()| stdout.flush());

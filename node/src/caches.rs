@@ -366,7 +366,6 @@ impl CacheRegistry {
         Ok(cache)
     }
 
-    /// Finds the shared cache that has this cluster-wide id.
     pub(crate) fn find_shared(&self, id: &CacheId) -> Option<SharedCache> {
         self.snapshot()
             .values()

@@ -36,7 +36,6 @@ mod upload_size;
 pub(crate) mod wait;
 pub(crate) mod write_behind;
 
-/// Starts the jobs of a member that has a bucket.
 pub(crate) fn start(tasks: &ClusterTasks, collector: &Arc<BucketCollector>) {
     let writer = &collector.writer;
     tasks.start_worker(BucketIndexer::new(writer));

@@ -236,7 +236,6 @@ impl ChunkExchange {
         self.0.streams.lock().clear();
     }
 
-    /// Returns the link to a peer, opening it if needed.
     fn open_link(&self, node: NodeId) -> Option<Arc<RequestLink>> {
         let mut streams = self.0.streams.lock();
         if streams.len() >= PEERS_MAX {

@@ -291,7 +291,6 @@ impl Node {
     }
 }
 
-/// Writes the address file for local clients.
 fn write_address(local: &LocalNode, address: SocketAddr) {
     let path = local.data.address();
     let text = format!("{address}\n");

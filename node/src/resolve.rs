@@ -149,7 +149,6 @@ impl PathResolver {
         sources
     }
 
-    /// Finds a path for its narinfo.
     pub(crate) async fn resolve_path(
         &self,
         cache: &Arc<Cache>,

@@ -83,7 +83,6 @@ pub(crate) struct Services {
     log_stalls: Mutex<LogStallTracker>,
     pub(crate) gc_preview: Arc<GcPreviewRunner>,
     pub(crate) upstream_downloads: Arc<UpstreamCopyQueue>,
-    /// The pushes that are under way.
     pub(crate) sessions: PushSessionTable,
     pub(crate) authenticator: Authenticator,
     pub(crate) tokens: TokenStore,

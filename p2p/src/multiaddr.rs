@@ -31,7 +31,6 @@ pub(crate) fn join(node: Option<NodeId>, address: &Multiaddr) -> Multiaddr {
     }
 }
 
-/// Strips the trailing peer id from an address.
 pub(crate) fn without_peer_id(address: Multiaddr) -> Multiaddr {
     split(&address).map_or(address, |(_, bare)| bare)
 }
@@ -97,7 +96,6 @@ pub(crate) fn first_hop(address: &Multiaddr) -> Multiaddr {
         .collect()
 }
 
-/// The relay of a circuit.
 pub(crate) fn relay_of(address: &Multiaddr) -> Option<NodeId> {
     if !is_circuit(address) {
         return None;

@@ -22,7 +22,6 @@ pub(crate) struct PeerHealth {
 }
 
 impl PeerHealth {
-    /// Records that bytes of any reply have arrived.
     pub(crate) fn record_reply_bytes(&mut self, now: Duration, bytes: u64) {
         self.progress.record_reply_bytes(now, bytes);
         if self.open_requests == 0 {

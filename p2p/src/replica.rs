@@ -125,6 +125,7 @@ pub struct ReplicaSetup<L> {
 
 /// An input to a replica.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum ReplicaEvent {
     /// Records to publish, without a receipt.
     Local(Vec<Record>),
@@ -137,14 +138,12 @@ pub enum ReplicaEvent {
     },
     /// A segment came by gossip.
     Gossip {
-        /// The forwarding peer.
         from: NodeId,
         /// The message.
         bytes: Bytes,
     },
     /// A peer's request. The replica replies with a [`ReplicaAction::Respond`] with this id.
     Request {
-        /// The requesting peer.
         from: NodeId,
         /// Chosen by the caller.
         id: u64,
@@ -153,9 +152,7 @@ pub enum ReplicaEvent {
     },
     /// A peer has replied to a [`ReplicaAction::Request`].
     Response {
-        /// The responding peer.
         from: NodeId,
-        /// The request's id.
         id: u64,
         /// The message; `None` if the request failed.
         bytes: Option<Bytes>,

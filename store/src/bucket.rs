@@ -270,27 +270,21 @@ impl BucketHealth {
 
 /// A bucket operation failed. Messages never contain credentials.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum BucketError {
     /// There is no such object.
     #[error("no object {key}")]
-    NotFound {
-        /// Its key.
-        key: String,
-    },
+    NotFound { key: String },
     /// The object was moved to cold storage, where nothing can be read.
     #[error(
         "object {key} was moved to cold storage; restore it, and remove the life-cycle rule that moves objects of this bucket"
     )]
-    Archived {
-        /// Its key.
-        key: String,
-    },
+    Archived { key: String },
     /// The credentials are unknown to the server or lack permission.
     #[error(
         "bucket {bucket} refuses access: {reason}; check the key id, the secret, the region and the rights on the bucket"
     )]
     Denied {
-        /// The bucket.
         bucket: String,
         /// The server's error message.
         reason: String,
@@ -298,55 +292,38 @@ pub enum BucketError {
     /// The bucket is at its quota, or the server's disk is full. Reads still work.
     #[error("bucket {bucket} is full: {reason}; raise its quota, or make room on the server")]
     Full {
-        /// The bucket.
         bucket: String,
         /// The server's error message.
         reason: String,
     },
     /// The server has no bucket of that name.
     #[error("there is no bucket {bucket}")]
-    NoBucket {
-        /// The bucket.
-        bucket: String,
-    },
+    NoBucket { bucket: String },
     /// The clocks of this machine and of the server are too far apart for signatures.
     #[error(
         "bucket {bucket} refuses signatures by this machine's clock, which is {ahead}; set the clock"
     )]
     ClockSkew {
-        /// The bucket.
         bucket: String,
         /// The clock offset, as text.
         ahead: String,
     },
     /// The server throttled every attempt. Nothing was changed.
     #[error("bucket {bucket} is busy")]
-    Busy {
-        /// The bucket.
-        bucket: String,
-    },
+    Busy { bucket: String },
     /// The server cannot be reached, or does not answer. Nothing was changed.
     #[error("bucket {bucket} cannot be reached: {reason}")]
-    Unreachable {
-        /// The bucket.
-        bucket: String,
-        /// The cause.
-        reason: String,
-    },
+    Unreachable { bucket: String, reason: String },
     /// The response to a write or deletion was lost. The request may have been applied, or may still be.
     #[error("no answer to {operation} {key}: {reason}")]
     Unclear {
-        /// The operation.
         operation: BucketOp,
-        /// The object's key.
         key: String,
-        /// The cause.
         reason: String,
     },
     /// An object is shorter than expected.
     #[error("object {key} ends at {len} bytes, wanted {wanted}")]
     Truncated {
-        /// Its key.
         key: String,
         /// Its length in bytes.
         len: u64,
@@ -356,17 +333,14 @@ pub enum BucketError {
     /// The server's response is inconsistent.
     #[error("bucket answers {operation} {key} with a contradiction: {reason}")]
     InvalidResponse {
-        /// The operation.
         operation: BucketOp,
         /// The key or prefix.
         key: String,
-        /// The inconsistency.
         reason: String,
     },
     /// An object exceeds the caller's size limit.
     #[error("object {key} has {len} bytes, more than {len_max}")]
     TooLong {
-        /// Its key.
         key: String,
         /// Its length in bytes.
         len: u64,
@@ -375,14 +349,10 @@ pub enum BucketError {
     },
     /// The key is not portable across servers.
     #[error("{key:?} is not a valid object key")]
-    Key {
-        /// The invalid key.
-        key: String,
-    },
+    Key { key: String },
     /// The server refused for a reason that has no variant. Nothing was changed.
     #[error("bucket refuses {operation} {key}: {reason}")]
     Other {
-        /// The operation.
         operation: BucketOp,
         /// The key or prefix.
         key: String,

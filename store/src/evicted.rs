@@ -81,7 +81,6 @@ impl RecentEvictions {
         at.is_some_and(|at| is_recent(at, now))
     }
 
-    /// Forgets a path that was republished.
     pub(crate) fn forget(&self, cache: &CacheName, hash: &StorePathHash) {
         self.state.lock().at.remove(&(cache.clone(), *hash));
     }

@@ -613,13 +613,11 @@ impl StoreIndex {
             .map(|row| decode_row(&row?.1, "path"))
     }
 
-    /// Whether a path of the cache has this NAR.
     pub(crate) fn has_path_with_nar(&self, cache: &CacheName, nar: &NarHash) -> Result<bool> {
         let first = self.paths_by_nar.scan_prefix(keys::nar(cache, nar)).next();
         Ok(first.transpose()?.is_some())
     }
 
-    /// Whether a path of any of these caches has the NAR.
     pub(crate) fn is_nar_referenced(&self, caches: &[CacheName], nar: &NarHash) -> Result<bool> {
         for cache in caches {
             if self.has_path_with_nar(cache, nar)? {
@@ -629,7 +627,6 @@ impl StoreIndex {
         Ok(false)
     }
 
-    /// The paths of the cache that have this NAR.
     pub(crate) fn paths_with_nar(
         &self,
         cache: &CacheName,
@@ -643,7 +640,6 @@ impl StoreIndex {
         })
     }
 
-    /// The paths of all caches, by cache and hash.
     pub(crate) fn all_paths(&self) -> impl Iterator<Item = Result<PathRow>> {
         self.paths.iter().map(|row| decode_row(&row?.1, "path"))
     }

@@ -275,6 +275,7 @@ pub struct TrustError {
 
 /// Why a text is not a narinfo.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum NarInfoError {
     /// Longer than [`NarInfo::LEN_MAX`]; nothing was parsed.
     #[error("narinfo has {len} bytes, more than {max}", max = NarInfo::LEN_MAX)]
@@ -287,7 +288,6 @@ pub enum NarInfoError {
     Line {
         /// Number of the line, from 1.
         line: usize,
-        /// The cause.
         fault: &'static str,
     },
     /// A field's value is wrong.
@@ -295,17 +295,12 @@ pub enum NarInfoError {
     Field {
         /// Number of the line, from 1.
         line: usize,
-        /// Name of the field.
         field: String,
-        /// The cause.
         fault: String,
     },
     /// A required field is not there.
     #[error("narinfo has no {field}")]
-    Missing {
-        /// Name of the field.
-        field: &'static str,
-    },
+    Missing { field: &'static str },
 }
 
 /// Why the value of a known field is wrong.

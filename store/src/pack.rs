@@ -52,7 +52,6 @@ impl FooterEntry {
         }
     }
 
-    /// The location of this chunk record in `pack`.
     pub(crate) fn location(&self, pack: PackId) -> ChunkLocation {
         ChunkLocation {
             pack,

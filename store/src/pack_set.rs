@@ -159,7 +159,6 @@ impl PackDirectory {
         open.values().map(|open| Arc::clone(&open.file)).collect()
     }
 
-    /// Records a chunk that was appended to an open pack.
     pub(crate) fn record_chunk(&self, id: PackId, chunk: ChunkId, record_len: u64) {
         if let Some(open) = self.state.lock().open.get_mut(&id) {
             open.chunks.push((chunk, record_len));

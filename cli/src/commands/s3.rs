@@ -42,7 +42,6 @@ async fn check(context: &Context, args: JsonArgs) -> Result<()> {
     fail_with(failure_message(&report))
 }
 
-/// The error message for a failed check, if any.
 fn failure_message(report: &BucketCheckReport) -> Option<String> {
     let name = &report.name;
     let mut unmet = report.steps.iter().filter(|step| !step.holds);

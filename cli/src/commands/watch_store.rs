@@ -135,9 +135,7 @@ struct NewPathTracker {
     /// When the watch began, in Unix seconds. A scan for missed paths ignores older ones.
     watched_since: u64,
     backlog: Backlog,
-    /// Whether a signal has arrived.
     stopped: watch::Receiver<bool>,
-    /// The batch that is being pushed.
     in_flight: QueueBatch,
     /// Paths whose last attempt, after the signal, has failed.
     given_up: Backlog,

@@ -226,7 +226,6 @@ impl WindowFiller {
     }
 }
 
-/// Bytes of chunks in a window.
 pub(super) const WINDOW_LEN: usize = 4 << 20;
 const _: () = assert!(WINDOW_LEN >= CHUNK_LEN_MAX);
 /// A batch needs four windows to run without pauses: one to fill, one in the channel, and two that are being sent.

@@ -299,7 +299,6 @@ impl PerRunQueues {
         }
     }
 
-    /// Prints the excluded paths, and returns them.
     fn print_excluded(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
         let excluded = self.excluded.read()?;
         for (path, entry) in excluded.entries() {

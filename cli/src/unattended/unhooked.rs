@@ -16,7 +16,6 @@ use crate::unattended::run::PerRunQueues;
 pub(crate) struct MissedBuildFinder {
     pub(crate) run: PerRunQueues,
     pub(crate) store: LocalStore,
-    /// The start of the job.
     pub(crate) start: StoreCheckpoint,
 }
 

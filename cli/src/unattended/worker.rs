@@ -91,7 +91,6 @@ fn until_due(backlog: &Backlog) -> Option<Duration> {
 /// How long [`push_queued`] waits for the node, and which paths it retries.
 #[derive(Clone, Copy)]
 pub(crate) struct FlushRetryPolicy {
-    /// Whether to wait for a node that is unavailable.
     pub(crate) waits_for_node: bool,
     /// How long the node may be down without a break.
     pub(crate) outage_max: Duration,

@@ -21,7 +21,6 @@ pub(crate) struct PackDamage {
     pub(crate) suspects: BTreeMap<PackId, u32>,
     /// Packs in which a bad copy of a chunk or manifest is being avoided, and since when.
     pub(super) avoided_since: BTreeMap<PackId, Instant>,
-    /// Recently verified packs.
     pub(super) verified: ExpiringMap<PackId, ()>,
 }
 

@@ -177,7 +177,6 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Reads all keepers' damage marks.
     pub(crate) async fn read_damage_marks(&self) -> Result<BTreeSet<PackId>, BucketError> {
         let marks = keys(&*self.remote, DAMAGE_MARK_PREFIX).await?;
         let pack = |key: &String| key.strip_prefix(DAMAGE_MARK_PREFIX)?.parse().ok();

@@ -92,7 +92,6 @@ fn is_invalid(cache: &Cache, fingerprint: &PathFingerprint, signature: &Signatur
     named.peek().is_some() && !named.any(|key| key.verify(fingerprint.as_ref(), signature))
 }
 
-/// Sorts and deduplicates the signatures.
 pub(super) fn sort_signatures(mut info: PathInfo) -> PathInfo {
     for signature in std::mem::take(&mut info.signatures) {
         info.add_signature(signature);
@@ -100,7 +99,6 @@ pub(super) fn sort_signatures(mut info: PathInfo) -> PathInfo {
     info
 }
 
-/// A copy of `info` without the signatures of `keys`.
 pub(crate) fn without_signatures(cache: &Cache, info: &PathInfo, keys: &[PublicKey]) -> PathInfo {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let is_theirs = |signature: &Signature| {

@@ -196,7 +196,6 @@ const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
 /// 30 s, so an update takes under two minutes.
 const POLL_EVERY: Duration = Duration::from_secs(60);
 const COUNT_LOST_EVERY: Duration = Duration::from_secs(2);
-/// The number of objects in one page of a listing.
 const PAGE_LEN: usize = 1000;
 const REFRESH_PAUSE: Duration = Duration::from_millis(300);
 /// The longest interval between two listings of all packs.

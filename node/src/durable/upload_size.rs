@@ -8,7 +8,6 @@ use attic_store::bucket::pack::PACK_LEN_TARGET;
 pub(crate) struct PackUploadLimits {
     /// A pack is uploaded once it has this many bytes.
     pub(crate) pack_len: usize,
-    /// The maximum number of uploads in flight.
     pub(crate) uploads_max: usize,
 }
 

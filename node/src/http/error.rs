@@ -29,7 +29,6 @@ impl Failure {
         response
     }
 
-    /// An [`ErrorBody`] with the error name `name`.
     pub(crate) fn into_json(self, name: &str) -> Response<axum::body::Body> {
         self.log();
         let body = ErrorBody {

@@ -70,7 +70,6 @@ impl HttpServer {
         outcome.inspect_err(|error| self.local.record_read_error(object, error))
     }
 
-    /// Counts a sent block of a NAR in the metrics.
     pub(super) fn count_sent(&self, origin: Origin, block: &[u8]) {
         self.local.metrics.sent(origin).inc_by(block.len() as u64);
         self.local.metrics.nar_sent.inc_by(block.len() as u64);

@@ -8,7 +8,6 @@ use std::ops::Range;
 /// The byte range of each non-empty file in one NAR.
 #[derive(Default)]
 pub(super) struct FileOffsets {
-    /// The files in the order of the NAR.
     files: Vec<(CrossVersionFileKey, Range<u64>)>,
     by_key: HashMap<CrossVersionFileKey, usize>,
 }

@@ -170,7 +170,6 @@ impl ChunkServer {
         self.clients.insert(peer, PeerStream { id, queue, _task });
     }
 
-    /// Ends a peer's stream, if it has one.
     fn close_stream(&mut self, peer: NodeId) {
         if self.clients.remove(&peer).is_some() {
             self.step(ProviderEvent::PeerGone { peer });

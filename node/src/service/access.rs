@@ -56,7 +56,6 @@ impl Services {
             })
     }
 
-    /// Returns the other nodes that have issued the token or its parent.
     fn other_issuers(&self, token: &AuthToken) -> impl Iterator<Item = NodeId> + use<> {
         let me = self.local.identity().node_id();
         token.issuers().filter_map(move |issuer| match issuer {

@@ -129,7 +129,6 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Reads a small text file.
 pub(crate) fn read_file(path: &Path) -> Result<String, FileError> {
     let file = File::open(path).map_err(|source| FileError::new("open", path, source))?;
     read_text(path, file, SMALL_FILE_MAX)

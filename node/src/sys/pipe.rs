@@ -20,7 +20,6 @@ pub(crate) struct BodyReader {
 }
 
 impl BodyReader {
-    /// A reader and the sender that feeds it.
     pub(crate) fn channel() -> (Sender<PipeMessage>, Self) {
         let (sender, parts) = channel(QUEUE_LEN);
         let reader = Self {

@@ -84,7 +84,6 @@ impl<K: Copy + Ord> WorkQueue<K> {
         self.changed.notify_one();
     }
 
-    /// Takes keys that are due, each with the number of its failures.
     pub(crate) fn take_due(&self, len_max: usize) -> Vec<(K, u32)> {
         let now = Instant::now();
         let state = &mut *self.state.lock();

@@ -36,7 +36,6 @@ impl DependenciesOnPacks {
         Self { saved, open, packs }.resolve()
     }
 
-    /// The packs of all alternatives.
     pub(super) fn alternative_packs(&self) -> BTreeSet<PackId> {
         let dependencies = self.open.iter();
         let numbers = dependencies.flat_map(|dependency| dependency.alternatives.iter().flatten());

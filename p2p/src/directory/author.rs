@@ -61,7 +61,6 @@ pub(crate) struct CheckpointParts {
     tip: Option<LogTip>,
     /// Whether this node never received the segments before the first part.
     jumped: bool,
-    /// Dependencies on other logs.
     pub(crate) needs: BTreeMap<NodeId, LogDependency>,
 }
 
@@ -118,7 +117,6 @@ impl CheckpointParts {
         self.firsts.len() == self.parts as usize
     }
 
-    /// Number of its last segment.
     pub(crate) fn end(&self) -> u64 {
         self.start + u64::from(self.parts) - 1
     }
@@ -321,7 +319,6 @@ impl AuthorLog {
     }
 }
 
-/// The dependencies of `segment` on other logs.
 pub(crate) fn log_dependencies(segment: &Segment) -> BTreeMap<NodeId, LogDependency> {
     let mut needs: BTreeMap<NodeId, LogDependency> = BTreeMap::new();
     // Most records have no dependencies, so skip decoding them.

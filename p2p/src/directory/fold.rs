@@ -630,7 +630,6 @@ impl Directory {
         Some(number)
     }
 
-    /// Removes the contributions of `authors`.
     fn clear_authors(&mut self, authors: &BTreeSet<u32>) {
         let mut removed = Vec::new();
         self.paths.retain(|row| {

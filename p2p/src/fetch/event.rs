@@ -58,11 +58,11 @@ impl RequestId {
 
 /// An input to a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum FetchEvent {
     /// A peer announced its sections, replacing its earlier announcement. A peer that is still fetching sends
     /// [`SectionAvailability::Partial`], even if empty. A bitmap of the wrong length disqualifies the peer.
     SourceAnnounced {
-        /// The source.
         node: NodeId,
         /// Its distance.
         tier: SourceTier,
@@ -71,7 +71,6 @@ pub enum FetchEvent {
     },
     /// A source gained sections.
     SectionsGained {
-        /// The source.
         node: NodeId,
         /// The new sections. Out-of-range sections are ignored.
         sections: Vec<u32>,
@@ -80,62 +79,40 @@ pub enum FetchEvent {
     Intent {
         /// The source. Ignored unless it is on the local network.
         node: NodeId,
-        /// The sections.
         sections: Vec<u32>,
     },
     /// The connection to a source ended.
-    SourceGone {
-        /// The source.
-        node: NodeId,
-    },
+    SourceGone { node: NodeId },
     /// A peer with the NAR may soon be a source, so do not give up: its stream broke, or its reply is still queued.
     Resuming,
     /// A chunk arrived and was verified; it counts even if the request is over.
     ChunkArrived {
-        /// The source.
         node: NodeId,
-        /// The request for the chunk.
         request: RequestId,
-        /// The chunk's index.
         chunk: u32,
         /// The number of bytes transferred, if the chunk came as a *delta*: its difference to data that this node has.
         delta_len: Option<u32>,
     },
     /// A chunk was stored by other means.
-    ChunkStored {
-        /// The chunk's index.
-        chunk: u32,
-    },
+    ChunkStored { chunk: u32 },
     /// A source sent bytes that failed verification.
-    BadChunk {
-        /// The source.
-        node: NodeId,
-    },
+    BadChunk { node: NodeId },
     /// A source has no free slot and rejected the whole request.
     Busy {
-        /// The source.
         node: NodeId,
-        /// The rejected request.
         request: RequestId,
         /// How long to wait before the next request.
         retry: Duration,
     },
     /// A source does not have data that it announced. The announcement counts as stale, not as malicious.
     NotFound {
-        /// The source.
         node: NodeId,
-        /// The request.
         request: RequestId,
         /// The missing chunk, or `None` for the whole NAR.
         chunk: Option<u32>,
     },
     /// A request failed at the source's end or on the way.
-    Error {
-        /// The source.
-        node: NodeId,
-        /// The failed request.
-        request: RequestId,
-    },
+    Error { node: NodeId, request: RequestId },
     /// The client that reads the NAR in order needs this chunk next.
     ReaderMoved {
         /// The chunk's index, or the chunk count when the reader is done.
@@ -149,39 +126,27 @@ pub enum FetchEvent {
 
 /// An output of a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum FetchAction {
     /// Request chunks from a source.
     Request {
-        /// The source.
         node: NodeId,
         /// Identifies the responses.
         request: RequestId,
         /// At most [`RANGES_MAX`](crate::wire::RANGES_MAX) chunk ranges of one section.
         ranges: Vec<ChunkRange>,
-        /// The request timeout.
         deadline: Duration,
     },
     /// Cancel a request.
-    Cancel {
-        /// The source.
-        node: NodeId,
-        /// The request.
-        request: RequestId,
-    },
+    Cancel { node: NodeId, request: RequestId },
     /// Ban a node. The peer table has already recorded the ban.
     Ban {
-        /// The node.
         node: NodeId,
-        /// The ban's duration.
         time: Duration,
-        /// The reason.
         why: BanReason,
     },
     /// A section is complete. Announce it to interested peers.
-    SectionComplete {
-        /// The section's index.
-        section: u32,
-    },
+    SectionComplete { section: u32 },
     /// Tell interested peers that these sections are on their way from a far source.
     Intent {
         /// The sections' indexes; never empty.

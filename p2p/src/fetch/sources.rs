@@ -195,7 +195,6 @@ impl SourceTable {
         }
     }
 
-    /// Pauses requests to `node` until `until`.
     pub(super) fn avoid(&mut self, node: NodeId, until: Duration) {
         if let Some(source) = self.map.get_mut(&node) {
             source.retry_at = source.retry_at.max(until);

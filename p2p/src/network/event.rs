@@ -11,10 +11,10 @@ use crate::network::options::GossipTopic;
 
 /// An event from the network. At most [`super::EVENTS_MAX`] are queued. [`super::NetworkCounters`] counts drops.
 #[derive(Debug)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum NetworkEvent {
     /// The first connection to an admitted node opened. Never dropped.
     PeerUp {
-        /// The peer.
         node: NodeId,
         /// The remote address. For an inbound connection, this is not a listen address.
         address: Multiaddr,
@@ -22,15 +22,11 @@ pub enum NetworkEvent {
         direction: ConnectionDirection,
     },
     /// The last connection to a node closed. Never dropped, but an undelivered up and down may cancel out.
-    PeerDown {
-        /// The peer.
-        node: NodeId,
-    },
+    PeerDown { node: NodeId },
     /// A usable address of a peer was found: a dial succeeded, the peer listens on the host from which it dialed, or it
     /// has a host name. The address can be saved for [`super::NetworkOptions::remembered`]. Dropped when the queue is
     /// full, since the event recurs.
     AddressLearned {
-        /// The peer.
         node: NodeId,
         /// The address, without `/p2p/…`.
         address: Multiaddr,
@@ -40,7 +36,6 @@ pub enum NetworkEvent {
     Gossip {
         /// The forwarding peer, not necessarily the author.
         from: NodeId,
-        /// The topic.
         topic: GossipTopic,
         /// At most [`super::GOSSIP_LEN_MAX`].
         bytes: Bytes,
@@ -49,13 +44,9 @@ pub enum NetworkEvent {
     },
     /// Gossip for a peer was dropped, as it is slow or its connection was replaced, so the peer may have missed
     /// changes. Dropped when the queue is full. The periodic comparison of logs then catches the peer up.
-    GossipUnsent {
-        /// The peer.
-        node: NodeId,
-    },
+    GossipUnsent { node: NodeId },
     /// A *control request*, which is a small query by a peer. Dropping `reply` fails the request, as does a full queue.
     Request {
-        /// The requesting peer.
         from: NodeId,
         /// At most [`crate::control::REQUEST_LEN_MAX`].
         bytes: Bytes,
@@ -65,9 +56,7 @@ pub enum NetworkEvent {
     /// A peer far exceeded a rate limit. The node decides whether to call [`super::NetworkHandle::ban`]. The event is
     /// repeated for each further flood.
     Misbehaved {
-        /// The peer.
         node: NodeId,
-        /// The offence.
         what: PeerMisbehaviour,
     },
     /// This node has begun to listen at this address. Never dropped.

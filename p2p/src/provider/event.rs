@@ -40,72 +40,49 @@ pub struct DeltaOffer {
 
 /// An input to a provider.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum ProviderEvent {
     /// A peer sent a message of the wire protocol. Responses are ignored, since they belong to this node's downloads.
-    Frame {
-        /// The sender.
-        peer: NodeId,
-        /// The frame.
-        frame: Frame,
-    },
+    Frame { peer: NodeId, frame: Frame },
     /// The stream to a peer ended.
-    PeerGone {
-        /// The peer.
-        peer: NodeId,
-    },
+    PeerGone { peer: NodeId },
     /// Result of [`ProviderAction::LookUp`]: the object is at least partly stored and the peer may read it.
     Found {
-        /// The lookup.
         task: ProviderTaskId,
-        /// The local copy.
         copy: LocalCopy,
     },
     /// Result of [`ProviderAction::LookUp`]: the object is not stored.
-    Absent {
-        /// The lookup.
-        task: ProviderTaskId,
-    },
+    Absent { task: ProviderTaskId },
     /// Result of [`ProviderAction::LookUp`]: the peer must not know whether the object is stored.
-    Forbidden {
-        /// The lookup.
-        task: ProviderTaskId,
-    },
+    Forbidden { task: ProviderTaskId },
     /// This node started fetching an object and has its layout, so peers that watch it get a fresh reply.
-    FetchStarted {
-        /// The object.
-        object: ChunkedNarId,
-    },
+    FetchStarted { object: ChunkedNarId },
     /// Result of [`ProviderAction::Read`].
     Read {
-        /// The read.
         task: ProviderTaskId,
         /// The chunk's frame; `None` if it is missing or damaged.
         bytes: Option<Bytes>,
     },
     /// Alternative result of a [`ProviderAction::Read`] that has an offer.
     Delta {
-        /// The read.
         task: ProviderTaskId,
         /// The chunk's delta, which is shorter than its frame.
         bytes: Bytes,
     },
     /// Chunk or manifest bytes were sent to a peer.
     Sent {
-        /// The peer.
         peer: NodeId,
         /// The byte count, without headers.
         bytes: u64,
     },
     /// This node has stored more sections of an object.
     SectionsGained {
-        /// The object.
         object: ChunkedNarId,
         /// Its new sections.
         sections: Vec<u32>,
     },
     /// This node is fetching sections from a far source. Nearby peers are told, so that they need not do the same.
     Intent {
-        /// The object.
         object: ChunkedNarId,
         /// All such sections: at least one, and at most [`DELTA_MAX`](crate::wire::DELTA_MAX).
         sections: Vec<u32>,
@@ -116,34 +93,24 @@ pub enum ProviderEvent {
 
 /// An output of a provider.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum ProviderAction {
     /// Look up an object and check that the peer may read it. The caller must report a result.
     LookUp {
-        /// The id to report the result with.
         task: ProviderTaskId,
-        /// The requesting peer.
         peer: NodeId,
-        /// The object.
         object: ChunkedNarId,
     },
     /// Read one chunk's frame. The caller must report a result.
     Read {
-        /// The id to report the result with.
         task: ProviderTaskId,
-        /// The object.
         object: ChunkedNarId,
-        /// The chunk's index.
         chunk: u32,
         /// Set if the result may be [`ProviderEvent::Delta`].
         offer: Option<DeltaOffer>,
     },
     /// Send a frame. The caller reports chunks and manifests with [`ProviderEvent::Sent`] once they have left.
-    Send {
-        /// The recipient.
-        peer: NodeId,
-        /// The frame.
-        frame: Frame,
-    },
+    Send { peer: NodeId, frame: Frame },
 }
 
 /// How busy a provider is.

@@ -19,7 +19,6 @@ pub(super) struct CheckpointWriter {
     parts: Vec<usize>,
     parts_read: usize,
     records_read: usize,
-    /// The bytes of the entries of all parts.
     pub(super) len_bytes: u64,
 }
 

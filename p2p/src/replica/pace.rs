@@ -76,7 +76,6 @@ impl PeerSpeed {
 
 /// How long a response should take, beyond the round trip.
 pub(super) const TARGET_TIME: Duration = Duration::from_secs(2);
-/// The initial window, in segments.
 const WINDOW_FIRST: u64 = 8;
 /// A response of this many bytes is long enough to measure the rate.
 const SIGNIFICANT_LEN: usize = 32 << 10;

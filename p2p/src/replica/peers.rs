@@ -51,7 +51,6 @@ pub(super) struct SyncSession {
     pub(super) peer: NodeId,
     /// The id of its first request.
     pub(super) first_id: u64,
-    /// The id of the in-flight request.
     pub(super) id: u64,
     pub(super) sent_at: UnixMillis,
     pub(super) step: SyncStep,
@@ -210,7 +209,6 @@ impl SyncScheduler {
         self.retries.extend(peers);
     }
 
-    /// Syncs with `node` as soon as a session is free.
     pub(super) fn sync_soon(&mut self, node: NodeId) {
         if self.peers.contains_key(&node) {
             self.due.entry(node).or_insert(true);
@@ -252,7 +250,6 @@ impl SyncScheduler {
         self.retries.values().copied().chain(self.next_round).min()
     }
 
-    /// The logs that sessions are fetching.
     pub(super) fn logs_being_pulled(&self) -> BTreeSet<NodeId> {
         let targets = self.sessions.values().flat_map(|session| &session.targets);
         targets.map(|target| target.node).collect()

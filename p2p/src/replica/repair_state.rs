@@ -37,7 +37,6 @@ pub(super) struct RepairState {
     pub(super) verification: Option<LogVerification>,
     /// The damaged segments that were already applied to the directory, by author and number.
     pub(super) damaged: BTreeSet<(NodeId, u64)>,
-    /// Whether `damaged` overflowed.
     pub(super) more_damaged: bool,
     /// When damaged segments are next requested.
     pub(super) request_at: UnixMillis,

@@ -124,41 +124,36 @@ pub enum RequestErrorCode {
 
 /// One frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum Frame {
     /// The sender's version and window.
     Hello(StreamHello),
     /// Subscribes to the peer's sections of an object. The reply is a [`Frame::Have`], then a [`Frame::HaveDelta`] for
     /// each gain until it is cancelled. Repeating it with the same number gets a fresh reply.
     HaveQuery {
-        /// Number of the request.
         req: RequestNumber,
-        /// The object.
         object: ChunkedNarId,
     },
     /// Announces the stored sections, replacing earlier announcements.
     Have {
-        /// Number of the request.
         req: RequestNumber,
         /// The stored sections.
         have: SectionAvailability,
     },
     /// Announces the sections that were stored since the last announcement. It is unrelated to `Frame::Delta`.
     HaveDelta {
-        /// Number of the request.
         req: RequestNumber,
         /// At most [`DELTA_MAX`].
         sections: Vec<u32>,
     },
     /// Sections that the responder is fetching from a distant source, so that nodes near it need not fetch them too.
     Intent {
-        /// Number of the request.
         req: RequestNumber,
         /// At most [`DELTA_MAX`].
         sections: Vec<u32>,
     },
     /// Other nodes that queried the object and so are fetching it. Only a hint.
     Others {
-        /// Number of the request.
         req: RequestNumber,
         /// 1 to [`OTHERS_MAX`].
         nodes: Vec<NodeId>,
@@ -166,13 +161,10 @@ pub enum Frame {
     /// Requests chunks. The reply is one [`Frame::Data`], [`Frame::Delta`] or [`Frame::NotFound`] for each, or a single
     /// [`Frame::Busy`] or [`Frame::Error`] for all.
     Get {
-        /// Number of the request.
         req: RequestNumber,
-        /// The object.
         object: ChunkedNarId,
         /// 1 to [`RANGES_MAX`].
         ranges: Vec<ChunkRange>,
-        /// The request's priority.
         priority: RequestPriority,
         /// The timeout, in whole milliseconds.
         deadline: Duration,
@@ -189,50 +181,37 @@ pub enum Frame {
     },
     /// One chunk, as its stored zstd frame. Untrusted until verified.
     Data {
-        /// Number of the request.
         req: RequestNumber,
-        /// Index of the chunk.
         chunk: u32,
         /// Whether this chunk completes the request.
         last: bool,
-        /// The frame.
         bytes: Bytes,
     },
     /// One chunk, as a delta against its region of the request's base. Takes credit as [`Frame::Data`] does.
     Delta {
-        /// Number of the request.
         req: RequestNumber,
-        /// Index of the chunk.
         chunk: u32,
         /// Whether this chunk completes the request.
         last: bool,
-        /// The delta.
         bytes: Bytes,
     },
     /// The responder is serving too many requests, and rejects this one entirely.
     Busy {
-        /// Number of the request.
         req: RequestNumber,
         /// How long to wait before trying again, in whole milliseconds.
         retry: Duration,
     },
     /// The data is not stored, despite any earlier announcement.
     NotFound {
-        /// Number of the request.
         req: RequestNumber,
         /// The missing chunk. `None` means the whole object, and ends the request.
         chunk: Option<u32>,
     },
     /// Ends a request or the updates of a [`Frame::HaveQuery`]. Replies may still be in flight.
-    Cancel {
-        /// Number of the request.
-        req: RequestNumber,
-    },
+    Cancel { req: RequestNumber },
     /// The request has failed and gets no further replies.
     Error {
-        /// Number of the request.
         req: RequestNumber,
-        /// The reason.
         code: RequestErrorCode,
     },
     /// Allows more bytes of [`Frame::Data`] to be sent.
@@ -242,14 +221,11 @@ pub enum Frame {
     },
     /// Requests an encoded manifest.
     ManifestQuery {
-        /// Number of the request.
         req: RequestNumber,
-        /// The object.
         object: ChunkedNarId,
     },
     /// A part of an encoded manifest. Parts come in order.
     Manifest {
-        /// Number of the request.
         req: RequestNumber,
         /// The part's byte offset.
         offset: u32,

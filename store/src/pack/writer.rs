@@ -61,7 +61,6 @@ impl PackWriter {
         Self { file, len, entries }
     }
 
-    /// The pack, for reading and syncing.
     pub(crate) fn file(&self) -> &Arc<PackFile> {
         &self.file
     }

@@ -21,7 +21,6 @@ use crate::lock::Mutex;
 /// The history of the clock since the store was made.
 pub(crate) struct ClockHistory {
     file: PathBuf,
-    /// The current boot id.
     boot: String,
     state: Mutex<ClockHistoryState>,
 }
@@ -98,7 +97,6 @@ impl ClockHistory {
         state.spans.time_before(now, period)
     }
 
-    /// Whether the clock jumped within the last `period`.
     pub(crate) fn has_jumped_within(&self, period: Duration) -> bool {
         let (state, now) = self.observe_clock();
         state.spans.has_jumped_within(now, period)

@@ -17,7 +17,6 @@ pub(super) struct MetricsFileWriter {
     cache: CacheName,
     ui: Ui,
     tick: Interval,
-    /// Whether the last write failed.
     failed: bool,
 }
 

@@ -168,7 +168,6 @@ impl ClusterContext {
         }
     }
 
-    /// Closes the connections to a revoked node.
     pub(crate) async fn ban_revoked(&self, node: NodeId) {
         self.network.ban(node, REVOKED_BAN, "revoked").await;
     }

@@ -349,7 +349,6 @@ pub(crate) struct PulledChunk {
 pub(crate) struct PushedByQuery {
     pub(crate) cache: CacheId,
     pub(crate) subject: String,
-    /// The page starts after this hash.
     pub(crate) after: Option<StorePathHash>,
 }
 

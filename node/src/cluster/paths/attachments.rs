@@ -59,7 +59,6 @@ impl AttachmentTracker {
             .collect()
     }
 
-    /// Returns all paths that have attachments on this node.
     pub(crate) fn paths_with_attachments(&self) -> Result<Vec<PathKey>, LogChangeError> {
         let local = &self.context.local;
         let mut paths = Vec::new();

@@ -38,7 +38,6 @@ pub(crate) struct Outbox {
     file: File,
     /// This is never write-locked during an fsync, so readers can use it without locking the outbox.
     pub(super) entries: Arc<RwLock<OutboxEntries>>,
-    /// The number of lines in the file.
     lines: usize,
 }
 

@@ -130,5 +130,4 @@ impl HasLogWriter for MemberAnnouncer {
     }
 }
 
-/// The maximum number of tokens in one record.
 const TOKENS_MAX: usize = 512;

@@ -55,7 +55,6 @@ impl LogWriter {
         self.send(records)
     }
 
-    /// Publishes records to the readers of a cache.
     pub(crate) fn append_for(&self, cache: &SharedCache, records: Vec<Record>) -> PendingCommit {
         if cache.settings.public {
             return self.append(records);

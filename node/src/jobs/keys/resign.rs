@@ -32,7 +32,6 @@ pub(crate) struct PathResigner {
 
 /// The progress of a scan over the paths of one cache.
 pub(crate) struct ResignScan {
-    /// The key with which the paths are signed.
     key: PublicKey,
     stage: ResignStage,
     after: Option<StorePathHash>,

@@ -54,7 +54,6 @@ pub(super) struct PieceTransfer {
     bases: Arc<DeltaBaseFinder>,
     /// Whether members must hash their copy before they send it in the first run, or only compare its size.
     first_check: CheckLevel,
-    /// The fetcher of the current run.
     fetcher: Option<Arc<PieceFetcher>>,
 }
 

@@ -48,7 +48,6 @@ pub(super) struct SpeedRanking {
     pub(super) rates: PerSide<f64>,
 }
 
-/// Returns whether `side` should fetch a NAR now.
 pub(super) fn should_fetch(side: RaceSide, inputs: &ChoiceInputs) -> bool {
     let ChoiceInputs {
         ranking,
@@ -95,7 +94,6 @@ pub(super) struct ProgressSample {
     pub(super) wire_bytes: u64,
     /// Whether a client was waiting for bytes. Outside a speed test, only such time counts.
     pub(super) is_awaited: bool,
-    /// Whether one of the sides was absent for this NAR.
     pub(super) is_side_absent: bool,
 }
 

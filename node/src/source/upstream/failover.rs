@@ -32,7 +32,6 @@ use crate::sys::task::spawn;
 /// Reads a NAR for an upstream transfer, and returns each byte once. It must be used on a blocking thread.
 pub(super) struct FailoverReader {
     lookups: Arc<NarinfoFinder>,
-    /// The first upstream to try.
     first: Arc<FoundNarinfo>,
     control: Arc<TransferLimitsAndCounters>,
     delegates: VecDeque<DownloadDelegate>,
@@ -55,7 +54,6 @@ pub(super) struct FailoverReader {
 
 /// Admits, counts and stops the requests of one transfer.
 pub(super) struct TransferLimitsAndCounters {
-    /// Limits the downloads from upstreams.
     pub(super) permits: DownloadPermits,
     pub(super) stop: CancellationToken,
     /// Counts the bytes from all sources, as they were transferred.

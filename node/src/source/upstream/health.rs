@@ -67,7 +67,6 @@ impl UpstreamHealth {
         !self.is_breaker_open() && !self.is_invalid
     }
 
-    /// Returns whether the last request failed.
     pub(crate) fn is_failing(&self) -> bool {
         self.failing_since.is_some()
     }

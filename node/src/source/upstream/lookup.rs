@@ -48,7 +48,6 @@ pub(super) struct NarinfoFinder {
 type LookupKey = (u32, StorePathHash);
 
 struct LookupState {
-    /// The lookups in flight.
     lookups: BTreeMap<LookupKey, RunningLookup>,
     hits: ExpiringMap<LookupKey, Arc<FoundNarinfo>>,
     /// The hits by cache and NAR. They are retained longer, because clients cache a narinfo and request its NAR later.
@@ -168,7 +167,6 @@ impl NarinfoFinder {
         }
     }
 
-    /// Returns a cached hit with this NAR, if there is one.
     pub(super) fn cached_nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<FoundNarinfo>> {
         if self.upstreams_of(cache).is_empty() {
             return None;
@@ -179,7 +177,6 @@ impl NarinfoFinder {
         found.filter(|found| may_show(cache, &found.info))
     }
 
-    /// Returns the indices of the cache's upstreams.
     pub(super) fn upstreams_of(&self, cache: &Cache) -> Vec<usize> {
         let name = &cache.name;
         let public = cache.settings.public;

@@ -13,7 +13,6 @@ pub(super) struct FoundNarinfo {
     pub(super) info: PathInfo,
     /// The index of the upstream in `NarinfoFinder::upstreams`.
     pub(super) upstream: usize,
-    /// The NAR's URL.
     pub(super) url: Url,
     pub(super) compression: Compression,
     pub(super) file_hash: Option<FileHash>,

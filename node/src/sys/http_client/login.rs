@@ -83,7 +83,6 @@ impl ServerLogin {
         }
     }
 
-    /// The files that contain the credentials.
     pub(crate) fn files(&self) -> Vec<&Path> {
         match &self.source {
             LoginSource::Netrc(file) | LoginSource::Token(file) => vec![file],

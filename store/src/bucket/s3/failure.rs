@@ -19,7 +19,6 @@ pub(super) struct S3ErrorContext<'a> {
     pub(super) operation: BucketOp,
     /// Without the bucket's prefix.
     pub(super) key: &'a str,
-    /// The name of the bucket for errors.
     pub(super) bucket: &'a str,
 }
 

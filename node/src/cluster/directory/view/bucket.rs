@@ -32,7 +32,6 @@ impl DirectoryView {
         keepers
     }
 
-    /// Returns whether this node or a keeper has a bucket.
     pub(crate) fn has_bucket(&self) -> bool {
         self.bucket.get().is_some() || !self.other_keepers_with_bucket().is_empty()
     }

@@ -95,7 +95,6 @@ impl DirectoryView {
         dots
     }
 
-    /// Returns whether the path has any live record.
     pub(crate) fn is_announced(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         !self.dots(cache, hash).is_empty()
     }
@@ -180,7 +179,6 @@ impl DirectoryView {
         std::iter::successors(page(None), move |before| page(Some(*before.last()?))).flatten()
     }
 
-    /// Counts the paths of a cache by scanning all of them.
     pub(crate) fn count_paths(&self, cache: CacheId) -> u64 {
         self.hashes(cache).count() as u64
     }

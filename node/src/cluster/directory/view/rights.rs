@@ -31,7 +31,6 @@ impl DirectoryView {
             .count() as u64
     }
 
-    /// Returns whether a member may read every cache.
     pub(crate) fn may_read_every_cache(&self, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| {
             let scopes = &member.scopes;
