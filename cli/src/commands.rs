@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::path_filter::FilterArgs;
 use crate::signals::interruptible;
-use crate::unattended::job::node::{RequiredNodeApi, of_job};
+use crate::unattended::job::node::{RequiredNodeApi, redirect_to_job};
 
 mod admin;
 mod build_once;

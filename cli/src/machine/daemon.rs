@@ -10,7 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::files::{is_locked, is_newer};
 use crate::machine::changes::ChangeReporter;
-use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_started_at};
+use crate::machine::service_manager::{
+    ServiceManager, job_started_at, unit_property, unit_started_at,
+};
 use crate::nix::program::{NixRunError, QUERY_TIMEOUT, nix, output_within};
 
 pub(super) struct RunningDaemon {

@@ -19,7 +19,9 @@ use crate::machine::data::DataDirState;
 use crate::machine::hook::ForeignHook;
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::service::{self, CONFIG, COPIED_PROGRAM, DATA_DIR, GC_ROOTS, NIX_GROUP, USER};
-use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_started_at};
+use crate::machine::service_manager::{
+    ServiceManager, job_started_at, unit_property, unit_started_at,
+};
 use crate::machine::unit::{self, ServiceUnit};
 use crate::machine::{allowed_users, build_hook, hook};
 use crate::nix::settings::NixSettings;

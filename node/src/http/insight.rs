@@ -20,7 +20,7 @@ use crate::api::inspect::{
 };
 use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
-use crate::http::client::own_paths;
+use crate::http::client::own_path_policy;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::caches::{browse, lifetime};

@@ -28,7 +28,7 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::http::body::{Body, NarBodyReader};
-use crate::http::client::{NixRequest, own_paths};
+use crate::http::client::{NixRequest, own_path_policy};
 use crate::http::condition::{RangeSelection, select_range};
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, client_has_etag, etag, object_response};

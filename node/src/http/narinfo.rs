@@ -16,7 +16,7 @@ use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::narinfo_memory::NarinfoText;
 use crate::download::spec::DownloadSpec;
 use crate::http::body::Body;
-use crate::http::client::{NixRequest, own_paths, supports_zstd};
+use crate::http::client::{NixRequest, own_path_policy, supports_zstd};
 use crate::http::error::not_found;
 use crate::http::headers::revalidated_response;
 use crate::http::state::HttpServer;

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use crate::error::{IoContext, Result};
 use crate::pack::{
-    FOOTER_ENTRY_LEN, FooterEntry, HEAD_LEN, PackFile, TAIL_LEN, header_at, intact, pack_path,
-    read_tail,
+    FOOTER_ENTRY_LEN, FooterEntry, HEAD_LEN, PackFile, TAIL_LEN, header_at, pack_path, read_tail,
+    verified_header,
 };
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, MAGIC as RECORD_MAGIC, PackSalt, RecordKind};

@@ -421,7 +421,7 @@ impl PromiseResponder {
 
     /// Reads a stored NAR and compares it with its hash.
     fn check(&self, nar: &NarHash) -> Result<bool, StoreError> {
-        let is_intact = self.context.local.store.recheck(nar)?;
+        let is_intact = self.context.local.store.verify_stored_nar(nar)?;
         if is_intact {
             self.state.lock().checked.insert(*nar, (), 1, now());
         }

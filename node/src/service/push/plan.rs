@@ -177,7 +177,7 @@ fn partition_paths<'a>(
         let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash);
         if quarantines.contains_key(&path.hash) {
             paths.absent.push(path);
-        } else if is_stored && (!recheck || store.recheck(&path.nar_hash)?) {
+        } else if is_stored && (!recheck || store.verify_stored_nar(&path.nar_hash)?) {
             paths.present.push(path);
         } else if let Some(job) = job
             && !plan.recheck
