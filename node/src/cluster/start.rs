@@ -25,7 +25,7 @@ use crate::cluster::caches::apply::LocalCacheUpdater;
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::log::LogFiles;
-use crate::cluster::directory::log::reserve::DiskReserve;
+use crate::cluster::directory::log::reserve::FreeSpaceFloor;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterStartError;
 use crate::cluster::files::{ClusterFiles, Credentials};
@@ -283,7 +283,7 @@ fn load(
     let files = ClusterFiles::new(&local.data);
     let mut log =
         LogFiles::open(&files.log_dir(), identity.node_id()).map_err(ClusterStartError::Log)?;
-    log.reserve = DiskReserve::for_store(&local.store);
+    log.reserve = FreeSpaceFloor::for_store(&local.store);
     let mut keyring = Keyring::new(credentials.genesis.cluster_id());
     for (cache, key) in files.epoch_keys()? {
         keyring.insert(cache, key);

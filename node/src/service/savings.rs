@@ -11,7 +11,7 @@ use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;
 use crate::service::Services;
-use crate::service::state::fetches::{ClientIp, SavingsCountState};
+use crate::service::state::fetches::{ClientIp, CountedInSavings};
 use crate::sys::clock::unix_now;
 use crate::sys::task::spawn;
 
@@ -82,21 +82,19 @@ impl TrackedFetch {
         };
         let output = build.deriver().and_then(output_of);
         let seconds = match output {
-            Some(output) if *counted != SavingsCountState::WithTime => {
-                self.build_seconds(output)?
-            }
+            Some(output) if *counted != CountedInSavings::WithTime => self.build_seconds(output)?,
             Some(_) | None => None,
         };
         savings.build_seconds = seconds.unwrap_or(0);
-        if *counted == SavingsCountState::NotCounted {
-            *counted = SavingsCountState::WithoutTime;
+        if *counted == CountedInSavings::NotCounted {
+            *counted = CountedInSavings::WithoutTime;
             savings.builds = 1;
             savings.untimed_builds = u64::from(seconds.is_none());
         } else if seconds.is_some() {
             local.traffic.remove_untimed_build();
         }
         if seconds.is_some() {
-            *counted = SavingsCountState::WithTime;
+            *counted = CountedInSavings::WithTime;
         }
         local.traffic.add_savings(&savings, unix_now());
         Ok(())

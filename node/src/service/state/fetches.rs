@@ -73,12 +73,12 @@ pub(crate) struct AvoidedBuild {
     /// The outputs that were fetched.
     nars: BTreeSet<NarHash>,
     /// This has its own lock, so that reading a build's time blocks only the other outputs of that build.
-    pub(crate) counted: Arc<Mutex<SavingsCountState>>,
+    pub(crate) counted: Arc<Mutex<CountedInSavings>>,
 }
 
 /// Whether a build was added to the savings yet, and with its build time or without.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum SavingsCountState {
+pub(crate) enum CountedInSavings {
     #[default]
     NotCounted,
     WithoutTime,

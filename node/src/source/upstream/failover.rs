@@ -39,7 +39,7 @@ pub(super) struct FailoverReader {
     tried: BTreeSet<usize>,
     current: Option<DownloadAttempt>,
     /// The earlier sources that supplied a part of the NAR.
-    earlier: Vec<NarSupplier>,
+    earlier: Vec<UpstreamOrPeer>,
     /// The number of bytes of the NAR that were read.
     read_len: u64,
     /// Whether a peer failed midway. The read then fails, and the transfer restarts without the withheld bytes.
@@ -75,13 +75,13 @@ impl TransferLimitsAndCounters {
 }
 
 #[derive(Clone)]
-enum NarSupplier {
+enum UpstreamOrPeer {
     Upstream(Arc<FoundNarinfo>),
     Peer(DownloadDelegate),
 }
 
 struct DownloadAttempt {
-    supplier: NarSupplier,
+    supplier: UpstreamOrPeer,
     /// The number of NAR bytes that earlier sources have supplied.
     begun_at: u64,
     decoder: Decoder<HashingReader>,
@@ -134,7 +134,7 @@ impl FailoverReader {
     /// Returns whether the entire NAR came from a peer.
     pub(super) fn came_from_peer(&self) -> bool {
         let supplier = self.current.as_ref().map(|attempt| &attempt.supplier);
-        self.earlier.is_empty() && matches!(supplier, Some(NarSupplier::Peer(..)))
+        self.earlier.is_empty() && matches!(supplier, Some(UpstreamOrPeer::Peer(..)))
     }
 
     /// Records that the data read is not the expected NAR.
@@ -154,11 +154,11 @@ impl FailoverReader {
         self.fault = Some(fault.to_owned());
     }
 
-    fn blame(&self, supplier: &NarSupplier, fault: &str) {
+    fn blame(&self, supplier: &UpstreamOrPeer, fault: &str) {
         match supplier {
-            NarSupplier::Upstream(narinfo) => self.lookups.mark_wrong(narinfo, fault),
+            UpstreamOrPeer::Upstream(narinfo) => self.lookups.mark_wrong(narinfo, fault),
             // A peer is not banned, because it may only have passed on the bytes of a faulty upstream.
-            NarSupplier::Peer(peer) => peer.skip(),
+            UpstreamOrPeer::Peer(peer) => peer.skip(),
         }
     }
 
@@ -168,7 +168,7 @@ impl FailoverReader {
             tracing::info!(nar = %self.first.info.nar_hash, fault, "NAR taken from elsewhere");
         }
         if let Some(attempt) = &self.current
-            && let NarSupplier::Upstream(narinfo) = &attempt.supplier
+            && let UpstreamOrPeer::Upstream(narinfo) = &attempt.supplier
             && let Some(expected) = narinfo.file_hash
             && expected != FileHash::from_bytes(attempt.hash.lock().finish())
         {
@@ -183,13 +183,13 @@ impl FailoverReader {
             return;
         };
         if self.read_len > attempt.begun_at {
-            self.peer_broke_off |= matches!(attempt.supplier, NarSupplier::Peer(..));
+            self.peer_broke_off |= matches!(attempt.supplier, UpstreamOrPeer::Peer(..));
             self.earlier.push(attempt.supplier.clone());
         }
         self.fault = Some(match attempt.interruption.get() {
             Some(InterruptionCause::Peer(why)) => (*why).to_owned(),
             Some(InterruptionCause::Upstream(error)) => {
-                if let (NarSupplier::Upstream(narinfo), true) =
+                if let (UpstreamOrPeer::Upstream(narinfo), true) =
                     (&attempt.supplier, error.is_not_found())
                 {
                     self.lookups.skip_nar(narinfo);
@@ -223,7 +223,7 @@ impl FailoverReader {
     }
 
     /// Chooses a delegate, else the first upstream, else another with the same NAR. For an upstream, it takes a permit.
-    async fn next_supplier(&mut self) -> Option<NarSupplier> {
+    async fn next_supplier(&mut self) -> Option<UpstreamOrPeer> {
         let lookups = &self.lookups;
         let first = &self.first;
         let control = &self.control;
@@ -232,7 +232,7 @@ impl FailoverReader {
         }
         // Peers send NARs from the start only.
         if self.read_len == 0 && !self.delegates.is_empty() {
-            return self.delegates.pop_front().map(NarSupplier::Peer);
+            return self.delegates.pop_front().map(UpstreamOrPeer::Peer);
         }
         let is_untried = self.tried.insert(first.upstream);
         let upstream = &lookups.upstreams[first.upstream];
@@ -249,18 +249,18 @@ impl FailoverReader {
         if self.permit.is_none() {
             self.permit = control.permit(&control.permits, &narinfo).await;
         }
-        Some(NarSupplier::Upstream(narinfo))
+        Some(UpstreamOrPeer::Upstream(narinfo))
     }
 
     /// Starts a task that downloads, and chains the readers of its bytes: content encoding, file hash, decompression.
-    fn begin_attempt(&self, supplier: NarSupplier) -> io::Result<DownloadAttempt> {
+    fn begin_attempt(&self, supplier: UpstreamOrPeer) -> io::Result<DownloadAttempt> {
         let (parts, mut body) = BodyReader::channel();
         let hash = Arc::default();
         let interruption = Arc::default();
         let content_encoding = Arc::new(OnceLock::new());
         let (narinfo, encoding) = match &supplier {
-            NarSupplier::Upstream(narinfo) => (narinfo, narinfo.compression.into()),
-            NarSupplier::Peer(_) => (&self.first, CompressionFormat::Zstd),
+            UpstreamOrPeer::Upstream(narinfo) => (narinfo, narinfo.compression.into()),
+            UpstreamOrPeer::Peer(_) => (&self.first, CompressionFormat::Zstd),
         };
         let forwarder = BodyForwarder {
             lookups: Arc::clone(&self.lookups),
@@ -271,8 +271,8 @@ impl FailoverReader {
             content_encoding: Arc::clone(&content_encoding),
         };
         match &supplier {
-            NarSupplier::Upstream(_) => spawn(forwarder.read_upstream()),
-            NarSupplier::Peer(peer) => spawn(forwarder.read_peer(peer.clone())),
+            UpstreamOrPeer::Upstream(_) => spawn(forwarder.read_upstream()),
+            UpstreamOrPeer::Peer(peer) => spawn(forwarder.read_peer(peer.clone())),
         };
         // This waits for the response, which sets `content_encoding`. The first read returns any error again.
         let _ = body.fill_buf();
@@ -308,7 +308,7 @@ impl Read for FailoverReader {
                     self.abandon(&short);
                 }
                 Ok(len) => {
-                    self.used_peer |= matches!(attempt.supplier, NarSupplier::Peer(..));
+                    self.used_peer |= matches!(attempt.supplier, UpstreamOrPeer::Peer(..));
                     self.read_len += len as u64;
                     let nar_bytes = &self.control.nar_bytes;
                     nar_bytes.fetch_add(len as u64, Ordering::Relaxed);

@@ -34,18 +34,18 @@ pub(super) struct LogFile {
     /// A segment that is written after the last entry, but stays out of `entries` until it is synced and appended.
     pub(super) ahead: Option<Bytes>,
     /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in a compacted log.
-    pub(super) entries: BTreeMap<u64, SegmentSpan>,
+    pub(super) entries: BTreeMap<u64, SegmentBytes>,
     pub(super) len: u64,
 }
 
 /// A segment's location in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SegmentSpan {
+pub(super) struct SegmentBytes {
     offset: u64,
     len: u32,
 }
 
-impl SegmentSpan {
+impl SegmentBytes {
     /// Returns the length of the entry, including its header.
     pub(super) fn entry_len(&self) -> u64 {
         HEAD_LEN as u64 + u64::from(self.len)
@@ -126,13 +126,13 @@ impl LogFile {
     }
 
     /// Reads the entry at `offset`, if it is intact and its number is higher than all indexed ones.
-    fn read_intact(&self, offset: u64, end: u64) -> io::Result<Option<(u64, SegmentSpan, Bytes)>> {
+    fn read_intact(&self, offset: u64, end: u64) -> io::Result<Option<(u64, SegmentBytes, Bytes)>> {
         let Some(head) = self.read_head(offset, end)? else {
             return Ok(None);
         };
         let (len, seq, _) = parse_head(&head);
         let offset = offset + HEAD_LEN as u64;
-        let entry = SegmentSpan { offset, len };
+        let entry = SegmentBytes { offset, len };
         let is_in_sequence = len <= SEGMENT_LEN_MAX && entry.end() <= end && self.last_seq() < seq;
         if !is_in_sequence {
             return Ok(None);
@@ -246,7 +246,7 @@ impl LogFile {
             0
         };
         self.entries
-            .extend(seqs.map(|seq| (seq, SegmentSpan { offset, len })));
+            .extend(seqs.map(|seq| (seq, SegmentBytes { offset, len })));
         if let Some(seq) = single_seq
             && let Some(segment) = self.read(seq)?
         {
@@ -336,7 +336,7 @@ impl LogFile {
         if self.ahead.take_if(|ahead| **ahead == *segment).is_none() {
             self.write_at_end(seq, segment, checksum)?;
         }
-        let entry = SegmentSpan {
+        let entry = SegmentBytes {
             offset: self.len + HEAD_LEN as u64,
             len: segment.len() as u32,
         };
@@ -398,7 +398,7 @@ pub(super) fn encode_entry(seq: u64, segment: &[u8], checksum: [u8; 8]) -> Vec<u
 }
 
 /// Reads a segment, if it is intact.
-fn read_entry(file: &File, seq: u64, entry: SegmentSpan) -> io::Result<Option<Bytes>> {
+fn read_entry(file: &File, seq: u64, entry: SegmentBytes) -> io::Result<Option<Bytes>> {
     let mut bytes = vec![0; HEAD_LEN + entry.len as usize];
     match file.read_exact_at(&mut bytes, entry.offset - HEAD_LEN as u64) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
