@@ -14,7 +14,8 @@ use crate::doctor::path::{PathDiagnoser, RequestedPath};
 use crate::doctor::settings::check_keys_current;
 use crate::doctor::{
     build_once, check_negative_ttl, check_netrc_readable, check_tenant_keys, describe, examine,
-    is_callers_cache, is_tenant, prove, unchecked, unreachable, unused, unused_private_caches,
+    hidden_cache_notices, is_callers_cache, is_tenant, prove, unreachable, unused,
+    unused_private_caches,
 };
 use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
