@@ -79,6 +79,7 @@ impl From<LocalPath> for ValidPath {
 /// Paths of the local store, usually with their transitive references.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Closure {
+    /// The store directory of the paths.
     pub store_dir: StoreDir,
     /// Ordered by path, each once.
     pub paths: Vec<LocalPath>,

@@ -300,6 +300,7 @@ impl PlannedPush {
             .map(|path| (path, Quarantine::of(&self.reply, path.info.path.hash())))
     }
 
+    /// The paths that the push will send.
     pub fn to_send(&self) -> impl Iterator<Item = &LocalPath> {
         self.paths
             .iter()

@@ -30,6 +30,7 @@ pub(crate) enum BuildLogError {
 }
 
 impl BuildLogs {
+    /// The build logs in `dir`.
     pub fn at(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
