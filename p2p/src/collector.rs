@@ -17,13 +17,13 @@
 //!
 //! # Rewritten records
 //!
-//! A record that was written again has several references, and needs only one. Its condemned packs are deleted if some
+//! A record whose NAR was uploaded again has several references, and needs one. Its condemned packs are deleted if some
 //! reference is intact: all of its packs exist and no keeper condemns any of them. A collector checks this in the same
 //! order as a writer: it condemns, *then* reads the journals, *then* all condemnations, *then* checks the packs. If no
 //! reference is intact, all references keep their packs.
 //!
-//! Keepers never delete each other's copies, even in a cycle. Suppose reference A of a live record loses a pack because
-//! of reference B. The keeper condemned that pack, then saw B uncondemned, then saw that B's packs existed. These packs
+//! Concurrent collectors cannot break all references of a record. Suppose a keeper deletes a pack of reference A,
+//! relying on B. It condemned that pack, then saw B uncondemned, then saw that B's packs existed. These packs
 //! were not doomed, since a doomed pack stays listed until it is seen to be gone. So if B also loses a pack, that pack
 //! was condemned later than A's. Its keeper then read the journals, found B (written before A's keeper read the
 //! condemnations), and relied on a third reference. Each condemnation in this chain is later than the previous one, so
@@ -38,11 +38,11 @@
 //!
 //! # Versions
 //!
-//! A keeper's condemnations are its highest version ([`Condemnations`]), or the union if several objects have that
-//! number. A new number is one above the highest listed or acknowledged. A late write (its response was lost and the
-//! keeper has restarted) is thus at most one ahead of a listing. A restarting keeper therefore first writes a version
-//! that repeats the current state. No late write can equal or exceed its second version, and no pack is saved or
-//! deleted before that. No state is needed outside the bucket.
+//! A keeper writes each change of its [`Condemnations`] as a new object with the next *version* number. The highest
+//! version counts, or the union if several objects have that number. If a restarted keeper lists version n, a write
+//! from before the restart may still arrive as n + 1, but no higher. So the keeper's own n + 1 only repeats the listed
+//! state, and it saves or deletes no pack until it has written n + 2, which supersedes any such late write. No state is
+//! needed outside the bucket.
 
 use std::collections::BTreeSet;
 
@@ -87,7 +87,7 @@ pub enum Collector {
     List(ListCondemnationsStep),
     /// Read the condemnations.
     Read(ReadCondemnationsStep),
-    /// Check that the replacement packs exist.
+    /// Check that the packs of those other references exist.
     CheckPacks(CheckReplacementsStep),
     /// Delete packs.
     Delete(DeletePacksStep),
@@ -128,7 +128,8 @@ pub struct ReadCondemnationsStep {
     reader: CondemnationReader,
 }
 
-/// The next step is checking that the *replacements* exist: the packs of the records' other, uncondemned references.
+/// The next step is checking that the *replacements* exist: the packs of the records' *alternatives*, which are their
+/// other references without condemned packs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckReplacementsStep {
     review: PacksUnderReview,
@@ -159,7 +160,7 @@ impl Collector {
             sets.condemned.extend(&one.condemned);
             sets.doomed.extend(&one.doomed);
         }
-        // Versions that share a number were never acted on, so a pack that any of them only condemns is not doomed.
+        // Objects share a number only after a late write, which led to no deletion. So condemned wins over doomed.
         sets.doomed.retain(|pack| !sets.condemned.contains(pack));
         if sets == Condemnations::default() {
             return Self::Idle(IdleStep { version });
@@ -192,7 +193,7 @@ impl WriteCondemnationsStep {
         condemnations_key(keeper, self.version, random)
     }
 
-    /// The version number.
+    /// The number of the version to write.
     pub fn version(&self) -> u64 {
         self.version
     }

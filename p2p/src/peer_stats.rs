@@ -163,7 +163,6 @@ impl PeerTable {
         *self.waiting.entry((urgency, node)).or_default() += 1;
     }
 
-    /// Undoes one `enqueue`.
     pub(crate) fn dequeue(&mut self, urgency: DownloadUrgency, node: NodeId) {
         if let Some(count @ 2..) = self.waiting.remove(&(urgency, node)) {
             self.waiting.insert((urgency, node), count - 1);

@@ -21,7 +21,7 @@ pub(crate) struct MachineSetup {
     pub(crate) caches: Vec<UsedCache>,
     /// The caches whose lines are gone from nix.conf, although no command took them out.
     pub(super) lost_caches: Vec<(CacheName, Substituter)>,
-    /// Whether the general settings in nix.conf are those of this version, and in the right position.
+    /// Whether the settings that nix.conf needs for any cache are up to date and in place, or absent without a cache.
     pub(crate) has_current_defaults: bool,
     /// Whether Nix is set not to query cache.nixos.org, which the node then does for it.
     pub(crate) is_offline: bool,
@@ -42,12 +42,12 @@ pub(crate) struct MachineSetup {
     pub(crate) queue_hook: Option<String>,
     /// The hook of `build-once`, which makes Nix wait while another member runs the same build.
     pub(crate) build_hook: BuildOnceSetup,
-    /// The caches of a CI job. They have lines of their own, so that ending the job leaves those of the machine.
+    /// The caches and the hook of a CI job. They have their own lines in nix.conf, so ending the job removes only them.
     pub(crate) job_caches: Vec<Substituter>,
     pub(crate) job_hook: HookState,
     /// Whether Nix may use the cluster's future caches, and which are known already. `None` until `install` finishes.
     pub(crate) new_caches: Option<NewCachePolicy>,
-    /// Whether the Nix daemon has to admit the services. `None` leaves `allowed-users` as it is.
+    /// Whether Nix's `allowed-users` has to include the service's account. `None` leaves that setting as it is.
     pub(crate) needs_daemon: Option<bool>,
     /// `None` leaves the service as it is.
     pub(crate) service: Option<ServiceGoal>,
@@ -78,7 +78,7 @@ pub(crate) enum ServiceGoal {
 pub(super) struct NetrcTokens {
     pub(super) file: NetrcFile,
     pub(super) entries: TokenEntries,
-    /// Whether Nix's settings lead to the file.
+    /// Whether Nix is set to read the file: always for a `Named` one, and for the others while they have our entries.
     pub(super) is_named: bool,
 }
 
@@ -110,7 +110,7 @@ impl MachineSetup {
             .retain(|(lost, cache)| lost != name || !is_same_cache(&cache.url, url));
     }
 
-    /// Removes a cache at the operator's wish, so that it does not come back as a new one.
+    /// Removes a cache at the operator's wish, and marks it as known, so that it is not added again automatically.
     pub(crate) fn unuse_cache(&mut self, name: &CacheName, url: &str) {
         self.remove_cache(name, url);
         if let Some(new_caches) = &mut self.new_caches {
@@ -118,7 +118,6 @@ impl MachineSetup {
         }
     }
 
-    /// Brings back the caches whose lines were lost.
     pub(crate) fn restore_caches(&mut self) {
         for (name, substituter) in std::mem::take(&mut self.lost_caches) {
             self.use_cache(&name, &substituter);
@@ -214,7 +213,7 @@ impl UsedCache {
         !self.substituter.url.is_empty() && !self.substituter.public_keys.is_empty()
     }
 
-    /// Whether this is the cache `name` at `url`. A block that has lost its URL matches any URL.
+    /// Whether this is the cache `name` at `url`. A cache whose URL was deleted from nix.conf matches any URL.
     pub(super) fn matches(&self, name: &CacheName, url: &str) -> bool {
         let own = &self.substituter.url;
         self.name == *name && (own.is_empty() || is_same_cache(own, url))

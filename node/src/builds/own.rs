@@ -1,5 +1,6 @@
 //! Tracks this machine's *claims* for `build-once`: its announcements that it runs a build, for which other members
-//! then wait. A claim must finish when they can fetch the outputs, and must be released when they never will.
+//! then wait. A claim is *proposed* to them, and *confirmed* unless one of them claims the build too. It must be
+//! *finished* when they can fetch the outputs, and *released* (withdrawn) when they never will.
 //!
 //! Nix's build hook reports the running builds. Their outputs reach the members in one of two ways: they are offered
 //! straight from the Nix store if this node shares its builds from there, and otherwise go through the push queue to a
@@ -74,8 +75,8 @@ impl Worker for BuildWatcher {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let mut silent_builds = self.0.builds.lock().clone();
-        for (build, own) in &silent_builds {
+        let mut to_check = self.0.builds.lock().clone();
+        for (build, own) in &to_check {
             // The check is made here, as it is too slow for the hook's request. Nobody waits for a very short build.
             if own.is_withheld.is_none() && own.elapsed() >= BUILD_TIME_MIN {
                 let builds = Arc::clone(&self.0);
@@ -83,10 +84,10 @@ impl Worker for BuildWatcher {
                 blocking(move || builds.release_if_withheld(build)).await;
             }
         }
-        silent_builds.retain(|_, own| {
+        to_check.retain(|_, own| {
             own.has_ended || own.renewed.elapsed() >= QUIET || !self.0.is_signable(&own.cache)
         });
-        for (build, own) in silent_builds {
+        for (build, own) in to_check {
             let builds = Arc::clone(&self.0);
             blocking(move || builds.finish_or_release(build, &own)).await;
         }
@@ -131,14 +132,14 @@ impl ClaimedBuilds {
         if is_paused || store.withholds_any(outputs) {
             return None;
         }
-        let shared = store.builds_cache(caches);
-        let is_pushed = shared.is_none();
+        let offered_in = store.builds_cache(caches);
+        let is_pushed = offered_in.is_none();
         let filter = command.push_filter();
         let is_excluded = |path: &StorePath| filter.pattern_for(path).is_some();
         if is_pushed && outputs.iter().any(is_excluded) {
             return None;
         }
-        let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
+        let cache = offered_in.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
         if !self.is_signable(&cache) {
             return None;
         }
@@ -276,14 +277,14 @@ impl ClaimedBuilds {
                     .is_some()
             }
         };
-        let is_built = own.outputs.iter().all(is_offered);
+        let is_fetchable = own.outputs.iter().all(is_offered);
         let may_be_running = own.may_be_running();
         // A path leaves the queue only after it has entered the cache, so checking in this order cannot miss it.
         let is_on_its_way = || {
             may_push_any(&local.data.queue(), &own.outputs) || own.outputs.iter().all(is_offered)
         };
-        // Just after the last report, the outputs may not be queued yet, so only later must they be on their way.
-        let may_be_pushed = || {
+        // Queueing the outputs takes a moment, so the queue is checked only `RENEWAL_TIMEOUT` after the last report.
+        let may_yet_be_pushed = || {
             own.is_pushed
                 && own.is_withheld != Some(true)
                 && silence < PUSH_TIMEOUT
@@ -291,12 +292,12 @@ impl ClaimedBuilds {
                 && (silence < RENEWAL_TIMEOUT || is_on_its_way())
                 && self.is_pushable(build, own)
         };
-        if is_built {
+        if is_fetchable {
             self.builds.lock().remove(&build);
             self.exchange
                 .change(|claims, now| claims.finish(build, own.time, now));
         } else if !self.is_signable(&own.cache)
-            || (!may_be_running && !may_be_pushed() && self.is_unchanged(build, own))
+            || (!may_be_running && !may_yet_be_pushed() && self.is_unchanged(build, own))
         {
             self.release(build);
         }

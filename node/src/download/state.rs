@@ -27,20 +27,21 @@ pub(super) struct DownloadState {
     pub(super) withheld: WithheldBytes,
     /// Whether readers may begin, because every block has arrived or has a *source* (a peer or server that sends it).
     pub(super) is_available: bool,
-    /// Whether a source is sending chunks, so that this download only waits for its turn.
+    /// Whether a source is sending chunks, even if for another download. This one is then not stalled, only waiting.
     pub(super) is_queued: bool,
     /// The number of leading blocks that the verification has processed.
     pub(super) checked: usize,
-    /// Whether a pass-through skips the chunks before its reader. The rest is then checked only against the manifest.
+    /// Whether a pass-through has skipped chunks, as its reader began mid-NAR. Only chunk hashes can then be checked.
     pub(super) is_partial: bool,
     /// The number of leading blocks that no longer take memory.
     released_blocks: usize,
     pub(super) handles: Vec<DownloadPurpose>,
+    /// Counts all handles ever opened, as `readers_opened` does for readers.
     pub(super) handles_opened: u64,
     /// Maps the id of each reader to its encoding and the offset of its next byte.
     pub(super) readers: BTreeMap<u64, (NarEncoding, u64)>,
     pub(super) readers_opened: u64,
-    /// The number of earliest readers that are known not to reconnect.
+    /// `readers_opened` at the last `give_up` of a handle. The download waits only for later readers to reconnect.
     pub(super) readers_given_up: u64,
     /// Whether a reader has taken a block. The download can then no longer restart.
     pub(super) was_read: bool,
@@ -52,7 +53,7 @@ pub(super) struct DownloadState {
     pub(super) stored: Option<Result<(), DownloadError>>,
 }
 
-/// The end offsets of a block in the NAR, in both encodings, and the block itself once it has arrived.
+/// A block's end offsets in both encodings (`frames_end` is 0 without a manifest), and the block once it has arrived.
 struct BlockSlot {
     plain_end: u64,
     frames_end: u64,
@@ -221,19 +222,19 @@ impl DownloadState {
 
     /// Frees the memory of the blocks that are checked and that every reader, including an expected one, has passed.
     pub(super) fn release_memory(&mut self) {
-        let unread = if self.is_awaiting_reader() {
+        let without_readers = if self.is_awaiting_reader() {
             0
         } else {
             self.slots.len()
         };
-        let read = self.reader_indices().min().unwrap_or(unread);
+        let passed = self.reader_indices().min().unwrap_or(without_readers);
         let is_chunked_pass_through = self.is_pass_through && self.sections.is_some();
         // If the first read is of a later range, the chunks before it are skipped, so the NAR cannot be hashed.
-        self.is_partial |= is_chunked_pass_through && !self.was_read && read > self.checked;
+        self.is_partial |= is_chunked_pass_through && !self.was_read && passed > self.checked;
         let end = if self.is_partial {
-            read
+            passed
         } else {
-            read.min(self.checked)
+            passed.min(self.checked)
         };
         for slot in self.slots.iter_mut().take(end).skip(self.released_blocks) {
             match &mut slot.block {

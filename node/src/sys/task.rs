@@ -47,7 +47,6 @@ impl TaskSet {
         self.0.spawn(work.boxed());
     }
 
-    /// Waits until all tasks have ended.
     pub(crate) async fn wait(&mut self) {
         while let Some(outcome) = self.0.join_next().await {
             log_panic(outcome);

@@ -124,7 +124,7 @@ impl Worker for CloneWatcher {
                 .known
                 .iter()
                 .filter(|address| is_vacated(address, &status));
-            // Handshakes happen but no connection lasts, which suggests a clone. Only these dials' handshakes matter.
+            // No connection lasts, which suggests a clone. The handshakes bring any proof, so the results are ignored.
             join_all(former.map(|address| self.network.dial(address.clone()))).await;
         }
         if !self.is_marked && clones.is_clone_running() {

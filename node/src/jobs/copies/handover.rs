@@ -214,7 +214,7 @@ pub(super) async fn hand_over_batch(
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
-    // Until `end_handover`, this node confirms these paths to nobody, so two full members cannot rely on each other.
+    // Until `end_handover`, this node tells nobody that it keeps these paths, so two full members cannot both let go.
     let versions = promises.begin_handover(id, versions);
     let requester = PromiseRequester::new(Arc::clone(responder), id, goal);
     let searches = requester.search(&versions).await;

@@ -1,8 +1,8 @@
 //! Runs *sweeps*, which compare the entire store with the *directory* (what the members' logs say about all paths).
 //! Each path that differs is *planned*: the planner decides what to do about it, such as to announce or delete it.
 //!
-//! A sweep finds the changes that are not in the path queue: after a start, an eviction or damage, and after more
-//! changes than the directory can list. A sweep of depth `Store` compares the stored versions, and one of depth
+//! Changed paths are normally queued one by one. A sweep finds the others: after a start, an eviction or damage, and
+//! after too many changes to list. A sweep of depth `Store` compares which NAR each path has, and one of depth
 //! `Records` their signatures too. Neither waits for another member.
 
 use std::sync::Arc;

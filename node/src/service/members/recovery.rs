@@ -44,14 +44,14 @@ pub(crate) async fn rebuild(
     let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
     let id = genesis.cluster_id();
     let progress = &services.progress;
-    let part = PrefixedBucket::new(remote, format!("{id}/"));
+    let bucket = PrefixedBucket::new(remote, format!("{id}/"));
     let step = progress.begin("Reading the journals");
-    let (restore, written, damaged) = read_journals(&part, id, step).await?;
+    let (restore, written, damaged) = read_journals(&bucket, id, step).await?;
     let _step = progress.begin("Restoring the logs and indexing the packs");
     let files = ClusterFiles::new(&services.local.data);
     let identity = services.local.identity();
     let credentials = founder(&identity, genesis, key.clone());
-    // `save_as_founder` follows the logs and keys: until then the node is in no cluster, and this can be run again.
+    // The node is in no cluster until `save_as_founder`, so a rebuild that fails before that can be run again.
     let restored = try_blocking(move || {
         files.remove_logs()?;
         let me = identity.node_id();
@@ -67,7 +67,7 @@ pub(crate) async fn rebuild(
     });
     let (restored, credentials) = restored.await?;
     let cluster = start(services, credentials, StartReason::Rebuilt).await?;
-    // Local caches yield their names, as on joining. The logs are already complete.
+    // Creates the cluster's caches on this node. A local cache with the name of one of them is renamed or dropped.
     let CacheNameChanges { renamed, dropped } = adopt_caches(services, &cluster).await?;
     if let Some(shared) = cluster.bucket() {
         let indexed = shared.index_all_packs().await;
@@ -122,24 +122,24 @@ async fn find_genesis(
     found.pop().ok_or(Failure::new(ErrorKind::NotFound, none))
 }
 
-/// Reads the journals. Returns all log segments in them, the records of the paths that keepers wrote to the bucket,
-/// and the number of damaged entries.
+/// Reads the journals. Returns all log segments in them, the ids (*dots*) of the log records whose NARs keepers wrote
+/// into the bucket's *packs* (objects with NAR data), and the number of damaged entries.
 async fn read_journals(
-    part: &PrefixedBucket,
+    bucket: &PrefixedBucket,
     cluster: ClusterId,
     step: ProgressStep<'_>,
 ) -> Result<(LogRestorer, Vec<RecordId>, u64), Failure> {
     let mut restore = LogRestorer::new(cluster);
     let mut written = Vec::new();
     let mut damaged = 0;
-    let keys = list_keys(part, JOURNALS).await?;
+    let keys = list_keys(bucket, JOURNALS).await?;
     let total = keys.len() as u64;
     for (done, key) in (0..).zip(keys) {
         step.set_progress(done, total);
         let Some((keeper, _)) = parse_entry_key(&key) else {
             continue;
         };
-        let entry = read_journal_entry(part, &cluster, &keeper, &key).await;
+        let entry = read_journal_entry(bucket, &cluster, &keeper, &key).await;
         match entry.map_err(|error| bucket_failure(&error))? {
             Some(entry) => {
                 written.extend(entry.references.iter().map(|reference| reference.dot));
@@ -157,13 +157,13 @@ async fn list_keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Fai
     listed.map_err(|error| bucket_failure(&error))
 }
 
-/// Allows the caches to read from the bucket the NARs of the path records whose ids (*dots*) the journals list as
-/// `written`. Normally a keeper's later record allows that, but it may be lost, which `live_records` shows as `false`.
-/// Blocks on the disk.
+/// Lets the caches read the NARs of the `written` records from the bucket. Blocks on the disk. To keep private data
+/// from leaking, that may require a keeper's log entry that declares the record *durable* (stored in the bucket), which
+/// may not have reached a journal. `live_records` maps each record that still counts to whether it has such an entry.
 fn trust_written(cluster: &Cluster, written: &[RecordId]) {
     let live_records = cluster.view.live_records();
-    let is_unannounced = |dot: &&RecordId| live_records.get(*dot) == Some(&false);
-    for dot in written.iter().filter(is_unannounced) {
+    let is_not_durable = |dot: &&RecordId| live_records.get(*dot) == Some(&false);
+    for dot in written.iter().filter(is_not_durable) {
         if let Some(path) = cluster.view.path_at(*dot) {
             let provenance = &cluster.paths().provenance;
             provenance.mark_supplied(AnnouncedNar::of(&path).object());

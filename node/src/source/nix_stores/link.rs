@@ -1,7 +1,7 @@
 //! Sends requests to one member's Nix store, and decides how long lookups and downloads wait for the replies.
 //!
 //! A NAR arrives in *pieces* of 512 KiB, and the *window* limits how many are in flight. A member that owes a reply and
-//! sends nothing is *silent* once lookups give it up, and *asleep* once downloads, which wait longer, do too.
+//! sends nothing counts as *silent* after the timeout of lookups, and as *asleep* after the longer one of downloads.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl MemberStoreLink {
         self.exchange.ban(self.node, BanCause::WrongBytes, why);
     }
 
-    /// Returns how far away the member is. An unknown distance counts as that of a relayed connection.
+    /// Returns how far away the member is. An unknown distance counts as `Wan`, the tier of relayed connections.
     pub(super) fn tier(&self) -> SourceTier {
         let tier = self.context.source_tier(&self.node);
         tier.unwrap_or(SourceTier::Wan)
@@ -89,7 +89,7 @@ impl MemberStoreLink {
         let speed = self.exchange.speed(&self.node).unwrap_or_default();
         let expected = match speed.rate() {
             Some(_) => speed.time_for(self.window.bytes_in_flight() + PIECE_LEN),
-            None => PIECE_TIME_AT_FIRST,
+            None => UNMEASURED_PIECE_TIME,
         };
         expected.max(self.window.longest_wait())
     }
@@ -119,7 +119,7 @@ impl MemberStoreLink {
             .is_silent(REQUEST_DEADLINE.max(self.lookup_timeout()))
     }
 
-    /// Returns whether a request may have failed only because the link changed its route.
+    /// Returns whether a request may have failed only because its connection was replaced, as by one through a relay.
     pub(super) fn is_worth_retrying(&self) -> bool {
         self.context.is_connected(&self.node) && !self.is_older_version() && !self.is_asleep()
     }
@@ -130,7 +130,7 @@ impl MemberStoreLink {
         }
     }
 
-    /// Waits until the window allows this piece to be requested. This is cancel safe.
+    /// Waits until this piece may be requested. `bounds` limit the window's size, in pieces. This is cancel safe.
     pub(super) async fn acquire_permit(&self, piece: QueuedPiece) -> PiecePermit {
         let bounds = if self.is_older_version() {
             // All pieces in flight must arrive before the member cuts them off, even if none of them compresses.
@@ -222,9 +222,9 @@ impl MemberStoreLink {
     }
 }
 
-const PIECE_TIME_AT_FIRST: Duration = Duration::from_millis(500);
+const UNMEASURED_PIECE_TIME: Duration = Duration::from_millis(500);
 const LOOKUP_TIMEOUT_MIN: Duration = Duration::from_millis(750);
-/// Late pieces reveal a saturated line before a lookup gives up, whereas `is_congested` takes a second or two.
+/// A piece this slow reveals a saturated network before a lookup gives up. `is_congested` takes a second or two.
 const LATE_AFTER: Duration = Duration::from_millis(400);
 /// A longer round trip comes from a full queue, not from the distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);

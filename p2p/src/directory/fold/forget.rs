@@ -1,9 +1,11 @@
 //! Drops the logs of the ended CI jobs that a [`Record::Forget`] names. Those jobs are then *forgotten*. Each job is a
 //! member with its own log, made of *segments* (batches of records). An administrator first copies its live records.
 //!
-//! A segment with a removal waits for the log whose record it removes, and may come before the `Forget` record that
-//! drops this log. `Forget` therefore works in two steps. Once a node has seen the record anywhere, nothing waits for
-//! the named logs. They are dropped only when the record is *folded* (applied) in order, after their records' copies.
+//! Segments are *folded* (applied) in order into the `Directory`, the cluster's state, whose tables name each log's
+//! *author* by a `u32` number. A *removal* is a record that cancels an earlier one, and waits for that record's log.
+//! If the log was dropped, it never arrives, and the `Forget` record that says so may be queued behind the removal.
+//! `Forget` therefore works in two steps. As soon as a node sees the record, the named jobs are *announced*, and
+//! nothing waits for their logs. The logs are dropped only when the record is folded, which is after the copies.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -27,7 +29,8 @@ impl Directory {
         self.forgotten.nodes()
     }
 
-    /// Decides whether older programs, which cannot drop logs, can still fold the remaining logs.
+    /// Decides whether to admit older releases, which cannot drop logs. As *keepers* (members that write the S3 bucket)
+    /// they would restore dropped logs from there.
     pub fn legacy_node_policy(&self) -> LegacyNodePolicy {
         let mut authors = self.authors.values();
         if self.forgotten_jobs().next().is_none() {
@@ -48,8 +51,8 @@ impl Directory {
         }
     }
 
-    /// Stops waiting for the logs that a `Forget` record in `segment` names. `None` if it names no new one. The record
-    /// has its own signature, so the segment need not be verified.
+    /// Stops waiting for the logs that a `Forget` record in `segment` names, and folds what waited for them. `None` if
+    /// it names no new one. The record has its own signature, so the segment need not be verified.
     pub(crate) fn preview_forgets(
         &mut self,
         segment: &Segment,
@@ -92,7 +95,7 @@ impl Directory {
     }
 
     /// Returns the segments with the `Forget` records for `node` and for later jobs, for a peer that has missed them.
-    /// Each record is a list of jobs, and its `carriers` are the logs that contain it, by their authors' numbers.
+    /// `lists_from` yields these records, and `carriers` maps the author of each log that contains one to its position.
     pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = LogPosition> {
         let segments = self.forgotten.lists_from(node).iter().filter_map(|list| {
             let (author, position) = list.carriers.first_key_value()?;
@@ -105,10 +108,10 @@ impl Directory {
         segments.filter(move |segment| last.replace(*segment) != Some(*segment))
     }
 
-    /// A *checkpoint* (compacted log) of `author` may omit its removal of a record of the forgotten `node` only if
-    /// every reader drops that log first. So this returns the position to depend on: the end of a checkpoint that
-    /// contains the `Forget` record, or 0 if that is in the author's own log. `None` if there is no such position,
-    /// since depending on any other could deadlock. The removal must then be kept.
+    /// When `author` compacts its log into a *checkpoint*, it may omit removals of the forgotten `node`'s records only
+    /// if every member folds the `Forget` record first. Returns the position that the checkpoint must wait for: the end
+    /// of another log's checkpoint (its `base`) that contains the record, or 0 if the author's own log has it.
+    /// Waiting for any other position could deadlock, so otherwise this returns `None`, and the removals must be kept.
     pub(in crate::directory) fn checkpoint_that_forgets(
         &self,
         node: NodeId,
@@ -128,7 +131,8 @@ impl Directory {
         })
     }
 
-    /// Drops the logs of the newly forgotten nodes, and all rows that name them.
+    /// Drops the logs of the newly forgotten nodes, the cache keys granted to them, and the table rows in which another
+    /// member (`by`) has removed one of their records or declared its data `durable` (stored in the bucket).
     pub(super) fn drop_forgotten(&mut self, log: &mut dyn LogStore) -> Result<(), LogError> {
         let nodes: BTreeSet<NodeId> = take(&mut self.forgotten.to_drop).into_iter().collect();
         if nodes.is_empty() {

@@ -43,6 +43,7 @@ impl SwarmTask<'_> {
             self.resolve_and_dial(attempt, dial.addresses);
         }
         self.open_due_circuits(now);
+        // A peer that has lost its circuit counts as connected while it is *rerouted*, that is, another is sought.
         self.end_failed_reroutings(now);
         if self.state.is_seeking != self.searches.is_seeking_any() {
             self.publish_status();
