@@ -97,7 +97,7 @@ impl ClientError {
         self.status() == Some(400) && self.to_string().contains("unknown field")
     }
 
-    /// Whether a 403 means that the token is missing a right, and not the node in its cluster. Only the text tells.
+    /// Whether a 403 is due to the token's rights, and not to the node's rights in its cluster. Only the text tells.
     pub(crate) fn is_token_insufficient(&self) -> bool {
         let is_forbidden = self.status() == Some(403) && !self.is(ErrorKind::WrongToken);
         is_forbidden && self.to_string().contains("token")

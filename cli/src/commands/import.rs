@@ -95,7 +95,6 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
     import.report.finish()
 }
 
-/// One run of `import`.
 struct ImportRun<'a> {
     ui: &'a Ui,
     client: Client,

@@ -51,7 +51,7 @@ pub(crate) enum SetupStep {
     ForgetNarinfos(Vec<String>),
     /// Runs this command, and waits until the Nix daemon responds. With `None`, the operator must restart it.
     RestartDaemon(Option<String>),
-    /// Removes a hook's script, unless a Nix that is running could still call it.
+    /// Removes the script of the hook that nix.conf calls `setting`, unless a running Nix could still call it.
     RemoveScript {
         path: PathBuf,
         setting: &'static str,

@@ -52,7 +52,6 @@ impl Spinner {
         self.bar.set_message(step.to_owned());
     }
 
-    /// Counts one more item as done.
     pub(crate) fn advance(&self) {
         self.bar.inc(1);
     }

@@ -92,6 +92,7 @@ fn is_invalid(cache: &Cache, fingerprint: &PathFingerprint, signature: &Signatur
     named.peek().is_some() && !named.any(|key| key.verify(fingerprint.as_ref(), signature))
 }
 
+/// Sorts and deduplicates the signatures, which `add_signature` does as it inserts them.
 pub(super) fn sort_signatures(mut info: PathInfo) -> PathInfo {
     for signature in std::mem::take(&mut info.signatures) {
         info.add_signature(signature);

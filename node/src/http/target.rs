@@ -48,7 +48,6 @@ pub(crate) struct BlobKey {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlobKind {
-    /// Build log of a derivation.
     Log,
     /// Output path of a content-addressed derivation; Nix until 2.34.
     Realisation,

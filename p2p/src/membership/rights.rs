@@ -1,9 +1,10 @@
 //! Changes to a member's rights after it has joined, and the handover of the secret *cluster key*, the root of trust.
 //! Rights are a role (a `Keeper` may also write the S3 bucket) and *scopes*: the caches that it may read and write.
 //!
-//! Each member publishes its changes as records in its own log. A record counts if any certificate in that log allows
-//! it, so a member's earlier work outlasts its rights. [`MemberRights`] decide what a node may get and do from now on.
-//! Renewed certificates only ever allow more, since versions before 0.3.0 check all records against the newest one.
+//! A member's *certificate* proves its membership and states rights. It is in the log in which the member publishes its
+//! changes, and a change is valid if any certificate there allows it, so earlier work survives a loss of rights. A
+//! renewed certificate never allows less, since versions before 0.3.0 check all changes against the newest one. Rights
+//! are therefore taken away with [`MemberRights`], which decide what a node may get and do from now on.
 //!
 //! An administrator is a member that has the cluster key. The key travels over a connection and never through a log,
 //! where a former administrator could decrypt it for ever.
@@ -101,7 +102,7 @@ impl Signed<MemberRights> {
         (rights.cluster == genesis.cluster_id()).then_some(rights)
     }
 
-    /// The highest rank counts. Of two concurrent changes, the removal of an administrator wins.
+    /// Orders a member's rights, of which the highest apply: by version, then `admin: false` wins, then by hash.
     pub fn rank(&self) -> (u64, [u8; 32]) {
         let rights = self.value();
         let order = 2 * u64::from(rights.version) + u64::from(!rights.admin);
@@ -121,7 +122,7 @@ pub enum ClusterKeyAction {
 }
 
 impl ClusterKeyAction {
-    /// `None` if nothing is to do: the node has the key if and only if its `own` rights say so.
+    /// Returns `None` if the node already has the key exactly if its `own` rights say so. A founder has none at first.
     pub fn of(has_key: bool, own: Option<&MemberRights>, has_other_admin: bool) -> Option<Self> {
         match (has_key, own.map(|own| own.admin)) {
             (false, Some(true)) => Some(Self::Fetch),

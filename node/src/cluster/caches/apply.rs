@@ -31,7 +31,7 @@ pub(crate) mod step_runner;
 /// Brings the local caches, their keys and their pins in line with the directory.
 ///
 /// The event loop in `service/members/reactor.rs` calls it when the directory has changed. Commands and jobs call it to
-/// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed step stays due until it succeeds. The
+/// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed one is retried until it succeeds. The
 /// methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct LocalCacheUpdater {
     local: Arc<LocalNode>,
@@ -84,8 +84,9 @@ impl LocalCacheUpdater {
         self.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys])
     }
 
-    /// Publishes this node's default retention period for each cache that it owns and that has no period of its own, if
-    /// the cluster has another value. It skips caches that are still being reconciled after a rejoin (`settings.left`).
+    /// Keeps the cluster's retention period equal to this node's `gc.default-retention-period`, for each cache that
+    /// uses that default and that this node *owns*, as its creator or as an administrator. It skips a cache while
+    /// `settings.left` is set: this node has then rejoined the cluster, and has yet to compare the cache with it.
     pub(crate) fn announce_periods(&self) -> Result<(), LogChangeError> {
         // Without the lock, a period that is in the log but not yet saved locally would be mistaken for the default.
         let _editing = self.configs.editing.lock();

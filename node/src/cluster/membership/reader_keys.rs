@@ -168,7 +168,7 @@ impl PrivateCacheKeys {
         owner_seed: &[u8; 32],
     ) -> Result<EpochKey, ReaderKeyError> {
         let cache = genesis.cache_id();
-        // `grantees` is unverified, newest first, and long: every CI job has a grant. So `is_signed` is checked last.
+        // `grantees` is newest first, unverified, and long (every CI job has a grant), so signatures are checked last.
         let grantees = self.view.directory().grantees(cache, CacheRight::Read);
         let is_signed = |epoch, node| self.view.has_grant(cache, node, CacheRight::Read, epoch);
         let is_excluded = |node| self.is_excluded(node, &genesis.name);
@@ -214,12 +214,12 @@ impl PrivateCacheKeys {
     }
 
     /// Returns whether a node definitely may not read a cache. A missing certificate is not enough, since the node's
-    /// log may not have arrived yet.
+    /// log may not have arrived yet. `members` is asked besides the logs (`view`), as it knows of local changes first.
     pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
-        let gate_view = self.members.view();
-        let revocations = &gate_view.revocations;
+        let membership = self.members.view();
+        let revocations = &membership.revocations;
         revocations.get(RevokeTarget::Node(node)).is_some()
-            || gate_view
+            || membership
                 .rights_of(&node)
                 .is_some_and(|rights| !rights.scopes.may_decrypt(name))
             || self.view.is_excluded(node)

@@ -1,7 +1,9 @@
 //! Before this node leaves its cluster, finds a *successor* for each path that it keeps: a member that fetches the path
-//! and *promises* (records in its log) to keep it instead. A *durable* path is in the cluster's S3 bucket, and needs no
-//! successor if another *keeper*, a member that writes the bucket, remains. A path is *pending* until its record is in
-//! this node's log, and *unannounceable* if that record is too long. A *version* is a path with one particular NAR.
+//! and *promises*, in its replicated log, to keep it instead. A *durable* path is in the cluster's S3 bucket, and needs
+//! no successor if another *keeper*, a member that writes the bucket, remains.
+//!
+//! Members know of a path only once it is *announced* by a log record. It is *pending* while that record waits to be
+//! written, and *unannounceable* if the record is too long. A *version* is a path with one particular NAR.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,7 +49,7 @@ struct PathToTransfer {
 
 type TransfersByCache = BTreeMap<CacheId, Vec<PathToTransfer>>;
 
-/// Finds a successor for each path. It gives up at the [`ProgressTimeout`], and counts the paths that remain.
+/// Asks the members in rounds until each path has a successor or is refused, or until the [`ProgressTimeout`].
 ///
 /// The caller holds `PromiseLedger::leaving`, so this node promises nothing to a member that is leaving too.
 pub(crate) async fn hand_over_all(
@@ -60,7 +62,7 @@ pub(crate) async fn hand_over_all(
     // The listing reads the logs, so this node's queued records are written first.
     let _ = timeout(RATE_SPAN, promises.writer.written()).await;
     let listing = Arc::clone(announcer);
-    let (mut transfers, unrecorded) = promises
+    let (mut transfers, lost_records) = promises
         .blocking(move |promises| list_transfers(promises, &listing))
         .await?;
     let view = &promises.context.view;
@@ -70,7 +72,7 @@ pub(crate) async fn hand_over_all(
             transfers.entry(id).or_default().extend(more);
         }
     } else {
-        drop_durable(promises, announcer, &mut transfers).await;
+        drop_paths_in_bucket(promises, announcer, &mut transfers).await;
     }
     progress.record_progress();
     let mut report = LeaveReport::default();
@@ -116,11 +118,11 @@ pub(crate) async fn hand_over_all(
     }
     let remaining: usize = transfers.values().map(Vec::len).sum();
     report.left += remaining as u64;
-    report.left += announcer.count_unannounceable() + unrecorded;
+    report.left += announcer.count_unannounceable() + lost_records;
     Ok(report)
 }
 
-/// Hands over these paths' build logs and realisations until the [`ProgressTimeout`]. Returns the keys that remain.
+/// Hands over these paths' build logs and realisations until the [`ProgressTimeout`]. Returns the names of the rest.
 pub(crate) async fn hand_over_attachments(
     copier: &Arc<AttachmentCopier>,
     mut paths: Vec<PathKey>,
@@ -151,8 +153,7 @@ pub(crate) async fn hand_over_attachments(
     }
 }
 
-/// Drops the transfers of paths that are found in the bucket.
-async fn drop_durable(
+async fn drop_paths_in_bucket(
     promises: &PromiseLedger,
     announcer: &PathAnnouncer,
     transfers: &mut TransfersByCache,
@@ -203,8 +204,8 @@ fn only_in_bucket(promises: &PromiseLedger) -> TransfersByCache {
     transfers
 }
 
-/// Lists the stored paths that this node has promised, or that no connected member has. It also counts the promised
-/// paths that no member can take over, because the cluster is missing their record.
+/// Lists the stored paths that this node has promised, or that no connected member has promised. It also counts the
+/// promised paths that no member can take over, because their record is missing although nobody has removed them.
 fn list_transfers(
     promises: &PromiseLedger,
     announcer: &PathAnnouncer,
@@ -212,7 +213,7 @@ fn list_transfers(
     let context = &promises.context;
     let connected = context.connected();
     let mut transfers = TransfersByCache::new();
-    let mut unrecorded = 0;
+    let mut lost_records = 0;
     for cache in context.local.caches.shared() {
         let counter = promises.copy_counter(cache.id);
         let members = &counter.members;
@@ -225,7 +226,7 @@ fn list_transfers(
             }
             let is_pending = announcer.is_pending(cache.id, &version.hash);
             let (is_announced, promised_by) = context.view.read(|directory, log| {
-                // If another version of the path wins in the cluster and can be fetched, the successor gets that one.
+                // If the cluster serves the path with another NAR that can be fetched, the successor gets that one.
                 if !is_pending {
                     version.nar =
                         members.version_to_copy(directory, log, version.hash, version.nar);
@@ -236,7 +237,7 @@ fn list_transfers(
             });
             if !is_pending && !is_announced {
                 let removal = context.view.removal_reason(cache.id, &version.hash);
-                unrecorded += u64::from(removal.is_none() && promises.is_promised(cache.id, row));
+                lost_records += u64::from(removal.is_none() && promises.is_promised(cache.id, row));
                 return Ok(());
             }
             let is_sole = !promised_by.iter().any(|node| connected.contains(node));
@@ -247,7 +248,7 @@ fn list_transfers(
             Ok(())
         })?;
     }
-    Ok((transfers, unrecorded))
+    Ok((transfers, lost_records))
 }
 
 /// Ends a handover after 30 s (`RATE_SPAN`) in which no path was taken over, less than 60 kB (`QUOTA_BYTES`) was sent,

@@ -1,5 +1,5 @@
-//! Serves one peer's stream of chunk requests: passes its *frames* (protocol messages) to the task that schedules all
-//! uploads, and writes that task's replies. Short replies are batched, because each write costs a packet.
+//! Serves one peer's stream of chunk requests: passes its *frames* (protocol messages) to the *server task*, which
+//! schedules all uploads, and writes that task's replies. Short replies are batched, because each write costs a packet.
 
 use std::mem::take;
 
@@ -55,7 +55,7 @@ impl StreamTask {
         Ok(())
     }
 
-    /// Sends the chunk server's frames until the channel closes.
+    /// Sends the server task's frames until the channel closes.
     async fn write(
         &self,
         mut sender: BulkSender,
@@ -72,7 +72,7 @@ impl StreamTask {
             if !batch.is_empty() && (queue.is_empty() || batch.len() >= BATCH_LEN_MAX) {
                 sender.send(&take(&mut batch), &[]).await?;
             }
-            // The scheduler limits the unsent bytes for each peer, so they are reported only once they are written.
+            // The server task limits the unsent bytes for each peer, so they are reported only once they are written.
             if batch.is_empty() && bytes > 0 {
                 let bytes = take(&mut bytes);
                 self.exchange.traffic().add_sent(peer, bytes);

@@ -21,7 +21,7 @@ use crate::metrics::Origin;
 use crate::source::chunks::base::ChunkDeltaBase;
 use crate::sys::task::blocking;
 
-/// A received frame that is not checked yet, with its sender and the request that it belongs to.
+/// A received frame with its sender (the pseudo id `BUCKET` for S3), its request, and the chunk's index in the NAR.
 pub(super) struct UncheckedFrame {
     pub(super) node: NodeId,
     pub(super) request: RequestId,

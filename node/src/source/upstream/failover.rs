@@ -32,6 +32,7 @@ use crate::sys::task::spawn;
 /// Reads a NAR for an upstream transfer, and returns each byte once. It must be used on a blocking thread.
 pub(super) struct FailoverReader {
     lookups: Arc<NarinfoFinder>,
+    /// The narinfo from the upstream to try first. Any other source must supply the NAR that it describes.
     first: Arc<FoundNarinfo>,
     control: Arc<TransferLimitsAndCounters>,
     delegates: VecDeque<DownloadDelegate>,
@@ -40,15 +41,12 @@ pub(super) struct FailoverReader {
     current: Option<DownloadAttempt>,
     /// The earlier sources that supplied a part of the NAR.
     earlier: Vec<UpstreamOrPeer>,
-    /// The number of bytes of the NAR that were read.
     read_len: u64,
     /// Whether a peer failed midway. The read then fails, and the transfer restarts without the withheld bytes.
     peer_broke_off: bool,
-    /// Whether any byte came from a peer.
     pub(super) used_peer: bool,
     /// Why the last download failed.
     fault: Option<String>,
-    /// The permit to download from upstreams, once it is acquired.
     permit: Option<DownloadPermit>,
 }
 
@@ -90,7 +88,6 @@ struct DownloadAttempt {
     hash: Arc<Mutex<Sha256>>,
 }
 
-/// Why a download broke off.
 enum InterruptionCause {
     Upstream(FetchError),
     Peer(&'static str),
@@ -121,7 +118,7 @@ impl FailoverReader {
         }
     }
 
-    /// Begins again at the first byte, without the peers that were tried and the upstreams that were blamed.
+    /// Begins again at the first byte. Tried peers are not asked again, and `lookups` remembers the blamed upstreams.
     pub(super) fn restart(&mut self) {
         self.current = None;
         self.read_len = 0;
@@ -157,12 +154,12 @@ impl FailoverReader {
     fn blame(&self, supplier: &UpstreamOrPeer, fault: &str) {
         match supplier {
             UpstreamOrPeer::Upstream(narinfo) => self.lookups.mark_wrong(narinfo, fault),
-            // A peer is not banned, because it may only have passed on the bytes of a faulty upstream.
+            // A peer is only avoided for a while, not banned: it may just have passed on a faulty upstream's bytes.
             UpstreamOrPeer::Peer(peer) => peer.skip(),
         }
     }
 
-    /// Checks the file hash after the NAR is verified. A mismatch is harmless, but indicates a problem at the upstream.
+    /// Checks the compressed file's hash once the NAR is verified. A mismatch is only recorded as the upstream's fault.
     pub(super) fn check_file_hash(&self) {
         if let Some(fault) = &self.fault {
             tracing::info!(nar = %self.first.info.nar_hash, fault, "NAR taken from elsewhere");
@@ -209,8 +206,8 @@ impl FailoverReader {
     fn switch_supplier(&mut self) -> io::Result<()> {
         while let Some(supplier) = Handle::current().block_on(self.next_supplier()) {
             let mut attempt = self.begin_attempt(supplier)?;
-            let mut known = attempt.decoder.by_ref().take(self.read_len);
-            let skipped = io::copy(&mut known, &mut io::sink());
+            let mut already_read = attempt.decoder.by_ref().take(self.read_len);
+            let skipped = io::copy(&mut already_read, &mut io::sink());
             self.current = Some(attempt);
             match skipped {
                 Ok(skipped) if skipped == self.read_len => return Ok(()),
@@ -355,11 +352,11 @@ impl BodyForwarder {
     async fn read_upstream(self) {
         let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let begun = Instant::now();
-        let running = self.control.permits.taken();
+        let concurrency = self.control.permits.taken();
         match self.control.stop.run_until_cancelled(self.download()).await {
             Some(Ok(())) => upstream.record_success(|health| {
                 health.record_recovery();
-                health.record_download(self.narinfo.info.nar_size, running, begun.elapsed());
+                health.record_download(self.narinfo.info.nar_size, concurrency, begun.elapsed());
             }),
             Some(Err(error)) => {
                 upstream.record_fetch_error(&error);
@@ -397,7 +394,7 @@ impl BodyForwarder {
         }
     }
 
-    /// Downloads from [`ResumeState::offset`] onward. A dropped reader is not an error.
+    /// Downloads from [`ResumeState::offset`] on, skipping any bytes that are sent again. A dropped reader is no error.
     async fn download_rest(&self, resume: &mut ResumeState) -> Result<(), FetchError> {
         let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let client = &upstream.client;

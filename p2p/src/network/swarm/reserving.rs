@@ -1,5 +1,6 @@
 //! Keeps a reservation with every directly connected peer that relays, so that others can reach this node through it.
-//! libp2p requests one by listening on the relay's *circuit* address, so a reservation ends when its listener closes.
+//! libp2p requests one by listening on the *circuit* address, this node's address through the relay, so a reservation
+//! ends when its listener closes. The handlers return `None` if they ignore an event of an unknown relay or listener.
 
 use std::time::Instant;
 
@@ -13,7 +14,8 @@ use crate::network::swarm::SwarmTask;
 use crate::network::swarm::peers::PeerConnections;
 
 impl SwarmTask<'_> {
-    /// Requests the due reservations. libp2p would use a peer's oldest connection, so this waits until it has only one.
+    /// Requests the missing reservations whose `retry_at` is unset or past. A reservation ends with its connection, and
+    /// libp2p would use the oldest, which may be about to be replaced, so this waits until the relay has only one.
     pub(super) fn reserve_due(&mut self) {
         let now = Instant::now();
         for (relay, reservation) in &mut self.reservations {
@@ -37,12 +39,12 @@ impl SwarmTask<'_> {
         {
             self.announce_circuit(address);
         }
-        // The new relay may replace one that should be spared, such as a paused member.
+        // Connections through a member that has paused or limited its uploads may now be able to move to this relay.
         self.leave_last_resort_relays();
         Some(())
     }
 
-    /// Announces this node's address at a relay from the configuration. Invitation tickets and older members need it.
+    /// Announces the circuit address of a configured relay, for use in invitations and by members of older versions.
     fn announce_circuit(&mut self, address: Multiaddr) {
         tracing::info!(%address, "reachable through a relay");
         self.swarm.add_external_address(address.clone());
@@ -61,7 +63,8 @@ impl SwarmTask<'_> {
         Some(())
     }
 
-    /// Stops using a relay. Connections through it are marked, so that their peers are waited for in case it restarts.
+    /// Stops using a relay, also in the `searches` for a route to a peer. Connections through it are marked, so that
+    /// their peers are not reported as disconnected at once: the relay may only be restarting.
     pub(super) fn on_relay_lost(&mut self, relay: NodeId) {
         self.searches.on_relay_lost(relay);
         for peer in self.peers.values_mut() {

@@ -1,6 +1,7 @@
 //! Expires the paths that no member has used (pushed or read) within the cache's retention period. To that end, each
 //! member announces its reads in its replicated log, as *touches*: `Touch` records, which give the time in hours. Other
-//! times are in Unix seconds. A *pin* protects a closure from expiry, and a *dot* is the id of a log record.
+//! times are in Unix seconds. A *pin* protects a closure from expiry. A *shared* cache is one that the cluster has, and
+//! `view` is the cluster's state according to all logs. A path is *unstored* if this node has no copy of it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
@@ -52,19 +53,20 @@ impl PathRetention {
         let mut expired = Vec::new();
         let mut commit = PendingCommit::default();
         for hashes in unused.paths.chunks(EXPIRED_PER_RECORD) {
-            let mut dots = Vec::new();
+            let mut record_ids = Vec::new();
             for hash in hashes {
-                // A path that was pushed since the scan is spared.
+                // A path that was pushed since the scan is spared, even if the record of that push is not logged yet.
                 let path = self.view.path_use(cache.id, hash)?;
                 if let Some(path) = path
                     && path.used_at.0 < before
                     && !self.announcer.is_pending(cache.id, hash)
                 {
                     expired.push(*hash);
-                    dots.extend(path.dots);
+                    record_ids.extend(path.dots);
                 }
             }
-            commit.add(self.announcer.remove_records(&dots, RemovalReason::Expired));
+            let reason = RemovalReason::Expired;
+            commit.add(self.announcer.remove_records(&record_ids, reason));
         }
         commit.wait().map_err(LogChangeError::from)?;
         Ok(UnusedPaths {
@@ -73,8 +75,8 @@ impl PathRetention {
         })
     }
 
-    /// Publishes the local reads that extend a path's known lifetime, for the shared caches that `is_due` selects. It
-    /// also saves when this node first saw each period, because expiry waits until members have announced their reads.
+    /// Announces the local reads that extend a path's known lifetime, for the shared caches that `is_due` selects. It
+    /// also saves when it first saw each retention period: a new one applies only after members could announce reads.
     ///
     /// **Errors**: the store or a log fails. Records that were already appended stay published.
     pub(crate) fn announce_touches(
@@ -122,7 +124,8 @@ impl PathRetention {
         Ok(())
     }
 
-    /// Announces the uses that came long enough after the last known one. `touched_at` is a cheap first check of that.
+    /// Announces each use that came at least `touch_interval` after the path's last announced one. `touched_at` covers
+    /// only reads, but is checked first because `path_use`, which also covers pushes, has to load log records.
     fn announce_uses(
         &self,
         cache: &SharedCache,
@@ -197,21 +200,23 @@ impl PathRetention {
             .is_none_or(|period| unix_now().saturating_sub(read_at) < period.as_secs())
     }
 
-    /// Returns whether a path that the cluster has removed is still needed for `reason`, according to the local store.
+    /// Returns whether this node must keep its copy of a path, going by the local store: for `Pin`, whether the path is
+    /// in a pinned closure; for `Use`, whether it is that or was used recently, which the cluster may not know yet.
     pub(crate) fn is_needed_here(
         &self,
         cache: &SharedCache,
         hash: &StorePathHash,
         reason: RetentionReason,
     ) -> Result<bool, StoreError> {
-        let are_pins_lagging = self.lagging_pins.lock().contains(&cache.id);
-        if are_pins_lagging {
+        let has_pin_copy_failed = self.lagging_pins.lock().contains(&cache.id);
+        if has_pin_copy_failed {
             self.copy_pins_to_store(cache.id)?;
         }
         if reason == RetentionReason::Pin && self.local.store.pins(&cache.name)?.is_empty() {
             return Ok(false);
         }
-        // The set has the pinned paths for `Pin`, and the unused ones for `Use`. So a newer path is used, but unpinned.
+        // One scan of the store is cached for many calls, as the set of pinned paths for `Pin` and of unused paths for
+        // `Use`. A path that was stored after the scan is in neither set, and so counts as used but not as pinned.
         let is_needed =
             |paths: &HashSet<_>| paths.contains(hash) == (reason == RetentionReason::Pin);
         let mut path_sets = self.cached_path_sets.lock();
@@ -220,14 +225,14 @@ impl PathRetention {
             return Ok(is_needed(paths));
         }
         let before = match (reason, retention_period(&self.local, cache)) {
-            // Unpublished uses need no margin here, because re-announcing the path publishes its use.
+            // No time is added for the delay of touches, because announcing a needed path again also announces its use.
             (RetentionReason::Use, Some(period)) => unix_now().saturating_sub(period.as_secs()),
             (RetentionReason::Use, None) => 0,
             // No use is that late, so only pinned paths and those in use right now do not count as unused.
             (RetentionReason::Pin, _) => u64::MAX,
         };
-        let reach = cache.settings.scope();
-        let unused = self.local.store.unused_since(&cache.name, before, reach)?;
+        let scope = cache.settings.scope();
+        let unused = self.local.store.unused_since(&cache.name, before, scope)?;
         let mut paths: HashSet<StorePathHash> = unused.paths.into_iter().collect();
         if reason == RetentionReason::Pin {
             let unpinned = std::mem::take(&mut paths);
@@ -244,7 +249,7 @@ impl PathRetention {
         Ok(is_needed)
     }
 
-    /// Invalidates the cached sets of needed paths after pins or periods change.
+    /// Discards the scans that `is_needed_here` has cached, after pins or retention periods change.
     pub(crate) fn invalidate_path_sets(&self) {
         self.cached_path_sets.lock().clear();
     }
