@@ -66,7 +66,7 @@ impl Identity {
         &self.0
     }
 
-    /// Derives an identity from `seed`, for tests and simulations.
+    /// Derives an identity from `seed`, the 32 bytes of an ed25519 secret key.
     pub fn from_seed(seed: [u8; 32]) -> Self {
         Self(Keypair::ed25519_from_bytes(seed).expect("every 32 bytes are a seed"))
     }

@@ -49,7 +49,6 @@ pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_circuit, is_named, is_node_addres
 /// Capacity of the event queue.
 pub const EVENTS_MAX: usize = 1024;
 
-/// Capacity of the queue of bulk streams.
 const STREAMS_MAX: usize = 256;
 
 /// Capacity of the command queue. Callers wait when it is full.
@@ -138,7 +137,7 @@ impl NetworkHandle {
             return Err(RequestError::Length(bytes.len()));
         }
         let link = self.link(node);
-        // A share limits how many of the peer's slots this kind of request may take. A turn is one such slot.
+        // A peer has a few slots for concurrent requests. A turn is one slot; shares cap those of one kind of request.
         let _share = link.requests().acquire_share(slot).await;
         let response = async {
             let turn = link.requests().acquire_turn(slot).await;

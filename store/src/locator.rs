@@ -127,7 +127,7 @@ impl ChunkLocator {
             };
             let mut outdated = false;
             let found = self.find_in_runs(&snapshot.runs, id, &mut outdated)?;
-            // The chunk may have moved since the snapshot, so a miss on a dropped copy is retried if `removals` grew.
+            // If a copy was unusable and entries were removed since the snapshot, the chunk may have moved: look again.
             if found.is_some() || !outdated || self.read().removals() == snapshot.removals {
                 return Ok(found);
             }

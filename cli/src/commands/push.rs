@@ -238,7 +238,7 @@ impl PushInvocation<'_> {
         let sends_any = plan.to_send().next().is_some();
         let options = args.send.upload_options(&self.store);
         let mut failed = plan.push(&options, Arc::clone(observer)).await?;
-        // Report what the builds were made with, so that compilers do not expire. A repeated push is no new build.
+        // Build inputs are reported as used, so that the cache keeps compilers. A repeated push is no new build.
         if sends_any && failed.is_empty() {
             let inputs = InputGraph::default();
             builds

@@ -1,7 +1,7 @@
 //! `watch-store`: watches the local Nix store's directory, and pushes new paths in batches as they become valid.
 //!
 //! A path is noticed when Nix removes its lock file, and then waits in a *backlog*, as do failed paths until their
-//! retry. A path that is *held back* stays there because it is private or quarantined, or needs such a path.
+//! retry. A path is *held back* there if it is private, was removed from the cache as bad, or needs such a path.
 
 use std::future::pending;
 use std::io;
@@ -38,8 +38,8 @@ pub(super) async fn run(context: &Context, args: &WatchStoreArgs) -> Result<()> 
     let observer = new_observer(ui, args.json, false);
     let mut send = args.send.clone();
     args.packages.apply(&mut send.filter);
-    let tool = PushTrigger::StoreWatcher;
-    let mut pusher = BatchPusher::new(context, &args.cache, &send, tool, observer)?;
+    let trigger = PushTrigger::StoreWatcher;
+    let mut pusher = BatchPusher::new(context, &args.cache, &send, trigger, observer)?;
     if !pusher.evaluator.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }
@@ -128,7 +128,6 @@ async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPathTracker) -> 
     }
 }
 
-/// Tracks new paths of the local store until they are pushed.
 struct NewPathTracker {
     dir: PathBuf,
     watch: DirWatch,
@@ -145,7 +144,6 @@ struct NewPathTracker {
     missed_since: Option<u64>,
     /// The running scan for missed paths.
     rescan: Option<StoreRescan>,
-    /// The writer of `--metrics-file`, if that option is given.
     metrics: Option<MetricsFileWriter>,
 }
 

@@ -129,7 +129,7 @@ fn check_cache(
         let title = format!("Nix cannot trust the key of \"{name}\"");
         return Ok(Some(Error.of(title, "", hint)));
     }
-    // Leave out the keys that Nix does not trust, since `substituter_status` would report them as `Overridden`.
+    // `Overridden` means that Nix's settings lack the URL or a key. Untrusted keys are left out, so it means the URL.
     let mut trusted = substituter.clone();
     trusted.public_keys.retain(|key| settings.has_key(key));
     let is_stale = || matches!(SystemConfKind::find(), SystemConfKind::File(file) if daemon::predates(file.path()));

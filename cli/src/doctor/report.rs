@@ -85,7 +85,7 @@ impl DoctorReport {
             report.problems.push(Severity::Error.of(title, "", hint));
         }
         if !dry_run && report.to_result().is_ok() {
-            report.prove(shell, client, &caches).await;
+            report.test_fetch(shell, client, &caches).await;
         }
         if !dry_run && client.is_on_this_machine() && build_hook::is_on() {
             match build_once::check_hook() {
@@ -100,6 +100,7 @@ impl DoctorReport {
             if name.is_none() {
                 problems.extend(hidden_cache_notices(client, &about, settings));
             }
+            // These name the cluster's caches that Nix is not set to use.
             if name.is_none() && !report.is_for_tenant {
                 problems.extend(unused(client, &about, settings));
                 problems.extend(unused_private_caches(client, &about, settings));
@@ -167,7 +168,8 @@ impl DoctorReport {
         Ok(report)
     }
 
-    /// With `build-once`, members wait for this machine's builds. This checks that they get them, if the node responds.
+    /// The build hook makes Nix wait for a build that another member is running, instead of repeating it. This checks,
+    /// if the node responds, that a machine with the hook also lets the others have its own builds.
     pub(crate) async fn check_publishing(&mut self, viewer: &Client) {
         if !self.passed.is_empty() && viewer.is_on_this_machine() && build_hook::is_on() {
             self.problems
@@ -175,8 +177,8 @@ impl DoctorReport {
         }
     }
 
-    /// Has Nix fetch a new test path from each cache.
-    async fn prove(&mut self, shell: &ShellContext, client: &Client, caches: &[&CacheView]) {
+    /// Has Nix fetch a new test path from each cache, which proves that substitution works.
+    async fn test_fetch(&mut self, shell: &ShellContext, client: &Client, caches: &[&CacheView]) {
         for cache in caches {
             match prove(shell, client, cache).await {
                 Ok(path) => self.passed.push(format!(
@@ -192,6 +194,7 @@ impl DoctorReport {
         ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
         // This notice comes first, since joining a cluster changes the caches that the problems below are about.
         if self.in_cluster == Some(false) && !self.is_for_tenant {
+            // `install` also joins, but does not apply to a service that our NixOS or nix-darwin module has set up.
             let is_installed =
                 ui.shell().location == NodeLocation::Service && !service::is_from_module();
             let join = if is_installed { "install" } else { "join" };

@@ -127,7 +127,6 @@ pub(crate) fn has_node(dir: &Path) -> bool {
     DataDir::new(dir).admin_token().exists()
 }
 
-/// Whether this user may not look into the directory.
 pub(crate) fn is_unreadable(dir: &Path) -> bool {
     dir.read_dir()
         .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)

@@ -109,8 +109,8 @@ impl CiJob {
         serde_json::json!(self).to_string()
     }
 
-    /// Deletes all files of the job except its run. `job.json` goes last, so that a kill leaves no credential that the
-    /// next job would not find.
+    /// Deletes all files of the job except `runs/` and `failed/`, which outlast it. `job.json` goes last, so that a
+    /// kill leaves no credential that the next job would not find.
     pub(crate) fn delete(&self) -> Result<()> {
         let entries = fs::read_dir(&self.dir.0).map_err(CliError::file("read", &self.dir.0))?;
         for entry in entries.flatten() {

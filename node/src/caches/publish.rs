@@ -5,7 +5,9 @@
 //! verify, because signing next to a forgery would endorse it.
 //!
 //! A *row* is a path's entry in the local store, and a *record* announces the path to the cluster. Paths enter the
-//! *outbox*, a file of pending announcements, before their commit, so that a crash cannot leave them unannounced.
+//! *outbox*, a file of pending announcements, before their commit, so that a crash cannot leave them unannounced. Only
+//! caches that are *shared* with the cluster announce; for others, `cluster.for_cache` is `None`. A cache's `secret` is
+//! its signing key, if this node has it, and its `serial` tells it from a destroyed cache of the same name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -220,8 +222,8 @@ impl Publisher {
         let hash = row.info.path.hash();
         let came_from_member = was_in_cache || !row.pushers.is_empty();
         match push {
-            // A member that only fetched the path from the cluster does not vouch for it, so it is recorded as merely
-            // passing on the earlier pushers' names. There are none if the path came from a member's Nix store.
+            // A member that only fetched the path from the cluster does not vouch for it, so it is not listed as a
+            // pusher, only as a witness of the earlier ones. There are none if the path came from a member's Nix store.
             Some(push) if push.references.contains(hash) && came_from_member => {
                 row.pushers = std::mem::take(&mut row.pushers).stated_by(&push.by.node);
             }
@@ -254,6 +256,7 @@ impl Publisher {
             let checked = self.check_and_sign(cache, info, PathArrival::Pushed, times.pushed_at)?;
             let (mut row, needs_write) = (checked.row, checked.needs_write);
             let has_new_pushers = self.update_pushers(cache, &mut row, push, false);
+            // The store counts `published_at` as a use, so the copy takes over the path's time of last use.
             row.published_at = times.used_at;
             if let Some(old) = old {
                 row.published_at = row.published_at.max(old.published_at);
@@ -307,7 +310,6 @@ impl Publisher {
         self.change_all(cache, &sign)
     }
 
-    /// Applies `change` to all paths of a cache, a page at a time.
     fn change_all(
         &self,
         cache: &Cache,
@@ -476,7 +478,7 @@ impl Publisher {
         Ok(CheckedRow { row, needs_write })
     }
 
-    /// Refuses writes to a shared cache if the cluster would ignore this node's records.
+    /// Refuses writes to a shared cache if the cluster ignores this node altogether, as after its revocation.
     fn check_not_excluded(&self, cache: &Cache) -> PublishResult {
         let why = self
             .cluster
@@ -485,7 +487,6 @@ impl Publisher {
         why.map_or(Ok(()), |why| Err(PublishError::Excluded(why)))
     }
 
-    /// Commits and announces the rows that passed the checks.
     fn commit_and_announce(
         &self,
         cache: &Cache,
@@ -495,11 +496,12 @@ impl Publisher {
         let Some((id, cluster)) = self.cluster.for_cache(cache) else {
             return self.commit(cache, to_write(batch).cloned().collect(), arrival);
         };
-        // Members keep accepting a former writer's records so that its old paths survive, so it must refuse by itself.
+        // Members accept the records of any node that has ever had the right to write the cache, so that its old paths
+        // survive. A node that has lost that right must therefore refuse new paths by itself.
         if cluster.has_lost_right(id) {
             return Err(PublishError::NoKey(cache.name.clone()));
         }
-        // If the cluster accepts this node's records, unchanged rows are announced again. They are rewritten too,
+        // If this node may write the shared cache, unchanged rows are announced again. They are rewritten too,
         // because a peer's removal may delete them before they are in the outbox.
         let is_accepted = cluster.is_accepted(id);
         for path in batch.iter_mut().flatten() {
@@ -543,7 +545,6 @@ impl Publisher {
     }
 }
 
-/// The row of a path that passed the checks, and whether it must be written to the store.
 struct CheckedRow {
     row: PathRow,
     needs_write: bool,

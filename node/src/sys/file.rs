@@ -64,7 +64,6 @@ impl FileError {
         self.kind() == io::ErrorKind::NotFound
     }
 
-    /// The kind of the I/O error behind it.
     pub(crate) fn kind(&self) -> io::ErrorKind {
         match self {
             Self::Io { source, .. } => source.kind(),
@@ -73,7 +72,6 @@ impl FileError {
     }
 }
 
-/// The permissions of a file that is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileMode {
     Secret = 0o600,

@@ -1,6 +1,7 @@
 //! Selects the peers of a node in a cluster that is too large for a *full mesh* of connections: the *persistent* ones,
 //! which stay connected, and those that are needed right now. A *hub* is a member that relays for members behind
-//! routers. The *lasting* members are all but the nodes of CI jobs.
+//! routers. The *lasting* members are all but the nodes of CI jobs. If only those jobs make the cluster too large
+//! (`is_large`), the lasting members still form a full mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ pub const ON_DEMAND_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct PeerSelection {
     list: Arc<MemberList>,
-    /// The groups from which persistent peers are chosen. Empty if all members but CI jobs fit into a full mesh.
+    /// Ranked candidates for each kind of persistent peer, such as hubs. Empty if the lasting members fit a full mesh.
     groups: Vec<CandidateGroup>,
     /// The members to stay connected to. Includes unreachable members that would be preferred.
     pub(super) persistent: Arc<BTreeSet<NodeId>>,
@@ -69,7 +70,8 @@ impl PeerSelection {
         self.is_stale |= self.list.members.contains_key(&node) && self.unreachable.insert(node);
     }
 
-    /// Chooses the persistent peers again if they are stale, and then returns the unconnected ones.
+    /// Chooses the persistent peers again if they are stale, and then returns the unconnected ones. `has_address` tells
+    /// whether the dialer knows an address of a member, which it may even if the member list has none.
     pub(super) fn update(&mut self, has_address: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         if !self.list.is_large() || !std::mem::take(&mut self.is_stale) {
             return Vec::new();
@@ -140,7 +142,7 @@ impl PeerSelection {
         }
         self.requests
             .retain(|_, request| now < request.since + ABSENT_FOR);
-        let (tried, mut due): (Vec<NodeId>, Vec<NodeId>) = nodes
+        let (tried, mut to_dial): (Vec<NodeId>, Vec<NodeId>) = nodes
             .iter()
             .filter(|node| self.list.members.contains_key(node) && !self.is_in_full_mesh(node))
             .partition(|node| self.requests.contains_key(node));
@@ -149,30 +151,30 @@ impl PeerSelection {
         if tried.iter().any(is_recent) {
             return Vec::new();
         }
-        due.sort_by_key(|node| self.unreachable.contains(node));
-        due.truncate((tried.len() + FIRST_DIALS).min(STEP_DIALS_MAX));
+        to_dial.sort_by_key(|node| self.unreachable.contains(node));
+        to_dial.truncate((tried.len() + FIRST_DIALS).min(STEP_DIALS_MAX));
         for node in tried {
             if let Some(request) = self.requests.get_mut(&node)
                 && !std::mem::replace(&mut request.has_tried_hubs, true)
             {
                 for group in CandidateGroup::hubs_of(&self.list, node) {
-                    due.extend(self.choose(&group, |_| false));
+                    to_dial.extend(self.choose(&group, |_| false));
                 }
             }
         }
-        due.retain(|node| !self.peers.contains_key(node) && !self.requests.contains_key(node));
-        for node in &due {
+        to_dial.retain(|node| !self.peers.contains_key(node) && !self.requests.contains_key(node));
+        for node in &to_dial {
             let request = OnDemandDialRequest {
                 since: now,
                 has_tried_hubs: false,
             };
             self.requests.insert(*node, request);
         }
-        due
+        to_dial
     }
 
-    /// Returns the unneeded `dialed` peers to disconnect. Up to [`LINGERING_MAX`] of them stay for a while. Beyond
-    /// that, idle peers are closed first, starting with the least recently needed.
+    /// Returns which of the peers that this node has `dialed` to disconnect. Up to [`LINGERING_MAX`] unneeded ones stay
+    /// for `limits.linger`. Beyond that number, idle peers are closed first, starting with the least recently needed.
     pub(super) fn surplus_peers(
         &mut self,
         now: Instant,

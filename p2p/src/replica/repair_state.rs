@@ -1,6 +1,7 @@
-//! The state of a node's self-repair: which segments of the members' logs it has found damaged, and when it checks. The
-//! *directory* is the cluster's state, derived from those logs. Peers compare theirs by a digest of each *shard* (a
-//! 256th). After a mismatch, a node *refolds*: it derives its directory again. If the digest stays, the peer is wrong.
+//! The state of a node's self-repair. Each member's log is a hash chain of signed *segments*, numbered by `seq`. A node
+//! verifies its copies of the logs daily, and fetches damaged segments again. The *directory* is the cluster's state,
+//! derived from the logs. Peers compare theirs by a digest of each of its 256 *shards*. After a mismatch, a node
+//! *refolds*: it derives its directory again. If the digest stays the same, the peer is wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub struct RepairStats {
 
 #[derive(Debug, Default)]
 pub(super) struct RepairState {
-    /// When shards are compared next; `None` before the first event.
+    /// When shards are compared next; `None` until the repair runs for the first time.
     pub(super) compare_at: Option<UnixMillis>,
     /// The next shard to compare.
     pub(super) shard: u8,
@@ -37,6 +38,7 @@ pub(super) struct RepairState {
     pub(super) verification: Option<LogVerification>,
     /// The damaged segments that were already applied to the directory, by author and number.
     pub(super) damaged: BTreeSet<(NodeId, u64)>,
+    /// Whether `damaged` has overflowed `DAMAGED_MAX`, so that some damaged segments are not listed.
     pub(super) more_damaged: bool,
     /// When damaged segments are next requested.
     pub(super) request_at: UnixMillis,
@@ -81,7 +83,7 @@ pub(super) struct VerificationCursor {
 }
 
 impl RepairState {
-    /// Marks a segment as damaged. On overflow, later segments are kept, since repairing a segment needs its successor.
+    /// On overflow, later segments are kept, since a fetched segment is checked against the id in its successor.
     pub(super) fn mark_damaged(&mut self, node: NodeId, seq: u64) {
         self.damaged.insert((node, seq));
         if self.damaged.len() > DAMAGED_MAX {
@@ -92,7 +94,7 @@ impl RepairState {
 
     pub(super) fn next_wake(&self, has_peers: bool) -> Option<UnixMillis> {
         let verify = match &self.verification {
-            Some(walk) => Some(walk.next_step),
+            Some(verification) => Some(verification.next_step),
             None => self.verify_at,
         };
         let repair = (has_peers && !self.damaged.is_empty()).then_some(self.request_at);
@@ -125,7 +127,6 @@ impl RepairState {
 /// Maximum tracked damaged segments. Another verification finds the rest after these are repaired.
 pub(super) const DAMAGED_MAX: usize = crate::reconcile::RANGES_MAX;
 
-/// Most peers that are remembered to be wrong.
 const DIVERGENT_MAX: usize = 256;
 /// Rate limit for digest requests, enough for four full comparisons. Each request scans 1/32 of the state.
 pub(super) const RESPONSES_MAX: u32 = 128;

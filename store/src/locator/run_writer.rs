@@ -19,7 +19,6 @@ pub(super) struct RunWriter {
     path: PathBuf,
     out: BufWriter<AtomicFile>,
     tail: RunMetadata,
-    /// Entries of the current page.
     page: Vec<PageEntry>,
 }
 

@@ -110,8 +110,9 @@ impl PromiseRequester {
         replies
     }
 
-    /// Requests that a legacy member confirm the paths that it has, and fetch the others. `older` remembers its copies,
-    /// which no log shows, and how long `ago` it was told to fetch a path, so that it is not told again and again.
+    /// Requests that a legacy member confirm the paths that it has, and fetch the others (`Working`). Returns `None` if
+    /// it does not reply, or cannot take a handover because it is leaving the cluster. No log shows its copies, so
+    /// `older` remembers them, and how long `ago` it was told to fetch a path, which it is told at most once a day.
     async fn request_from_legacy(
         &self,
         members: &CacheMembers,

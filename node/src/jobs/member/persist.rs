@@ -58,7 +58,7 @@ impl Worker for MembershipUpkeepWorker {
     }
 
     async fn step(&mut self) -> Result<Duration, LogChangeError> {
-        // The first step is skipped, because a node that has just started has met no peer and would count as absent.
+        // The first step is skipped: no peer is connected yet, which `update_records` could take for a long absence.
         if !std::mem::replace(&mut self.has_begun, true) {
             return Ok(SAVE_EVERY);
         }
@@ -69,7 +69,7 @@ impl Worker for MembershipUpkeepWorker {
         Ok(SAVE_EVERY)
     }
 
-    /// Revocations (`unlogged_added`) and new addresses are saved at once. After a restart, a node that was revoked or
+    /// New addresses and records that await the log are saved at once. After a restart, a node that was revoked or
     /// has lost its peers' addresses may have no peer from which to learn them again.
     async fn woken(&mut self) {
         tokio::select! {
@@ -79,10 +79,12 @@ impl Worker for MembershipUpkeepWorker {
     }
 }
 
-/// Keeps this node's certificate and heartbeat (`introduce`) in its log, which all members read, along with the
-/// revocations that it has learnt in handshakes (`take_unlogged`). It also refreshes the cluster key's backup.
+/// Keeps this node's certificate and heartbeat (`introduce`) in its log, which all members read. It appends the
+/// *unlogged* records, which are the revocations learnt and the rights granted in handshakes. On a node that has the
+/// key that admits members, it also refreshes that key's backup file.
 fn update_records(records: &MemberAnnouncer) -> Result<(), LogChangeError> {
-    // A long absence is saved, so that even after a restart this node brings back no path that was removed meanwhile.
+    // The cluster forgets removals of paths after a while. An absence longer than that is saved, so that even after a
+    // restart this node does not announce its old paths again, which could bring removed ones back.
     if records.view.may_have_missed_removals() {
         records.members.files.record_absence(unix_now())?;
     }
@@ -101,6 +103,7 @@ pub(super) struct PeerNameSaver {
     new_peers: EventSubscription,
     /// The number of remaining polls. The name of a new peer arrives only shortly after its connection.
     tries_left: u32,
+    /// The new text of the file, kept for a retry if the write fails, since `take_unwritten` returns it only once.
     unsaved: Option<String>,
 }
 

@@ -38,7 +38,7 @@ async fn handle_queue(
     while let Some(next) = queue.recv().await {
         match next {
             ReactorEvent::DirectoryChanged(changes) => {
-                record_pushes(&services, &changes);
+                add_to_recent_pushes(&services, &changes);
                 let cluster = Arc::clone(&cluster);
                 let writer = Arc::clone(&cluster.parts.writer);
                 let applied = writer.blocking(move |_| apply_changes(&cluster, changes));
@@ -89,7 +89,8 @@ async fn run_step(cluster: &Cluster, step: ApplyStep) {
     cluster.parts.applier.blocking(follow).await;
 }
 
-/// Writes the records that had to wait at the start, until the peers confirmed where this node's log ends.
+/// Writes the records that had to wait after the start, while peers might have had a newer part of this node's log,
+/// with which they would conflict. `introduce` writes this node's certificate and heartbeat.
 fn write_due_records(services: &Services, parts: &LogWritingComponents) {
     let records = &parts.member_records;
     records.introduce();
@@ -101,15 +102,15 @@ fn write_due_records(services: &Services, parts: &LogWritingComponents) {
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
     let parts = &cluster.parts;
     let events = &cluster.context.events;
-    let done = parts.applier.apply_changes(&changes);
-    if done.contains(&ApplyStep::Members) {
+    let steps_run = parts.applier.apply_changes(&changes);
+    if steps_run.contains(&ApplyStep::Members) {
         ban_revoked(cluster);
     }
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for change in changes {
         match change {
             DirectoryEvent::Path { cache, hash } => {
-                // The finder drops its cached result for the path. A keeper queues the path for the bucket.
+                // The cached result of looking the path up is now stale. A keeper queues the path for the bucket.
                 cluster.finder.forget(cache, &hash);
                 paths.entry(cache).or_default().push(hash);
                 if let Some(keeper) = cluster.keeper() {
@@ -133,7 +134,8 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
                 }
             }
             DirectoryEvent::Cache(_) => {
-                // The bucket's copy of the logs is updated now, so that a rebuild from it cannot restore a retired key.
+                // The change may have retired a signing key. The *journal*, the bucket's copy of the logs, is updated
+                // now, so that a cluster that is rebuilt from the bucket does not get that key back.
                 if let Some(keeper) = cluster.keeper() {
                     keeper.writer.backlog.request_journal_write();
                 }
@@ -150,8 +152,8 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
         // The planner decides whether this node must now fetch, update or delete these paths.
         parts.planner.on_records_changed(cache, &hashes);
     }
-    // That step runs when any path may have changed, so the uploads and the bucket's index are checked too.
-    if done.contains(&ApplyStep::AllPaths) {
+    // `AllPaths` runs when any path may have changed, so the pending uploads and the bucket's index are checked too.
+    if steps_run.contains(&ApplyStep::AllPaths) {
         if let Some(backlog) = cluster.backlog() {
             backlog.queue.request_scan();
         }
@@ -172,7 +174,7 @@ fn ban_revoked(cluster: &Cluster) {
     }
 }
 
-fn record_pushes(services: &Services, changes: &[DirectoryEvent]) {
+fn add_to_recent_pushes(services: &Services, changes: &[DirectoryEvent]) {
     for change in changes {
         if let DirectoryEvent::Path { cache, hash } = change
             && let Some(cache) = services.local.caches.find_shared(cache)

@@ -1,6 +1,7 @@
 //! Compares the *directory* (the cluster's state, derived from the members' signed logs) with a peer's, by the digest
-//! of each *shard* (256th). Nodes with the same logs (an equal `summary`) and rules (`FOLD_VERSION`) must agree. If
-//! not, this node verifies its logs and *refolds*: it derives the directory again, which shows who is wrong.
+//! of each of its 256 *shards*. Nodes must agree if they have the same logs (`summary().all` is a hash of where each
+//! log ends) and derive the state by the same rules (`FOLD_VERSION`). If they differ, this node verifies its logs,
+//! fetches damaged parts again, and *refolds*: it derives the directory anew, which shows who is wrong.
 
 use crate::directory::{DirectoryEvent, FOLD_VERSION};
 use crate::ids::NodeId;
@@ -28,14 +29,14 @@ impl<L: LogStore> Replica<L> {
         self.send_request(now, session, SyncStep::Shards { summary, first }, request);
     }
 
-    /// Whether to send digests: the states are comparable and the rate limit allows.
+    /// Whether to answer a peer's request for digests: it has the same logs and rules, and the rate limit allows it.
     pub(in crate::replica) fn may_compare(
         &mut self,
         now: UnixMillis,
-        tips: u64,
+        theirs: u64,
         fold_version: u64,
     ) -> bool {
-        self.summary().all == tips && fold_version == FOLD_VERSION && self.repair.may_respond(now)
+        self.summary().all == theirs && fold_version == FOLD_VERSION && self.repair.may_respond(now)
     }
 
     pub(in crate::replica) fn digests_from(&self, first: u8) -> Vec<u64> {
@@ -79,7 +80,8 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Reports a peer that has stayed wrong for too long. Otherwise starts an investigation, at most once an hour.
+    /// Reports a peer as misbehaving if it was found wrong and has had time to repair itself. For any other peer, this
+    /// restarts the verification of the logs, at most once an hour, and `investigate_mismatch` continues from there.
     fn handle_mismatch(&mut self, now: UnixMillis, peer: NodeId, shard: u8) {
         if let Some(divergent) = self.repair.divergent.get(&peer) {
             if now >= divergent.since.plus(REPAIR_GRACE) {
@@ -96,7 +98,7 @@ impl<L: LogStore> Replica<L> {
         self.begin_verification(now);
     }
 
-    /// Once the logs are verified, rebuilds the directory from them. If the digest stays the same, the peer is wrong.
+    /// Refolds once the logs are verified and all their damage is repaired. If the digest stays, the peer is wrong.
     pub(super) fn investigate_mismatch(&mut self, now: UnixMillis) {
         let repair = &self.repair;
         if repair.verification.is_some() || repair.more_damaged || !repair.damaged.is_empty() {

@@ -22,7 +22,6 @@ pub(super) struct S3ErrorContext<'a> {
     pub(super) bucket: &'a str,
 }
 
-/// How an attempt failed.
 #[derive(Debug)]
 pub(super) enum AttemptFailure {
     /// Nothing was sent, because the circuit breaker, which blocks requests during an outage, is open.
@@ -172,7 +171,6 @@ fn missing_key_failure(target: S3ErrorContext<'_>, error: &CredentialsError) -> 
     AttemptFailure::NotSent(reason)
 }
 
-/// The parts of an S3 error response that its classification uses.
 #[derive(Clone, Debug, Default)]
 struct ErrorResponse {
     status: u16,
@@ -257,8 +255,8 @@ fn classify(
     })
 }
 
-/// The error for a range that starts past the end of the object. `response::complete_truncated_error` later sets `wanted` to the end
-/// of the requested range, and limits `len`, which is `u64::MAX` if the server did not state it.
+/// The error for a range that starts past the end of the object. `response::complete_truncated_error` later sets
+/// `wanted` to the end of the requested range, and limits `len`, which is `u64::MAX` if the server did not state it.
 fn truncated(target: S3ErrorContext<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());
     BucketError::Truncated {
