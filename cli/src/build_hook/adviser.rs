@@ -39,7 +39,8 @@ pub(super) struct AdviceQuery {
 }
 
 impl AdviceQuery {
-    /// Whether the node need not be queried until a build slot is free, at which point Nix repeats its request.
+    /// Whether the node need not be queried until a build slot is free, at which point Nix repeats its request. A
+    /// postponed build needs advice even without a slot, because it must keep waiting or have its outputs fetched.
     pub(super) fn needs_slot(&self) -> bool {
         self.is_local && !self.was_postponed
     }
@@ -48,7 +49,6 @@ impl AdviceQuery {
 #[derive(Default)]
 pub(super) struct HookAdvice {
     pub(super) must_wait: bool,
-    /// A line to show to the user.
     pub(super) message: Option<String>,
     /// Whether the node was not queried, because all build slots are taken.
     pub(super) are_slots_full: bool,
@@ -60,7 +60,7 @@ pub(super) struct BuildAdviser {
     settings: NixSettings,
     runtime: Runtime,
     client: Client,
-    /// Describes this Nix process to the node. Set after the node's first response.
+    /// The description of the running Nix command that goes with each query. `calling_nix` computes it once.
     command: Option<CallingNixProcess>,
     last_response_at: Instant,
     running: RunningBuilds,
@@ -105,7 +105,7 @@ impl BuildAdviser {
         let request = &query.request;
         self.collect_ended_builds(Some(&request.derivation));
 
-        // Nix offers all ready derivations for one free slot, so the slots are counted here.
+        // With one slot free, Nix sets `has_free_slot` for every ready derivation, so the slots are counted here too.
         let are_slots_full = !request.has_free_slot || self.running.len() >= self.slots.jobs;
         if are_slots_full && query.needs_slot() {
             return Some(HookAdvice {
@@ -195,7 +195,7 @@ impl BuildAdviser {
     /// Acts on the node's advice. The user gets a message when a wait begins, changes member, lasts long, or fails.
     fn apply_advice(&mut self, advice: BuildAdvice, outputs: &BuildOutputs) -> HookAdvice {
         let name = main_output(outputs).map_or("", |path| path.name());
-        let reported = self.waiting.remove(outputs);
+        let last_shown = self.waiting.remove(outputs);
         let was_tried = self.fetches.was_tried(outputs);
         let (BuildingMember { member, seconds }, activity, progress) = match advice {
             BuildAdvice::Wait(builder) if !was_tried => {
@@ -205,7 +205,7 @@ impl BuildAdviser {
                 (offer.builder, "fetching", "has built in")
             }
             BuildAdvice::Build | BuildAdvice::Wait(_) | BuildAdvice::Fetch(_) => {
-                let message = reported.map(|(member, _)| match was_tried {
+                let message = last_shown.map(|(member, _)| match was_tried {
                     true => format!("could not fetch {name} from {member}"),
                     false => format!("no longer waiting for {name}: {member} has no result, is gone, or takes too long"),
                 });
@@ -215,12 +215,12 @@ impl BuildAdviser {
                 };
             }
         };
-        let reported =
-            reported.filter(|(known, at)| *known == member && at.elapsed() < REMINDER_AFTER);
+        let still_current =
+            last_shown.filter(|(known, at)| *known == member && at.elapsed() < REMINDER_AFTER);
         let time = elapsed(seconds);
         let text = format!("{activity} {name}, which {member} {progress} {time}");
-        let message = reported.is_none().then_some(text);
-        let last_message = reported.unwrap_or((member, Instant::now()));
+        let message = still_current.is_none().then_some(text);
+        let last_message = still_current.unwrap_or((member, Instant::now()));
         self.waiting.insert(outputs.clone(), last_message);
         HookAdvice {
             must_wait: true,
@@ -246,8 +246,8 @@ impl BuildAdviser {
         self.events.extend(self.fetches.take_ended(is_node_gone));
     }
 
-    fn collect_ended_builds(&mut self, requested: Option<&str>) {
-        let ended = self.running.take_ended(requested).into_iter();
+    fn collect_ended_builds(&mut self, requested_derivation: Option<&str>) {
+        let ended = self.running.take_ended(requested_derivation).into_iter();
         self.events
             .extend(ended.map(|outputs| (outputs, BuildEndEvent::Ended)));
     }

@@ -3,19 +3,19 @@
 //! ```text
 //! cluster/genesis        the record that founded the cluster
 //! cluster/cluster.key    the cluster's key, 0600; only on administrators
-//! cluster/backup         that key as a finished backup, 0600; a purge keeps it
+//! cluster/backup         that key with the genesis and peer addresses, ready to restore, 0600; a purge keeps it
 //! cluster/invites        tickets (passwords for joining) whose uses this node counts, 0600
 //! cluster/open-tickets   public keys and terms of the tickets without a use limit that it has printed, 0600
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
 //! cluster/peers          addresses under which others were reached
 //! cluster/own-addresses  addresses that this node has had; if it is a clone, its original may run there
-//! cluster/cloned         exists once a clone of this node has run
+//! cluster/cloned         exists once a clone (a second process with this node's identity) has run
 //! cluster/joining        the ticket's addresses; exists until the first sync is complete
 //! cluster/names          the names of other nodes
 //! cluster/port           the port for members, if the default one was taken
 //! cluster/outbox         paths that are not announced yet
-//! cluster/temporary      exists if this node is that of a CI job
+//! cluster/temporary      exists if the membership ends soon, like that of a CI job's node
 //! cluster/absent-until   the end of an absence in which this node may have missed removals
 //! cluster/log/           the logs of all nodes
 //! cluster/bucket/        the index of the cluster's bucket; rebuilt when it is lost
@@ -230,7 +230,6 @@ impl ClusterFiles {
         remove_dir(&self.dir)
     }
 
-    /// Marks this membership as one that ends soon, like that of a CI job's node.
     pub(crate) fn mark_temporary(&self) -> Result<()> {
         Ok(self.write_text(TEMPORARY, "")?)
     }

@@ -140,7 +140,6 @@ impl LogWritingComponents {
     }
 }
 
-/// The reason why a node starts its cluster components.
 pub(crate) enum StartReason {
     Founded,
     /// The node has never caught up with the logs, and has these addresses from its *ticket* (invitation). It does not
@@ -161,6 +160,7 @@ pub(crate) async fn start(
 ) -> Result<StartedCluster, ClusterStartError> {
     let identity = local.identity();
     let cluster = credentials.genesis.cluster_id();
+    // The writer sends the replica's driver new records for this node's log, and segments that come from the bucket.
     let (records, to_append) = mpsc::channel(RECORDS_MAX);
     let (segments, to_apply) = mpsc::channel(1);
     let local_for_load = Arc::clone(local);
@@ -175,6 +175,7 @@ pub(crate) async fn start(
     let is_newcomer = matches!(reason, StartReason::Joining(_) | StartReason::Rebuilt);
     let is_resumed = matches!(reason, StartReason::Resumed);
     let local_for_port = Arc::clone(local);
+    // A new member avoids a taken default port. One that has used that port keeps it, since others may rely on it.
     let choose = if is_resumed {
         port::resume_listen_address
     } else {
@@ -224,6 +225,7 @@ pub(crate) async fn start(
     let is_wireless = move |node| view.is_wireless(node);
     let exchange = ChunkExchange::new(network.clone(), context.me, cluster, uploads, is_wireless);
 
+    // The reactor has two queues, so that peers' read-only queries can overtake events that wait for the disk.
     let (sender, in_order) = mpsc::channel(REACTOR_EVENTS_MAX);
     let (read_sender, reads) = mpsc::channel(PENDING_MAX);
     let (counted, counters) = watch::channel(ReplicationCounters::default());
@@ -274,7 +276,8 @@ fn network_options(
     }
 }
 
-/// Loads the logs, the membership, private caches' keys, and the *outbox* of paths to announce. Blocks on the disk.
+/// Loads the logs, the membership, the keys that decrypt private caches' records, and the *outbox* of paths to
+/// announce. The returned `PrivateCacheKeys` also carries the first two, as `view` and `members`. Blocks on the disk.
 fn load(
     local: &LocalNode,
     credentials: Credentials,

@@ -123,7 +123,6 @@ fn is_diagnostic_route(route: &str) -> bool {
     )
 }
 
-/// Refuses a caller whose rights do not allow this request.
 fn check_caller(
     server: &HttpServer,
     caller: &Caller,
@@ -366,7 +365,6 @@ async fn remove(
         return Err(Failure::new(ErrorKind::TooLarge, message));
     }
     let cache = server.cache(&name)?;
-    // This refuses a shared cache that this node may not write.
     require_write_access(&server.services, &cache)?;
     server.services.store_downloads().await;
     let is_dry_run = request.dry_run;

@@ -135,12 +135,12 @@ struct PieceRequest {
     number: u64,
     /// Whether the path must be hashed first, or a check of its size is enough because the member verifies the NAR.
     check: CheckLevel,
-    /// The base and region that the member proposes for a delta. With `takes_any_region`, this node may pick another.
+    /// The base and region that the member proposes for a delta; this is unrelated to the offer of filters. With
+    /// `takes_any_region`, this node may pick another region.
     offer: Option<DeltaOffer>,
     takes_any_region: bool,
 }
 
-/// A piece that was read for a member.
 struct PlainPiece {
     member: NodeId,
     plain: Bytes,
@@ -177,7 +177,7 @@ impl NixStoreProvider {
         let provider = Arc::clone(self);
         let offers = blocking(move || {
             let peers = provider.context.network.peers().into_iter();
-            let offers = peers.map(|peer| (provider.summaries(peer.node), peer));
+            let offers = peers.map(|peer| (provider.offer_for(peer.node), peer));
             offers.collect::<Vec<_>>()
         });
         let mut announced = AnnouncedOffers::new();
@@ -250,7 +250,7 @@ impl NixStoreProvider {
             }
             query => {
                 let provider = Arc::clone(self);
-                let reply = blocking(move || provider.read(from, query)).await;
+                let reply = blocking(move || provider.direct_reply(from, query)).await;
                 reply.unwrap_or(NixStoreReply::Unavailable)
             }
         }
@@ -349,14 +349,14 @@ impl NixStoreProvider {
     /// Compresses a piece at the level that suits the member's link, and returns the reply. This blocks the thread.
     fn compress_piece(&self, piece: PlainPiece, requested_at: Instant) -> NixStoreReply {
         let is_slow = self.exchange.is_slow(&piece.member);
-        let first = if is_slow {
+        let initial_tuner = if is_slow {
             ZstdLevelTuner::for_slow_link(requested_at)
         } else {
             ZstdLevelTuner::new(requested_at)
         };
         let current_tuner = |level_tuners: &ExpiringMap<NodeId, ZstdLevelTuner>| {
             let known = level_tuners.find(&piece.member, Instant::now());
-            known.copied().unwrap_or(first)
+            known.copied().unwrap_or(initial_tuner)
         };
         let mut level = current_tuner(&self.level_tuners.lock()).level();
         if piece.is_of_small_nar && !is_slow {
@@ -377,8 +377,9 @@ impl NixStoreProvider {
         }
     }
 
-    /// Replies to the queries that never get [`NixStoreReply::RetryLater`]. This blocks the thread.
-    fn read(&self, from: NodeId, query: NixStoreQuery) -> Option<NixStoreReply> {
+    /// Replies to the queries that never get [`NixStoreReply::RetryLater`]. This blocks the thread. `Changed` is a
+    /// notification whose reply is ignored, and `respond` handles `Hash`, `Nar` and `Paths` itself.
+    fn direct_reply(&self, from: NodeId, query: NixStoreQuery) -> Option<NixStoreReply> {
         Some(match query {
             NixStoreQuery::Changed
             | NixStoreQuery::Hash { .. }
@@ -387,7 +388,7 @@ impl NixStoreProvider {
             NixStoreQuery::Explain { cache, hash } => {
                 NixStoreReply::Explanation(self.explain(from, cache, hash))
             }
-            NixStoreQuery::Offer => NixStoreReply::Offer(self.summaries(from)),
+            NixStoreQuery::Offer => NixStoreReply::Offer(self.offer_for(from)),
             NixStoreQuery::Filter { name, piece } => {
                 let sets = self.sets_for(from);
                 let filter = sets.iter().find_map(|(_, set)| set.filter(&name))?;
@@ -401,8 +402,8 @@ impl NixStoreProvider {
         })
     }
 
-    /// Says why a path is offered or not. A path that is private, excluded, removed or quarantined is reported as
-    /// absent, which is the default, so that the reply does not reveal it.
+    /// Says why a path is offered or not. A path that is private, excluded, removed or quarantined (barred from
+    /// automatic pushes) is reported as absent, which is the default, so that the reply does not reveal it.
     fn explain(&self, member: NodeId, id: CacheId, hash: StorePathHash) -> PathOfferStatus {
         let local = &self.local;
         if !local.nix_store.is_shared() {
@@ -420,7 +421,7 @@ impl NixStoreProvider {
             .unwrap_or_default()
     }
 
-    fn summaries(&self, member: NodeId) -> Vec<(OfferScope, FilterHashAndDiff)> {
+    fn offer_for(&self, member: NodeId) -> Vec<(OfferScope, FilterHashAndDiff)> {
         let sets = self.sets_for(member).into_iter();
         let summaries = sets.map(|(scope, set)| (scope, set.summary().clone()));
         summaries.collect()

@@ -10,11 +10,10 @@ pub(crate) struct VersionedStatements<K, T>(BTreeMap<(K, StatementRank), Stateme
 /// A statement's version and then its hash, so that no two statements have equal rank.
 pub(crate) type StatementRank = (u64, [u8; 32]);
 
-/// A statement and the logs that carry it.
 #[derive(Clone, Debug)]
 pub(crate) struct StatementWithLogs<T> {
     pub(crate) value: T,
-    /// Numbers of the logs' authors.
+    /// The logs' authors, each as the number that stands for its node id in memory.
     pub(crate) carriers: BTreeSet<u32>,
 }
 

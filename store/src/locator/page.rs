@@ -90,7 +90,6 @@ impl<'a> RunPage<'a> {
     }
 }
 
-/// Bytes of a page.
 pub(super) const PAGE_LEN: usize = 4096;
 pub(super) const ENTRIES_PER_PAGE: usize = 85;
 const ENTRY_LEN: usize = 48;

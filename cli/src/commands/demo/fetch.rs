@@ -27,7 +27,6 @@ pub(super) struct ClosureFetcher<'a> {
     key: String,
 }
 
-/// Why Nix did not fetch.
 #[derive(Debug, Error)]
 pub(super) enum NixFetchError {
     #[error("it is not installed")]

@@ -12,8 +12,8 @@
 //! their records are written together. A client that pushes faster than the log is written waits.
 //!
 //! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
-//! neither the path nor a removal since its push. The submodules announce a newly shared cache ([`paged`]), removals
-//! and the list of stored NARs, and connect local caches to the announcer (`publishing`).
+//! neither the path nor a removal since its push; an expiry does not count as a removal. The submodules announce a
+//! newly shared cache ([`paged`]), removals and the list of stored NARs, and connect local caches (`publishing`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,10 +46,8 @@ mod publishing;
 mod removal;
 mod stored_nars;
 
-/// Writes this node's path records. Caches call it for each push through `ClusterPublishing`, the `PathPlanner` calls it to
-/// repeat or delete paths, and `jobs/member/announce.rs` retries what is left in the outbox.
-///
-/// A pushed path is in the outbox until the log has its record. The methods block, so call them on the blocking pool.
+/// Writes this node's path records. Caches call it for each push, the `PathPlanner` calls it to repeat or delete paths,
+/// and a background job retries what is left in the outbox. The methods block, so call them on the blocking pool.
 pub(crate) struct PathAnnouncer {
     local: Arc<LocalNode>,
     view: DirectoryView,
@@ -107,6 +105,7 @@ impl PathAnnouncer {
                 self.clear_if_logged(cache, hash);
             }
         }
+        // Only a record after the log's current end will clear the entries, since a removal may cover earlier ones.
         let end = self.view.log_end();
         // A path that is announced here must stay here, even if another member was about to take it over.
         self.promises.cancel_handover(cache, hashes);
@@ -189,7 +188,8 @@ impl PathAnnouncer {
         };
         if cause == AnnounceCause::Pushed {
             let at = self.view.push_time(cache.id, hash, now());
-            // A `Push` record without pushers is attributed to its author, which is right only for an upstream's path.
+            // If a `Push` record names no `pushers`, members take this node for the pusher. That is right only for a
+            // path from an upstream cache. Any other such path is marked `Repeat`, which implies no pusher.
             let is_of_unknown_member =
                 record.pushers.is_empty() && !is_upstream(&self.local, cache, &record.info);
             record.origin = if is_of_unknown_member {
@@ -212,7 +212,7 @@ impl PathAnnouncer {
             PathStatus::Alive(_) | PathStatus::Unverified => {
                 self.announce_nar(cache, &record.info.nar_hash)
             }
-            // Another NAR of this path has won, but neither a member nor the bucket has it, so this one returns.
+            // Another NAR (`rival`) has replaced this one, but no member or S3 bucket keeps it, so this one returns.
             PathStatus::Replaced(_, rival) if !self.promises.rival(&rival).is_kept => {
                 record.used_at = record.used_at.max(rival.used_at);
                 return Ok(Some(record));
@@ -228,7 +228,7 @@ impl PathAnnouncer {
         Ok(None)
     }
 
-    /// Appends the records of paths to the log, after a `Have` that lists their NARs and a promise to keep them.
+    /// Appends path records to the log, after a `Have` record ("this node stores these NARs") and a promise for them.
     fn append_paths(&self, cache: &SharedCache, paths: Vec<PathRecord>) {
         let mut nars = Vec::new();
         let mut versions = Vec::new();
@@ -236,6 +236,7 @@ impl PathAnnouncer {
         for path in paths {
             let hash = *path.info.path.hash();
             let nar = NarTag::of(&path.info.nar_hash);
+            // A path with many references is split into several records, up to a limit.
             let Ok(parts) = path.into_records() else {
                 if self.oversized.lock().insert((cache.id, hash)) {
                     tracing::warn!(%hash, cache = %cache.name, "a path has too many references to be announced");
@@ -245,7 +246,7 @@ impl PathAnnouncer {
             self.oversized.lock().remove(&(cache.id, hash));
             let known = self.view.directory().versions(cache.id, hash);
             if known.iter().any(|other| *other != nar) {
-                // The push may have replaced another NAR of the path. A sweep (a scan) withdraws the promise for that.
+                // The push may have replaced a NAR that this node has promised. A scan of all paths withdraws that.
                 self.promises.queue.request_sweep(SweepDepth::Store);
             }
             nars.push(nar);
@@ -261,7 +262,7 @@ impl PathAnnouncer {
             let is_long = parts.len() > 1;
             batch.extend(parts);
             if is_long {
-                // A group of long paths could overflow the replica's queue.
+                // Several split paths in one batch could overflow the queue of records that wait to be written.
                 let group = std::mem::take(&mut batch);
                 self.writer.append_for(cache, group).detach();
             }
@@ -298,7 +299,7 @@ impl PathAnnouncer {
         }))
     }
 
-    /// Returns the time of the quarantine that a later push of this stored path has lifted, or 0.
+    /// Returns the time of the quarantine that a push of this path has lifted, or 0. Only a later one ends its record.
     fn seen_quarantine(&self, cache: CacheId, row: &PathRow) -> UnixTime {
         let hash = row.info.path.hash();
         if let Some(seen) = self.pending.read().seen_quarantine(cache, hash) {
@@ -333,7 +334,6 @@ impl PathAnnouncer {
         self.pending.read().paths()
     }
 
-    /// Returns the number of paths whose record has turned out too long to announce.
     pub(crate) fn count_unannounceable(&self) -> u64 {
         self.oversized.lock().len() as u64
     }
@@ -348,7 +348,7 @@ impl PathAnnouncer {
         self.pending.read().contains(cache, hash)
     }
 
-    /// Returns why a path is in the outbox, or `None` if it has no entry of its own.
+    /// Returns the cause in a path's own outbox entry. A path that is pending only with its entire cache has none.
     pub(crate) fn pending_cause(
         &self,
         cache: CacheId,
@@ -395,13 +395,13 @@ impl PathAnnouncer {
         self.pending.read().added_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
     }
 
-    /// Returns whether this node has a live record for the path. A *dot* is the id of a record.
+    /// Returns whether this node wrote one of the path's records that are still in force. `dots` returns their ids.
     pub(crate) fn is_announced_here(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         let dots = self.view.dots(cache, hash);
         dots.iter().any(|dot| dot.node == self.view.me)
     }
 
-    /// Clears a path's outbox entry if the log has a record of it after the position that the entry has saved.
+    /// Clears a path's outbox entry if the log has gained a record of it since. Both `_at` values are log positions.
     pub(crate) fn clear_if_logged(&self, cache: CacheId, hash: &StorePathHash) {
         if self.pending.read().added_at(cache, hash).is_none() {
             return;

@@ -39,7 +39,6 @@ struct LocalPushState {
     watchers: BTreeMap<NodeId, PushWatcher>,
 }
 
-/// A peer that watches this node's pushes.
 struct PushWatcher {
     since: Instant,
     notified_at: Option<Instant>,

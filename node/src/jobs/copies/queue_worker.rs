@@ -35,7 +35,7 @@ pub(super) struct PathQueueWorker {
     peers_changed: EventSubscription,
     /// The shortest pause before a retry, so that many waiting paths take a small share of the time.
     pause_min: Duration,
-    /// The paths whose last plan has failed. `status` shows `last_error` until none is left.
+    /// The paths whose last plan has failed. `attic-node status` shows `last_error` until none is left.
     failing: BTreeSet<PathKey>,
     last_error: Option<Arc<LogChangeError>>,
 }
@@ -72,8 +72,9 @@ impl Worker for PathQueueWorker {
                     .extend(paths.into_iter().map(|hash| (id, hash)));
                 self.last_error = Some(Arc::new(error));
             }
+            // This wakes the tasks that wait for the local caches to reflect the directory.
             events.send(ClusterEvent::DirectoryApplied);
-            // If paths are being retried, one batch gives an estimate of the time for a pass over the entire queue.
+            // Retries may take a tenth of the time (`Awaited`). This batch shows how long the entire queue would take.
             if failures.values().any(|count| *count > 0) {
                 let batches = 1 + queue.paths.len() / HASHES_MAX;
                 let round = started_at.elapsed() * batches as u32;
@@ -85,7 +86,7 @@ impl Worker for PathQueueWorker {
                 queue.paths.put_back((id, hash), count, pause);
             }
         }
-        // The queue is bounded. If it has had to drop paths, a sweep finds them again.
+        // The queue is bounded. If it has had to drop paths, the most thorough kind of sweep finds them again.
         if queue.paths.take_scan() {
             queue.request_sweep(SweepDepth::Records);
         }
@@ -99,7 +100,8 @@ impl Worker for PathQueueWorker {
         }
     }
 
-    /// The queue decides when to wake, so that the worker's pause after an error does not delay other paths.
+    /// The queue decides when to wake, so that the worker's pause after an error does not delay other paths. A change
+    /// of the connected members brings the retries forward, since they may succeed now.
     async fn woken(&mut self) {
         let paths = &self.planner.promises.queue.paths;
         tokio::select! {
@@ -185,6 +187,7 @@ impl PathQueueWorker {
         }
         if !batch.rivals.is_empty() {
             unfinished.extend(batch.rivals.iter().map(|version| version.hash));
+            // If a rival does not fit here, the planner may delete the stored version without fetching it.
             let too_large = self.responder.fetch_copies(id, batch.rivals).await;
             self.planner
                 .blocking(move |planner| planner.act(id, &too_large, PlanTrigger::NoCapacity))
@@ -197,8 +200,9 @@ impl PathQueueWorker {
         unfinished
     }
 
-    /// Evicts versions that this node need not keep, once a member (the `successor`) has taken them over and enough
-    /// copies exist without this node. All are planned again, as their attachments remain.
+    /// Evicts versions that this node need not keep. A `successor` is a member that has promised one instead, and
+    /// `successor_of_handover` also requires enough copies elsewhere and that no member is still fetching or verifying
+    /// (`Working`). Even evicted versions are planned again, as their attachments remain.
     async fn hand_over(&self, id: CacheId, versions: Vec<PathVersion>) -> RetryBackoffByPath {
         let mut retries: RetryBackoffByPath = versions
             .iter()
@@ -224,11 +228,11 @@ impl PathQueueWorker {
     }
 }
 
-/// The paths of one cache, grouped by the action that they need.
 #[derive(Default)]
 struct PathsByAction {
     missing_copies: Vec<PathVersion>,
     rivals: Vec<PathVersion>,
+    /// The attachments of these paths must be announced, and those of `only_attachments` handed over and deleted.
     with_attachments: Vec<StorePathHash>,
     only_attachments: Vec<StorePathHash>,
 }

@@ -41,8 +41,8 @@ impl SlowHolderDetector {
         }
     }
 
-    /// Moves a wired (`Lan`) holder to the tier `Site`, which ranks after `Wireless`, if wireless members would be much
-    /// faster even if it served only this node.
+    /// Moves a wired (`Lan`) holder to the tier `Site`, which ranks after `Wireless`, if it is *outrun*: it would be
+    /// slow even if it served only this node, and wireless members are much faster or not measured yet.
     pub(super) fn adjust_tiers(&self, holders: &mut [(NodeId, SourceTier)]) {
         let is_wireless = |(_, tier): &(NodeId, SourceTier)| *tier == SourceTier::Wireless;
         if !holders.iter().any(is_wireless) {

@@ -24,7 +24,7 @@ pub(crate) struct UpstreamHealth {
     is_slow: bool,
     /// Whether the last response did not look like a binary cache's.
     is_invalid: bool,
-    /// Whether even `nix-cache-info` was refused at `access_checked_at`. A 403 or 404 then means no missing path.
+    /// Whether even `nix-cache-info` was refused at `access_checked_at`. A 403 or 404 is then a refusal, not a miss.
     pub(super) is_all_forbidden: bool,
     access_checked_at: Option<Instant>,
     /// The start of the current series of failures, or `None` if the last request did not fail.
@@ -112,7 +112,6 @@ impl UpstreamHealth {
         Some(round_trips.saturating_add(Duration::try_from_secs_f64(transfer).ok()?))
     }
 
-    /// Closes the breaker.
     pub(crate) fn record_recovery(&mut self) {
         self.breaker.close();
         self.is_slow = false;

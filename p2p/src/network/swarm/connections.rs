@@ -40,7 +40,7 @@ impl SwarmTask<'_> {
         if direction == ConnectionDirection::Inbound {
             self.state.rate_limit(node, PeerActivity::Connection);
         }
-        // An address at which this node's own direct dial has succeeded is worth remembering.
+        // There is an `attempt` if this node dialed. An address at which a direct dial succeeded is worth remembering.
         let is_dialable = attempt.is_some() && relay.is_none();
         connection.is_dialable = is_dialable;
         self.add_connection(node, peer_id, connection);
@@ -55,7 +55,7 @@ impl SwarmTask<'_> {
                 let target = attempt.as_ref().and_then(|attempt| attempt.target.as_ref());
                 self.state.dialer.on_connected(now, node, target);
             }
-            // The relay is gone or over its limit. A relay of an older version does not enforce that limit itself.
+            // `None` means that the relay is gone or has too many circuits. Older relays do not enforce their limit.
             Some(relay) if self.circuits_left_at(relay).is_none() => {
                 self.swarm.close_connection(id);
             }
@@ -102,6 +102,7 @@ impl SwarmTask<'_> {
         info: &identify::Info,
     ) -> Option<()> {
         let peer = self.peers.get_mut(&node)?;
+        // The version string identifies the peer's process. This is true if it has changed, and sets `has_restarted`.
         if peer.record_start_id(&info.protocol_version) {
             tracing::debug!(%node, "peer restarted, reconnecting");
             // The new process has missed what is sent on first connect. After the disconnect, both sides dial again.
@@ -153,10 +154,10 @@ impl SwarmTask<'_> {
         let in_use = direct.map(|connection| &connection.address);
         let is_dialed = direct.is_some_and(|connection| connection.is_dialable);
         let host = in_use.and_then(|address| address.iter().next());
-        let working = listening
+        let on_host = listening
             .iter()
             .filter(|address| address.iter().next() == host);
-        let preferred = working.chain(in_use.filter(|_| is_dialed));
+        let preferred = on_host.chain(in_use.filter(|_| is_dialed));
         for address in listening.iter().chain(preferred) {
             dialer.add(now, &join(Some(node), address), AddressSource::Remembered);
         }
@@ -167,18 +168,20 @@ impl SwarmTask<'_> {
             dialer.dial_soon(now, node);
         }
         peer.record_identity(&info.agent_version, listening);
-        let reached = [
+        // These are an address with a host name and, if the peer dialed in, its listen address on the IP it came from.
+        let worth_saving = [
             dialer.named_address(node),
             peer.listen_address_on_remote_host(),
         ];
-        for address in reached.into_iter().flatten() {
+        for address in worth_saving.into_iter().flatten() {
             let learned = NetworkEvent::AddressLearned { node, address };
             self.state.to_node.offer(learned);
         }
         Some(())
     }
 
-    /// Closes all but the best connection, once that is identified: a dialer that expected another node hangs up first.
+    /// Closes all but the best connection, once the peer has identified itself on it. Until then it may not last: a
+    /// peer that meant to dial another node at this address hangs up.
     fn close_replaced(&mut self, node: NodeId) {
         let peer = &self.peers[&node];
         if !peer.best().is_identified {
@@ -287,6 +290,7 @@ impl SwarmTask<'_> {
         }
         self.publish_status();
         self.state.to_node.send(NetworkEvent::PeerDown { node });
+        // The requests that waited are now handled like any request to a node that is not connected.
         if let Some(rerouting) = rerouting {
             for command in rerouting.waiting {
                 self.on_command(command);

@@ -1,6 +1,7 @@
-//! Finds the peers that may have chunks of a NAR, and gives each its *tier*, or distance: `Lan` is wired and near,
-//! `Crowded` is `Lan` but shared by many downloaders, and `Origin` is the bucket. A *holder* has the complete NAR. A
-//! *delegate* is a peer that reads the NAR from the bucket for this node.
+//! Finds the peers that may have chunks of a NAR, and gives each its *tier*, or distance. In ascending order, `Lan` is
+//! wired and near, `Crowded` is `Lan` but shared by many downloaders, and then come `Wireless`, remote peers, and the
+//! cluster's S3 bucket (`Origin`). A *holder* has the complete NAR, a *downloader* is known to fetch it too, and a
+//! *neighbour* may be doing so. A *delegate* is a peer that reads the NAR from the bucket for this node.
 //!
 //! Bytes between two wireless members cross the air twice. So while a wired holder on the local network is alive,
 //! wireless holders are only a last resort, and wireless downloaders are not queried. Otherwise they count as wired.
@@ -20,6 +21,7 @@ use crate::source::chunks::transfer::RunningChunkTransfer;
 impl RunningChunkTransfer {
     /// Queries the holders, and peers that may be downloading, for the sections (runs of chunks) that they have.
     pub(super) fn find_peers(&mut self) {
+        // All downloads share the list in `context`, so later ones know which holders were crowded.
         for holder in self.crowded_holders() {
             self.context.crowded_holders.add(holder);
         }
@@ -127,7 +129,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Queries a peer that may have chunks, although it has not announced the NAR.
+    /// Queries a peer that has not announced the NAR, but only once `find_peers` has found out how near holders are.
     fn query_neighbour(&mut self, node: NodeId) {
         if self.has_searched
             && !self.peers.get(&node).is_some_and(|peer| peer.is_holder)
@@ -139,7 +141,7 @@ impl RunningChunkTransfer {
     }
 
     /// Returns whether the NAR is worth the messages to another node that fetches it. If the nearest holder is wired,
-    /// the NAR must have 32 KiB, or 4 MiB if the other node is far.
+    /// the compressed NAR must have 32 KiB (`SMALL_LEN.start`), or 4 MiB (`SMALL_LEN.end`) if the other node is far.
     fn is_worth_querying(&self, other: SourceTier) -> bool {
         let (_, len) = self.nar.file;
         match self.nearest {
@@ -181,13 +183,13 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Sends a `Have` query, unless one is open to this peer.
+    /// Asks a peer which sections it has. If it was asked before, this only updates its tier.
     fn query_have(&mut self, node: NodeId, tier: SourceTier) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.set_tier(tier);
             return;
         }
-        // The bucket has chunks of private caches, so only a transfer with `may_reuse` may read from it.
+        // The bucket has chunks of private caches. `may_reuse` says that serving this NAR from it cannot leak them.
         let is_barred = tier == SourceTier::Origin && !self.may_reuse;
         if node == self.context.exchange.me() || is_barred || self.peers.len() >= PEERS_MAX {
             return;
