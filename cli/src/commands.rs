@@ -1,6 +1,6 @@
 //! Dispatches the subcommands. Each module is named after its subcommand, calls the node, and prints the result.
 //!
-//! `of_job` points a command at the node of a CI job that is running on this machine, if there is one, and
+//! `redirect_to_job` points a command at the node of a CI job that is running on this machine, if there is one, and
 //! `RequiredNodeApi` says what the command needs of that node. `interruptible` makes Ctrl-C cancel a command.
 
 use crate::args::CliCommand;

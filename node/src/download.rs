@@ -74,7 +74,7 @@ pub(crate) struct Downloads {
     stop: CancellationToken,
 }
 
-/// A counter that changes whenever a download leaves the spool.
+/// The *generation*: a counter that changes whenever a download leaves the spool, and so may have reached the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EndedDownloadCount(u64);
 
@@ -146,11 +146,13 @@ impl Downloads {
         }
     }
 
+    /// Returns whether the NAR is to be kept, and fits into both the spool and the store, even on a CI job's node.
     pub(crate) async fn can_keep(&self, spec: &DownloadSpec) -> bool {
         spec.keep_as.is_some() && self.has_space_with_spooled(spec).await
     }
 
-    /// Returns whether a client's NAR fits beside those in the spool. Only a NAR that is kept needs space in the store.
+    /// Returns whether a client's NAR fits beside those in the spool. Only a NAR that is kept needs space in the store,
+    /// so `keep_as` is ignored on a CI job's node.
     pub(crate) async fn has_space(&self, spec: &DownloadSpec) -> bool {
         let mut spec = *spec;
         if !self.storage.is_kept(&spec) {
@@ -347,7 +349,7 @@ impl DownloadTask {
         }
     }
 
-    /// Waits until a caller requests that the NAR be stored. Returns false if the download is abandoned or stopped.
+    /// Waits until a caller requests storing (`is_urgent`). Returns false if the download is abandoned or stopped.
     async fn wait_for_store_request(&self) -> bool {
         let Self(downloads, download) = self;
         let requested = download.until(|state| state.is_urgent.then_some(()));
@@ -367,6 +369,7 @@ impl DownloadTask {
                 sleep(download.spec.linger).await;
             }
             let mut table = downloads.table.lock();
+            // This counts all handles ever opened, so it is unchanged only if nobody has joined in the meantime.
             if download.handles_opened() == handles_opened {
                 return table.remove(download);
             }

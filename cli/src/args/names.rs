@@ -139,7 +139,7 @@ impl FromStr for PastTime {
     }
 }
 
-/// Parses a date in UTC into Unix seconds. Also accepts the format that `ls -l` prints.
+/// Parses a date in UTC into Unix seconds. Also accepts the format that this program prints, `2026-11-22 18:36 UTC`.
 fn parse_date(text: &str) -> Option<u64> {
     let text = text.trim().trim_end_matches(" UTC").trim_end_matches('Z');
     let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "0:0"));

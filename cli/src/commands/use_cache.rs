@@ -28,7 +28,6 @@ use crate::nix::settings::NixSettings;
 use crate::nix_conf::{Substituter, is_same_cache, node_url};
 use crate::ui::Ui;
 
-/// Adds a cache to the user's `nix.conf`, or prints the lines to add elsewhere.
 pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;

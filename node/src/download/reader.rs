@@ -88,6 +88,7 @@ impl DownloadReader {
     }
 
     /// Returns the blocks that may be read now, each with its range. An end of `len - 1` withholds the last block.
+    /// Reading begins only once every block has arrived or has a source (`is_available`).
     fn readable<'a>(
         &self,
         state: &'a DownloadState,

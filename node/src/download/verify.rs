@@ -120,6 +120,7 @@ async fn verify_blocks(
         } else {
             blocking(read).await?
         };
+        // If memory for uncompressed blocks is short, the checked blocks leave theirs to those that are yet to come.
         let uncache = download.storage.is_cache_low();
         download.update(|state| state.mark_checked(count, uncache));
     }

@@ -20,7 +20,6 @@ pub(super) struct ConnectedClient {
     sessions: Mutex<Vec<Arc<PrefetchSession>>>,
 }
 
-/// The address of an accepted connection.
 pub(crate) trait HasClientIp {
     /// `None` for a unix socket.
     fn ip(&self) -> Option<IpAddr>;
@@ -64,7 +63,6 @@ impl<'a> NixRequest<'a> {
         })
     }
 
-    /// Whether Nix runs on this machine.
     pub(super) fn is_local(&self) -> bool {
         is_from_loopback(self.head)
     }

@@ -1,5 +1,6 @@
 //! Keeps the *inventory*, the list of paths that this machine's Nix store offers to other members, up to date. A worker
-//! calls `refresh` every second. It scans the store again when its [`ScanInputs`] change. Blocks on the disk.
+//! calls `refresh` every second. It scans the store again when its [`ScanInputs`] change: the *catalog* (Nix's list of
+//! valid paths), the rules for what to offer, or the set of private paths. Blocks on the disk.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,9 +16,11 @@ impl LocalNixStore {
         self.is_shared() || self.config.pause_when.is_some()
     }
 
-    /// Rebuilds the inventory if necessary. It costs only a few system calls while nothing has changed.
+    /// Rebuilds the inventory if necessary, and closes an unneeded *session* (connection) with the Nix daemon. It costs
+    /// only a few system calls while nothing has changed.
     pub(crate) fn refresh(&self, caches: &CacheRegistry) {
         let mut scan = self.scan.lock();
+        // A path that was found damaged gets another chance once it has changed on disk.
         self.checks.forget_repaired(&self.catalog);
 
         if self.needs_refresh() && scan.is_probe_due() {
@@ -36,7 +39,7 @@ impl LocalNixStore {
         self.catalog.close_idle_session();
     }
 
-    /// Runs the pause command, and records for the status whether the Nix daemon refuses this user (`shut_out`).
+    /// The *probe*: runs the pause command, and records for the status whether the Nix daemon refuses this user.
     fn run_periodic_checks(&self) {
         if let Some(command) = &self.config.pause_when {
             self.switch.run_pause_command(command);

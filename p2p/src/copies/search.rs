@@ -2,7 +2,9 @@
 //!
 //! A promise is a record in a member's log, and is about a *version*: a path with one particular NAR. A *successor* is
 //! a member whose confirmed promise lets the requester withdraw its own, in a *handover*. A *holder* has announced that
-//! it stores a NAR. A *writer* may write the cache. The *directory* is the state derived from all logs.
+//! it stores a NAR. A *writer* may write the cache. The *directory* is the state derived from all logs. A member's
+//! `CopyPolicy` is to keep `All` paths, those requested of it, or only its `Own`. A *legacy* member runs an older
+//! release that logs no promises. Every search except a `Repair` is a handover.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +74,7 @@ impl CacheMembers {
     ) -> Vec<NodeId> {
         let mut holders = directory.holders(copies.nar);
         if goal == SearchReason::Repair && directory.is_shared_nar(self.cache, copies.nar) {
-            // Several paths have this NAR. Preferring the holder of another would separate this path from its closure.
+            // Others may hold this NAR for a different path. Preferring them would separate this path from its closure.
             holders.retain(|node| *node == self.me || self.is_legacy(*node));
         }
         let willing = self.members.keys().copied().filter(|node| {
@@ -94,7 +96,7 @@ impl CacheMembers {
                 self.is_paused(*node),
                 !holders.contains(node),
                 prefers_near.then(|| self.tier(*node)),
-                // Members of an older release come last: they log no promises, so others cannot see their copies.
+                // Legacy members come last, because others cannot see their copies.
                 self.is_legacy(*node),
             )
         });
@@ -268,7 +270,7 @@ impl PromiseSearch {
         self.successor()
     }
 
-    /// Returns whether a member would be the successor if it could write the cache.
+    /// Returns whether the search lacks a successor only because no member that has promised may write the cache.
     pub fn is_missing_writer(&self) -> bool {
         self.successor().is_none() && self.has(KeepReply::Promised) && !self.has(KeepReply::Working)
     }

@@ -33,7 +33,7 @@ pub struct Certificate {
     pub cluster: ClusterId,
     /// The member.
     pub node: NodeId,
-    /// The key that secrets for this node are encrypted to. Counts only if the node presents it, see [`super`].
+    /// The key that secrets for this node are encrypted to. Trusted only if the node itself presents the certificate.
     pub sealing_key: SealingKey,
     /// The node's role: a plain member, or one that may also write the bucket.
     pub role: Role,

@@ -50,16 +50,13 @@ mod resolve; // Resolves host names.
 mod route_upgrade; // Moves a connection onto a local network.
 pub(crate) mod state; // Stores what survives a restart of the swarm.
 
-/// The interval of periodic housekeeping.
 const TICK: Duration = Duration::from_secs(1);
 
 /// If the wall clock gains this much on the monotonic clock within one tick, the machine has slept.
 const SLEEP_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// The most external addresses of this node that are kept.
 const EXTERNAL_MAX: usize = 16;
 
-/// Why a swarm ended.
 pub(crate) enum SwarmExit {
     Shutdown,
     /// It panicked, or can no longer do its work.
@@ -96,7 +93,6 @@ pub(crate) struct SwarmTask<'a> {
     clocks: (Instant, SystemTime),
 }
 
-/// A connection that is being made.
 struct DialAttempt {
     /// Set if the dialer started the attempt.
     target: Option<DialTarget>,

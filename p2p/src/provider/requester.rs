@@ -1,6 +1,7 @@
 //! The provider's state for one peer that fetches NARs from this node: its queued requests and its flow control.
 //! An *object* is a NAR with a particular chunking, and its *manifest* lists its chunks. Chunks use up the *credit*
-//! that the peer grants. A *remote* object is read from the S3 bucket. A *turn* is the time for which a peer is served.
+//! that the peer grants. A *remote* object is read from the S3 bucket. Only a few peers are served at once, each for a
+//! *turn*. Each request starts with a *lookup*, which checks the peer's rights. Times count from any fixed moment.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub(super) struct ServedPeer {
     pub(super) unsent: u64,
     /// Bytes being read from a bucket. They are counted separately, so that they delay no read from the disk.
     reading_remote: u64,
-    /// Bytes sent since the peer got its slot.
+    /// Bytes sent since the peer's turn began.
     pub(super) sent_in_turn: u64,
     pub(super) turn_began: Duration,
     /// Bytes that the peer is ready to receive.
@@ -32,13 +33,13 @@ pub(super) struct ServedPeer {
     pub(super) watches: BTreeMap<RequestNumber, SectionSubscription>,
 }
 
-/// A peer's subscription to the sections (runs of chunks) of an object that this node gains.
+/// A *watch*: a peer's subscription to learn which sections (runs of chunks) of an object this node has or gains.
 #[derive(Debug)]
 pub(super) struct SectionSubscription {
     pub(super) object: ChunkedNarId,
     /// The sections gained while the lookup runs; `None` once the reply is sent.
     pub(super) queued_sections: Option<Vec<u32>>,
-    /// Whether the object changed during the lookup.
+    /// Whether this node began to fetch the object during the lookup, which must then be repeated.
     pub(super) is_stale: bool,
     /// Whether the watch ever got a reply, which implies that the peer is authorised.
     pub(super) has_replied: bool,
@@ -57,9 +58,9 @@ pub(super) struct PendingResponse {
     pub(super) manifest_sent: usize,
     /// Chunks to read, in order.
     pub(super) ranges: VecDeque<ChunkRange>,
-    /// The older NAR against which deltas may be made, with its regions for the next chunks.
+    /// An older NAR, and a byte range of it for each of the next chunks. A chunk may be sent as a delta against that.
     pub(super) base: Option<(DeltaBaseId, VecDeque<BaseRegion>)>,
-    /// Chunks being read.
+    /// The number of chunks that are being read.
     pub(super) reading: usize,
 }
 

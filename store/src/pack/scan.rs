@@ -18,7 +18,6 @@ pub(crate) struct PackRecordList {
     pub(crate) entries: Vec<FooterEntry>,
     /// Bytes up to the end of the last complete record, footer and tail included if sealed.
     pub(crate) len: u64,
-    /// Whether it ends in a footer.
     pub(crate) sealed: bool,
 }
 

@@ -37,7 +37,7 @@ pub(crate) enum PeerQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Requests that the peer fetches these paths. Only versions that predate [`KeepPathsRequest`] send or get it.
+    /// Requests that the peer fetches these paths. Only releases that predate [`KeepPathsRequest`] send or get it.
     LegacyFetchPaths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -51,9 +51,9 @@ pub(crate) enum PeerQuery {
     Peers,
     /// Requests chunks of a NAR that the peer gets from an upstream cache, or has asked the sender to sign.
     Pull(NarPartRequest),
-    /// Requests the peer's time.
+    /// Requests the peer's time, in Unix seconds.
     Clock,
-    /// Requests that the peer keeps at most [`HASHES_MAX`] paths that it has. Only older versions send or get it.
+    /// Requests that the peer keeps at most [`HASHES_MAX`] paths that it has. Only older releases send or get it.
     LegacyPromise {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -69,13 +69,13 @@ pub(crate) enum PeerQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Requests a build log or a realisation. Older versions do not reply.
+    /// Requests a build log or a realisation. Older releases do not reply.
     Blob { cache: CacheId, key: String },
     /// Queries the Nix store that the peer shares.
     Store(NixStoreQuery),
-    /// Requests the path that a [`SignRequest`] names by its hash. Older versions do not reply.
+    /// Requests a path record that was too long for its [`SignRequest`], by BLAKE3 hash. Older releases do not reply.
     PathToSign([u8; 32]),
-    /// Requests the cluster's root key, for a new administrator. Older versions reply to no variant from here on.
+    /// Requests the cluster's root key, for a new administrator. Older releases ignore this and all later variants.
     ClusterKey,
     /// Queries whether the peer is an administrator and has the cluster key.
     IsAdmin,
@@ -93,7 +93,7 @@ pub(crate) enum PeerQuery {
     FindPrivate(Vec<StorePathHash>),
     /// Requests the peer's health, for an administrator.
     Health,
-    /// Queries which of at most [`HASHES_MAX`] path versions a keeper finds intact in the bucket.
+    /// Queries which of at most [`HASHES_MAX`] *versions* (paths with a given NAR) a keeper finds intact in the bucket.
     InBucket {
         cache: CacheId,
         versions: Vec<PathVersion>,
@@ -104,8 +104,8 @@ pub(crate) enum PeerQuery {
     WatchPushes,
     /// Reports that the sender is receiving pushes.
     Pushing,
-    /// Joins the queue of the neighbours that fetch a public cache's paths from the peer. They share an internet line,
-    /// so they take turns to test whether that cache is faster. The reply is the sender's position.
+    /// Joins the *crowd*: the queue of nearby nodes that fetch paths from the peer which a public cache has too. They
+    /// share an internet line, so they take turns to test if that cache is faster. The reply is the sender's position.
     EnterCrowd,
     /// Queries to how many other members the peer is sending NARs, to tell a busy peer from a slow one.
     OtherRecipients,
@@ -141,10 +141,10 @@ pub(crate) struct KeepPathsRequest {
     pub(crate) frontiers: Vec<LogPosition>,
 }
 
-/// The reply to the [`PeerQuery`] of the same name.
+/// The reply to a [`PeerQuery`], usually to the one of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerReply {
-    /// The replica's response, possibly empty.
+    /// The response in the log replication protocol, possibly empty.
     Sync(Bytes),
     /// For each requested hash, the encoded path record, if there is one.
     Paths(Vec<Option<Bytes>>),
@@ -344,7 +344,7 @@ pub(crate) struct PulledChunk {
     pub(crate) frame: Bytes,
 }
 
-/// A request for the paths that a token subject pushed to a cache.
+/// A request for one page of the paths that a token subject pushed to a cache. The page starts behind the hash `after`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PushedByQuery {
     pub(crate) cache: CacheId,

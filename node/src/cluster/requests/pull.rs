@@ -20,7 +20,6 @@ use crate::cluster::network::query::{NarPartReply, NarPartRequest};
 use crate::exchange::ChunkExchange;
 use crate::sys::pipe::PipeMessage;
 
-/// The parameters for reading one NAR from one peer.
 pub(crate) struct NarPullParams<'a> {
     pub(crate) node: NodeId,
     /// The first request. Its `from` is an offset in the uncompressed NAR, which advances with each reply.
@@ -42,7 +41,6 @@ pub(crate) struct PullTimeLimits {
     pub(crate) peer_download: Duration,
 }
 
-/// Streams NARs from peers by sending a series of [`NarPartRequest`]s.
 pub(crate) struct PullClient {
     pub(crate) context: ClusterContext,
     pub(crate) exchange: ChunkExchange,

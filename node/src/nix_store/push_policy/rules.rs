@@ -5,7 +5,9 @@
 //!
 //! A *package* is built from source code. Other builds, development *shells* and local source *trees* may contain
 //! secrets. A *job* is a push by `exec` or `ci`, whose user has named the build, so it is treated more leniently. A job
-//! *reserves* its builds against other pushers. An *upstream* is an external cache such as cache.nixos.org.
+//! *reserves* its builds against other pushers. An *upstream* is an external cache such as cache.nixos.org. A *source
+//! of upstream* is a content-addressed path that a path signed by a public upstream refers to, so it is public too.
+//! A path is *published* if the cache or an upstream has it. Its privacy is *unknown* if no online member can tell.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -76,7 +78,7 @@ pub enum OmissionReason {
     Unneeded,
 }
 
-/// Returns a decision for each of the paths.
+/// Returns a decision for each of the paths. Each starts as `Send`, which the passes below may change.
 pub fn decide(paths: &[PathAttributes], push: PushOptions) -> Vec<PushDecision> {
     let mut graph = DecisionGraph::new(paths, push);
     graph.find_tooling();
@@ -244,7 +246,7 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Assigns each action to its path, if that is missing and would be sent, and then to the path's referrers.
+    /// Assigns each action to its path, and in turn to the referrers. Only paths that would be uploaded are affected.
     fn propagate(&mut self, mut todo: VecDeque<(usize, PushAction)>) {
         while let Some((index, action)) = todo.pop_front() {
             if self.paths[index].is_missing && self.decisions[index].action == PushAction::Send {
@@ -254,10 +256,8 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Leaves out the paths that nothing needs. A path that is held back stays so only if it is `required`: a queued
-    /// path that is meant to be sent needs it. Any other path must be `reachable_by_sent`: it is in the closure of the
-    /// queue and is sent by itself, or a sent path refers to it. So if a path is left out, the packages that it refers
-    /// to are still sent, but its sources are not.
+    /// Leaves out the paths that nothing needs. Packages, for example, are worth sending *alone*, while most sources
+    /// go only with a sent path that refers to them. So if a path is left out, its packages are still sent.
     fn drop_unneeded(&mut self) {
         let paths = self.paths;
         let action = |index: usize| self.decisions[index].action;
@@ -265,11 +265,13 @@ impl DecisionGraph<'_> {
         let is_sent_alone = |index: &usize| unless_needed[*index].is_none();
         let roots = (0..paths.len())
             .filter(|index| paths[*index].is_queued && self.left_to_other_cache(*index).is_none());
+        // Holding a path back is a failure, so it is kept up only for a queued path worth sending, and what that needs.
         let required = reachable_from(roots.clone().filter(is_sent_alone), |index| {
             let references = paths[index].references.iter();
             references.take_while(move |_| !matches!(action(index), PushAction::LeaveOut(_)))
         });
         let closure = reachable_from(roots, |index| paths[index].references.iter());
+        // These are the paths in the queue's closure that are worth sending alone, and all that sent paths refer to.
         let reachable_by_sent =
             reachable_from(closure.into_iter().filter(is_sent_alone), |index| {
                 let references = paths[index].references.iter();
@@ -291,7 +293,7 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// For each path, the reason to leave it out unless a sent path refers to it. `None` if it is sent by itself.
+    /// For each path, the reason to leave it out unless a sent path refers to it. `None` if it is worth sending alone.
     fn omissions_unless_needed(&self) -> Vec<Option<OmissionReason>> {
         let paths = self.paths;
         let command = self.push.command;
@@ -348,7 +350,8 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Why a queued path and its closure are not sent unless needed: a job pushes it, or it belongs to a private cache.
+    /// Why a queued path and its closure are skipped, unless another path needs them: a job has reserved it, it is
+    /// private tooling, or (outside a job) a private cache stores it now.
     fn left_to_other_cache(&self, index: usize) -> Option<OmissionReason> {
         let path = &self.paths[index];
         let decision = &self.decisions[index];
@@ -366,8 +369,8 @@ impl DecisionGraph<'_> {
 }
 
 impl PathAttributes {
-    /// Whether the path is left out if only a shell names it. A remote builder has no derivations by which to
-    /// distinguish a shell's files from its tools, so it decides by their contents.
+    /// Whether the path is left out if only a shell names it. Without its derivation or `src`, as on a remote builder,
+    /// it is uncertain whether a build is a package. Only small text is then taken for one of the shell's own files.
     pub(super) fn stays_with_shell(&self) -> bool {
         match self.kind {
             PathKind::OtherBuild(reason) => !reason.is_uncertain() || self.is_small_text,
@@ -410,8 +413,7 @@ impl PathAttributes {
             || (self.is_published && !is_private)
     }
 
-    /// Whether the quarantine applies. It does not to contents that an upstream proves good: a content-addressed path
-    /// that one of its paths refers to, or a version that it has signed and that is not the quarantined one.
+    /// Whether the quarantine applies. It spares a source of upstream, and other bytes that an upstream has signed.
     fn is_quarantine_effective(&self) -> bool {
         match self.quarantined {
             QuarantineMatch::No => false,

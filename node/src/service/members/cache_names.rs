@@ -1,5 +1,6 @@
 //! Resolves name conflicts when a node joins a cluster: a local cache gives its name up to the cluster's cache. To
-//! *adopt* a cluster's cache is to create it here. A *detached* cache is one that became local when this node left.
+//! *adopt* a cluster's cache is to create it here. A *shared* cache belongs to the cluster (`shared_as` is its id). A
+//! *detached* cache became local when this node left a cluster, which its setting `left` names.
 
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ pub(crate) async fn adopt_caches(
     adopted.await
 }
 
-/// Frees the names of the cluster's caches. A detached cache of this cluster does not conflict, as it is shared again.
+/// Frees the name of each cache that is yet to be adopted. Its detached copy (`returning`) will be shared again.
 fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges, Failure> {
     let caches = &services.local.caches;
     let applier = &cluster.parts.applier;
@@ -50,7 +51,8 @@ fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges
         }
         let returning = applier.find_detached(id, &config)?;
         if let Some(returning) = &returning {
-            // It gets its name back only if it had to take a fallback name, and no cache from this cluster has it.
+            // The copy is renamed only if a conflict once gave it a fallback name (`NAME-ID`), and if the cluster's
+            // name for it is not held by a cache that was detached from this cluster too.
             let was_displaced = fallback_names(&name, id).any(|other| other == returning.name);
             let left = same_name.as_ref().and_then(|cache| cache.settings.left);
             if !was_displaced || left.is_some_and(|left| left.cluster == cluster.id) {

@@ -1,7 +1,7 @@
 //! The two sources that race for one NAR: the members (or the bucket), and the public cache that has signed its path.
 //!
-//! A *speed test* fetches from both for a moment, and the faster one continues. Nodes on one local network take turns
-//! with their tests, in a *queue* that the *holders* (the members that have the NAR) keep.
+//! A *speed test* fetches from both for a moment, and the faster one continues. Nodes on one local network share an
+//! internet line, so they take turns to test, in a *queue* that each *holder* (a member that has the NAR) keeps.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -55,14 +55,13 @@ impl RaceSources {
         !should_fetch(RaceSide::Members, &self.choice_inputs())
     }
 
-    /// Returns whether no holder is connected, or none has replied for [`SILENT_AFTER`].
+    /// Returns whether no holder is connected, or none has replied for [`SILENT_AFTER`]. The bucket is never silent.
     pub(super) fn are_members_silent(&self) -> bool {
         let network = &self.finder.context.network;
         let mut holders = self.members.members().into_iter();
         !self.is_in_bucket && holders.all(|holder| network.link(holder).is_silent(SILENT_AFTER))
     }
 
-    /// Reports the progress of this NAR to the speed meter.
     pub(super) fn measure(&self, sample: &ProgressSample) {
         // Members that get no requests must not count as slow.
         if self.spares_members {
@@ -76,7 +75,8 @@ impl RaceSources {
         }
     }
 
-    /// Joins the queue at the nearest holders. The meter gets the first reported position that has other nodes in it.
+    /// Joins the queues of the nearest holders, and tells the meter this node's position in the first queue that is
+    /// reported to have other nodes. If none has, this node need not wait for a turn.
     fn query_queue_position(&self) -> impl Future<Output = ()> + use<> {
         let finder = Arc::clone(&self.finder);
         let members = Arc::clone(&self.members);
@@ -108,7 +108,6 @@ impl RaceSources {
     }
 }
 
-/// Changes a meter, and logs the start or end of a speed test.
 fn update_meter(meter: &mut SpeedMeter, change: impl FnOnce(&mut SpeedMeter)) {
     let now = Instant::now();
     let was_in_speed_test = meter.ranking(now).is_in_speed_test;
@@ -120,5 +119,5 @@ fn update_meter(meter: &mut SpeedMeter, change: impl FnOnce(&mut SpeedMeter)) {
 }
 
 const HOLDERS_QUERIED_MAX: usize = 4;
-/// This is shorter than the first speed test with its delay, so that an outage is noticed before it decides the test.
+/// This elapses before the first speed test can end, so that a side with an outage does not lose it for being slow.
 pub(super) const SILENT_AFTER: Duration = Duration::from_millis(500);

@@ -16,7 +16,6 @@ use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// The background worker that retries the steps that have failed or had to wait.
 pub(crate) struct StepRetrier(pub(crate) Arc<LocalCacheUpdater>);
 
 #[derive(Debug, Error)]
@@ -26,7 +25,7 @@ pub(crate) struct ApplyStepError {
     source: Box<LogChangeError>,
 }
 
-/// The state of one pass over a set of steps. A step can add further steps to the pass.
+/// The state of one pass over a set of steps, in the order of their variants. A step can add further steps to the pass.
 #[derive(Default)]
 struct StepPass {
     remaining: ApplySteps,
@@ -74,13 +73,13 @@ impl LocalCacheUpdater {
         pass.done
     }
 
-    /// Runs the steps that `changes` make due, in the same way as [`run_or_retry`](Self::run_or_retry).
     pub(crate) fn apply_changes(&self, changes: &[DirectoryEvent]) -> ApplySteps {
         let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
         // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
         if self.view.replica().log().has_unwritten() {
             self.mark_due(ApplySteps::from([ApplyStep::SyncLogs]));
         }
+        // The node lists all paths that private caches have had. If adding these fails, a step adds all known ones.
         if self.remember_private_paths(changes).is_err() {
             self.mark_due(ApplySteps::from([ApplyStep::PrivateHistory]));
         }
@@ -135,6 +134,7 @@ impl LocalCacheUpdater {
         match step {
             ApplyStep::SyncLogs => self.view.sync_logs()?,
             ApplyStep::Members => {
+                // This applies the members' rights and revocations from the *directory*, the state that the logs yield.
                 self.members.apply_directory(&self.view.directory());
                 events.send(ClusterEvent::PeersChanged);
             }
@@ -192,6 +192,7 @@ impl LocalCacheUpdater {
                 }
             }
             ApplyStep::Rejoin => {
+                // A cache that this node brings back into the cluster is reconciled only once the logs have caught up.
                 if !self.finish_rejoining()? {
                     pass.still_due.insert(ApplyStep::Rejoin);
                 }

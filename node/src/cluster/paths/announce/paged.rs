@@ -1,8 +1,8 @@
 //! Announces all paths of a cache that is new to the cluster, by writing their records to this node's replicated log.
 //!
-//! It works a page at a time, in the order of hashes. The *outbox*, the file of pending announcements, stores the
-//! cursor, so a restart resumes the work. The caller announces the first page, and [`crate::jobs::member::announce`]
-//! the rest.
+//! It works a page at a time, in the order of hashes. The *outbox*, the file of pending announcements, stores each
+//! cache's *cursor*, so a restart resumes the work: the last hash done, or `None` before the first page. `pending` is
+//! the outbox's copy in memory. The caller announces the first page, and [`crate::jobs::member::announce`] the rest.
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
@@ -52,6 +52,7 @@ impl PagedAnnouncer<'_> {
         Ok(has_more)
     }
 
+    /// Adds the page behind the cursor `after` to the outbox and announces it (`repeat`), then moves the cursor.
     pub(crate) fn announce_page(
         &self,
         cache: &SharedCache,
@@ -104,7 +105,7 @@ impl PathAnnouncer {
         };
         let totals = self.local.store.totals(&cache.name);
         let paths = totals.map_or(0, |totals| totals.paths);
-        // The last two bytes of a hash come first in its order, so they give the cursor's position out of 2^16.
+        // Hashes sort by their last bytes first, so the last two give the cursor's position out of 2^16.
         let position = |hash: StorePathHash| {
             let [.., low, high] = *hash.as_bytes();
             u16::from_le_bytes([low, high])
@@ -113,5 +114,5 @@ impl PathAnnouncer {
     }
 }
 
-/// Pages are short in tests, so that the tests need several.
+/// The number of paths in a page. Pages are short in tests, so that the tests need several.
 const PAGE_LEN: usize = if cfg!(test) { 16 } else { 1024 };
