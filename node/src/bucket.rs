@@ -54,7 +54,7 @@ pub(crate) mod verify;
 
 /// The cluster's bucket, with its local index and all that this node knows about damage, losses and outages.
 ///
-/// Downloads and uploads to peers read through it. The workers in `durable/` refresh the index and write packs.
+/// Downloads and uploads to peers read through it. Background *workers* in `durable/` refresh it and write packs.
 pub(crate) struct SharedBucket {
     pub(crate) remote: Arc<dyn Bucket>,
     /// Display name: `s3://bucket/prefix`.

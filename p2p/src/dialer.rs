@@ -49,8 +49,7 @@ const BACKOFF_CAPS: [(Duration, Duration); 2] = [
     (Duration::from_secs(3600), BACKOFF_LOST_MAX),
     (Duration::from_secs(24 * 3600), Duration::from_secs(60)),
 ];
-/// Maximum backoff for a peer that was connected within the last hour. It is raised when many peers are unreachable, to
-/// leave capacity for other dials.
+/// Maximum backoff for a peer that was connected within the last hour, unless many peers are *lost* (disconnected).
 pub const BACKOFF_LOST_MAX: Duration = Duration::from_secs(6);
 /// The backoff cap is at least this much per lost peer, to leave capacity for other dials.
 const BACKOFF_PER_LOST_PEER: Duration = Duration::from_secs(1);
@@ -415,7 +414,7 @@ impl Dialer {
         })
     }
 
-    /// All known addresses, in the form that [`Dialer::add`] takes.
+    /// All known addresses, in the form that [`Dialer::add`] takes. Unverified ones are returned as `Remembered`.
     pub(crate) fn known_addresses(&self) -> impl Iterator<Item = (Multiaddr, AddressSource)> {
         self.targets.iter().flat_map(|(target, entry)| {
             let origin = entry.origin.min(AddressSource::Remembered);

@@ -72,8 +72,8 @@ impl LinkSpeed {
 
     /// Whether the rate is below 120 Mbit/s. Until it is measured, a far or wireless link is slow.
     ///
-    /// A busy machine can make a link look slow, and deltas are not measured, so they would never correct that. A low
-    /// rate thus counts only for a while, after which a near link gets plain frames again.
+    /// A busy machine can make a fast link look slow. The link then carries only deltas, which are not measured, so the
+    /// error would last. A low rate therefore expires, after which a near, wired link gets plain frames again.
     pub fn is_slow(&self, is_wireless: impl FnOnce() -> bool, now: Instant) -> bool {
         let is_current = self.has_replied_within(SLOW_FOR, now)
             && self.delta_time < DELTA_TIME_FACTOR * self.time_for(WINDOW_LEN);
@@ -84,9 +84,9 @@ impl LinkSpeed {
         }
     }
 
-    /// Whether to prefer one of the `rivals`: the peer would be too slow even if it did not divide its rate among
-    /// several `recipients`, and a rival is four times as fast, or none was tried. If this node's own line is the slow
-    /// part, the rivals turn out slow too, and the peer is kept.
+    /// Whether to prefer the `rivals`, the links to other sources. The peer divides its bandwidth among `recipients`
+    /// nodes, so its total rate is compared. That must be low, and a rival must be four times as fast unless none was
+    /// measured lately. If this node's own line is the bottleneck, the rivals turn out slow too, and the peer is kept.
     pub fn is_outrun(
         &self,
         recipients: u32,
@@ -150,7 +150,7 @@ const WINDOW_LEN: u64 = 1 << 20;
 const WINDOW_TIME: Duration = Duration::from_millis(200);
 /// The rate is averaged over at most this time.
 const WINDOW_TIME_MAX: Duration = Duration::from_secs(4);
-/// A link with this rate is never outrun: the requests queued at its source take only half a second.
+/// A peer that sends this many bytes a second is never outrun, since it clears its queued requests in half a second.
 const AMPLE_RATE: u64 = 2_000_000;
 /// A link that has been outrun is no longer measured, so it is tried again after this time.
 const OUTRUN_FOR: Duration = Duration::from_secs(30);

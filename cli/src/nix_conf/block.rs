@@ -6,7 +6,7 @@ use super::substituter::{KEYS_SETTING, Substituter, URLS_SETTING, cache_name, ke
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MarkedBlock {
-    /// The name of a cache, or one that no cache can have.
+    /// The name in the markers. A block that is not for a cache has a name that no cache can have.
     pub(super) name: String,
     pub(super) adjustment: ChangeBeforeAppend,
     /// The lines between the markers, as they were saved.
@@ -90,7 +90,7 @@ impl MarkedBlock {
         foreign.flat_map(|line| line.raw).copied().collect()
     }
 
-    /// Takes a cache's block apart. Marked keys and those in `current` count as ours, or else the first key does.
+    /// Takes a cache's block apart. Our keys are the marked ones and the cache's `current` ones, or else the first key.
     pub(super) fn cache_body(&self, current: &[&str]) -> CacheBlockBody {
         let all = self.values(KEYS_SETTING);
         let is_ours = |key: &String| self.is_marked(key) || current.contains(&key.as_str());
@@ -141,7 +141,6 @@ impl MarkedBlock {
     }
 }
 
-/// The body of the block for `substituter`.
 pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
     let keys = substituter.writable_keys();
     let mut names: Vec<_> = keys.into_iter().map(key_name).collect();

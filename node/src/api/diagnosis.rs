@@ -26,7 +26,7 @@ pub struct PathDiagnosis {
     /// The members that store it and are connected, but do not reply.
     #[serde(default)]
     pub silent_holders: Vec<String>,
-    /// Set if the bucket has it: the other members that would read it from there for this node.
+    /// Set if the cluster's S3 bucket has it: the other members that would read it from there for this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket_readers: Option<Vec<String>>,
     /// Whether it was removed from the cache.
@@ -46,7 +46,7 @@ pub struct PathDiagnosis {
     pub stores: Vec<(String, PathOfferStatus)>,
     /// The members that could not be queried.
     pub unasked: Vec<String>,
-    /// Set if the path, or one that it needs, is not safe without this machine yet. `?brief=true` leaves it out.
+    /// Set if the path, or one that it needs, is not safely stored on another machine yet. `?brief=true` leaves it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_here: Option<UnreplicatedBuilds>,
 }
@@ -59,7 +59,8 @@ pub struct ServedPath {
     /// Whether the cache itself has it, and not only an upstream or a Nix store.
     #[serde(default)]
     pub is_in_cache: bool,
-    /// Whether it comes from the Nix store of the node's machine. The node hides such paths from clients that may push.
+    /// Whether it comes from the Nix store of the node's machine. The node hides such paths from clients that may push,
+    /// because `nix copy --to` would skip them.
     #[serde(default)]
     pub is_in_own_store: bool,
     /// Its narinfo.

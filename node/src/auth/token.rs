@@ -192,7 +192,6 @@ impl TokenKeys {
 
 impl AuthToken {
     fn new(text: &str, claims: TokenClaims, issuer: TokenIssuer) -> Self {
-        // Fractional seconds are truncated.
         let seconds = |time: f64| time as u64;
         let (caches, parent) = match (claims.derived, claims.attic) {
             (Some(derived), _) => (derived.caches.only_pull(), Some(derived.parent)),

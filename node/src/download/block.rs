@@ -114,7 +114,7 @@ impl SharedBlockStorage {
         self.cache.available_permits() < CACHE_MAX / 4
     }
 
-    /// Returns whether `len` bytes fit. A NAR that is kept (`keep_as`) needs them twice, in the spool and in the store,
+    /// Returns whether `len` bytes fit. A NAR that will be stored (`keep_as`) needs them in the spool and in the store,
     /// unless it is stored already. Any other NAR may take half of the free space, or less on a CI job's node.
     pub(super) fn has_space(&self, spec: &DownloadSpec, len: u64) -> Result<bool, StoreError> {
         let free = self.spool.free_bytes();

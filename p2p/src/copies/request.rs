@@ -31,7 +31,7 @@ pub enum LocalCopyState {
     Checked,
     /// The member stores the version.
     Stored,
-    /// The member has the version's record, and stores no version that wins over it.
+    /// The member knows the version from the logs, and stores no other NAR of the path that takes precedence over it.
     Fetchable,
     /// The member cannot fetch the version.
     Unavailable,
@@ -91,8 +91,9 @@ impl CacheMembers {
     ) -> EvaluatedKeepRequest {
         let is_promised = copies.promised_by.contains(&self.me);
         let live_records = directory.live_dots(self.cache, copies.hash);
-        let has_own_record = live_records.iter().any(|dot| dot.node == self.me);
-        // A node with `copies = "own"` keeps only what it has promised or pushed, not what it has signed for others.
+        let has_own_record = live_records.iter().any(|id| id.node == self.me);
+        // With `copies = "own"`, a node keeps only the paths that it has pushed, or has promised in this or the stored
+        // version. A path that it has merely signed for a member without the cache's key is *unwanted*.
         let is_own = is_promised
             || (has_own_record && !self.is_unwanted(directory, log, copies.hash))
             || stored.is_some_and(|version| directory.has_promised(self.me, self.cache, version));
@@ -103,8 +104,8 @@ impl CacheMembers {
                 && self.may_request(directory, copies, requester),
             is_promised,
             is_handover: handover.is_some(),
-            is_behind: handover.is_some_and(|frontiers| {
-                !directory.may_take_over((self.cache, copies.hash), copies.nar, frontiers)
+            is_behind: handover.is_some_and(|positions| {
+                !directory.may_take_over((self.cache, copies.hash), copies.nar, positions)
             }),
         }
     }

@@ -1,15 +1,17 @@
-//! Decides from the members' logs whether a path is still in its cache. Only a push creates a path, and a removal must
-//! not be undone by a member that missed it. A *dot* is a record's id, a *row* is its index entry, and a path *version*
-//! is a path with one particular NAR. A record is *live*, or *published*, until a removal names it.
+//! Decides whether a path is still in its cache. A removal must not be undone by a member that missed it.
+//!
+//! Each member appends *records* of its pushes and removals to its own replicated *log*, in batches called *segments*.
+//! A *dot* is a record's id, and a *row* is its index entry. A record is *live* until a removal names it, and is also
+//! *published* if a writer of the cache wrote it. A *version* is a path with one particular NAR, named by a `NarTag`.
 //!
 //! A removal on request is two records. The [`PathRemovalRecord`](crate::record::PathRemovalRecord) names the path's records,
 //! so a concurrent push survives it, and a checkpoint (log compaction) drops it with them. The *tombstone* names the
 //! path and a time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
 //!
-//! Every stored path and every record has the time of its push. [`Directory::removed_since`] compares that time with
-//! the tombstone for all but a new push: a *renewal* (a record that is written again, and `renews` earlier ones), a
-//! stored path of a member that comes back, and a peer's reply. A record's `origin` is `Push` for a new push, `Repeat`
-//! for a renewal, and `Unstated` if an older program wrote it. A *segment* is a batch of records in a log.
+//! A tombstone does not affect the record of a new push. It ends whatever only repeats a push from before its time: a
+//! stored path of a member that comes back, a peer's reply, or a *renewal*, which is a record that is written again
+//! without a push and lists the original ones in `renews`. A record's `origin` is `Push` for a new push, `Repeat` for a
+//! renewal, and `Unstated` if an *older program* (an earlier release of the node) wrote it.
 //!
 //! A *quarantine* is the removal of a faulty path. It also ends the pushes that it does not name. Only a record whose
 //! author had seen the quarantine *lifts* it. Reasons rise in severity: `Expired`, `Removed`, `Quarantine`.
@@ -122,7 +124,7 @@ impl Directory {
         self.quarantined_at(cache, hash).unwrap_or(UnixTime(0))
     }
 
-    /// Determines the status of a locally stored path, given its NAR and the time of its push.
+    /// Tells a member whether the cache still has a path that it stores with `nar`, and if not, why.
     pub fn status<L: LogStore>(
         &self,
         log: &L,
@@ -144,10 +146,10 @@ impl Directory {
         let is_removed = self.removed_since(cache, hash, last_push).is_some();
         if let Some((dot, record)) = winner {
             // The cache serves another version, the `winner`. The stored one counts as removed only if a removal came
-            // after its push, and it is not needed as a fallback. It is needed while no member promises to keep the
-            // winner, whose holders may have dropped it in favour of this version.
-            let rival = VersionTag::new(&hash, NarTag::of(&record.info.nar_hash));
-            let is_needless = is_removed || self.promisers(cache, rival).next().is_some();
+            // after its push, no valid record publishes it, and it is not needed as a fallback. It is needed while no
+            // member has promised to keep the winner, because the members may have dropped that in favour of this one.
+            let winning = VersionTag::new(&hash, NarTag::of(&record.info.nar_hash));
+            let is_needless = is_removed || self.promisers(cache, winning).next().is_some();
             if is_needless
                 && self.removed_since(cache, hash, pushed_at).is_some()
                 && self.version(log, cache, hash, NarTag::of(nar))?.is_none()
@@ -156,14 +158,15 @@ impl Directory {
             }
             return Ok(PathStatus::Replaced(dot, Box::new(record)));
         }
-        // A live record is left that nobody has removed, but it does not pass the checks for serving.
+        // A live record that is not stale is left. It is not served, perhaps because its key has not arrived yet.
         if self.live_dots(cache, hash).len() > self.stale_renewals(log, cache, hash)?.len() {
             return Ok(PathStatus::Unverified);
         }
         if is_removed {
             return Ok(PathStatus::Removed);
         }
-        // No record is live, and no tombstone ends this push. Only removals that left no usable time may still apply.
+        // No tombstone ends this push, but the path's records may have been removed. `Unrecorded` means that no removal
+        // applies and no log mentions the push: it was never announced, or has expired long ago.
         Ok(match self.record_removal_reason(cache, hash) {
             Some(RemovalReason::Expired) => PathStatus::Expired,
             // Without a tombstone the removal has no time, so this push cannot be shown to be later.
@@ -246,7 +249,7 @@ impl Directory {
         }
     }
 
-    /// The pushes behind a path's live records, for a renewal to name. Empty if there are too many.
+    /// The dots of the original pushes that a path's live records announce or renew. Empty if too many for `renews`.
     pub fn renewed_pushes<L: LogStore>(
         &self,
         log: &L,
@@ -426,7 +429,7 @@ impl Directory {
         Ok(match path.origin {
             OriginalPush::Push(_) => None,
             OriginalPush::Repeat(_) => removed_since,
-            // An older program does not say whether this is a push, so the delay of the record has to tell.
+            // An older program does not mark a new push. A record that was written long after the push only repeats it.
             OriginalPush::Unstated if path.renews.is_empty() => {
                 if is_announced_long_after_use(log, dot, path)? {
                     removed_since
@@ -435,8 +438,9 @@ impl Directory {
                 }
             }
             OriginalPush::Unstated => {
-                // An older program's renewal stands while a push that it renews is live. If one was its author's own,
-                // the renewal replaced it, so the times decide. Otherwise those pushes have been removed.
+                // An older program's renewal stands while the author of a renewed push has another live record. If it
+                // renews its own author's push, it has replaced that record, and ends only if the tombstone is no older
+                // than the push. Otherwise the renewed pushes have been removed.
                 let live = self.live_dots(path.cache, hash);
                 let is_live = |push: &RecordId| {
                     live.iter()
@@ -464,10 +468,8 @@ impl Directory {
         dots.iter().map(most_severe).min().flatten()
     }
 
-    /// Why the records of a path were removed, while the logs have them and none is published.
-    ///
-    /// Across records the mildest reason counts, since the author of a more severe removal did not
-    /// mean or know the other record.
+    /// Why the records of a path were removed, while the logs have them and none is published. The mildest reason among
+    /// the records counts, since the author of a more severe removal did not mean or know the other record.
     fn record_removal_reason(&self, cache: CacheId, hash: StorePathHash) -> Option<RemovalReason> {
         let (number, config) = self.live_cache(cache)?;
         let name = &config.genesis.name;
@@ -543,7 +545,7 @@ impl Directory {
             .with_prefix(path, |row| (row.cache, row.hash))
     }
 
-    /// Indexes tombstones by the node with the number `by`, keeping its latest one for each path and reason.
+    /// Indexes a node's tombstones, keeping its latest for each path and reason. `by` is the node's index in `nodes`.
     pub(super) fn fold_tombstones(&mut self, by: u32, tombstones: &TombstoneRecord) -> Option<()> {
         let cache = self.intern_cache(by, tombstones.cache)?;
         let at = unix_seconds(tombstones.at);
@@ -586,7 +588,7 @@ impl Directory {
 
     /// Drops the tombstones that a checkpoint need not keep: expired and superseded ones. Returns whether any is left.
     pub(super) fn retain_live_tombstones(&self, by: u32, tombstones: &mut TombstoneRecord) -> bool {
-        // Unlike the log's clock, the time of a heartbeat recovers from a jump into the future.
+        // The author's last heartbeat tells the time, because a log's clock never recovers from a jump into the future.
         if let Some(presence) = self.presence(self.nodes.name(by))
             && presence.at.since(tombstones.at) > Self::TOMBSTONE_LIFETIME
         {
@@ -603,8 +605,8 @@ impl Directory {
     }
 }
 
-/// Whether an older program wrote the record although no client had just pushed the path, as it does for all its paths
-/// when it joins again. Returns false once a checkpoint has replaced the record's segment.
+/// Whether the record was written well after the path's last push or read (`used_at`), as when an older program rejoins
+/// and announces all its paths anew. Returns false once a checkpoint has replaced the record's segment.
 fn is_announced_long_after_use<L: LogStore>(
     log: &L,
     dot: RecordId,

@@ -229,13 +229,13 @@ impl SourceTable {
         self.fetching_counts.get(section as usize) == Some(&0)
     }
 
-    /// Whether the fetching nodes should divide the work: they are at least as many as the complete
-    /// sources, or share a line to them.
+    /// Whether there are complete sources, and the crowd is at least as large or shares a line to them. Each node then
+    /// takes different sections from those sources, and gets the rest from the crowd.
     pub(super) fn should_divide_work(&self) -> bool {
         (1..=self.crowd().count()).contains(&self.complete_sources().count()) || self.shares_line()
     }
 
-    /// Whether a local source has lately served so many nodes at once that its replies are queued.
+    /// Whether a source has the tier `Crowded`: it is local, but serves so many nodes that its replies are queued.
     pub(super) fn has_crowded_holder(&self) -> bool {
         let mut sources = self.map.values();
         sources.any(|source| source.tier == SourceTier::Crowded)
@@ -275,7 +275,7 @@ impl SourceTable {
         nearest
     }
 
-    /// How many of the crowd come before `me` for each section. The highest hash of node and section comes first.
+    /// For each section, how many of the crowd have a higher hash than `me`. Rank 0 fetches the section for the others.
     pub(super) fn ranks(&self, me: &NodeId) -> Vec<u16> {
         let mine = placement::weight(self.nar.as_bytes(), me);
         let keys: Vec<u64> = self.crowd().map(|source| source.rank_key).collect();

@@ -1,7 +1,7 @@
-//! Splits a path that is too long for one log record, like a profile with a thousand references.
+//! Splits a store path's metadata if it is too long for one record of a member's log, as with a thousand references.
 //!
 //! A long path is written as its *parts*, which contain the encoded [`PathRecord`], followed by its *head*: an ordinary
-//! path record without references and signatures. The head's record id identifies the path. Versions that do not know
+//! path record without references and signatures. The head's record id identifies the path. Releases that do not know
 //! parts derive the same state from the head, so they apply its removal and they keep its data in the bucket. They do
 //! not serve it, because the head is not signed.
 

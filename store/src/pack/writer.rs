@@ -18,9 +18,7 @@ use crate::pack::{FooterEntry, HEAD_LEN, PackFile, encode_footer, encode_head, p
 use crate::pack_id::PackId;
 use crate::record::{PackSalt, RecordHeader};
 
-/// Appends records to a new pack.
-///
-/// A partly written record (disk full) is truncated, so the pack has only complete records and the writer stays usable.
+/// Writes one pack. A partly written record (disk full) is cut off, so the pack stays valid and the writer usable.
 pub(crate) struct PackWriter {
     file: Arc<PackFile>,
     len: u64,

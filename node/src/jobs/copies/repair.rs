@@ -50,7 +50,7 @@ impl CopyRepairer {
         }
     }
 
-    /// Repairs the caches in turns, a batch at a time. A long repair slows down while clients use the node.
+    /// Repairs the caches in turns, a batch at a time. A repair of many batches slows down while clients use the node.
     pub(super) async fn run(&self, paths: PathsByCache) -> RepairResult {
         let started_at = Instant::now();
         let is_long = paths.values().any(|hashes| hashes.len() > HASHES_MAX);
@@ -83,8 +83,8 @@ impl CopyRepairer {
         PromiseRequester::new(Arc::clone(&self.responder), id, SearchReason::Repair)
     }
 
-    /// Has the planner decide anew what each path needs, and requests the missing copies. Its other decisions are left
-    /// to the queue of changed paths. Returns whether any path is in transfer.
+    /// Requests copies of the paths that still need them according to the planner, which compares each stored path with
+    /// the cluster's state. Its other actions are left to another job. Returns whether a member is fetching any path.
     async fn request(
         &self,
         id: CacheId,
@@ -111,7 +111,8 @@ impl CopyRepairer {
         is_in_transfer
     }
 
-    /// Adds to `stuck`, for `status`, the paths left with one copy, and those that this server has no capacity for.
+    /// Adds two counts to `stuck`, which `attic-node status` reports: the paths that the searches have left with one
+    /// copy, and, if this node is a server, those that it has no capacity for.
     async fn count_stuck(
         &self,
         id: CacheId,
@@ -174,7 +175,7 @@ impl CopyRepairer {
         stuck.without_capacity += without_capacity as u64;
     }
 
-    /// Runs before the node stops. It sends pending announcements, and has members copy the paths that only it has.
+    /// Runs before the node stops. It tells the cluster of its latest pushes, and has members copy its sole paths.
     pub(crate) async fn hand_over_pushes(&self) {
         let context = &self.planner.context;
         let promises = &self.planner.promises;
@@ -193,7 +194,8 @@ impl CopyRepairer {
         }
     }
 
-    /// Warns of sole paths. Their list ends at `SOLE_MAX` and omits unannounced pushes, so other counts fill those in.
+    /// Logs an estimate of the number of sole paths. If their list is cut off at `SOLE_MAX`, all paths with too few
+    /// copies are counted instead. The list also omits the pushes that the cluster has not been told of yet.
     pub(crate) async fn warn_of_sole_pushes(&self) {
         let context = &self.planner.context;
         let sole = self.planner.promises.blocking(sole_paths).await;

@@ -30,14 +30,14 @@ pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
     // Members that left are listed until their certificates expire.
     for (member, at) in cluster.view.former_members() {
         if now() <= member.not_after {
-            let records = nodes.entry(member.node).or_default();
-            records.member = Some(member);
-            records.left_at = Some(at.0);
+            let facts = nodes.entry(member.node).or_default();
+            facts.member = Some(member);
+            facts.left_at = Some(at.0);
         }
     }
     for member in cluster.view.members() {
-        let records = nodes.entry(member.node).or_default();
-        records.member = Some(member);
+        let facts = nodes.entry(member.node).or_default();
+        facts.member = Some(member);
     }
     // Include admitted nodes that have not written to their log yet.
     for peer in &status.peers {
@@ -47,14 +47,14 @@ pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
         nodes.entry(ban.node).or_default().ban = Some(ban);
     }
     nodes.retain(|node, _| *node != cluster.context.me && !cluster.view.is_revoked(*node));
-    let view = |(node, records)| peer_view(&cluster, node, &records, services.started_at);
+    let view = |(node, facts)| peer_view(&cluster, node, &facts, services.started_at);
     nodes.into_iter().map(view).collect()
 }
 
 /// Describes this node in the same form as its peers.
 pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     let cluster = services.cluster.get()?;
-    let records = KnownPeerFacts {
+    let facts = KnownPeerFacts {
         member: cluster.members.effective_certificate(),
         ..KnownPeerFacts::default()
     };
@@ -71,7 +71,7 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
         is_self: true,
         shares_store: services.local.nix_store.is_shared(),
         not_dialed: false,
-        ..peer_view(&cluster, cluster.context.me, &records, services.started_at)
+        ..peer_view(&cluster, cluster.context.me, &facts, services.started_at)
     })
 }
 
@@ -86,14 +86,9 @@ struct KnownPeerFacts<'a> {
 
 /// Describes one node. `behind` and `lacks` count the log segments that this node and the peer miss, `strikes` its
 /// recent bans. `quarantined` means that it wrote two logs with one key. `verdict`, its health, is filled in later.
-fn peer_view(
-    cluster: &Cluster,
-    node: NodeId,
-    records: &KnownPeerFacts,
-    started_at: u64,
-) -> PeerView {
-    let member = records.member.as_ref();
-    let peer = records.peer;
+fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at: u64) -> PeerView {
+    let member = facts.member.as_ref();
+    let peer = facts.peer;
     let presented = cluster.members.presented_certificate(&node);
     let NodeLabel {
         name,
@@ -102,12 +97,12 @@ fn peer_view(
     } = cluster.label_of(node);
     let lag = cluster.view.lag(node);
     let traffic = cluster.exchange.traffic().for_peer(&node);
-    // The node may have presented a newer certificate than its log has.
+    // The certificate that the node has presented on a connection may be newer than the one in its log.
     let end = presented
         .map(|certificate| certificate.not_after)
         .max(member.map(|certificate| certificate.not_after));
     let end = end.unwrap_or(UnixTime(0));
-    let (state, since) = peer_state(cluster, node, records, started_at);
+    let (state, since) = peer_state(cluster, node, facts, started_at);
     let (route, via) = peer_route(cluster, node, peer, &state);
     let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
     PeerView {
@@ -134,7 +129,7 @@ fn peer_view(
             .map(|certificate| patterns(certificate.scopes.write()))
             .unwrap_or_default(),
         no_key: cluster.is_keyless(node),
-        admin: records.left_at.is_none() && cluster.members.view().is_admin(&node),
+        admin: facts.left_at.is_none() && cluster.members.view().is_admin(&node),
         pending: cluster.view.has_pending_rights(node),
         is_self: false,
         last_seen: peer.map(|_| unix_now()).or(last_seen),
@@ -162,10 +157,10 @@ fn peer_view(
 fn peer_state(
     cluster: &Cluster,
     node: NodeId,
-    records: &KnownPeerFacts,
+    facts: &KnownPeerFacts,
     started_at: u64,
 ) -> (PeerState, u64) {
-    match (records.peer, records.ban, records.left_at) {
+    match (facts.peer, facts.ban, facts.left_at) {
         (Some(peer), _, _) => {
             let connected = peer.since.elapsed().as_secs();
             (PeerState::Connected, unix_now().saturating_sub(connected))
@@ -180,7 +175,7 @@ fn peer_state(
         }
         (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
         (None, None, None) => {
-            let reason = away_reason(cluster, node, records.member.as_ref());
+            let reason = away_reason(cluster, node, facts.member.as_ref());
             if reason.is_none() && cluster.context.network.status().is_on_demand(&node) {
                 return (PeerState::not_dialed(), started_at);
             }

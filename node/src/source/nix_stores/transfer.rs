@@ -5,7 +5,8 @@
 //! faster, which none is when this node's own line is the bottleneck. A far member gets only the pieces that nearer
 //! members are late with. On slow links, pieces come as *deltas* against a *base*: an older version that both have.
 //!
-//! A member is *silent* if it has owed a reply for about a second, and *asleep* if for so long that it is given up.
+//! A member is *silent* if it has owed a reply for about a second, and *asleep* if for so long that it is given up. It
+//! is a *suspect* if it may have caused a wrong NAR. Its *tier* is its network distance, and a lower one is nearer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,7 +82,7 @@ impl PieceTransfer {
         let nar = self.info.nar_hash;
         let mut members = self.members.iter();
         let is_suspect = members.any(|member| member.suspected_nar() == Some(nar));
-        // Only the first run may skip the members' hashing or use deltas, since a wrong NAR then proves nobody's fault.
+        // Later runs must find the culprit. They allow no unhashed copies or deltas, which can be wrong by accident.
         let is_first = self.fetcher.is_none();
         let check = if is_first && !is_suspect {
             self.first_check
@@ -154,7 +155,7 @@ impl NarTransfer for PieceTransfer {
             return false;
         };
         if fetcher.unhashed.suspect_all() || fetcher.decoder().is_some() {
-            // Nobody is blamed, because a sender's unhashed copy or the local base may be damaged.
+            // An unhashed copy or the local base may be damaged, so nobody is banned, and the count of runs restarts.
             self.runs = 0;
             return true;
         }
@@ -190,17 +191,17 @@ type FetchedPiece = Result<(Arc<MemberStore>, Block), DownloadError>;
 
 impl PieceFetcher {
     async fn fetch(self: Arc<Self>, number: u64) -> FetchedPiece {
-        let started = Instant::now();
+        let needed_since = Instant::now();
         let may_wait = |waited| waited < STALL_MAX || self.is_delivering();
         tokio::select! {
-            piece = retry::repeat_while_postponed(may_wait, || self.request_with_hedging(number, started)) => {
+            piece = retry::repeat_while_postponed(may_wait, || self.request_with_hedging(number, needed_since)) => {
                 piece.map_err(|RequestPostponed| DownloadError::unavailable("the members stay busy"))?
             }
             () = self.until_all_asleep() => Err(DownloadError::unavailable("the members do not answer")),
         }
     }
 
-    /// Looks for a base, once, as soon as a link is slow. A link may show that only in use, so each piece calls this.
+    /// Looks for a base, once, as soon as a link is slow. Every piece calls this, since a link may prove slow later.
     async fn seek_base(&self) {
         if self.decoder.initialized() {
             return;
@@ -241,7 +242,7 @@ impl PieceFetcher {
     async fn request_with_hedging(
         &self,
         number: u64,
-        started: Instant,
+        needed_since: Instant,
     ) -> Result<FetchedPiece, RequestPostponed> {
         let range = piece_range(number, self.info.nar_size);
         let len = range.end - range.start;
@@ -255,7 +256,7 @@ impl PieceFetcher {
         let mut replies = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some((peer, permit)) = self.next_permit(requested_from.clone(), &piece, started) => {
+                Some((peer, permit)) = self.next_permit(requested_from.clone(), &piece, needed_since) => {
                     requested_from.push(peer.link.node);
                     replies.push(self.request_piece(peer, permit, number));
                 }
@@ -296,7 +297,7 @@ impl PieceFetcher {
         piece: &QueuedPiece,
         needed_since: Instant,
     ) -> Option<(Arc<MemberStore>, PiecePermit)> {
-        let started = Instant::now();
+        let waiting_since = Instant::now();
         let mut sources = self.members.lock().clone();
         sources.retain(|peer| !peer.link.is_banned());
         sources.truncate(self.members_used_max);
@@ -315,7 +316,7 @@ impl PieceFetcher {
                 return false;
             }
             requested_from.iter().all(|peer| peer.link.is_silent())
-                || started.elapsed() >= overdue_after
+                || waiting_since.elapsed() >= overdue_after
         };
         let permits = others.into_iter().map(|peer| async {
             if peer.link.is_silent() {
@@ -347,7 +348,7 @@ impl PieceFetcher {
             .decoder()
             .filter(|decoder| decoder.may_offer_to(&peer.link.node) && peer.link.is_slow());
         let range = piece_range(piece, self.info.nar_size);
-        // This proposes the part of the base at the same relative position. A `RegionDelta` names a better one.
+        // This proposes the base's region at the same relative position. The member may pick another (`RegionDelta`).
         let base = decoder.map(|decoder| {
             let region = scaled_region(range.clone(), self.info.nar_size, decoder.base.size);
             (decoder.base.name, region)
@@ -451,6 +452,7 @@ impl PieceFetcher {
 const PIECES_AHEAD: usize = 16;
 /// A connected member is given up after this many failed requests for one piece.
 const RETRIES_MAX: u32 = 3;
+/// The least time after which a piece is overdue. It is also the interval at which a waiting piece checks a member.
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
 /// Members may postpone all pieces for this long, which is just below the 240 s that a client waits for bytes.
 const STALL_MAX: Duration = Duration::from_secs(230);

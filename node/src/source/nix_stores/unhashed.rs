@@ -2,7 +2,7 @@
 //!
 //! A member may check only the size of its copy (`CheckLevel::Size`), which saves time, but may send a damaged copy.
 //! This node hashes the NAR, and until then withholds all of it or its end from clients. The senders must hash their
-//! copies after all if the NAR is wrong, or is *overdue*: withheld for so long that Nix must get its beginning.
+//! copies after all if the NAR is wrong, or is *overdue*: so slow that Nix might time out unless it gets some bytes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,12 +50,12 @@ impl UnverifiedPieceSenders {
         }
     }
 
-    /// Returns whether the NAR can be withheld no longer.
     pub(super) fn is_overdue(&self) -> bool {
         self.withheld == WithheldBytes::Everything && self.started_at.elapsed() >= WITHHOLD_MAX
     }
 
-    /// Returns the check to request. A suspected member must hash every path, so that its next wrong NAR proves a lie.
+    /// Returns the check to request. A member that may have sent a wrong NAR before must hash every path, so that it
+    /// can be banned for the next one, which accidental damage then cannot explain.
     pub(super) fn check_for(&self, member: &MemberStore) -> CheckLevel {
         if self.is_overdue() || member.suspected_nar().is_some() {
             CheckLevel::Hash
@@ -64,7 +64,7 @@ impl UnverifiedPieceSenders {
         }
     }
 
-    /// Returns whether an unhashed piece may be used. Its sender is recorded, or must hash now if that has become due.
+    /// Returns whether an unhashed piece may be used. If a size check is no longer enough, its sender must hash first.
     pub(super) async fn admit(&self, member: &Arc<MemberStore>) -> bool {
         {
             let mut senders = self.senders.lock();
@@ -73,13 +73,13 @@ impl UnverifiedPieceSenders {
                 return true;
             }
         }
-        self.has_intact_copy(member).await
+        self.confirm_intact(member).await
     }
 
     /// Makes the senders of an overdue NAR hash their copies. Returns whether all copies are intact.
     pub(super) async fn confirm(&self) -> bool {
         let senders = self.senders.lock().clone();
-        let replies = join_all(senders.values().map(|member| self.has_intact_copy(member))).await;
+        let replies = join_all(senders.values().map(|member| self.confirm_intact(member))).await;
         if replies.contains(&false) {
             return false;
         }
@@ -92,12 +92,13 @@ impl UnverifiedPieceSenders {
         let senders = std::mem::take(&mut *self.senders.lock());
         for member in senders.values() {
             member.mark_suspect(self.nar);
-            spawn(self.has_intact_copy(member));
+            spawn(self.confirm_intact(member));
         }
         !senders.is_empty()
     }
 
-    fn has_intact_copy(&self, member: &MemberStore) -> impl Future<Output = bool> + use<> {
+    /// Requests that the member hashes its copy. The future yields whether it reports the copy as intact.
+    fn confirm_intact(&self, member: &MemberStore) -> impl Future<Output = bool> + use<> {
         let link = Arc::clone(&member.link);
         let query = self.query.clone();
         async move {

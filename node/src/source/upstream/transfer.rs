@@ -1,7 +1,7 @@
 //! Downloads a NAR from the upstreams, or through a *delegate*: a member that fetches it once for the local network.
 //!
-//! An *upstream* is an external binary cache that is configured for the node. A *public cache* comes from nix.conf
-//! instead, and is read only in competition with members that have the NAR. Clients get bytes before the NAR's hash is
+//! An *upstream* is an external binary cache that is configured for the node. A *public cache* is a substituter from
+//! nix.conf, and is read only in case it is faster than the members. Clients get bytes before the NAR's hash is
 //! verified, except for the *withheld* ones: all of a small NAR, and the end of a large one or of the requested range.
 
 use std::collections::VecDeque;
@@ -40,8 +40,8 @@ pub(super) struct UpstreamContext {
     pub(super) delegates: ClusterSlot<Arc<DelegateFinder>>,
     /// Limits the NARs that are read from an upstream.
     pub(super) direct_permits: DownloadPermits,
-    /// Limits the NARs that are requested from peers first. A transfer with such a permit may wait for an upstream, or
-    /// for peers that wait for one. Those never wait for one of these permits, so there is no deadlock.
+    /// Limits the NARs that are requested from delegates first. Such a transfer may wait for a direct permit, here or
+    /// on its delegate. A transfer with a direct permit never waits for one of these, so there is no deadlock.
     pub(super) delegated_permits: DownloadPermits,
     /// Whether the NARs are stored. This is false for a public cache.
     pub(super) keeps_nars: bool,
@@ -96,8 +96,8 @@ impl UpstreamNar {
         Ok(nar.map(|nar| nar.manifest().chunks().iter().map(Block::stored).collect()))
     }
 
-    /// Returns the peers to try first, and blocks. A peer's bytes are withheld until the end, so a download that only
-    /// passes through memory uses no peers.
+    /// Returns the delegates to try before the upstream, if the cache is shared with a cluster. This blocks. A peer's
+    /// bytes are withheld until the end, so a download that only passes through memory uses no peers.
     fn delegates(&self, download: &Download) -> VecDeque<DownloadDelegate> {
         let Some(id) = self.cache.settings.shared_as else {
             return VecDeque::new();
@@ -112,13 +112,14 @@ impl UpstreamNar {
         let info = &self.narinfo.info;
         let running = context.direct_permits.taken() + context.delegated_permits.taken() + 1;
         let upstream = &context.lookups.upstreams[self.narinfo.upstream];
-        let direct = upstream.health().download_time(info.nar_size, running);
-        delegates.delegates_for(id, info, direct, running)
+        let direct_time = upstream.health().download_time(info.nar_size, running);
+        delegates.delegates_for(id, info, direct_time, running)
     }
 }
 
 impl RemoteNar for UpstreamNar {
-    /// Downloads with equal keys are shared, so a private cache adds its local id (`serial`) to get its own.
+    /// Requests with equal keys share a download. To keep them apart, the key gets the local id (`serial`) of a private
+    /// cache, and the cache's cluster-wide id (`shared_as`) if the NAR comes from a substituter in nix.conf.
     fn spec(&self) -> DownloadSpec {
         let info = &self.narinfo.info;
         let mut spec = DownloadSpec {
