@@ -100,6 +100,7 @@ pub struct Replica<L> {
     scan_after: usize,
     /// The length of this node's log after the last scan or checkpoint; 0 before the first.
     scanned_len: u64,
+    /// The time for which a `Tick` was last requested.
     wake: Option<UnixMillis>,
     /// The output of the event being handled.
     actions: Vec<ReplicaAction>,
@@ -157,7 +158,7 @@ pub enum ReplicaEvent {
         /// The message; `None` if the request failed.
         bytes: Option<Bytes>,
     },
-    /// Segments read from the cluster's bucket. Segments that do not fit are not blamed on any peer.
+    /// Segments read from the cluster's bucket. Invalid ones are not blamed on any peer.
     FromBucket(Vec<Bytes>),
     /// A member is connected.
     PeerUp(NodeId),
@@ -519,7 +520,8 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Queues records, and returns whether all were accepted. A record may name only records that are folded here.
+    /// Queues records, and returns whether all were accepted. A record that refers to records of another log, as a
+    /// removal does, is refused unless those are already folded here.
     fn publish(&mut self, now: UnixMillis, records: Vec<Record>) -> bool {
         let mut rejected = Vec::new();
         for record in records {
@@ -550,7 +552,7 @@ impl<L: LogStore> Replica<L> {
     /// might be accepted.
     fn has_capacity_for(&self, record: &Record) -> bool {
         match record {
-            // The encrypted records of private caches may be removals too.
+            // A private cache's encrypted record may be a removal too: of paths, or of a promise to keep them.
             Record::Sealed(sealed) if self.is_nearly_full() => {
                 let inside = self.directory.unseal_record(self.me, sealed);
                 matches!(inside, Some(Record::Tombstones(_) | Record::Withdraw(_)))
@@ -578,7 +580,8 @@ impl<L: LogStore> Replica<L> {
         !self.queue.has_capacity() || len + queued_bytes >= self.log_len_max / 8 * 7
     }
 
-    /// Writes the fork proofs and revocations that this node knows but no log has, so that other members learn them.
+    /// Queues the *uncarried* records, so that other members learn them: the fork proofs, revocations and lists of
+    /// ended CI jobs that this node knows, but that no valid log contains.
     fn publish_uncarried(&mut self, now: UnixMillis) {
         if self.queue.bytes == 0 {
             for record in self.directory.uncarried_records() {
@@ -622,7 +625,7 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Folds a segment and any segments that were waiting for it.
+    /// Folds a peer's segment and any segments that were waiting for it. Reports the peer if it has misbehaved.
     fn receive(
         &mut self,
         now: UnixMillis,

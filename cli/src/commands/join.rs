@@ -75,7 +75,7 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
         && node.is_first_start()
         && !args.json.json
     {
-        // The replaced cache was created a moment ago, so the user need not be told about it.
+        // `dropped` lists the empty local caches that the cluster's have replaced. This start has only just made them.
         reply.dropped.clear();
     }
     let shown = match joined {
@@ -193,7 +193,6 @@ fn caches_of(client: &Client, cluster: &ClusterView) -> Vec<JoinedCache> {
     caches.collect()
 }
 
-/// A cache's substituter with all its valid keys.
 fn to_substituter(cache: JoinedCache) -> (CacheName, Substituter) {
     let mut public_keys = vec![cache.public_key];
     public_keys.extend(cache.old_public_keys);

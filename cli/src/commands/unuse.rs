@@ -1,5 +1,6 @@
 //! `unuse`: undoes `use`, so that Nix no longer substitutes from a cache. It locks the user's or the system's nix.conf,
-//! edits a copy of the setup (`desired`), and applies the difference.
+//! edits a copy (`desired`) of the *setup*, and applies the difference. The setup is what attic-node has configured for
+//! Nix: the caches' lines in nix.conf, and the *tokens* in netrc files with which Nix reads private caches.
 
 use std::path::Path;
 
@@ -17,14 +18,14 @@ use crate::nix::settings::{NixSettings, locations_of};
 use crate::nix_conf::is_same_cache;
 use crate::ui::Ui;
 
-/// Removes the lines and the token that `use` added. Needs no running node. If the cache is used
-/// from several nodes, the endpoint or else the data directory selects one.
+/// Removes the lines and the token that `use` added. Needs no running node. If several nodes serve a cache of this
+/// name, `--endpoint` selects one. Without it, `--system` removes all, and a user removes that of the local node.
 pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
     let ui = &context.ui;
     let cache = &args.cache;
     let url_at = |endpoint: Endpoint| endpoint.cache_url(cache);
     let named = context.named_endpoint()?.and_then(url_at);
-    // Find the node as other commands do. An unreadable configuration matches no node.
+    // `named` is the cache's URL at `--endpoint`, and `own` that at the local node, if its configuration can be read.
     let own = context.own_endpoint().ok().and_then(url_at);
     let (scope, changes) = if args.system {
         (ConfScope::of_system(), ChangeReporter::as_root(ui, false)?)
@@ -46,7 +47,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
         urls.extend(named.or(own));
     }
     let mut desired = current.clone();
-    // If something else has removed the lines, `install` must not restore them.
+    // The setup remembers lines that another program has removed, and `attic-node install` would restore them.
     desired.forget_lost(cache);
     if was_in_use {
         for url in &urls {
@@ -58,7 +59,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
     machine
         .apply_with_tokens(&desired, DaemonRestart::AfterBuilds, client.as_ref())
         .await?;
-    // With a generated nix.conf, only the token could be removed.
+    // If NixOS or nix-darwin generates nix.conf, there is no file to edit, and only the token was removed.
     let Some(path) = scope.conf_file() else {
         return Err(CliError::Incomplete(format!(
             "this system's nix.conf is built from a configuration: {}",
@@ -133,12 +134,12 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
     ui.warn(format_args!(
         "Nix still substitutes from \"{cache}\", which is named in {files}"
     ));
-    let has_block = |file: &DaemonConfFile| {
+    let lists_cache = |file: &DaemonConfFile| {
         let listed = file.read().urls(cache);
         listed.iter().any(|listed| is_same_cache(listed, url))
     };
     ui.hint(match SystemConfKind::find() {
-        SystemConfKind::File(file) if has_block(&file) => {
+        SystemConfKind::File(file) if lists_cache(&file) => {
             ui.command(format_args!("unuse {cache} --system"))
         }
         SystemConfKind::Managed => generated_advice(cache),

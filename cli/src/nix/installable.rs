@@ -151,7 +151,7 @@ impl LocalStore {
             })
     }
 
-    /// The `nixConfig` of a flake; `None` if it has none.
+    /// The `nixConfig` of a flake; `None` if it has none or cannot be read.
     pub(crate) fn flake_settings(&self, output: FlakeOutput<'_>) -> Option<Value> {
         let mut command = self.flake_command(&["flake", "metadata", "--json"], output.flake);
         let metadata = run_json("nix flake metadata", &mut command).ok()?;

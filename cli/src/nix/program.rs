@@ -42,7 +42,6 @@ pub(crate) fn nix_command(program: &str) -> Command {
     command
 }
 
-/// `nix` with these experimental features.
 pub(crate) fn nix(features: &str) -> Command {
     let mut command = nix_command("nix");
     command.args(["--extra-experimental-features", features]);

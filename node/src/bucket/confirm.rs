@@ -30,7 +30,7 @@ impl SharedBucket {
     ) -> Result<BTreeSet<ManifestId>, ReadError> {
         let count = nars.len();
         let manifests = Arc::new(self.load_manifests(nars).await?);
-        // The first call of a series fetches the list of packs that other members have marked as damaged.
+        // The first call with this `seen` fetches the list of packs that other members have marked as damaged.
         if seen.is_empty() {
             self.read_damage_marks().await?;
         }

@@ -25,7 +25,7 @@ use crate::bucket::{ReadError, SharedBucket, fan_out, read_journal_entry, warn_u
 use crate::sys::file::{FileMode, read_list, replace_file};
 use crate::sys::log::chain;
 
-/// The log segments in consecutive entries of a journal.
+/// The log segments in a *span* of consecutive entries of a journal, which ends with the entry at the key `last`.
 pub(crate) struct JournaledSegments {
     pub(crate) keeper: NodeId,
     /// The key of the entry before this span; `None` at the start of the journal.
@@ -45,7 +45,6 @@ impl SharedBucket {
             .send_modify(|last| *last = (*last).max(Some(started_at)));
     }
 
-    /// Lists all packs and records their lengths.
     pub(crate) async fn list_packs(&self) -> Result<Vec<ListedPack>, BucketError> {
         let mut listed = Vec::new();
         let on_object = |object: ListedObject| {
@@ -62,7 +61,7 @@ impl SharedBucket {
         Ok(listed)
     }
 
-    /// Refreshes the index from a full listing.
+    /// Refreshes the index from a full listing. That accounts only for the signs of a loss from before it began.
     pub(crate) async fn index_all_packs(self: &Arc<Self>) -> Result<(), ReadError> {
         let started_at = Instant::now();
         let sign_count = self.losses.sign_count();
@@ -90,7 +89,7 @@ impl SharedBucket {
     /// Refreshes the index from a full listing, and marks the entries that `keepers` have journaled so far as read.
     ///
     /// The journals' ends are found first. A pack is written before the entry that names it, so the listing then has
-    /// the packs of all skipped entries. If an end that was saved last time is gone, the bucket has lost data.
+    /// the packs of all skipped entries. Each search starts at the saved end (`hint`). If that is gone, data was lost.
     pub(crate) async fn reindex_skipping_journals(
         self: &Arc<Self>,
         keepers: &[NodeId],
@@ -98,13 +97,13 @@ impl SharedBucket {
         let saved = self
             .blocking(|shared| read_list(&shared.dir.join(JOURNAL_ENDS_FILE)).unwrap_or_default())
             .await;
-        let mut hints = Vec::new();
+        let mut saved_ends = Vec::new();
         for keeper in keepers {
             let prefix = journal_prefix(keeper);
             let hint = saved.lines().find(|key| key.starts_with(&prefix));
-            hints.push((*keeper, hint.map(str::to_owned)));
+            saved_ends.push((*keeper, hint.map(str::to_owned)));
         }
-        let mut searches = fan_out(self, hints, |shared, (keeper, hint)| async move {
+        let mut searches = fan_out(self, saved_ends, |shared, (keeper, hint)| async move {
             find_journal_end(&*shared.remote, &keeper, hint.as_deref()).await
         });
         let mut ends = BTreeMap::new();
@@ -152,7 +151,8 @@ impl SharedBucket {
         mut on_read: impl FnMut(JournaledSegments),
     ) -> Result<(), ReadError> {
         if self.read.lock().is_empty() && (keepers.is_empty() || self.own_entry.lock().is_some()) {
-            // With no other journal to read, only this probe can detect an outage or a loss.
+            // No known entry will be checked below, so only this HEAD request is sure to detect an outage or a loss.
+            // It asks for `own_entry`, if there is one: an entry that this node has written to its own journal.
             self.probe().await?;
         }
         // Only a full listing covers the unread entries of a former keeper, or shows what is left after a data loss.
@@ -289,7 +289,7 @@ impl SharedBucket {
         let Some(first) = unreadable.first() else {
             return Ok(());
         };
-        // If this request fails too, the bucket is down, and the packs must not be suspected of damage.
+        // If this request fails too, the bucket is down. Otherwise the packs become *suspects*, for a keeper to verify.
         self.remote.list(&first.pack.object_key(), None).await?;
         let new_suspects = unreadable
             .iter()

@@ -42,6 +42,7 @@ impl ConfigLayers {
         Ok(layers)
     }
 
+    /// Stores a setting in the `[[table]]` being read if the key belongs to it, or else among the *single* keys.
     fn set(&mut self, key: &KeyDefinition, setting: RawSetting, origin: SettingOrigin) {
         let table = match self.tables.last_mut() {
             Some((list, table)) if *list == key.section => table,
@@ -121,8 +122,7 @@ impl ConfigLayers {
         }
     }
 
-    /// An unknown variable is refused if it resembles a key or the end of one, as
-    /// `ATTIC_NODE_SIZE_CAP` does. Others are ignored.
+    /// An unknown variable is refused only if it resembles a key or the end of one, as `ATTIC_NODE_SIZE_CAP` does.
     fn read_variable(&mut self, name: &str, value: &str) {
         let end = match name.strip_prefix(ENV_PREFIX) {
             // `ATTIC_NODE_ENDPOINT` is the CLI's variable, although `ENDPOINT` is also the end of a key.

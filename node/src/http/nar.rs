@@ -79,19 +79,19 @@ impl NarRequest<'_> {
     async fn respond(&self) -> Option<Response<Body>> {
         let server = self.server;
         let needs_body = self.head.method != Method::HEAD;
-        let mut started = self.notify_fetch_ahead();
+        let mut prefetch = self.notify_fetch_ahead();
         let downloads = &server.services.resolver.downloads;
-        let mark = downloads.generation();
+        let before = downloads.generation();
         let served = match self.find_stored().await.ok()? {
             Some(served) => served,
             None => {
-                if let Some(response) = self.serve_from_source(started.take()).await {
+                if let Some(response) = self.serve_from_source(prefetch.take()).await {
                     return Some(response);
                 }
-                // A finished download may reach the store after `mark`, and so have escaped both lookups.
+                // Look again if a download has ended since `before`, as it may have stored this NAR meanwhile.
                 let nar = NarHash::from_bytes(self.file.hash);
                 let is_this_nar = |spec: &DownloadSpec| spec.key.nar == nar;
-                if !downloads.may_be_stored_since(mark, is_this_nar).await {
+                if !downloads.may_be_stored_since(before, is_this_nar).await {
                     return None;
                 }
                 self.find_stored().await.ok()??
@@ -99,13 +99,13 @@ impl NarRequest<'_> {
         };
         let nar = served.nar_hash;
         // A NAR that was prefetched for this client counts under its source in the statistics.
-        let prefetched = started.as_ref().map(|started| &started.download);
+        let prefetched = prefetch.as_ref().map(|prefetch| &prefetch.download);
         let origin = prefetched.and_then(|download| download.origin());
         let origin = origin.unwrap_or(Origin::Local);
         match served.content {
             FileEncoding::Stored(encoding) => {
                 match self.serve_stored(&served, encoding, origin).await {
-                    None => self.serve_from_source(started).await,
+                    None => self.serve_from_source(prefetch).await,
                     response => response,
                 }
             }
@@ -143,7 +143,8 @@ impl NarRequest<'_> {
         session.on_nar_requested(self.cache, NarHash::from_bytes(self.file.hash), self.path)
     }
 
-    /// Returns a record for the statistics of fetches, if the client is Nix and this range completes its fetch.
+    /// Returns a tracker that counts this response in the statistics, if the client is Nix and will then have the whole
+    /// NAR: the range reaches the end, and starts at 0 or resumes a recent request that did (`begin` tests that).
     fn fetch_of(
         &self,
         range: &Range<u64>,
@@ -166,8 +167,7 @@ impl NarRequest<'_> {
         })
     }
 
-    /// Serves a stored NAR; `None` if it turns out to be damaged. `origin` is its source, if it was
-    /// downloaded for this client.
+    /// Serves a stored NAR, or returns `None` if it is damaged. `origin` is the source that the statistics credit.
     async fn serve_stored(
         &self,
         served: &ServedFile,
@@ -199,7 +199,7 @@ impl NarRequest<'_> {
         }
     }
 
-    /// Opens a body and reads its first block. `None` if the store does not have the complete NAR.
+    /// Opens a body and reads its first block (the unit of reading). `None` if the store lacks a part of the NAR.
     async fn open_body(
         &self,
         nar_hash: NarHash,
@@ -236,7 +236,7 @@ impl NarRequest<'_> {
 
     /// Serves a NAR that is missing or damaged locally, if the file name is one that this node's narinfos use.
     /// Dropping the future or the response detaches this client from the download.
-    async fn serve_from_source(&self, started: Option<EarlyDownload>) -> Option<Response<Body>> {
+    async fn serve_from_source(&self, prefetch: Option<EarlyDownload>) -> Option<Response<Body>> {
         let encoding = match self.file.suffix {
             NarSuffix::Zstd => NarEncoding::Frames,
             NarSuffix::Plain => NarEncoding::Plain,
@@ -262,8 +262,9 @@ impl NarRequest<'_> {
             ((response, sent.end - sent.start, fetch), range)
         };
         let resolver = &self.server.services.resolver;
+        // This machine's Nix store may be a source too, but not for the local Nix, which asks only to repair that copy.
         let own = own_path_policy(self.head);
-        match resolver.resolve_nar(&query, own, started, select).await? {
+        match resolver.resolve_nar(&query, own, prefetch, select).await? {
             ResolvedNar::Remote((response, ..), None) => Some(response),
             ResolvedNar::Remote((response, len, fetch), Some(reader)) => Some(
                 response
@@ -353,9 +354,8 @@ enum FileEncoding {
     Recompressed(Compression),
 }
 
-/// Looks up a NAR by its canonical name or the name it was uploaded under.
-///
-/// Until a path in the cache references it, an upload is visible to existence checks but cannot be read.
+/// Looks up a NAR by its hash, or else by the file name under which a client such as `nix copy` has uploaded it. Until
+/// a path in the cache references it, an upload is visible to `HEAD` but cannot be read.
 fn find_served_file(
     store: &Store,
     cache: &Cache,

@@ -1,7 +1,9 @@
 //! Decides which *packs* (objects with chunks of NARs) in the S3 bucket are garbage or worth rewriting, and whether
 //! deleting them looks safe. A *record* announces a path, and a *reference* lists the packs that it needs. *Keepers*
 //! (members that write the bucket) store references in *journals* there, and *condemn* a pack before they delete it.
-//! A record is *durable* once its data was verified in the bucket, and *lingers* for a while after its removal.
+//! A record whose data was written again has several references, of which any one is enough. A record is *durable* once
+//! its data was verified in the bucket. After its removal it *lingers*, since downloads may be running, and then is
+//! *dead*. Its state is *unknown* if this node has not received it yet, or cannot decrypt it.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -42,8 +44,8 @@ pub struct PlanInput<'a> {
     pub damaged: &'a [String],
     /// Packs known to be damaged. Records that need them have lost data.
     pub damaged_packs: &'a [PackId],
-    /// Packs condemned by other keepers. They cannot serve as replacements. They are still eligible for deletion, since
-    /// their keeper may never return.
+    /// Packs that other keepers have marked for deletion. No other pack is deleted in favour of them. They are still
+    /// eligible for deletion here, since their keeper may never return.
     pub condemned: &'a [PackId],
     /// Packs that the operator exempted from [`SafetyLimits::share_max_percent`].
     pub allowed: &'a [PackId],
@@ -201,20 +203,20 @@ impl CollectionPlan {
         let indexes = input.references.packs.values.iter().map(index_of).collect();
         let listing = PackListing { listed, indexes };
 
-        // The first pass counts all references of each record (`dot` is its id), to find the packs worth rewriting.
+        // The first pass adds `all` references of each record to `usage`, which shows the packs worth rewriting.
         let mut unreliable: HashSet<PackId> = input.damaged_packs.iter().copied().collect();
         let mut usage = listing.empty_tallies();
         let mut livenesses = Vec::new();
         let mut broken = Vec::new();
         let mut lost = 0;
-        input.references.for_each_record(|dot, all| {
-            let liveness = liveness(&dot);
+        input.references.for_each_record(|record, all| {
+            let liveness = liveness(&record);
             livenesses.push(liveness);
             let is_intact = |needs: &&[NeededPack]| listing.is_intact(needs, &unreliable);
             if matches!(liveness, RecordLiveness::Live | RecordLiveness::Durable)
                 && !all.iter().any(is_intact)
             {
-                broken.push(dot);
+                broken.push(record);
                 lost += usize::from(liveness == RecordLiveness::Durable);
             }
             if !liveness.is_dead() {
@@ -223,8 +225,8 @@ impl CollectionPlan {
         });
         broken.sort_unstable();
 
-        // The second pass counts only the best intact reference of each record, if there is one. All of its packs are
-        // kept, so two packs never replace each other.
+        // The second pass adds only the best intact reference of each record to `kept`, or all if none is intact. Every
+        // pack of that reference stays, so two packs are never both deleted in favour of each other.
         unreliable.extend(input.condemned);
         let mut kept = listing.empty_tallies();
         let mut livenesses = livenesses.into_iter();
@@ -297,7 +299,7 @@ struct PackReferenceSummary {
     is_live: bool,
     is_lingering: bool,
     is_unknown: bool,
-    /// Whether a record that is not dead references the pack but can do without it.
+    /// Whether a record that is not dead references the pack. It counts only if none of the three flags above is set.
     is_replaced: bool,
 }
 
@@ -393,7 +395,7 @@ fn pack_state(
     }
 }
 
-/// An upper bound on the bytes of a pack that are not chunks, if it has few of them.
+/// A pack's overhead: an upper bound on its bytes that are not chunk data, if it has few chunks.
 const FRAME_LEN: u64 = 4096;
 
 fn totals(packs: &[(ListedPack, PackState)]) -> PlanTotals {

@@ -16,7 +16,6 @@ use crate::locator::run::{FlushNumberRange, SortedRun};
 use crate::locator::run_writer::RunWriter;
 use crate::pack_id::PackId;
 
-/// A run's entry counts, for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RunEntryCounts {
     pub(super) entries: u64,
@@ -150,7 +149,6 @@ impl PackRenumbering {
     }
 }
 
-/// A run being read in order.
 struct RunCursor<'a> {
     run: &'a Arc<SortedRun>,
     numbers: Vec<Option<u32>>,

@@ -200,7 +200,7 @@ impl MembershipState {
         Ok(key)
     }
 
-    /// Saves the cluster key. Blocks on the disk.
+    /// Saves the cluster key, and recomputes whether this node is an administrator. Blocks on the disk.
     pub(crate) fn install_cluster_key(&self, key: ClusterKey) -> Result<(), MemberAdminError> {
         if key.public() != self.view().genesis.cluster_key {
             return Err(MemberAdminError::OtherKey);
@@ -269,7 +269,6 @@ impl MembershipState {
         self.unlogged_added.notify_one();
     }
 
-    /// Returns the refusals of outgoing dials, newest last.
     pub(crate) fn refusals(&self) -> Vec<(NodeId, AdmissionRefusal)> {
         let refusals = self.refusals.lock().clone().into_iter();
         refusals.map(|(node, why, _)| (node, why)).collect()
@@ -400,8 +399,8 @@ impl MembershipState {
         let is_revoked = |node: &NodeId| view.revocations.get(RevokeTarget::Node(*node)).is_some();
         self.change_invites(|invites| {
             let compromised = invites.list().filter(|invite| {
-                let is_open = invite.uses_left() > 0 && now() <= invite.terms().not_after;
-                is_open && invite.redeemed().iter().any(is_revoked)
+                let is_usable = invite.uses_left() > 0 && now() <= invite.terms().not_after;
+                is_usable && invite.redeemed().iter().any(is_revoked)
             });
             let keys: Vec<NodeId> = compromised.map(Invite::key).collect();
             Ok(keys.into_iter().filter(|key| invites.revoke(*key)).count() as u64)
@@ -443,8 +442,7 @@ impl MembershipState {
         Ok(Ticket::new(self.genesis(), addresses, key, kind)?)
     }
 
-    /// Counts the use of a ticket by `node`. Returns its terms, and whether the use is the node's
-    /// first. Blocks on the disk.
+    /// Counts a ticket's use by `node`. Returns its terms, and whether it is the node's first use. Blocks on the disk.
     pub(crate) fn count_ticket_use(
         &self,
         invite: NodeId,

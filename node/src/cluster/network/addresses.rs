@@ -76,7 +76,7 @@ impl AddressBook {
     }
 
     pub(crate) fn retain(&self, keep: impl Fn(&NodeId) -> bool) {
-        // `keep` may wait for the directory, so it runs without the lock.
+        // `keep` may wait for the lock on the cluster's state, so it runs without this one.
         for addresses in [&self.addresses, &self.named] {
             let nodes: Vec<NodeId> = addresses.lock().keys().copied().collect();
             for node in nodes.iter().filter(|node| !keep(node)) {
@@ -276,7 +276,6 @@ pub(crate) fn outside_address(
         .ok()
 }
 
-/// Parses multiaddrs, and skips invalid ones.
 pub(crate) fn parse_all(texts: &[String]) -> Vec<Multiaddr> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
 }

@@ -1,7 +1,8 @@
 //! Gathers a path's state as the input of [`attic_p2p::copies::plan()`], which decides whether to announce, copy or
 //! delete it. The state compares the store with the *directory*, which is what the members' replicated logs say. A
 //! *version* is the path with one particular NAR, and a *promise* is a member's record that it keeps a version.
-//! *Attachments* are build logs and realisations, and a *dot* is the id of a record.
+//! *Attachments* are build logs and realisations, and a *dot* is the id of a record. The logs forget a removal when its
+//! *tombstone* expires, so a node that was away for longer cannot tell a removed path from an unannounced one.
 
 use attic_p2p::copies::{
     PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion, StoredPath,
@@ -76,12 +77,15 @@ impl PathInspector<'_> {
         })
     }
 
+    /// Describes the stored version. It `has_successors` if other members could keep its copies instead of this node.
+    /// It `is_unwanted` if this node keeps only its own pushes, and has merely signed this path for another member.
     fn inspect_stored(&self, row: &PathRow) -> Result<StoredPath, LogChangeError> {
         let ClusterContext { local, view, .. } = self.context();
         let members = &self.counter.members;
         let version = PathVersion::of(&row.info);
         let PathVersion { hash, nar } = version;
         let push = (&row.info, UnixTime(row.pushed_at));
+        // The trigger, which is the reason for this plan, sets the depth: whether signatures are compared too.
         let mismatch = view
             .read(|directory, log| members.compare(directory, log, push, self.trigger.depth()))?
             .map(|status| self.mismatch(row, status))
@@ -97,8 +101,9 @@ impl PathInspector<'_> {
         })
     }
 
-    /// Describes how a stored path disagrees with the directory: `status`, plus the inputs that the plan needs in that
-    /// case. A *rival* is another version that has won over this one.
+    /// Describes how a stored path disagrees with the directory: `status`, plus the inputs that the plan needs then. An
+    /// `Alive` path gets here only if its signatures differ. An `Unrecorded` one is in no log, and `is_doubtful` if it
+    /// may have been removed while this node was away. A *rival* is another version that has won over this one.
     fn mismatch(&self, row: &PathRow, status: PathStatus) -> Result<PathMismatch, StoreError> {
         let cache = self.cache;
         let PathVersion { hash, nar } = PathVersion::of(&row.info);
@@ -134,8 +139,8 @@ impl PathInspector<'_> {
         })
     }
 
-    /// Tells whether a path is from before or after this node left the cluster. Returns `None` unless the node is just
-    /// rejoining, and for an old path whose removal the cluster may have forgotten.
+    /// For a node that has left its cluster and just joined again, tells whether a path was pushed before or after it
+    /// left (after, if that time is unknown). Returns `None` otherwise, or if the path's removal may be forgotten.
     fn rejoin_origin(&self, row: &PathRow) -> Option<RejoinedPathOrigin> {
         if self.trigger != PlanTrigger::Rejoin || left_long_ago(self.cache) >= Some(row.pushed_at) {
             None

@@ -2,7 +2,8 @@
 //! was made with a private or *quarantined* (removed as bad) path, so inputs are gathered too. Blocks on the Nix store.
 //!
 //! It works in rounds. The caller looks up the paths of a round at the node, by a request or directly, and passes a
-//! [`PathCacheStatus`] for each. The next round is the inputs of the paths that are not *published* (in the cache yet).
+//! [`PathCacheStatus`] for each. The next round is the inputs of the paths that are not yet *published* (in the cache
+//! or an upstream). A path's `valid` is Nix's metadata for it, or `None` if Nix has deleted or replaced its contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -61,7 +62,8 @@ impl AttributeGatherer {
         }
     }
 
-    /// Adds a path's queue entry. Its `held_for` lists the bad inputs for which an earlier attempt did not send it.
+    /// Adds a path's entry from the queue of builds to push. Its `held_for` lists the private or quarantined inputs
+    /// that blocked an earlier attempt. They are saved here in case Nix has deleted the derivation that names them.
     pub fn add_queue_entry(&mut self, path: &StorePath, entry: &QueueEntry) {
         let saved_inputs = &mut self.inputs.saved_inputs;
         saved_inputs.insert(path.clone(), entry.held_for.clone());
@@ -111,7 +113,7 @@ impl AttributeGatherer {
             input.attributes.is_signed =
                 valid.is_some_and(|valid| !valid.info.signatures.is_empty());
             input.attributes.has_blocked_build = blockers.contains(&input.path);
-            // Classifying reads files. Most paths are published packages, so those keep that default kind.
+            // Finding a path's `PathKind` reads files, so upstream paths and published inputs just count as packages.
             let is_only_input = index >= self.closure_len && input.derivations().next().is_some();
             let may_skip =
                 input.is_from(&self.upstream) || (is_only_input && input.attributes.is_published);
@@ -119,7 +121,7 @@ impl AttributeGatherer {
                 classifier.classify(input);
             }
         }
-        // The search is needless for a job, which sends a shell's files, and for `--packages-only`, which drops them.
+        // A job sends the files of a development shell anyway, and `--packages-only` drops them anyway.
         if self.push.command != PushTrigger::Job && !self.push.packages_only {
             self.find_files_of_shells(store, classifier)?;
         }
@@ -127,7 +129,7 @@ impl AttributeGatherer {
         Ok(())
     }
 
-    /// Records that a public upstream has signed the path at `index`, with these contents if they are known.
+    /// Records that a public upstream has signed this path. If its contents are known, its inputs no longer matter.
     pub fn record_found_upstream(&mut self, index: usize) {
         let input = &mut self.inputs.paths[index];
         input.attributes.privacy = PathPrivacy::Public;
@@ -145,7 +147,7 @@ impl AttributeGatherer {
     }
 
     /// Development shells may contain secrets, and are not pushed. This marks the queued builds that one uses and that
-    /// are not *packages* (built from source code), so that they are left out too.
+    /// are not *packages* built from source code (`stays_with_shell` tests that), so that they are left out too.
     fn find_files_of_shells<S: NixStoreReader>(
         &mut self,
         store: &S,
@@ -166,8 +168,8 @@ impl AttributeGatherer {
     }
 
     /// Marks the paths that an upstream has signed, and the content-addressed paths that those refer to, as public.
-    /// Verifying all would slow each push, so it is done only if the path or a reference is *suspect*: private,
-    /// quarantined, reserved, unpublished or a source tree.
+    /// Verifying all would slow each push, so it is done only if the path or a reference is *suspect*, which means that
+    /// it could keep a build from being sent. A path that is known to be private stays so despite such a signature.
     fn verify_upstream_signatures(&mut self, store: &impl NixStoreReader) {
         let store_dir = store.store_dir();
         let all = &mut self.inputs.paths;

@@ -3,7 +3,8 @@
 //! An *upstream* is an external binary cache. Nodes that want the same NAR all compute the same ranking from its hash.
 //! Each reads it from the highest-ranked node, its *delegate*, and the top node reads from the upstream. Requests only
 //! go up in rank, so there are no cycles even if nodes see different peers. A node reads from the upstream itself if
-//! its delegates fail, or take twice as long as the upstream would. Far and paused members are never delegates.
+//! its delegates fail, or take twice as long as the upstream would. A delegate is on the local network, and has not
+//! paused its work for others.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -77,7 +78,7 @@ impl DelegateFinder {
     ) -> VecDeque<DownloadDelegate> {
         let context = &self.context;
         let key = (cache, *info.path.hash());
-        // The candidates are the members on the local network, by cable or Wi-Fi, that may learn of this path.
+        // The candidates are on the local network, by cable or Wi-Fi, and may read this path, which could be private.
         let mut nodes = context.audience(key, context.sources_within(SourceTier::Wireless));
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
@@ -104,8 +105,8 @@ impl DelegateFinder {
             .collect()
     }
 
-    /// Makes this node one more holder under the delegate's record of the path, so that not every node publishes its
-    /// own. The delegate stores the NAR at the same time, so this waits a moment for that record to arrive.
+    /// Prepares to add a downloaded path as one more copy, so that not every node announces it to the cluster as new.
+    /// It waits briefly for the delegate's *record* (announcement), and returns `None` if none comes for this NAR.
     pub(super) async fn as_replica(
         &self,
         cache: &Arc<Cache>,
@@ -138,7 +139,6 @@ impl DelegateFinder {
 }
 
 impl DownloadDelegate {
-    /// Skips this peer for a while.
     pub(super) fn skip(&self) {
         let mut skipped = self.finder.skipped.lock();
         skipped.insert((self.node, self.cache), (), 1, Instant::now());
@@ -169,8 +169,8 @@ impl DownloadDelegate {
     }
 }
 
-/// Gives a delegate twice the `direct` time for the `transfer`. The time that it waits for its own download from the
-/// upstream does not count, up to `peer_download`.
+/// Computes a delegate's time limits. It gets twice as long for the `transfer` as a `direct` download from the upstream
+/// would take. The time that it spends waiting for the upstream does not count, until `peer_download` has passed.
 fn time_limit(
     nar_size: u64,
     direct: Option<Duration>,
@@ -183,7 +183,7 @@ fn time_limit(
         .max(DIRECT_MIN + QUEUED_TIME * running);
     let transfer = expected.saturating_mul(2).min(TRANSFER_TIME_MAX);
     let peer_download = match direct {
-        // The members may share one line, and then each gets only a part of it.
+        // The members may share one internet connection, and then each gets only a part of its bandwidth.
         Some(_) => transfer * members,
         // A slow upstream would be as slow for this node. Only for a small NAR is it cheap to try that directly.
         None if nar_size <= 2 * RATE_UNKNOWN => Duration::ZERO,
