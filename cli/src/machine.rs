@@ -117,7 +117,7 @@ impl<'a> LockedMachine<'a> {
     }
 }
 
-/// Plans the steps that would give Nix the node's current keys and address, without taking them.
+/// Plans, but does not take, the steps that give Nix the node's current keys, and its address if the old one is dead.
 pub(crate) fn pending_key_updates(scope: ConfScope, node: &NodeCaches) -> Result<Vec<SetupStep>> {
     let observed = MachineSnapshot::take(scope)?;
     let mut desired = observed.setup();

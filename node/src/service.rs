@@ -87,9 +87,9 @@ pub(crate) struct Services {
     pub(crate) authenticator: Authenticator,
     pub(crate) tokens: TokenStore,
     pub(crate) oidc_providers: OidcProviders,
-    /// Records the paths pushed by each token subject.
+    /// Records the paths pushed by each *subject*, the user whom a token names.
     pub(crate) push_log: SubjectPushLog,
-    /// The paths of `nix copy` uploads and their references that were announced lately, by `Cache::serial` and hash.
+    /// An upload announces its closure to the cluster again, except for these recent paths, by local cache id and hash.
     pub(crate) recently_announced: Mutex<ExpiringMap<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: Arc<tokio::sync::Mutex<()>>,

@@ -6,15 +6,15 @@
 //!
 //! - A record is permanently identified by its [`RecordId`], or *dot*. A removal names the dots of a path's records, so
 //!   a concurrent push survives and a replay cannot restore a removed path.
-//! - A removal on request also leaves a tombstone, which ends every record that only repeats an earlier push
-//!   ([`Directory::removed_since`]).
+//! - A removal on request also leaves a *tombstone* with its time. A record that republishes a push from before that
+//!   time has no effect, even though the removal could not name its dot ([`Directory::removed_since`]).
 //! - Each log is folded in order, without gaps. A segment that names records of another log waits for them
 //!   ([`SegmentRejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
 //! - Trust is checked at query time, against the certificates and keys valid then. A certificate counts only in its own
 //!   node's log.
 //! - All records of a node that *forks* its log (signs two different segments with one number) are ignored. A
 //!   revocation states how much of the node's log counts.
-//! - The log of a CI job is dropped once an administrator has repeated its live records.
+//! - A CI job's log is dropped (*forgotten*) once an administrator has copied the records that still count to its own.
 //! - Records of private caches are encrypted (*sealed*), and folded by nodes with the keys ([`crate::private`]). Their
 //!   state is kept separate, so digests and public holders are the same with and without keys.
 //!
@@ -256,9 +256,9 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Rebuilds the directory from the stored logs with the current keys. Keeps the fork proofs, revocations and lists
-    /// of ended jobs that no log has. Returns false and changes nothing if the rebuild does not reach the current tips,
-    /// which must never move back.
+    /// Rebuilds the directory from the stored logs with the current keys. `inherit` keeps the fork proofs, revocations
+    /// and lists of ended jobs that no log has. Returns false and changes nothing if the rebuild gets less far in some
+    /// log, because the folded position of a log must never move back.
     ///
     /// **Errors**: the log cannot be read. The directory is unchanged.
     pub(crate) fn refold<L: LogStore>(&mut self, log: &mut L) -> Result<bool, LogError> {
@@ -288,9 +288,8 @@ impl Directory {
         head.unwrap_or_else(|| LogTip::before_first(node, &self.cluster))
     }
 
-    /// The number of the next segment of `node` to fetch.
-    ///
-    /// This is ahead of the folded log while a checkpoint arrives without its predecessors or waits for other logs.
+    /// The number of the next segment of `node` to fetch. It is ahead of the folded log while a checkpoint is received
+    /// but not yet in force, because it arrives without the earlier segments or waits for other logs.
     pub fn next_missing_seq(&self, node: NodeId) -> u64 {
         self.author(node)
             .map_or(1, |author| author.received().seq + 1)
@@ -298,8 +297,8 @@ impl Directory {
 
     /// The first segment that a peer needs to fold the log of `node`: the start of its checkpoint, if it has one.
     pub fn first_needed_seq(&self, node: NodeId) -> u64 {
-        let base = self.author(node).and_then(|author| author.base.as_ref());
-        base.map_or(1, |run| run.start)
+        let checkpoint = self.author(node).and_then(|author| author.base.as_ref());
+        checkpoint.map_or(1, |checkpoint| checkpoint.start)
     }
 
     /// The tips of all logs, sorted by node. Omits empty and forked logs.

@@ -109,9 +109,7 @@ pub enum Record {
     },
 }
 
-/// A short NAR id: the first 8 bytes of its hash.
-///
-/// Collisions can be crafted, so a tag is only a hint for finding holders.
+/// The first 8 bytes of a NAR's hash. Collisions can be crafted, so it is only a hint for finding who stores the NAR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NarTag([u8; 8]);
 
@@ -133,9 +131,7 @@ impl NarTag {
     }
 }
 
-/// Identifies one version of a path (the path with one particular NAR) within its cache.
-///
-/// Only a writer of the cache can craft a collision, and it may remove the path anyway.
+/// Identifies a path's version in its cache. Only a writer can craft a collision, and it may remove the path anyway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct VersionTag(pub(crate) NarTag);
 

@@ -25,9 +25,8 @@ pub struct PathPushRecord {
     pub witnesses: Vec<[u8; 32]>,
 }
 
-/// The first two members that pushed a path version, earliest first.
-///
-/// The first is the one to display. The second shows that the path does not depend on trust in the first alone.
+/// The first two members that pushed a path version, earliest first. The first is the one to display. The second shows
+/// that the path does not depend on trust in the first alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<PathPushRecord>")]
 pub struct FirstPushers(Vec<PathPushRecord>);

@@ -3,7 +3,8 @@
 //! The NAR arrives in *blocks*, either in order, or as *chunks* in any order if its list of chunks (the [`ChunkMap`])
 //! is known. The *spool* buffers them on disk. A *pass-through* is a download that stays in a memory *window* and is
 //! not stored. Each user has a *handle* that keeps the download running. Readers may begin before the NAR's hash is
-//! verified, but its end is *withheld* until then, so that nobody receives a complete wrong NAR.
+//! verified. So that nobody receives a complete wrong NAR, some bytes are *withheld* until then: the NAR's last block
+//! (`NarEnd`), also the last block of each requested byte range (`RangeEnd`), or `Everything`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -130,7 +131,7 @@ impl Download {
             .send_if_modified(|state| !std::mem::replace(&mut state.is_available, true));
     }
 
-    /// Records whether a source is sending chunks, even if for another download. This one then only waits for its turn.
+    /// Records whether a source is busy sending chunks, if only for another download, so a delay is no sign of failure.
     pub(crate) fn set_queued(&self, is_queued: bool) {
         self.state.send_if_modified(|state| {
             std::mem::replace(&mut state.is_queued, is_queued) != is_queued
@@ -316,7 +317,7 @@ impl Download {
             .await
     }
 
-    /// Returns whether a client that has disconnected may reconnect for the rest of the NAR.
+    /// Returns whether a disconnected client may come back for the rest. `readers_given_up` counts those that will not.
     pub(super) fn may_reader_return(&self) -> bool {
         let state = self.state.borrow();
         !self.is_pass_through()

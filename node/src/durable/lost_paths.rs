@@ -3,7 +3,7 @@
 //! The local *index* of the bucket must then have the NAR, in *packs* (bundles of chunks).
 //!
 //! Comparing all paths with the index takes long. So each refresh of the index checks a sample, and all paths are
-//! counted only after a *sign* of a [loss](crate::bucket::losses), such as a sampled record that is missing.
+//! counted only if the bucket is empty or has shown a *sign* of a loss, such as a sampled record that is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ pub(super) struct LostPathDetector {
     writer: Arc<BucketUploader>,
     /// The number of the last segment (batch of records) of each keeper's log that was sampled.
     sampled: BTreeMap<NodeId, u64>,
-    /// How many packs had vanished (gone, and not deleted by this node) when all records were last searched.
-    vanished: u64,
-    count_at: Instant,
+    /// How many packs had vanished (gone, and not deleted by this node) when all records were last scanned.
+    vanished_at_last_scan: u64,
+    next_count_at: Instant,
 }
 
 /// Durable records that the index must have after its next refresh.
@@ -38,16 +38,17 @@ impl LostPathDetector {
         Self {
             writer: Arc::clone(writer),
             sampled: BTreeMap::new(),
-            vanished: 0,
-            count_at: Instant::now(),
+            vanished_at_last_scan: 0,
+            next_count_at: Instant::now(),
         }
     }
 
-    /// Picks the records to check. Call it before a refresh of the index, which must then find all of them.
+    /// Picks the records to check. Call it before a refresh of the index, which must then find all of them. If more
+    /// packs have vanished, it adds records that are missing now, since the refresh may find their NARs in other packs.
     pub(super) async fn take_sample(&mut self, keepers: Vec<NodeId>) -> RecordSample {
         let mut records = self.sample_durable(keepers).await;
         let vanished = self.writer.bucket.losses.vanished_packs();
-        if vanished != self.vanished {
+        if vanished != self.vanished_at_last_scan {
             records.extend(self.writer.blocking(sample_missing).await);
         }
         RecordSample { records, vanished }
@@ -56,7 +57,7 @@ impl LostPathDetector {
     /// Records a loss if a record of the sample is missing from the index.
     pub(super) async fn check_sample(&mut self, sample: RecordSample) {
         let RecordSample { records, vanished } = sample;
-        self.vanished = vanished;
+        self.vanished_at_last_scan = vanished;
         if self.writer.bucket.losses.has_loss() || records.is_empty() {
             return;
         }
@@ -68,11 +69,12 @@ impl LostPathDetector {
         }
     }
 
-    /// Counts the paths that are still missing after a loss. On a keeper it also queues them for another upload.
+    /// Counts the missing paths if a loss is suspected and the index was rebuilt since its last sign. A keeper also
+    /// queues them for another upload. The pause until the next count grows with the time that this one took.
     pub(super) async fn count_missing(&mut self) {
         let losses = &self.writer.bucket.losses;
         let begun = Instant::now();
-        if !losses.is_suspected() || !losses.is_index_current() || begun < self.count_at {
+        if !losses.is_suspected() || !losses.is_index_current() || begun < self.next_count_at {
             return;
         }
         let count = |writer: &BucketUploader| {
@@ -92,7 +94,7 @@ impl LostPathDetector {
             }
         };
         self.writer.blocking(count).await;
-        self.count_at = Instant::now() + CpuShare::Unhurried.pause_after(begun.elapsed());
+        self.next_count_at = Instant::now() + CpuShare::Unhurried.pause_after(begun.elapsed());
     }
 
     /// Returns, for each keeper, a record that it has made durable since the last call. If the next refresh does not
@@ -126,7 +128,8 @@ fn sample_missing(writer: &BucketUploader) -> Vec<RecordId> {
         .collect()
 }
 
-/// Returns whether a durable record's NAR is missing from the index. Incomplete logs may hide its removal. Blocks.
+/// Returns whether a durable record's NAR is missing from the index. It returns false while logs are still arriving,
+/// because they may show that the path was removed on purpose. Blocks on the disk.
 fn is_missing(writer: &BucketUploader, dot: RecordId) -> bool {
     let view = &writer.context.view;
     view.sync_state() != LogSyncState::CatchingUp

@@ -40,7 +40,7 @@ impl UnattachedUploadTracker {
         self.added.notify_one();
     }
 
-    /// Records the upload of a debug link, which may have a new target and so is no longer skipped. Blocks in a search.
+    /// Records an uploaded debug link, whose target may be new, so it is no longer skipped. Waits for a running search.
     pub(crate) fn on_link_added(&self, cache: u32, key: String) {
         self.orphans.lock().remove(&(cache, key));
         *self.last_link_at.lock() = Some(Instant::now());

@@ -1,14 +1,13 @@
 //! The Nix stores that other members share, as a source of paths. A member's *offer* consists of *filters*, which list
 //! its paths compactly but may have false positives.
 //!
-//! **Trust**: a path must pass the signature rules of [`nix_store`](crate::nix_store). Its bytes have no checksum but
-//! the NAR's hash, so a NAR of up to [`VERIFIED_FIRST_MAX`] is verified before its first byte is served, unless that
-//! takes over a minute. The sharing member hashes a larger NAR first, unless it is publicly signed: after wrong bytes,
-//! Nix fetches that from the public cache. A member that has hashed a path, and alone has sent a wrong NAR of it, is
-//! banned.
+//! **Trust**: a path needs a trusted signature (see [`nix_store`](crate::nix_store)). Its bytes can be verified only as
+//! a whole, by the NAR's hash. Up to [`VERIFIED_FIRST_MAX`], this node does that before it serves the first byte,
+//! unless it takes over a minute. A larger NAR is streamed, so the *sharer* (the member that offers it) hashes it
+//! first, unless a public cache has signed it. A sharer is banned if it hashed a NAR, sent all of it, and it was wrong.
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A lookup queries at
-//! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`, and the
+//! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`, and this
 //! source is off without `nix-store.take`. A member is *silent* while a reply is overdue, and lookups then skip it.
 
 use std::collections::BTreeMap;
@@ -131,6 +130,7 @@ impl NixStoreSource {
         stores
     }
 
+    /// Fetches the first offers once the startup contact with the peers is over, and then signals `end` to lookups.
     async fn sync(self: Arc<Self>, peer_sync: StartupSync, end: watch::Sender<bool>) {
         peer_sync.wait().await;
         let deadline = self.local.config.cluster.deadline.max(SYNC_DEADLINE_MIN);
@@ -180,7 +180,7 @@ impl NixStoreSource {
         if self.context.view.is_announced(cache, hash) {
             return None;
         }
-        // With this head start, the peers' deadline ends together with the timeout for a sharer that is asleep.
+        // By default the peers' deadline fills the last third, so a sharer that never replies adds no further wait.
         Some(sharer.link.lookup_timeout() * 2 / 3)
     }
 
@@ -273,7 +273,8 @@ impl NixStoreSource {
         }
     }
 
-    /// Returns the members to query that may learn of the path, nearest first. Ties differ by path, to spread the load.
+    /// Returns the members to query, nearest first; `rank` breaks ties by the path's hash, to spread the load. A query
+    /// reveals the path, so `store_audience` keeps only the members that are allowed to know of it.
     async fn candidates(
         &self,
         cache: CacheId,
@@ -324,7 +325,7 @@ impl NixStoreSource {
     }
 }
 
-/// A background worker that forgets members that are gone, and finds out when a sleeping member is back.
+/// A background worker that forgets members that are gone, and polls silent ones to find out when they are back.
 pub(crate) struct MemberStoreWatcher(pub(crate) Arc<NixStoreSource>);
 
 impl Worker for MemberStoreWatcher {
@@ -417,8 +418,8 @@ pub(super) fn withheld_bytes(nar_size: u64) -> WithheldBytes {
     }
 }
 
-/// Returns the check that the sharer must make before it sends a NAR. Wrong bytes from Nix's last substituter fail a
-/// build, so either the sharer or this node hashes the NAR before Nix gets any.
+/// Returns whether the sharer must compare a NAR's hash, or only its size, with Nix's database before it sends it.
+/// Wrong bytes from Nix's last substituter fail a build, so either the sharer or this node hashes before Nix gets any.
 pub(super) fn first_check(nar_size: u64) -> CheckLevel {
     match withheld_bytes(nar_size) {
         WithheldBytes::Everything => CheckLevel::Size,
@@ -426,7 +427,7 @@ pub(super) fn first_check(nar_size: u64) -> CheckLevel {
     }
 }
 
-/// Up to this size, a wrong NAR is a clean miss, and another member can be tried.
+/// Up to this size, a wrong NAR is detected before the client gets any of it, so another member can be tried.
 const VERIFIED_FIRST_MAX: u64 = 64 << 20;
 /// This is low because each queried member may read the complete NAR to check it.
 const MEMBERS_MAX: usize = 4;

@@ -1,8 +1,11 @@
 //! Chooses the next *section* (run of chunks) of a NAR to request, and its source: a peer, or the bucket (`Origin`).
 //!
 //! The *window* is the few sections that the reading client needs next. A *complete* source has the whole NAR, and a
-//! *demoted* one has stalled lately. A *crowd* of nodes that fetch one NAR divides its sections by rank, and by
-//! announcing *intents* to fetch them. *Goodput* is a peer's measured bytes a second, or 0 if it is unknown.
+//! *demoted* one has stalled lately. *Goodput* is a peer's measured bytes a second, or 0 if it is unknown.
+//!
+//! Nodes that fetch the same NAR divide the work. Rendezvous hashing *ranks* them for each section, and the first one
+//! gets it from a complete source. A node that requests a section from a *far* peer (any but a fast, wired one on its
+//! LAN) announces that *intent*, so that its neighbours on the LAN wait for its copy.
 
 use std::time::Duration;
 
@@ -18,6 +21,7 @@ use crate::peer_stats::{DownloadUrgency, PeerSnapshot, PeerTable};
 /// A source that can take another request.
 struct CandidateSource {
     node: NodeId,
+    /// How much this source is preferred for the next request; higher is better.
     score: u64,
     block_len: u64,
     /// Nearer sources. This source gets no request for a section that one of them has.
@@ -103,9 +107,9 @@ impl FetchScheduler {
     }
 
     /// The sources that can take a request, and that no more urgent download waits for. At the limit of active sources,
-    /// no idle one is added. One slot is reserved for a complete source while a crowd relies on this node to use one.
+    /// no idle one is added. If this node ranks first for a section, others wait, so a complete source keeps one slot.
     fn available_sources(&self, now: Duration, peers: &PeerTable) -> Vec<CandidateSource> {
-        let reserved = usize::from(self.rendezvous.has_own_section);
+        let reserved_slots = usize::from(self.rendezvous.has_own_section);
         let is_active =
             |source: &&ChunkSource| source.in_flight > 0 && now < source.active_at + SILENT_AFTER;
         let active = |complete: bool| {
@@ -113,11 +117,11 @@ impl FetchScheduler {
             let of_kind = sources.filter(|source| source.is_complete == complete);
             of_kind.filter(is_active).count()
         };
-        let complete = active(true);
-        let fetching = active(false);
+        let active_complete = active(true);
+        let active_partial = active(false);
         let candidates = self.sources.iter().filter(|(_, source)| {
-            let has_slot = source.is_complete && complete < reserved
-                || complete.max(reserved) + fetching < ACTIVE_SOURCES_MAX;
+            let has_slot = source.is_complete && active_complete < reserved_slots
+                || active_complete.max(reserved_slots) + active_partial < ACTIVE_SOURCES_MAX;
             source.retry_at <= now && (source.in_flight > 0 || has_slot)
         });
         let snapshots = candidates.map(|(node, _)| (*node, peers.snapshot(now, node)));
@@ -240,8 +244,8 @@ impl FetchScheduler {
     }
 }
 
-/// Whether a peer can take another request. An unmeasured peer gets one at a time, so that the requests lost to
-/// unresponsive peers fit into the few bytes that may be requested twice.
+/// Whether a peer can take another request. An unmeasured peer gets one at a time: if it never responds, its requests
+/// must be repeated to other sources, and a download may request only a small share of its bytes twice.
 pub(super) fn has_capacity(snapshot: &PeerSnapshot) -> bool {
     let in_flight = snapshot.outstanding;
     in_flight == 0

@@ -1,7 +1,7 @@
 //! Decides whether a connecting node is admitted to the cluster, as a member or with a ticket. The *dialer* sends a
-//! hello, and the *listener* replies. An *issuer* is a node that redeems tickets and renews certificates. With an
-//! *open* ticket, a node issues its own certificate. Secrets for a node are encrypted to its public *sealing key*. A
-//! *ticket* is the secret with which a node joins. The *cluster key* is the root of trust, and is named in `genesis`.
+//! hello, and the *listener* replies. A *ticket* is the secret with which a node joins. An *issuer* redeems tickets and
+//! renews certificates, but with an *open* ticket a node issues its own. Secrets for a node are encrypted to its public
+//! *sealing key*. The *cluster key* is the root of trust, and is named in `genesis`, the cluster's founding record.
 //!
 //! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateSnapshot`] of the node's state.
 //! [`MemberGate`] connects them to the transport and does the I/O: it consults the issuer's on-disk invitation table
@@ -12,8 +12,7 @@
 //! [`RENEWAL_GRACE`]. Older versions let all certificates expire.
 //!
 //! **Renewal.** A member that dials an issuer after two thirds of its certificate's lifetime, or with less than its
-//! rights allow, gets a new certificate in the reply. A connected member requests one under the same rules:
-//! [`check_renewal`].
+//! rights allow, gets a new certificate in the reply. [`check_renewal`] applies the same rules to a connected member.
 //!
 //! **No downgrades.** Anyone with an open ticket can issue certificates for other nodes, with fewer rights or a sealing
 //! key of their choice. A node therefore adopts a certificate only if the cluster or an issuer signed it for exactly
@@ -106,7 +105,7 @@ impl GateSnapshot {
     /// The subject and rights of the next certificate, if a renewal is due.
     pub fn renewal(&self, certificate: &Certificate, now: UnixTime) -> Option<CertificateSubject> {
         let rights = self.rights_of(&certificate.node);
-        // A certificate that allows less than the rights is renewed early, but only if the new one would be the newer.
+        // A certificate that allows less than the rights is renewed early, if the new one gets a later time of issue.
         let is_narrow =
             rights.is_some_and(|rights| rights.exceeds(certificate)) && now > certificate.issued_at;
         let is_too_late = self.has_lapsed(certificate, now)
@@ -357,7 +356,7 @@ impl<S: GateBackend> MemberGate<S> {
         MemberGate { state }
     }
 
-    /// The policy for the sender of a message of type `T`. Newer programs mark their messages, and are always admitted.
+    /// The policy for the sender of a message of type `T`. It spares programs whose mark shows that they can drop logs.
     fn legacy_policy_for<T: DeserializeOwned>(&self, message: &[u8]) -> LegacyNodePolicy {
         if has_ability_mark::<T>(message) {
             LegacyNodePolicy::Admitted

@@ -1,7 +1,6 @@
 //! Defines one type for each request that a member can send to another, with its response type and its send policy.
 //!
-//! [`call`](super::call) sends the requests. [`PeerQuery`] defines their wire format, and documents those that have no
-//! comment here. A peer takes only a limited number of requests at a time, so each request needs one of its *slots*.
+//! [`call`](super::call) sends them. A peer takes a limited number at a time, so each request needs one of its *slots*.
 
 use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::copies::KeepReply;
@@ -236,6 +235,7 @@ request! {
     receive PeerReply::PushedRecently(paths) => PushedPathsPage { paths, is_truncated: true };
 }
 
+// Requests that a member with the cache's key signs and publishes a path that was pushed to the sender.
 request! {
     SignRequest => SignReply, SIGNING;
     send request => PeerQuery::Sign(request);
@@ -256,12 +256,14 @@ request! {
     receive PeerReply::Pull(pulled) => pulled;
 }
 
+// Requests that a member serves a NAR to the sender from its S3 bucket. The response tells whether it will.
 request! {
     BucketServeRequest => bool, LIKELY_HIT;
     send request => PeerQuery::FromBucket(request);
     receive PeerReply::FromBucket(is_offered) => is_offered;
 }
 
+// Both members report the derivations that they are building (their *claims*), so that none is built twice.
 request! {
     ClaimReport => ClaimReport, CONNECTED_ONLY;
     send report => PeerQuery::Claims(report);
@@ -296,6 +298,7 @@ impl PeerRequest for NixStoreQuery {
     }
 }
 
+// These two request that a member keeps copies of paths, or of their *attachments* (build logs and realisations).
 request! {
     KeepPathsRequest => Vec<KeepReply>, CONNECTED_ONLY;
     send request => PeerQuery::Keep(request);
@@ -392,6 +395,7 @@ request! {
     receive PeerReply::EnterCrowd(position) => position;
 }
 
+/// Queries to how many other members a member is sending NARs, to tell a busy one from a slow one.
 #[derive(Clone)]
 pub(crate) struct CountOtherRecipients;
 request! {

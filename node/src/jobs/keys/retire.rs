@@ -51,6 +51,7 @@ impl Worker for KeyRetirer {
             {
                 continue;
             }
+            // Every member runs this worker, but only an owner with the current key can retire, so others just skip it.
             match retire_keys(jobs, cache, due, UnfetchablePathPolicy::LosePaths).await {
                 Ok(0) | Err(LogChangeError::NotOwner | LogChangeError::NoKey) => {}
                 Ok(paths) => {
@@ -83,7 +84,7 @@ pub(crate) async fn retire_keys(
     jobs: &JobContext,
     cache: &Arc<Cache>,
     keys: Vec<PublicKey>,
-    unreachable: UnfetchablePathPolicy,
+    if_unfetchable: UnfetchablePathPolicy,
 ) -> Result<u64, LogChangeError> {
     let Some(shared) = SharedCache::from_cache(cache) else {
         let local = Arc::clone(&jobs.local);
@@ -94,30 +95,32 @@ pub(crate) async fn retire_keys(
     let cluster = jobs.cluster.get().ok_or(LogChangeError::NoKey)?;
     let mut remaining = cache.own_keys.keys().to_vec();
     remaining.retain(|key| !keys.contains(key));
-    let ending = Arc::new(SharedCacheKeyRetirer {
+    let retirer = Arc::new(SharedCacheKeyRetirer {
         remaining_keys: remaining.into_iter().collect(),
         cache: shared,
         cluster,
         keys,
     });
-    ending.blocking(SharedCacheKeyRetirer::check_rights).await?;
-    ending.catch_up().await?;
+    retirer
+        .blocking(SharedCacheKeyRetirer::check_rights)
+        .await?;
+    retirer.catch_up().await?;
     let mut lost = 0;
     let mut after = None;
     loop {
-        let page = ending
-            .blocking(move |ending| ending.sign_page(after))
+        let page = retirer
+            .blocking(move |retirer| retirer.sign_page(after))
             .await?;
         let Some(last) = page.last() else {
             break;
         };
         after = Some(*last);
-        if ending.cluster.context.view.has_legacy_member() {
-            lost += ending.renew_page(page).await?;
+        if retirer.cluster.context.view.has_legacy_member() {
+            lost += retirer.renew_page(page).await?;
         }
     }
-    if lost == 0 || unreachable == UnfetchablePathPolicy::LosePaths {
-        ending.blocking(SharedCacheKeyRetirer::finish).await?;
+    if lost == 0 || if_unfetchable == UnfetchablePathPolicy::LosePaths {
+        retirer.blocking(SharedCacheKeyRetirer::finish).await?;
     }
     Ok(lost)
 }
@@ -142,7 +145,7 @@ impl SharedCacheKeyRetirer {
         Ok(())
     }
 
-    /// Waits briefly for the paths that the connected members know, so that they are signed too.
+    /// Waits briefly for the connected members' logs, then for this node's queued records, so that no path is missed.
     async fn catch_up(self: &Arc<Self>) -> Result<(), LogChangeError> {
         let context = &self.cluster.context;
         let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
@@ -153,7 +156,7 @@ impl SharedCacheKeyRetirer {
         {
             let _ = timeout(CATCH_UP_MAX / 100, changes.next()).await;
         }
-        self.blocking(|ending| Ok(ending.writer().barrier().wait()?))
+        self.blocking(|retirer| Ok(retirer.writer().barrier().wait()?))
             .await
     }
 
@@ -181,16 +184,16 @@ impl SharedCacheKeyRetirer {
 
     /// Renews a page, downloading the NARs that this needs. Returns the number of paths that could not be renewed.
     async fn renew_page(self: &Arc<Self>, page: Vec<StorePathHash>) -> Result<u64, LogChangeError> {
-        let left = self.blocking(move |ending| ending.renew(page)).await?;
+        let left = self.blocking(move |retirer| retirer.renew(page)).await?;
         if left.is_empty() {
             return Ok(0);
         }
         fetch_all(&self.cluster.paths, &self.cache, left.clone()).await;
-        let left = self.blocking(move |ending| ending.renew(left)).await?;
+        let left = self.blocking(move |retirer| retirer.renew(left)).await?;
         Ok(left.len() as u64)
     }
 
-    /// Writes new records for the paths that need one. Returns those that it could not renew, as for a missing NAR.
+    /// Renews the paths none of whose own records is signed by a remaining key. Returns those that it could not renew.
     fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, LogChangeError> {
         let view = &self.cluster.context.view;
         let mut left = Vec::new();
@@ -210,7 +213,7 @@ impl SharedCacheKeyRetirer {
             if view.may_have_missed_removals() {
                 return Err(LogChangeError::OutOfTouch);
             }
-            // A record vouches that the cache is entitled to the NAR, so one stored for another cache is not enough.
+            // A record lets the cache's readers fetch the NAR, so a copy that belongs to another cache is not enough.
             let provenance = &self.cluster.paths.provenance;
             if !provenance.may_reuse_whole_nar(&AnnouncedNar::of(&record)) {
                 left.push(hash);

@@ -106,8 +106,7 @@ async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure
     Ok(())
 }
 
-/// The members that may still accept the ticket: the withdrawal has not reached them, or they are
-/// too old to understand it.
+/// The members that may still accept the ticket: the withdrawal has not reached them, or they are too old to obey it.
 async fn find_unaware(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<UnawareMember> {
     admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting

@@ -42,12 +42,12 @@ use crate::sys::clock::unix_now;
 use crate::sys::file::read_file;
 use crate::sys::task::blocking;
 
-/// Gathers the node's status, including all its problems. `own_builds` are those that would be lost with this machine;
-/// the members that keep all paths (*servers*) are queried briefly for why they do not have them yet. `freshness` says
-/// how old the probes of the bucket and the clocks may be. `stayed_builds` are those that `--packages-only` left out.
+/// Gathers the node's status and its problems. `freshness` says how old the probes of the bucket and the clocks may be.
 pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshness) -> NodeStatus {
     let metrics = &services.local.metrics;
     let mut stalls = StalledWork::find(services).await;
+    // `own_builds` exist only on this machine. The *servers*, members that keep all paths, are asked why they lack
+    // them. The status must be quick, so it waits for only a fraction of the usual time.
     let server_wait = match freshness {
         ProbeFreshness::Current | ProbeFreshness::Recent => SERVER_WAIT / 4,
         ProbeFreshness::CachedOnly => SERVER_WAIT / 10,
@@ -62,14 +62,14 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
     if let Some(cluster) = &mut cluster
         && let Some(own) = &own_builds
     {
-        // The summary's figures come from the last count of copies, which misses the latest pushes.
-        let pushed = own.count(&[
+        // The summary's figures come from a periodic count, which misses the latest pushes, so they are raised here.
+        let awaiting_copy = own.count(&[
             OnlyHereReason::Copying,
             OnlyHereReason::NobodyOn,
             OnlyHereReason::NoRoom,
         ]);
-        cluster.paths_lacking_copies = cluster.paths_lacking_copies.max(pushed);
-        cluster.paths_with_one_copy = cluster.paths_with_one_copy.max(pushed);
+        cluster.paths_lacking_copies = cluster.paths_lacking_copies.max(awaiting_copy);
+        cluster.paths_with_one_copy = cluster.paths_with_one_copy.max(awaiting_copy);
     }
     let gc = services.jobs.history.status();
     let traffic = services.local.traffic.total(metrics);
@@ -101,6 +101,7 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
         now: Some(unix_now()),
         own_builds,
         dropped_builds: stalls.dropped,
+        // These builds were not pushed, because `--packages-only` left them out.
         stayed_builds: services
             .blocking(|services| count_kept_local(services))
             .await,
@@ -224,7 +225,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     if known.is_issuer {
         admins.insert(known.node);
     }
-    // These are the counts of paths that too few members have promised, as of the last background check.
+    // The last background check counted the paths with too few promises; `stuck` says why they get no more copies.
     let shortage = cluster.parts.promises.shortage.missing();
     let mut rights = known.rights.values();
     let stalled = (shortage.paths > 0).then(|| unix_now().saturating_sub(shortage.since));
@@ -248,6 +249,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         paths_without_room: shortage.stuck.without_capacity,
         unrecorded_paths: cluster.parts.planner.count_unrecorded_paths(),
         without_copy: lost_paths(&cluster.parts.promises),
+        // This node is nearly full and cannot hand paths over, because the members with space may only read.
         handover_lacks_writer: cluster.parts.promises.capacity.is_missing_writer(),
         copies_stalled_seconds: stalled.unwrap_or(0),
         lasting: is_lasting(&cluster),
@@ -284,14 +286,14 @@ pub(crate) fn redact_sharing(mut status: SharingStatus) -> SharingStatus {
     status
 }
 
-/// Whether this node's membership outlasts its certificate's expiry, because the cluster key itself has signed that.
+/// Whether this node stays a member after its certificate expires, as it does if the cluster's root key has signed it.
 fn is_lasting(cluster: &Cluster) -> bool {
     let own = cluster.members.effective_certificate();
     own.is_some_and(|own| own.issuer == CertIssuer::Cluster)
 }
 
-/// Returns the members whose certificates are due for renewal, if no administrator is online to renew them. One that
-/// the cluster key has signed needs no renewal, except on a member that runs the first release.
+/// Returns the members whose certificates are due for renewal, if no administrator can be online to renew them. One
+/// that is dialed only on demand may be. A certificate by the cluster's root key needs renewal only on release 0.1.0.
 fn lapsing_members(cluster: &Cluster) -> Vec<String> {
     let status = cluster.context.network.status();
     let may_be_present = |node: &NodeId| {
@@ -303,9 +305,9 @@ fn lapsing_members(cluster: &Cluster) -> Vec<String> {
         return Vec::new();
     }
     let needs_renewal = |member: &Certificate| {
-        let ends = member.issuer != CertIssuer::Cluster
+        let can_expire = member.issuer != CertIssuer::Cluster
             || cluster.label_of(member.node).runs_first_version();
-        ends && (member.renew_after()..=member.not_after).contains(&now())
+        can_expire && (member.renew_after()..=member.not_after).contains(&now())
     };
     let members = cluster.view.members().into_iter().filter(needs_renewal);
     members
@@ -342,7 +344,7 @@ fn shadowed_caches(services: &Services) -> Vec<RenamedCache> {
     caches
 }
 
-/// Returns the evidence that this node is revoked: a signed revocation, or reports by members. Others' are ignored.
+/// Returns the evidence that this node is revoked: a signed revocation, or unproven reports by known members.
 fn revocation_evidence(cluster: &Cluster) -> Option<RevocationEvidence> {
     let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
     let reporters = cluster.members.revocation_reporters();
@@ -376,8 +378,8 @@ async fn probe_bucket(services: &Arc<Services>, freshness: ProbeFreshness) -> Op
     Some(view)
 }
 
-/// Returns the bucket's last known status, without a request. Scans the directory. `losses` tracks the objects that
-/// should be in the bucket but are missing. `is_other` means that `[s3]` may then name the wrong bucket.
+/// Returns the bucket's last known status, without a request. Scans the directory. `losses` tracks missing objects. If
+/// some are missing and this node has never seen the cluster's objects there, it may be the wrong bucket (`is_other`).
 fn bucket_state(services: &Services) -> Option<BucketView> {
     let (remote, name) = services.local.open_bucket("")?;
     let cluster = services.cluster.get();

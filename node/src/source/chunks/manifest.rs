@@ -56,7 +56,6 @@ impl ManifestAssembler {
         }
     }
 
-    /// Returns the number of bytes received so far.
     pub(super) fn len(&self) -> usize {
         self.bytes.len()
     }

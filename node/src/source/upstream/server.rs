@@ -1,6 +1,5 @@
-//! One *upstream*, an external binary cache: its health, and the requests for its narinfos and its `nix-cache-info`.
-//!
-//! Its health has a *circuit breaker*, which opens after failures and then pauses the requests for a while.
+//! One *upstream*, an external binary cache: the requests for its narinfos and its `nix-cache-info`, and its health.
+//! That includes a *circuit breaker*, which opens after failures and then pauses the requests for a while.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -186,9 +185,7 @@ impl UpstreamServer {
     }
 
     /// Returns the text of a narinfo, if the upstream has it, and the duration of the last attempt. Returns `None`
-    /// after a failure, which it records.
-    ///
-    /// An upstream that failed before gets one attempt, so a dead one delays Nix only once.
+    /// after a failure, which it records. An upstream that failed before gets one attempt, so it delays Nix only once.
     pub(super) async fn fetch_narinfo(
         &self,
         url: &Url,
