@@ -110,7 +110,7 @@ pub struct FetchScheduler {
     checked_at: Option<Duration>,
     progressed_at: Duration,
     urgency: DownloadUrgency,
-    /// The download's entries in the queues of the peer table.
+    /// The peers at which this download is queued for capacity, so that less urgent downloads yield to it.
     queue_entries: Vec<(DownloadUrgency, NodeId)>,
     /// When the download last had a reason to wait: a source was busy or reserved for more urgent downloads, or a
     /// neighbour had an intent.
@@ -415,7 +415,6 @@ impl FetchScheduler {
         }
     }
 
-    /// Forgets a source, its intent and all requests to it.
     fn remove_source(&mut self, node: NodeId, peers: &mut PeerTable) {
         for (request, _) in self.requests.matching(|request| request.node == node) {
             self.drop_request(node, request, peers);
@@ -424,7 +423,6 @@ impl FetchScheduler {
         self.intents.forget(&node);
     }
 
-    /// Backs off from a source after an error, and drops it after several.
     fn count_error(&mut self, now: Duration, node: NodeId, peers: &mut PeerTable) {
         match self.sources.count_error(node) {
             errors if errors >= ERRORS_MAX => self.remove_source(node, peers),

@@ -39,6 +39,7 @@ use crate::path_filter::{explain, explain_no_package};
 use crate::show::own_builds;
 
 /// Explains one path. `client` reaches the node as Nix does; `viewer` gets diagnoses, as a guest if it has no token.
+/// `shell` says how the user runs this program, for the commands in hints. `settings` are those of the local Nix.
 pub(crate) struct PathDiagnoser<'a> {
     pub(crate) shell: &'a ShellContext,
     pub(crate) client: &'a Client,
@@ -81,6 +82,7 @@ impl<'a> PathDiagnoser<'a> {
         requested: &RequestedPath,
     ) -> Result<(Vec<String>, Vec<Problem>)> {
         let paths = requested.paths()?;
+        // The checks collect here what Nix would have to fetch. It is then compared with Nix's own dry run.
         let mut needed_paths = PathsToFetch::default();
         let mut findings = Vec::new();
         let mut problems = Vec::new();
@@ -188,7 +190,7 @@ impl<'a> PathDiagnoser<'a> {
             Err(diagnoses) if diagnoses.iter().any(|diagnosis| diagnosis.quarantined) => {
                 return Ok((Vec::new(), vec![history::quarantined_problem(path)]));
             }
-            // No cache serves it. It may be a shell, be offered to others only, be left out of pushes, or be withheld.
+            // No cache serves it. It may be a development shell, offered to others only, not pushed, or withheld.
             Err(diagnoses) => {
                 if let Some(tools) = derivation.as_ref().and_then(shell::dev_shell_tools) {
                     return self.explain_shell(path, tools, needed_paths).await;
@@ -208,13 +210,13 @@ impl<'a> PathDiagnoser<'a> {
                     );
                     return Ok((vec![finding], problems));
                 }
-                let queued = self.check_only_here(path, Error).await;
+                let only_here = self.check_only_here(path, Error).await;
                 if let Some(notice) =
-                    self.check_packages_only(path, &diagnoses, queued.is_some())?
+                    self.check_packages_only(path, &diagnoses, only_here.is_some())?
                 {
                     return Ok((Vec::new(), vec![notice]));
                 }
-                if let Some(problem) = self.excluded_from_push(path).await?.or(queued) {
+                if let Some(problem) = self.excluded_from_push(path).await?.or(only_here) {
                     problems.push(problem);
                 } else if let Some(problem) = self.not_offered_now(path.name(), &diagnoses).await {
                     problems.push(problem);
@@ -275,7 +277,7 @@ impl<'a> PathDiagnoser<'a> {
                  proxy (`pull-through.proxy`) and certificates (SSL_CERT_FILE).",
             ));
         }
-        // A tenant, who uses the node through a login from outside the team, is not told who has pushed.
+        // The node hides the pushers from an outsider who has logged in, so they are not reported as unknown.
         if !(self.client.is_from_login() && served.pushers.is_empty()) {
             findings.extend(history::push_lines(&served));
         }
@@ -389,7 +391,8 @@ impl<'a> PathDiagnoser<'a> {
         ))
     }
 
-    /// A notice if `--packages-only` keeps a build, such as a dotfile or a system, out of automatic pushes.
+    /// A notice if `--packages-only` keeps a build out of automatic pushes. That option sends only *packages* (builds
+    /// from source code) and what they refer to, so a dotfile or a system stays on this machine.
     fn check_packages_only(
         &self,
         path: &StorePath,
@@ -399,7 +402,7 @@ impl<'a> PathDiagnoser<'a> {
         let packages_only = push_filter().packages_only
             || (self.client.is_on_this_machine()
                 && diagnoses.iter().any(|diagnosis| diagnosis.packages_only));
-        // If the cache once had the path, it did leave this machine: with a package, or in a manual push.
+        // If the cache once had the path, it did leave this machine: as a package's reference, or in a manual push.
         let was_sent = diagnoses.iter().any(|diagnosis| diagnosis.removed);
         if !packages_only || was_sent || !is_here(path) {
             return Ok(None);
@@ -407,7 +410,7 @@ impl<'a> PathDiagnoser<'a> {
         let Some(attributes) = shell::attributes_if_no_package(path)? else {
             return Ok(None);
         };
-        // An empty output is sent although it is no package.
+        // An empty output, such as the result of a test, is pushed although it is not a package.
         if attributes.is_empty && is_queued {
             return Ok(None);
         }
@@ -559,7 +562,8 @@ impl<'a> PathDiagnoser<'a> {
         needed_paths: &mut PathsToFetch<'a>,
     ) -> Result<Vec<Problem>> {
         let mut seen = BTreeSet::from([root.clone()]);
-        // A reference with a known cause gets a problem. The others are summed up as `sources` or `elsewhere`.
+        // A missing reference with a known cause gets its own problem. The others are summed up: `sources` are source
+        // files and downloads that a Nix store withholds, and `elsewhere` must come from another substituter.
         let mut problems = Vec::new();
         let mut elsewhere = Vec::new();
         let mut sources = Vec::new();
@@ -658,22 +662,22 @@ fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem
     let own = withheld_here(path.name(), diagnoses);
     if problems.iter().all(|problem| own.contains(problem)) {
         let stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
-        let closed = stores
+        let unshared = stores
             .filter(|(_, offer)| *offer == PathOfferStatus::NotShared)
             .map(|(name, _)| format!("{name} does not share its Nix store, or has paused that"));
         let unqueried = diagnoses
             .iter()
             .flat_map(|diagnosis| &diagnosis.unasked)
             .map(|name| format!("{name} could not be asked"));
-        let distinct: BTreeSet<_> = closed.chain(unqueried).collect();
-        let doubts = Vec::from_iter(distinct).join("; ");
+        let distinct: BTreeSet<_> = unshared.chain(unqueried).collect();
+        let unchecked = Vec::from_iter(distinct).join("; ");
         let mut hint = "Unless Nix finds it in another cache, such as cache.nixos.org, somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
         let has_unqueried = |diagnosis: &PathDiagnosis| !diagnosis.unasked.is_empty();
         if diagnoses.iter().any(has_unqueried) {
             hint.insert_str(0, "A member that is off may have it: turn that on first. ");
         }
         let title = format!("Nobody offers {}", path.name());
-        problems.insert(0, Error.of(title, doubts, hint));
+        problems.insert(0, Error.of(title, unchecked, hint));
     }
     problems
 }

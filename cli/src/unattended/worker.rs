@@ -45,10 +45,10 @@ pub(crate) async fn push_forever(
             }
             wait => wait?,
         };
-        let rest = pusher.retry_pause();
-        if !rest.is_zero() {
-            // New paths do not cut the backoff short.
-            sleep(rest).await;
+        let backoff = pusher.retry_pause();
+        if !backoff.is_zero() {
+            // New paths do not cut the backoff short. Without one, a burst of builds is gathered into the next batch.
+            sleep(backoff).await;
         } else if !burst.gather(&mut watch).await.map_err(watch_failed)? {
             tokio::select! {
                 events = wait_for_incoming(&mut watch) => events.map_err(watch_failed)?,
@@ -122,8 +122,8 @@ pub(crate) async fn push_queued(
     let mut excluded = 0;
     let mut down_since = None;
     loop {
-        let (open, failed) = remaining(&locked.backlog, &targets, retry);
-        if !open {
+        let (has_attempts_left, failed) = remaining(&locked.backlog, &targets, retry);
+        if !has_attempts_left {
             save(locked).await?;
             return Ok(FlushResult {
                 total: targets.len() as u64,
@@ -176,7 +176,7 @@ fn remaining(
     targets: &BTreeSet<StorePath>,
     retry: FlushRetryPolicy,
 ) -> (bool, Vec<(StorePath, String)>) {
-    let mut is_open = false;
+    let mut has_attempts_left = false;
     let mut failed = Vec::new();
     for (path, entry) in backlog.entries() {
         if !targets.contains(path) {
@@ -186,10 +186,10 @@ fn remaining(
         if entry.failures >= if is_retried { FAILURES_MAX } else { 1 } {
             failed.push((path.clone(), entry.reason.clone().unwrap_or_default()));
         } else {
-            is_open = true;
+            has_attempts_left = true;
         }
     }
-    (is_open, failed)
+    (has_attempts_left, failed)
 }
 
 /// Updates the backlog after a batch, removes the roots that are no longer needed, and counts for `status` the builds
@@ -242,7 +242,6 @@ fn report_gone(ui: &Ui, outcome: &BatchOutcome) -> u64 {
     gone.len() as u64
 }
 
-/// Waits until no other worker holds the queue's lock, and takes it.
 async fn wait_for_lock(ui: &Ui, queue: &PushQueue) -> Result<LockedQueue> {
     let mut waiting = None;
     loop {

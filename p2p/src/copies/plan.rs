@@ -5,10 +5,13 @@
 //! again is harmless, so no rule depends on when that happens.
 //!
 //! Each member publishes *records* in its *log*, which travels in *segments*. The *directory* is the state derived from
-//! all logs. A *version* is a path with one particular NAR. A path is *promised* if this node has recorded in its log
-//! that it keeps it. It is *bound* if it is undamaged, and this node has promised it or written its record. A copy that
-//! Nix has merely fetched is neither. A node has *caught up* once it has compared its logs with a member's since its
-//! start, and no segments are arriving. A node with `copies = "own"` keeps only its pushes; `"all"` keeps everything.
+//! all logs. A *version* is a path with one particular NAR. It is *announced* while a record lists it in the cache, and
+//! that record counts only if the version is *signed* with the cache's key.
+//!
+//! A path is *promised* if this node has recorded in its log that it keeps it. It is *bound* if it is undamaged, and
+//! this node has promised it or written its record. A copy that Nix has merely fetched is neither. A node has *caught
+//! up* once it has compared its logs with a member's since its start, and no segments are arriving. A node with
+//! `copies = "own"` keeps only its pushes; `"all"` keeps everything.
 //!
 //! Four things happen outside the plan, because they depend on a client, another member or the entire store:
 //!
@@ -50,7 +53,7 @@ pub enum PathAction {
     Delete(PathStatus),
     /// Request copies from the connected members, including this node, until this version has enough.
     RequestCopies(NarTag),
-    /// Request that other members keep this version. Once they have enough copies, and a writer has
+    /// Request that other members keep this version. Once they have enough copies, and one that may write the cache has
     /// confirmed its promise, withdraw this node's promise and evict the path, unless it is pinned.
     HandOver(NarTag),
     /// Write records for the stored attachments (build logs and realisations) that have none.
@@ -98,9 +101,9 @@ fn resolve_mismatch(
     let is_bound = stored.is_intact && (stored.is_promised || path.has_own_record);
     match *mismatch {
         PathMismatch::Signatures(ref info) => vec![PathAction::TakeSignatures(info.clone())],
-        // The key or the certificate for its record may still arrive.
+        // Its record cannot be verified yet, but the key or the certificate for that may still arrive.
         PathMismatch::Unverified => vec![],
-        // The path is planned again when its record arrives.
+        // The path was stored ahead of its record, and is planned again when that arrives.
         PathMismatch::AwaitsRecord => vec![],
         // This node has left and joined again, and no log has the path. If it cannot announce it, it keeps its copy.
         PathMismatch::Rejoined { is_signed, .. } if path.may_write && is_signed => {
@@ -192,7 +195,7 @@ fn plan_copies(path: &PathPlanInputs) -> Vec<PathAction> {
             actions.push(PathAction::RequestCopies(shortfall.nar));
         }
     }
-    // A member with `copies = "own"` hands over a path that it has only signed for another, once others can take it.
+    // A path is unwanted if this node has `copies = "own"`, and only signed it for a pusher without the cache's key.
     if let Some(stored) = intact
         && stored.is_promised
         && stored.is_unwanted

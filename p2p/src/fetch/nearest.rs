@@ -85,7 +85,7 @@ impl FetchScheduler {
         }
     }
 
-    /// Records a neighbour's intent. If two nodes announce the same section, the one with the lower id fetches it.
+    /// Records the intent of a neighbour (a `Lan` source). If two nodes announce one section, the lower id fetches it.
     pub(super) fn on_intent(&mut self, now: Duration, node: NodeId, sections: Vec<u32>) {
         if self.sources.tier(&node) != Some(SourceTier::Lan) {
             return;

@@ -48,8 +48,8 @@ impl PeerSpeed {
         // The window becomes the segments that would arrive in the target time, but at most doubles.
         let fitting = segments * TARGET_TIME.as_millis() as u64 / millis;
         // The window covers at least `SIGNIFICANT_LEN`: a shorter response is late only because the peer is busy.
-        let short = segments * SIGNIFICANT_LEN as u64 / len as u64;
-        self.window = fitting.max(short).clamp(1, max.min(2 * self.window));
+        let least = segments * SIGNIFICANT_LEN as u64 / len as u64;
+        self.window = fitting.max(least).clamp(1, max.min(2 * self.window));
         self.rate = Some(rate);
     }
 

@@ -21,7 +21,8 @@ use crate::machine::step::SetupStep;
 use crate::machine::system_state::ServicesState;
 use crate::machine::unit::{self, FOLLOWER, NODE, PUSHER, ServiceUnit};
 
-/// The steps that come before the edit of nix.conf, so that all that it names exists by then.
+/// The steps that come before the edit of nix.conf, so that all that it names exists by then. The goal `Running` brings
+/// the services' files up to date and starts the services. `Updated` only rewrites the files, and starts nothing.
 pub(super) fn set_up(
     observed: &MachineSnapshot,
     current: &MachineSetup,
@@ -34,7 +35,7 @@ pub(super) fn set_up(
     };
     let data = &observed.system.data;
     let units = UnitPlanner { observed, manager };
-    let is_updated = matches!(
+    let updates_files = matches!(
         desired.service,
         Some(ServiceGoal::Running | ServiceGoal::Updated)
     );
@@ -47,14 +48,14 @@ pub(super) fn set_up(
         steps.extend(units.set_data_drop_in(unit::data_drop_in(data)));
     }
     // Any step so far has changed the configuration, program or account, so the services must restart.
-    let has_new_input = !steps.is_empty();
+    let needs_restart = !steps.is_empty();
     // The pusher is stopped or changed first, since it starts with the node.
     if current.pusher.is_some() && desired.pusher.is_none() {
         steps.extend(units.stop(&PUSHER));
     }
     let has_new_filter = desired.push_filter != current.push_filter;
-    let is_pusher_due = is_updated || desired.pusher != current.pusher || has_new_filter;
-    let mut is_changed = has_new_input;
+    let is_pusher_due = updates_files || desired.pusher != current.pusher || has_new_filter;
+    let mut is_changed = needs_restart;
     if is_pusher_due && let Some(cache) = &desired.pusher {
         let filter = &desired.push_filter;
         let text = unit::pusher_text(manager, program(services), cache, filter, data);
@@ -69,9 +70,9 @@ pub(super) fn set_up(
         is_changed |= !written.is_empty();
         steps.extend(written);
     }
-    if is_updated {
+    if updates_files {
         let start = desired.service == Some(ServiceGoal::Running);
-        steps.extend(units.set_up_node(start, has_new_input));
+        steps.extend(units.set_up_node(start, needs_restart));
     }
     if is_pusher_due && desired.pusher.is_some() && desired.service != Some(ServiceGoal::Updated) {
         steps.extend(units.start(&PUSHER, is_changed));
@@ -158,7 +159,7 @@ fn purge(observed: &MachineSnapshot) -> Vec<SetupStep> {
         let warning = format!("{} stays, since {CONFIG} names it", file.display());
         steps.push(SetupStep::Warn(warning));
     }
-    // The account is kept if its files remain, and for the package until that is purged itself.
+    // Data that was moved elsewhere stays. The account stays with its files, or until the package itself is purged.
     if let Some(dir) = &data.moved_to
         && !data.is_empty
     {
@@ -206,13 +207,13 @@ impl UnitPlanner<'_> {
     }
 
     /// Writes the units of the node and the follower. With `start`, also starts them, or restarts them after a change.
-    fn set_up_node(&self, start: bool, has_new_input: bool) -> Vec<SetupStep> {
+    fn set_up_node(&self, start: bool, needs_restart: bool) -> Vec<SetupStep> {
         let mut steps = Vec::new();
         // The units of an earlier `install` hide the package's. `switch_to_package` removes them and starts the node.
         if self.services().is_packaged && self.has_written(&NODE) {
             return steps;
         }
-        let mut is_changed = has_new_input;
+        let mut is_changed = needs_restart;
         for unit in [NODE, FOLLOWER] {
             let mut written = Vec::new();
             if !self.services().is_packaged {
@@ -222,7 +223,7 @@ impl UnitPlanner<'_> {
             steps.extend(written);
             is_changed |= is_new;
             if start && self.manager == Launchd {
-                steps.extend(self.start(&unit, has_new_input || is_new));
+                steps.extend(self.start(&unit, needs_restart || is_new));
             }
         }
         // systemd starts the `follow` service together with the node.
@@ -323,6 +324,7 @@ impl UnitPlanner<'_> {
     /// Removes the copied program, its roots and the units. The node's unit goes last: it shows that the copy is ours.
     fn remove_own_files(&self) -> Vec<SetupStep> {
         let mut steps = Vec::new();
+        // `is_copy_current` is `None` if there is no copy.
         if self.has_written(&NODE) && self.services().is_copy_current.is_some() {
             steps.push(SetupStep::Remove(COPIED_PROGRAM.into()));
         }
@@ -443,6 +445,7 @@ fn remove_roots(services: &ServicesState, kept: &BTreeSet<String>) -> Vec<SetupS
         .collect()
 }
 
+/// Adds the service's user, also to Debian's group for access to the Nix daemon, if any. macOS uses the user `daemon`.
 fn add_user(services: &ServicesState, manager: ServiceManager) -> Vec<SetupStep> {
     let mut lines = Vec::new();
     if manager == Launchd {

@@ -285,7 +285,6 @@ pub(crate) enum JoinError {
     Ticket(#[from] TicketError),
     #[error("refused: {0}")]
     Refused(AdmissionRefusal),
-    /// A node refused with an unrecognized reason.
     #[error("refused: {0}")]
     UnknownRefusal(String),
     /// No member was reached. The list has each address that was tried, with its error.

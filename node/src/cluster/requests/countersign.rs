@@ -112,7 +112,6 @@ pub(crate) fn sign_for_peer(
     }))
 }
 
-/// At most this many members are queried for one signature.
 const SIGNERS_MAX: usize = 3;
 /// If no member replies within this time, the path is served with its existing signatures.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

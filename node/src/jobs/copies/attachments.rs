@@ -28,8 +28,8 @@ use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::requester::{begin_searches, run_searches};
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
-/// Transfers attachments for the queue worker, for leaving, and on a member's request. It stores only bytes that
-/// match an announced record.
+/// Fetches attachments and hands them over. A fetch is either *planned* by this node, for a path that it keeps, or
+/// *requested* by a member that is giving up its copy. Only bytes that match an announced record are stored.
 pub(crate) struct AttachmentCopier {
     context: ClusterContext,
     pub(crate) attachments: Arc<AttachmentTracker>,
@@ -39,8 +39,8 @@ pub(crate) struct AttachmentCopier {
     planned: Mutex<BTreeSet<PathKey>>,
     /// Planned fetches queue here first, so that a member's request does not wait behind them at `fetches`.
     planned_fetches: Semaphore,
-    /// The attachments that are being fetched on a member's request.
-    working: Mutex<BTreeSet<(PathKey, String)>>,
+    /// The attachments that are being fetched on a member's request, each as its path and its key (name in the cache).
+    requested: Mutex<BTreeSet<(PathKey, String)>>,
     /// The attachments whose fetch has failed. They are declined for a while, so the requester tries another member.
     failed: Mutex<ExpiringMap<(PathKey, String), ()>>,
 }
@@ -62,8 +62,8 @@ impl AttachmentCopier {
             fetches: Semaphore::new(FETCHES_MAX),
             planned: Mutex::default(),
             planned_fetches: Semaphore::new(FETCHES_MAX),
-            working: Mutex::default(),
-            failed: Mutex::new(expiring_map(FAILED_TTL, WORKING_MAX)),
+            requested: Mutex::default(),
+            failed: Mutex::new(expiring_map(FAILED_TTL, REQUESTED_MAX)),
         }
     }
 
@@ -112,21 +112,21 @@ impl AttachmentCopier {
     }
 
     /// Deletes the attachments that other members confirm having. Returns the paths whose attachments are still
-    /// being fetched. The next sweep retries those that no member accepts.
+    /// being fetched. The next periodic scan of all paths retries those that no member accepts.
     pub(super) async fn hand_over_and_delete(
         self: &Arc<Self>,
         id: CacheId,
         mut hashes: Vec<StorePathHash>,
     ) -> Result<Vec<StorePathHash>, LogChangeError> {
         let paths: Vec<PathKey> = hashes.iter().map(|hash| (id, *hash)).collect();
-        let unmoved = self.hand_over(&paths, SearchReason::Evict).await?;
-        hashes.retain(|hash| unmoved.iter().all(|unmoved| unmoved.path != (id, *hash)));
+        let untaken = self.hand_over(&paths, SearchReason::Evict).await?;
+        hashes.retain(|hash| untaken.iter().all(|item| item.path != (id, *hash)));
         if let Some(cache) = self.context.local.caches.find_shared(&id) {
             self.blocking(move |copier| copier.context.local.store.detach(&cache.name, &hashes))
                 .await?;
         }
-        let in_transfer = unmoved.iter().filter(|unmoved| unmoved.is_in_transfer);
-        Ok(in_transfer.map(|unmoved| unmoved.path.1).collect())
+        let in_transfer = untaken.iter().filter(|item| item.is_in_transfer);
+        Ok(in_transfer.map(|item| item.path.1).collect())
     }
 
     /// Returns the connected members that may read a path's cache. The authors of the path's records (`dots` are their
@@ -191,28 +191,28 @@ impl AttachmentCopier {
     pub(crate) async fn hand_over(
         self: &Arc<Self>,
         paths: &[PathKey],
-        goal: SearchReason,
+        reason: SearchReason,
     ) -> Result<Vec<UntransferredAttachment>, LogChangeError> {
         let paths = paths.to_vec();
         let offer = self.blocking(move |copier| copier.offer(&paths)).await?;
-        let mut unmoved = offer.unmoved;
+        let mut untaken = offer.untaken;
         for (id, offered) in offer.by_cache {
             for batch in offered.chunks(OFFERED_PER_REQUEST) {
                 let versions = batch.iter().map(|(version, _)| *version).collect();
                 let (members, searches) =
-                    begin_searches(&self.attachments.promises, id, versions, goal).await;
+                    begin_searches(&self.attachments.promises, id, versions, reason).await;
                 let searches = run_searches(searches, batch, |node, items| {
                     let attachments = items.into_iter().map(|(version, key)| (version.hash, key));
                     let request = KeepAttachmentsRequest {
                         cache: id,
                         attachments: attachments.collect(),
-                        is_parting: goal == SearchReason::Leave,
+                        is_parting: reason == SearchReason::Leave,
                     };
                     self.request_takeover(&members, node, request)
                 });
                 for ((version, key), search) in batch.iter().zip(searches.await) {
                     if search.successor().is_none() {
-                        unmoved.push(UntransferredAttachment {
+                        untaken.push(UntransferredAttachment {
                             path: (id, version.hash),
                             key: key.clone(),
                             is_in_transfer: search.has(KeepReply::Working),
@@ -221,10 +221,10 @@ impl AttachmentCopier {
                 }
             }
         }
-        Ok(unmoved)
+        Ok(untaken)
     }
 
-    /// Announces the attachments of those paths that are still in their cache, and lists them.
+    /// Announces and lists the attachments of those paths that still have a record, whatever its signatures.
     fn offer(&self, paths: &[PathKey]) -> Result<AttachmentOffer, LogChangeError> {
         let ClusterContext { local, view, .. } = &self.context;
         let mut live = Vec::new();
@@ -246,7 +246,7 @@ impl AttachmentCopier {
                     let of_cache = offer.by_cache.entry(cache.id).or_default();
                     of_cache.push((version, blob.key));
                 } else {
-                    offer.unmoved.push(UntransferredAttachment {
+                    offer.untaken.push(UntransferredAttachment {
                         path: (cache.id, version.hash),
                         key: blob.key,
                         is_in_transfer: false,
@@ -324,8 +324,8 @@ impl AttachmentCopier {
         if self.failed.lock().find(&item, Instant::now()).is_some() {
             return Ok(KeepReply::Declined);
         }
-        let mut working = self.working.lock();
-        if working.len() < WORKING_MAX && working.insert(item.clone()) {
+        let mut requested = self.requested.lock();
+        if requested.len() < REQUESTED_MAX && requested.insert(item.clone()) {
             let copier = Arc::clone(self);
             let cache = cache.clone();
             self.tasks.spawn(async move {
@@ -333,7 +333,7 @@ impl AttachmentCopier {
                     let mut failed = copier.failed.lock();
                     failed.insert(item.clone(), (), 1, Instant::now());
                 }
-                copier.working.lock().remove(&item);
+                copier.requested.lock().remove(&item);
             });
         }
         Ok(KeepReply::Working)
@@ -351,13 +351,13 @@ impl HasLogWriter for AttachmentCopier {
 struct AttachmentOffer {
     by_cache: BTreeMap<CacheId, Vec<(PathVersion, String)>>,
     /// The attachments without a record, which no member could accept.
-    unmoved: Vec<UntransferredAttachment>,
+    untaken: Vec<UntransferredAttachment>,
 }
 
 /// These bound the concurrent fetches, the queued paths, and the fetches that members have requested.
 const FETCHES_MAX: usize = 4;
 const PLANNED_MAX: usize = 4096;
-const WORKING_MAX: usize = 1024;
+const REQUESTED_MAX: usize = 1024;
 /// This many attachments fit into a request even with the longest keys.
 const OFFERED_PER_REQUEST: usize = 64;
 const FAILED_TTL: Duration = Duration::from_secs(15);

@@ -49,7 +49,8 @@ pub(crate) async fn set_rights(
     let was_keyless = cluster.is_keyless(member.node);
     if change.no_key.unwrap_or(was_keyless) {
         scopes = scopes.keyless().map_err(Failure::bad_request)?;
-        // A change that only removes rights skips these checks, because it must always work.
+        // Keyless scopes are refused if an older member would still hand out the keys, or if this member owns a cache
+        // and so can make its own key. A change that only removes rights skips this, because it must always work.
         if change.no_key.is_some() || !scopes.is_within(&member.scopes) {
             keyless::check_granters(cluster, &scopes)?;
             keyless::check_owns_nothing(cluster, member.node)?;
@@ -65,7 +66,7 @@ pub(crate) async fn set_rights(
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
     cluster.context.network.reach(&[member.node]).await;
-    // `reach` has dialed the member if necessary. Waiting is useless if it is offline, or too old to apply rights.
+    // `reach` has dialed the member. Waiting is useless if no connection is open, or it is too old to apply rights.
     let pending = if cluster.context.is_open(&member.node) && !is_older {
         !wait_until(cluster, has_arrived).await
     } else {
@@ -134,7 +135,7 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
         let key = records.members.admin_key().ok()?;
         let ordinary_terms = (Role::Member, Scopes::read_all());
         let me = records.view.me;
-        // The last administrator does not step down, because it would make itself an administrator again.
+        // The last administrator stays one, because a node with the key claims that role whenever nobody has it.
         if records.view.admins().iter().all(|node| *node == me) {
             return None;
         }
@@ -161,27 +162,27 @@ pub(crate) fn redeem_ticket_for(
         .admin_key()
         .map_err(|_| AdmissionRefusal::TicketUnknown)?;
     let ticket: Ticket = text.parse().map_err(|_| AdmissionRefusal::Malformed)?;
-    let invite = ticket.key().id();
+    let ticket_id = ticket.key().id();
     let rights = known.rights_of(&member);
     if ticket.genesis() != &known.genesis {
         return Err(AdmissionRefusal::OtherCluster);
     }
-    if known.revocations.is_withdrawn(invite) {
+    if known.revocations.is_withdrawn(ticket_id) {
         return Err(AdmissionRefusal::TicketRevoked);
     }
     if known.is_admin(&member) {
         return Ok(false);
     }
     let not_after = ticket.terms().not_after;
-    let (mut terms, is_due) = match ticket.kind() {
-        TicketKind::Counted(_) => members.count_ticket_use(invite, member)?,
+    let (mut terms, should_apply) = match ticket.kind() {
+        TicketKind::Counted(_) => members.count_ticket_use(ticket_id, member)?,
         TicketKind::Open(_) if now() > not_after => {
             return Err(AdmissionRefusal::TicketExpired { not_after });
         }
         // An open ticket's uses are not recorded. So that it cannot undo `member set`, it never replaces set rights.
         TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
     };
-    if is_due {
+    if should_apply {
         if cluster.is_keyless(member) {
             let keyless = terms.scopes.keyless();
             terms.scopes = keyless.map_err(|_| AdmissionRefusal::Malformed)?;
@@ -191,14 +192,14 @@ pub(crate) fn redeem_ticket_for(
         let writer = &cluster.parts.writer;
         writer.append(vec![Record::Rights(rights)]).detach();
     }
-    Ok(is_due)
+    Ok(should_apply)
 }
 
 /// Returns the cluster key if `node` is an administrator that is still in the cluster.
 pub(crate) fn cluster_key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
-    let is_named = cluster.members.view().is_admin(&node);
+    let is_listed_admin = cluster.members.view().is_admin(&node);
     let key = cluster.members.cluster_key()?;
-    if !is_named || cluster.view.is_excluded(node) {
+    if !is_listed_admin || cluster.view.is_excluded(node) {
         return None;
     }
     Some(SecretText(key.to_text()))
@@ -209,7 +210,8 @@ pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
     key.map_err(|error| add_admin_hint(cluster, error.into()))
 }
 
-/// Signs a member's new role and scopes with the cluster key, and waits until they are in this node's log.
+/// Signs a member's new role and scopes with the cluster key, and waits until they are in this node's log. `change`
+/// amends the rights before they are signed, such as to make an administrator; `|rights| rights` leaves them ordinary.
 pub(crate) async fn announce(
     cluster: &Cluster,
     node: NodeId,

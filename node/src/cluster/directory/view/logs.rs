@@ -128,6 +128,5 @@ pub(crate) struct UnjournaledSegments {
     pub(crate) segments: Vec<Vec<u8>>,
     /// The position of each log after these segments.
     pub(crate) journaled: BTreeMap<NodeId, u64>,
-    /// Whether no further segments remain.
     pub(crate) is_complete: bool,
 }

@@ -28,7 +28,7 @@ struct CapacityState {
     reserved: u64,
     /// The size of a push that is about to arrive, and until when that space is kept free.
     incoming: Option<(u64, Instant)>,
-    /// The number of handover rounds that have ended.
+    /// The number of handover rounds that have ended. Pushes wait for it to change.
     rounds: u64,
     last_round: HandoverRoundResult,
 }
@@ -38,7 +38,7 @@ pub(crate) struct HandoverRoundResult {
     pub(crate) freed_bytes: u64,
     /// The size of the paths that other members are still fetching.
     pub(crate) moving_bytes: u64,
-    /// Whether the round freed too little because only read-only members have capacity. A handover needs a writer.
+    /// Whether the round freed too little because only read-only members, whose promises are not trusted, have room.
     pub(crate) is_missing_writer: bool,
 }
 
@@ -89,7 +89,6 @@ impl CapacityTracker {
         Ok(self.measure(incoming)?.excess_bytes(incoming))
     }
 
-    /// Returns whether a push has recently requested space.
     pub(crate) fn is_push_waiting(&self) -> bool {
         self.state.lock().incoming() > 0
     }
@@ -105,11 +104,11 @@ impl CapacityTracker {
         }
         let deadline = Instant::now() + WAIT_MAX;
         // If a round leaves no copy in transfer and the protected bytes are unchanged, further waiting is useless.
-        let mut stalled_at = None;
+        let mut stalled_bytes = None;
         loop {
             let protected = self.measure(len)?.protected;
             if protected + len <= CapThreshold::PushFits.bytes_of(Some(cap))
-                || stalled_at == Some(protected)
+                || stalled_bytes == Some(protected)
             {
                 return Ok(());
             }
@@ -126,7 +125,7 @@ impl CapacityTracker {
             if waited.timed_out() {
                 return Ok(());
             }
-            stalled_at = (state.last_round.moving_bytes == 0).then_some(protected);
+            stalled_bytes = (state.last_round.moving_bytes == 0).then_some(protected);
         }
     }
 
@@ -138,7 +137,6 @@ impl CapacityTracker {
         self.state.lock().last_round = round;
     }
 
-    /// Wakes the pushes that wait for the end of a round.
     pub(crate) fn wake_pushes(&self) {
         self.state.lock().rounds += 1;
         self.round_ended.notify_all();
