@@ -3,7 +3,7 @@
 //! Nix's post-build-hook appends to the queue. A *worker*, a process of the CLI, pushes from it in *turns*, during each
 //! of which it holds [`LOCK_FILE`]. The node only reads the queue, and removes old garbage collector [`roots`]. A path
 //! is *held back* ([`hold_back`]) while it depends on a private or a quarantined (removed as bad) path.
-//! [`dropped`] and [`kept_local`] record builds that were not pushed, and [`reservations`] those left to `exec`.
+//! [`dropped`] and [`kept_local`] record unpushed builds, and [`reservations`] those that `attic-node exec` will push.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};

@@ -39,7 +39,6 @@ pub(crate) struct BucketChunkSource {
     shared: Arc<SharedBucket>,
     /// The memory budget for received chunks, in permits of [`MEMORY_UNIT`] bytes. The links to peers share it.
     memory: Arc<Semaphore>,
-    /// Limits chunk requests in flight.
     reads: Semaphore,
     located: Mutex<ExpiringMap<ChunkedNarId, Arc<LocatedNar>>>,
 }
@@ -292,6 +291,5 @@ fn available_sections(
 const READS_MAX: usize = 48;
 /// Maximum NARs with cached chunk locations.
 const LOCATED_MAX: usize = 64;
-/// How long an incomplete lookup is cached.
 const INCOMPLETE_TTL: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -103,13 +103,11 @@ impl PackDamage {
 }
 
 pub(super) const DAMAGE_MARK_PREFIX: &str = "damaged/";
-/// Maximum suspects awaiting verification.
 const SUSPECTS_MAX: usize = 4096;
 /// How long a bad copy is avoided if no keeper confirms the damage.
 const AVOIDED_FOR: Duration = Duration::from_secs(5 * 60);
 /// How long members' reports about a verified pack are ignored.
 const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum packs tracked as recently verified.
 const VERIFIED_MAX: usize = 1 << 16;
 /// Maximum packs in one report of damage.
 pub(crate) const PACKS_MAX: usize = 256;

@@ -2,8 +2,8 @@
 //!
 //! *Keepers* (members that write the bucket) store NAR data in *packs*, record that in *journal* entries, and announce
 //! the paths as *durable*. Journal entries are never deleted, so a missing one is a *sign* of a loss. A missing pack is
-//! a sign only if a live path needs it. After a sign, a path counts as durable only if the local index of the packs has
-//! it. That lasts until a count finds no path missing.
+//! a sign only if a live path needs it. After a sign, the node lists the bucket's packs to rebuild its local *index* of
+//! them, and counts the durable paths that the index lacks. Until there are none, only indexed paths count as durable.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,16 +29,15 @@ struct LossState {
     sign_count: u64,
     /// The value of `sign_count` when the last complete listing began.
     signs_before_listing: u64,
-    /// Complete listings of the packs since the start.
+    /// Complete listings of the packs since the start. After each, a keeper checks its journal again.
     listings: u64,
-    /// Indexed packs that were found gone since the start, and that this node has not deleted.
+    /// Indexed packs found gone since the start, other than by this node's deletion. A rise prompts a check of paths.
     vanished_packs: u64,
     has_loss: bool,
     /// Whether the last listing found no pack. That is suspicious but no loss, because a new cluster has none either.
     is_empty: bool,
     missing_paths: u64,
-    /// The names of the first few missing paths.
-    named: Vec<String>,
+    example_paths: Vec<String>,
 }
 
 impl LossTracker {
@@ -97,7 +96,7 @@ impl LossTracker {
     }
 
     pub(crate) fn example_paths(&self) -> Vec<String> {
-        self.state.lock().named.clone()
+        self.state.lock().example_paths.clone()
     }
 
     /// Whether the cluster's objects were last seen in the configured bucket. `None` if this node has never seen any.
@@ -122,10 +121,10 @@ impl LossTracker {
         self.save(LOSS_MARKER_FILE, "");
     }
 
-    /// Records a completed listing of the packs. `sign_count` is the number of signs when it began.
-    pub(super) fn record_listing(&self, sign_count: u64, is_empty: bool) {
+    /// Records a completed listing of the packs. `signs_before` is the number of signs when it began.
+    pub(super) fn record_listing(&self, signs_before: u64, is_empty: bool) {
         let mut state = self.state.lock();
-        state.signs_before_listing = state.signs_before_listing.max(sign_count);
+        state.signs_before_listing = state.signs_before_listing.max(signs_before);
         state.listings += 1;
         state.is_empty = is_empty;
     }
@@ -134,20 +133,20 @@ impl LossTracker {
         self.state.lock().is_empty = false;
     }
 
-    /// Records how many durable paths are missing; zero ends the loss. `sign_count` is the number of signs when the
+    /// Records how many durable paths are missing; zero ends the loss. `signs_before` is the number of signs when the
     /// count began. The count is ignored if a sign has come since, or if the index was older than the last sign.
     pub(crate) fn record_missing_paths(
         &self,
-        sign_count: u64,
+        signs_before: u64,
         missing_paths: u64,
-        named: Vec<String>,
+        example_paths: Vec<String>,
     ) {
         let mut state = self.state.lock();
-        if state.sign_count != sign_count || state.signs_before_listing != sign_count {
+        if state.sign_count != signs_before || state.signs_before_listing != signs_before {
             return;
         }
         let before = std::mem::replace(&mut state.missing_paths, missing_paths);
-        state.named = named;
+        state.example_paths = example_paths;
         let had_loss = std::mem::replace(&mut state.has_loss, missing_paths > 0);
         drop(state);
         if missing_paths > 0 && before == 0 {

@@ -1,5 +1,6 @@
 //! Records the paths and keys of this node's private caches in the [history](super::private_history), a file that never
-//! forgets, so that such a path is not made public by accident after it has left its cache.
+//! forgets, so that such a path is not made public by accident after it has left its cache. The keys are public signing
+//! keys, including *ended* (retired) ones: a signature by one of them shows that a path comes from a private cache.
 
 use attic_store::{PublicKey, Store, StorePathHash};
 
@@ -34,7 +35,7 @@ impl CacheRegistry {
             .is_some_and(|private| !self.private_history.has_stored_paths(&private))
     }
 
-    /// Records `paths`, and all paths that the store has in this cache, if the cache is private.
+    /// Records `paths` and all stored paths of a private cache. `has_stored_paths` notes that this scan was done.
     pub(crate) fn remember_stored_paths(
         &self,
         cache: &Cache,
@@ -44,10 +45,10 @@ impl CacheRegistry {
         let Some(private) = cache.as_private() else {
             return Ok(());
         };
-        let mut page = store.paths(&cache.name, None, PAGE)?;
+        let mut page = store.paths(&cache.name, None, PATHS_PER_PAGE)?;
         while !page.is_empty() {
             paths.extend(page.iter().map(|row| *row.info.path.hash()));
-            page = store.paths(&cache.name, paths.last().copied(), PAGE)?;
+            page = store.paths(&cache.name, paths.last().copied(), PATHS_PER_PAGE)?;
         }
         let contents = HistoryUpdate {
             paths: &paths,
@@ -61,11 +62,12 @@ impl CacheRegistry {
     /// write error is only logged, because destroying a cache must work on a full disk too.
     pub(super) fn remember_last_state(&self, cache: &Cache) {
         let keys = self.current_and_ended_keys(cache);
-        // The history may know the cache under several identities: from before it was shared or made public.
-        let mut names: Vec<_> = self.private_history.tenant_marks().into_keys().collect();
-        names.retain(|private| cache.is_or_was(private));
-        names.extend(cache.as_private());
-        for private in names {
+        // `tenant_marks` lists every cache in the history. This one may be there under several ids, from before it was
+        // shared with a cluster or made public. If it is public now, its keys sign public paths and are not recorded.
+        let mut ids: Vec<_> = self.private_history.tenant_marks().into_keys().collect();
+        ids.retain(|private| cache.is_or_was(private));
+        ids.extend(cache.as_private());
+        for private in ids {
             let contents = HistoryUpdate {
                 keys: if cache.settings.public { &[] } else { &keys },
                 is_tenant_cache: Some(cache.settings.tenant),
@@ -117,5 +119,4 @@ impl CacheRegistry {
     }
 }
 
-/// The number of paths that are read from the store at a time.
-const PAGE: usize = 4096;
+const PATHS_PER_PAGE: usize = 4096;

@@ -1,6 +1,8 @@
 //! Uploads *durable* paths, those that were stored in the S3 bucket, once more. Garbage collection does this to empty
-//! *packs* (bundles of chunks) that are mostly garbage, and to replace packs that were lost. `dots` are the ids of the
-//! log records that announce a path, and the *journal* is where this node notes the packs that each record needs.
+//! *packs* (bundles of chunks) that are mostly garbage, and to replace packs that were lost.
+//!
+//! A path's `key` is its cache and hash, and `dots` are the ids of the records that announce it to the cluster. In its
+//! *journal* in the bucket, this node notes the packs that each record needs. A NAR's *manifest* lists its chunks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use crate::exchange::announced::AnnouncedNar;
 
 impl BucketUploader {
     /// Rewrites durable paths so that they need no pack in `excluded`, and skips those that are unavailable. Returns
-    /// the paths that it has written. After an error, the paths are as durable as before.
+    /// the paths that it has written: none until the journal is open. After an error, all are as durable as before.
     pub(crate) async fn rewrite(
         self: &Arc<Self>,
         keys: &BTreeSet<PathKey>,
@@ -37,22 +39,22 @@ impl BucketUploader {
             while let Some(&key) = keys.peek() {
                 match self.prepare_for_rewrite(key, is_in_bucket).await? {
                     PrepareOutcome::Ready(item) => items.push(*item),
-                    // `items` lease their chunks, which may leave no space for a download. So they are written first.
+                    // The download has failed, perhaps for lack of space, as `items` keep their chunks on the disk
+                    // (by a lease). So they are written first, and this path is then tried again.
                     PrepareOutcome::NeedsDownload(..) if !items.is_empty() => break,
                     PrepareOutcome::NeedsDownload(..) | PrepareOutcome::Skipped => {}
                 }
                 keys.next();
             }
             written.extend(items.iter().map(|item| item.key));
-            // `write` returns the paths that it could not make durable this time.
-            for conflict in self.write(journal, items, excluded).await? {
-                written.remove(&conflict);
+            for unwritten in self.write(journal, items, excluded).await? {
+                written.remove(&unwritten);
             }
         }
         Ok(written)
     }
 
-    /// Prepares a path from the store, or else from the bucket, or else after a download.
+    /// Loads a path's manifest from the local store, or else from the bucket, or else after downloading the path.
     async fn prepare_for_rewrite(
         self: &Arc<Self>,
         key: PathKey,

@@ -89,7 +89,7 @@ impl SharedBuildFilter {
                 {
                     return Ok(true);
                 }
-                // This path is sent only with a referrer, so the search goes on upwards.
+                // This path is no package, and is sent only with a referrer, so the search goes on upwards.
                 PushAction::LeaveOut(OmissionReason::NoPackage | OmissionReason::OfShell) => {
                     for referrer in catalog.referrers(&BTreeSet::from([path]))? {
                         if seen.insert(*referrer.hash()) {

@@ -8,7 +8,8 @@ use crate::peer_stats::{DownloadUrgency, PeerTable};
 use crate::progress::RATE_SPAN;
 
 impl FetchScheduler {
-    /// Looks for more sources while no request is in flight. Returns an error if waiting is of no use.
+    /// Looks for more sources while the download is *starved*: it needs sections, but has no request in flight. Fails
+    /// if it makes no progress, or stays *sourceless* (no source has any needed section) for `NO_SOURCE_AFTER`.
     pub(super) fn check_starvation(
         &mut self,
         now: Duration,
@@ -19,7 +20,7 @@ impl FetchScheduler {
             self.sourceless_since = None;
             return self.check_progress(now, peers);
         }
-        // The rest scans all sections, so it runs only with the periodic check, not for every event.
+        // The rest scans all sections, so it runs only if the periodic check has just set `checked_at` to `now`.
         if self.checked_at != Some(now) {
             return None;
         }
@@ -51,8 +52,8 @@ impl FetchScheduler {
         self.check_progress(now, peers)
     }
 
-    /// Fails after 30 s (`RATE_SPAN`) without a chunk or a reason to wait, unless a source's link still has the minimum
-    /// rate (until `trickles_at`), for whichever download. A client waits at most 240 s for a chunk.
+    /// Fails after 30 s (`RATE_SPAN`) with neither a new chunk (`progressed_at`) nor a reason to wait (`deferred_at`),
+    /// unless a useful source is still sending. If a client is waiting, 240 s (`WAIT_MAX`) without a chunk always fail.
     fn check_progress(&self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
         if self.urgency == DownloadUrgency::Client && now >= self.progressed_at + WAIT_MAX {
             return Some(FetchError::NoProgress);
@@ -61,11 +62,13 @@ impl FetchScheduler {
         if now < since + RATE_SPAN {
             return None;
         }
-        let is_queued = self.sources.iter().any(|(node, source)| {
+        // A connection counts as too slow from `trickles_at` on. Data for other downloads postpones that time too,
+        // since this download may just be queued behind them.
+        let is_useful_source_sending = self.sources.iter().any(|(node, source)| {
             now < peers.snapshot(now, node).link.trickles_at(since)
                 && self.needed().any(|section| source.have.contains(section))
         });
-        (!is_queued).then_some(FetchError::NoProgress)
+        (!is_useful_source_sending).then_some(FetchError::NoProgress)
     }
 }
 

@@ -44,7 +44,6 @@ use crate::transport::relay_server::CIRCUITS_PER_PEER_MAX;
 use crate::transport::tap::{HookedStream, StreamHook};
 use crate::transport::tcp::TcpTransport;
 
-/// The protocol name of the secured upgrade.
 const PROTOCOL: &str = "/attic-node/noise/1";
 
 /// The timeout for noise and the gate together.
@@ -59,7 +58,6 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// gossip, ping and identify), and one for each circuit.
 pub(crate) const STREAMS_MAX: usize = 64 + CIRCUITS_PER_PEER_MAX;
 
-/// The dialer's acceptance byte.
 const ACCEPTED: u8 = 1;
 
 /// A transport over TCP alone, for a test peer that runs no [`Network`](crate::network::NetworkHandle).

@@ -55,11 +55,11 @@ pub(crate) fn expire(
             (Some(_), None) => CacheExpiryOutcome::blocked(NO_CLUSTER),
             (None, _) => {
                 let before = store.time_before(period);
-                let reach = cache.settings.scope();
+                let protection = cache.settings.scope();
                 CacheExpiryOutcome::expired(if options.dry_run {
-                    store.unused_since(&cache.name, before, reach)?
+                    store.unused_since(&cache.name, before, protection)?
                 } else {
-                    store.expire(&cache.name, before, reach)?
+                    store.expire(&cache.name, before, protection)?
                 })
             }
         };
@@ -234,7 +234,7 @@ fn expire_shared(
     options: ExpireOptions,
     ahead: Option<Duration>,
 ) -> Result<CacheExpiryOutcome, ExpireError> {
-    // After rejoining, the cache is marked `left` until this node has caught up with the members' logs.
+    // `left` names a cluster that this node has left. After a rejoin, it stays until the stored paths are reconciled.
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
         return Ok(CacheExpiryOutcome::blocked(
             DeletionBlocked::LogsNotCompared,

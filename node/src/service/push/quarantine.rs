@@ -15,7 +15,7 @@ use crate::local::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Looks up quarantines in the *directory* (this node's index of all members' records), and in the local removal lists.
+/// Looks up quarantines in the *directory* (an index of the change *records* that members publish) and in local lists.
 pub(super) struct QuarantineCheck<'a> {
     services: &'a Services,
     cache: &'a Cache,
@@ -45,8 +45,8 @@ impl<'a> QuarantineCheck<'a> {
         Ok(found)
     }
 
-    /// For each path in `quarantines`, finds whether the NAR to be pushed is a quarantined version. A path is left out
-    /// if that is unknown: no version matches, but its latest quarantine does not say which NAR was bad.
+    /// For each path in `quarantines`, finds whether the NAR to be pushed is a quarantined version. Not all quarantines
+    /// name the bad NAR, so a path without a match is left out as unknown, unless its latest quarantine names one.
     pub(super) fn compare_contents(
         &self,
         paths: &[PlanPath],
@@ -85,8 +85,8 @@ impl<'a> QuarantineCheck<'a> {
         nar: &NarHash,
     ) -> Result<Option<u64>, StoreError> {
         if let Some((shared, cluster)) = &self.shared {
-            // A push here lifts the quarantine even before its record is in the directory. The wait for the record is
-            // read first, because it ends when the record arrives, and the other order could miss both.
+            // A push to this node lifts the quarantine even while the record that announces it is still on its way to
+            // the directory. That is checked first, or a record that arrives between the two reads would be missed.
             let awaits_record = cluster.parts.planner.is_awaiting_record((shared.id, hash));
             let (view, tag) = (&cluster.view, NarTag::of(nar));
             let logged = view.directory().quarantine_of_version(shared.id, hash, tag);

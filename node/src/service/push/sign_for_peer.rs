@@ -1,6 +1,6 @@
 //! The signer's side of remote signing: signs and publishes a path that was pushed to a member without the cache's key.
 //! That member (`from`) repeats its request while the reply is `Working`, and tries another signer after `NotHere`.
-//! [`super::signing`] is its side. A *quarantine* removes a path as bad, and keeps automatic pushes from restoring it.
+//! Its code is in [`super::signing`]. A *quarantine* removes a path as bad, and stops automatic pushes of it.
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(crate) async fn sign_for(
         _ => SignReply::Working,
     };
     if let SignReply::Signed(_) = reply {
-        // Distant members must hear of the push before it is confirmed, or their lookups could still miss the path.
+        // *Watchers* are distant members whose lookups do not wait for this node unless it has told them of a push.
         cluster.finder.notices.notify_watchers().await;
     }
     reply
@@ -138,6 +138,7 @@ fn sign(
         local.publisher.check_quota(&cache, from_ref(&info))?;
         let lease = local.store.lease();
         import_nar(cluster, &lease, from, (id, &info))?;
+        // `Pushed` replaces a stored path that has different contents, whereas `Put` never does.
         let arrival = if request.replaces {
             PathArrival::Pushed
         } else {
@@ -157,7 +158,7 @@ fn sign(
 }
 
 /// Refuses a path that was quarantined after the last quarantine that the requester has seen, since publishing it would
-/// lift the new one. Older requesters do not say what they have seen (`Unstated`), and are not checked.
+/// lift the new one. Older versions, recognised by an `Unstated` origin, do not report what they saw, and always pass.
 fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<(), SignReply> {
     let PathVersion { hash, nar } = PathVersion::of(&record.info);
     let (view, cache) = (&cluster.view, record.cache);
@@ -181,7 +182,8 @@ fn refuse_private(
         return Ok(());
     }
     let context = &cluster.context;
-    // No trusted keys are passed, since only the job knows which caches of tenants (outsiders) its Nix uses.
+    // `&[]` stands for the keys that the job's Nix trusts. They tell which outsiders' caches it uses, and only the job
+    // knows them. `stored_in` lists the private caches that have the path, and the *audience* is who may see it.
     let mut inputs = context.local.privacy.for_client(&[]).inputs(info);
     inputs
         .stored_in

@@ -1,5 +1,7 @@
-//! Implements [`ClusterPublishing`], the trait through which a local cache queries the cluster and announces pushed paths.
-//! The trait documents each method. The results come from the *directory* (`view`), the state of all members' logs. A
+//! Implements [`ClusterPublishing`], through which a local cache queries the cluster and announces its pushed paths.
+//!
+//! Each member appends *records* of its changes to its log, and the *directory* (`view`) is the state of all logs. The
+//! *outbox* is a file of pending announcements. A *version* is one NAR of a path, named by a short hash (`NarTag`). A
 //! *quarantine* is the removal of a path that also keeps automatic pushes from bringing it back.
 
 use std::io;
@@ -23,7 +25,7 @@ impl ClusterPublishing for PathAnnouncer {
     fn has_lost_right(&self, id: CacheId) -> bool {
         !self.writer.may_write(id)
             && self.view.cache(id).is_some_and(|config| {
-                // A node's records count in a cache if it has ever had the right to write it.
+                // Rights refer to the name with which the cache was created (`genesis`), not to its local name.
                 self.view
                     .directory()
                     .was_ever_writer(self.view.me, &config.genesis.name)
@@ -91,7 +93,8 @@ impl ClusterPublishing for PathAnnouncer {
     }
 
     fn is_awaiting_read_key(&self) -> bool {
-        // A cache is *unopened* while this node lacks its key. An administrator can derive the key of each of them.
+        // A private cache's records are encrypted with its *read key*. Without it, the cache is *unopened* (or
+        // undecrypted), and even its name is unknown. An administrator never waits, since it can derive every such key.
         if self.view.count_unopened_caches() == 0 || self.members.is_admin() {
             return false;
         }
@@ -99,8 +102,8 @@ impl ClusterPublishing for PathAnnouncer {
             return false;
         };
         let directory = self.view.directory();
-        // An administrator sends (*grants*) all due keys once it knows of a member. But a temporary member (a CI job)
-        // starts without waiting for them. Keys can be missing only if the node's rights may cover an unreadable cache.
+        // An administrator sends (*grants*) a member all its keys as soon as it knows of it, but a temporary member (a
+        // CI job) starts without waiting for them. A key is due only if the rights (`scopes`) may match such a cache.
         let has_all_grants =
             directory.is_known_to_admin(self.view.me) && !directory.is_temporary(self.view.me);
         !has_all_grants && directory.may_cover_undecrypted(&certificate.scopes)
