@@ -1,7 +1,7 @@
 //! Searches for a libp2p relay that can open a circuit to a node that cannot be dialed. Uses no clock or sockets.
 //!
-//! A *circuit* is a connection through a relay. Each node can be reached through all its peers, so any common peer will
-//! do, and the others refuse at once. A search tries each relay once and does not repeat, so that offline nodes cause
+//! A *circuit* is a connection through a relay. Any peer that is connected to the wanted node can be the relay, and all
+//! other peers refuse at once. A search tries each relay once and does not repeat, so that offline nodes cause
 //! no further traffic. A search that has no relay left to try is *idle*.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,7 +109,6 @@ impl RelaySearches {
         self.0.get(node).is_some_and(|search| !search.is_idle)
     }
 
-    /// The number of searches that are not idle.
     pub(crate) fn active_count(&self) -> usize {
         self.0.values().filter(|search| !search.is_idle).count()
     }

@@ -1,4 +1,4 @@
-//! `follow`, which runs as root beside the service, polls the node's caches, and updates their keys in nix.conf.
+//! The `follow` command, a root process that polls the local node's caches and updates their keys in nix.conf.
 //!
 //! It changes only the lines that `install` and `use --system` wrote, or with `--file` a file of its own, which a
 //! generated nix.conf includes. The error `LeftToOperator` means that a person must do the rest, so it is not retried.
@@ -48,7 +48,7 @@ pub(super) async fn run(context: &Context, args: &FollowKeysArgs) -> Result<()> 
                     }
                 }
             }
-            // Drop the record of a destroyed cache once Nix uses a cache of that name again.
+            // The node warns of destroyed caches that were taken out of nix.conf. Stop that for any that are back in.
             dropped_caches::forget_used();
             connected = Some(client);
         }

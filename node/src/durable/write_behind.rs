@@ -195,8 +195,8 @@ impl BucketUploader {
         let attempted: Vec<PathKey> = items.iter().map(|item| item.key).collect();
         let packs_before = bucket.packs_written();
         let error = match self.write(journal, items, &BTreeSet::new()).await {
-            Ok(conflicts) => {
-                for key in conflicts {
+            Ok(to_retry) => {
+                for key in to_retry {
                     self.backlog.put_back(key, due[&key]);
                 }
                 return;
@@ -326,7 +326,7 @@ impl BucketUploader {
     ) -> Result<Vec<PathKey>, WriteError> {
         let bucket = &self.bucket;
         let mut items = items.into_iter().peekable();
-        let mut conflicts = Vec::new();
+        let mut to_retry = Vec::new();
         let excluded = Arc::new(excluded | &bucket.damaged_packs());
         while items.peek().is_some() {
             let store = self.context.local.store.clone();
@@ -336,7 +336,7 @@ impl BucketUploader {
                 match uploader.add(&item).await {
                     Ok(needs) => batch.push((item, needs)),
                     // A local chunk is corrupt. The other paths need not wait for its repair.
-                    Err(WriteError::Store(StoreError::Chunk(_))) => conflicts.push(item.key),
+                    Err(WriteError::Store(StoreError::Chunk(_))) => to_retry.push(item.key),
                     Err(error) => return Err(error),
                 }
                 self.backlog.count_packed_path();
@@ -364,7 +364,7 @@ impl BucketUploader {
                 })
                 .map(|(item, _)| item.key)
                 .collect();
-            conflicts.extend(batch.into_iter().map(|(item, _)| item.key));
+            to_retry.extend(batch.into_iter().map(|(item, _)| item.key));
             let count = done.durable.len();
             self.blocking(move |writer| {
                 writer.log.append_durable(&done.durable);
@@ -373,7 +373,7 @@ impl BucketUploader {
             .await;
             self.backlog.record_success(bucket, count);
         }
-        Ok(conflicts)
+        Ok(to_retry)
     }
 
     /// Journals `references`, and checks that their packs exist and are not condemned (steps 2 to 4).

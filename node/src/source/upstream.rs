@@ -1,8 +1,8 @@
 //! External binary caches, such as cache.nixos.org, as a source of paths.
 //!
 //! An *upstream* is configured for the node's caches, which keep the paths that they fetch from it. A *public cache* is
-//! only a substituter of this machine's Nix. The node reads it in Nix's stead, in a *race*: members have a path that it
-//! has signed, and the faster of the two delivers the NAR.
+//! only a substituter of this machine's Nix, and its NARs are not kept. If other members have a path that such a cache
+//! has signed, the node runs a *race* between them and that cache, and the faster source delivers the NAR.
 //!
 //! **Trust**: a [`narinfo`] must be signed by a key that is configured for its upstream, and is served with its
 //! original signatures. A [`transfer`] serves the upstream's bytes as they arrive. Bytes from a [`delegate`], a member

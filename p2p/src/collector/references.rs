@@ -1,6 +1,7 @@
 //! An in-memory index of which *packs* (objects with chunks, in the S3 bucket) each path needs. A path is announced by
 //! a *record*, whose id (*dot*) is its author, a sequence number and an index. A *reference* lists the packs of a
-//! record, and comes from the *journals* in the bucket. Packs are *condemned* and then *doomed* before their deletion.
+//! record, and is read from the bucket's *journals*. A record is *live* until removed or replaced, and then *dead*.
+//! A *condemned* pack will be deleted unless a live record turns out to need it. A *doomed* one is deleted regardless.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::Hash;
@@ -83,8 +84,8 @@ impl ReferenceIndex {
         Ok(())
     }
 
-    /// Finds the condemned packs that possibly live records need, and these records' alternative references, which use
-    /// no pack in `sets`.
+    /// Finds the records that need a condemned pack and are not known to be dead. For each it lists those packs, and
+    /// its *alternatives*: its other references that name no condemned or doomed pack, and so could serve it instead.
     pub(super) fn dependencies(
         &self,
         sets: &Condemnations,
@@ -103,19 +104,19 @@ impl ReferenceIndex {
                 all.push(self.needs_of(row).iter().map(|need| need.pack).collect());
             }
         }
-        let is_free = |pack: &u32| !condemned.contains(pack) && !doomed.contains(pack);
+        let is_safe = |pack: &u32| !condemned.contains(pack) && !doomed.contains(pack);
         let dependency = |mut alternatives: Vec<Vec<u32>>| {
             let named: BTreeSet<u32> = alternatives.iter().flatten().copied().collect();
             let needs = named.into_iter().filter(|pack| condemned.contains(pack));
             // An empty reference would imply that the record needs no packs.
-            alternatives.retain(|packs| !packs.is_empty() && packs.iter().all(is_free));
+            alternatives.retain(|packs| !packs.is_empty() && packs.iter().all(is_safe));
             RecordDependency {
                 needs: needs.collect(),
                 alternatives,
             }
         };
-        let open = records.into_values().map(dependency).collect();
-        DependenciesOnPacks::new(open, |number| self.packs.values[number as usize])
+        let dependencies = records.into_values().map(dependency).collect();
+        DependenciesOnPacks::new(dependencies, |number| self.packs.values[number as usize])
     }
 
     /// Returns the records, dead or live, that need any of `packs`. Once the packs are doomed, these records must not
@@ -146,7 +147,6 @@ impl ReferenceIndex {
         rows.filter(move |row| self.needs_of(row).iter().any(is_among_packs))
     }
 
-    /// The numbers of the referenced packs among `packs`.
     fn pack_numbers(&self, packs: &BTreeSet<PackId>) -> HashSet<u32> {
         let numbers = packs.iter().filter_map(|pack| self.packs.numbers.get(pack));
         numbers.copied().collect()

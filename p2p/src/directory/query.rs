@@ -27,10 +27,10 @@ impl Directory {
         Some(&config.genesis.name)
     }
 
-    /// All live caches, sorted by name: those neither destroyed by their owner nor ended by the cluster key.
+    /// All *live* caches, sorted by name: those neither destroyed by their owner nor *ended* (revoked) by an admin.
     pub fn caches(&self) -> Vec<CacheView<'_>> {
         let mut views = BTreeMap::new();
-        // Caches may have been founded with one name. Ids ascend, so the lowest gets it and the others get a suffix.
+        // Several caches may be created (`genesis`) with the same name. The lowest id keeps it; others get a suffix.
         for &id in self.caches.subjects() {
             let Some((_, config)) = self.live_cache(id) else {
                 continue;
@@ -44,7 +44,7 @@ impl Directory {
         views.into_values().collect()
     }
 
-    /// The live cache with this effective name.
+    /// The live cache that `caches` lists under this name, which includes any suffix.
     pub fn cache_by_name(&self, name: &CacheName) -> Option<CacheView<'_>> {
         self.caches().into_iter().find(|view| view.name == *name)
     }
@@ -135,7 +135,6 @@ impl Directory {
         })
     }
 
-    /// Rows of a cache in order, from the path after `after`.
     pub(super) fn rows_after(
         &self,
         cache: u16,
@@ -170,7 +169,7 @@ impl Directory {
         }
     }
 
-    /// The live dots of a path, trusted or not. A removal must name all of them.
+    /// The dots of a path's unremoved records, whatever their author or signature. A removal must name all of them.
     pub fn live_dots(&self, cache: CacheId, hash: StorePathHash) -> Vec<RecordId> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
@@ -348,6 +347,7 @@ impl Directory {
         else {
             return Ok(RecordLiveness::Unknown);
         };
+        // The record has not been applied here yet, or its author has signed two conflicting versions of its log.
         if dot.seq > known.head.seq || self.has_forked(dot.node) {
             return Ok(RecordLiveness::Unknown);
         }
@@ -398,8 +398,8 @@ impl Directory {
         }
     }
 
-    /// The record at `dot`, removed or not, if it is still in its author's log. A path that is split over several
-    /// records is reassembled, unless its author has superseded it.
+    /// The record at `dot`, removed or not, if it is still in its author's log. A path too long for one record is
+    /// reassembled from its *parts*, which are indexed only until its author replaces that record with a newer one.
     pub fn record<L: LogStore>(&self, log: &L, dot: RecordId) -> Result<Option<Record>, LogError> {
         match self.open_dot(&dot, log)?.and_then(|opened| opened.record) {
             Some(Record::Path(path)) => Ok(self.with_parts(log, dot, path)?.map(Record::Path)),
@@ -416,7 +416,7 @@ impl Directory {
     }
 
     /// Among `rows`, the record with the lowest dot that passes `accepts` and the checks of [`Directory::path`]. It
-    /// skips *stale* records, which a removal of their path has ended without naming them.
+    /// skips *stale* records: no removal names them, but they repeat a removed push, or their path is banned as bad.
     pub(super) fn first_trusted_record<L: LogStore>(
         &self,
         log: &L,
@@ -442,7 +442,6 @@ impl Directory {
         Ok(None)
     }
 
-    /// Whether the row has an authorised author and no authorised removal.
     pub(super) fn is_published(&self, row: &PathRow, name: &CacheName) -> bool {
         self.was_ever_writer(self.nodes.name(row.author), name)
             && !self.is_removed(row.author, row.position, name)

@@ -6,7 +6,8 @@
 //! 1. `Hello` sends the *summary*, a hash of the *tips* (last segments) of all logs. If the peer's differs, it replies
 //!    with a hash for each of 64 *groups* of logs. A `u64` is a set of groups.
 //! 2. `Tips` requests the tips in the groups that differ. A log that is longer there becomes a fetch *target*.
-//! 3. `Pull`, `Probe` and `Awaited` fetch the targets. `Shards` and `Repair` deal with corruption.
+//! 3. `Pull` fetches the targets. `Probe` finds where a compacted log now starts, and `Awaited` requests a log that the
+//!    targets depend on. `Shards` compares the directory's hashes with the peer's; `Repair` refetches damaged segments.
 //!
 //! A response takes its session out of the table, and only `send_request` puts it back. So a session ends when it is
 //! dropped. Data flows only to the requester: `sync_back` invites the peer to sync in return.
@@ -24,7 +25,6 @@ use crate::replica::{Replica, ReplicaAction};
 use crate::time::UnixMillis;
 
 impl<L: LogStore> Replica<L> {
-    /// Starts due sessions, up to the limit.
     pub(super) fn start_sessions(&mut self, now: UnixMillis) {
         self.sync.tick(now);
         self.request_damaged(now);
@@ -71,6 +71,7 @@ impl<L: LogStore> Replica<L> {
             }
             Ok(SyncRequest::Pull { ranges }) => {
                 let segments = self.read_ranges(&self.redirect_dropped_log(ranges));
+                // `lags` tracks, since the last hello, how far each peer is ahead of this node or behind it.
                 if let Some(known) = self.lags.get_mut(&from) {
                     known.peer_missing = known.peer_missing.saturating_sub(segments.len() as u64);
                 }
@@ -113,8 +114,9 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// The log of an ended CI job is dropped (*forgotten*). A request for it gets up to `to` segments of other logs
-    /// instead, whose records say so. They tell the requester to stop waiting for that log and those of later jobs.
+    /// A CI job is a temporary member, whose log is dropped (*forgotten*) after it ends. A request for that log is
+    /// answered with the segments of other logs that announce the dropping of it and of later jobs' logs, so that the
+    /// requester stops waiting for them (`preview_forgets`). It asked for segments 1 to `to`, so it gets at most `to`.
     fn redirect_dropped_log(&self, ranges: Vec<SegmentRange>) -> Vec<SegmentRange> {
         match ranges[..] {
             [SegmentRange { node, to, .. }] if self.directory.is_forgotten(node) => {
@@ -154,7 +156,7 @@ impl<L: LogStore> Replica<L> {
         segments
     }
 
-    /// Handles a response and sends the next request, if any.
+    /// Handles a response and sends the next request, if any. An empty one means that the request was not understood.
     pub(super) fn receive_response(
         &mut self,
         now: UnixMillis,
@@ -200,7 +202,7 @@ impl<L: LogStore> Replica<L> {
             ) => {
                 // `yours` is the peer's tip of this node's own log. A node that has lost segments must not write yet.
                 self.record_own_tip(now, yours);
-                // Nodes that join together agree with each other long before they know the cluster: it proves nothing.
+                // Two joining nodes may both lack most logs, so a session between them does not count as catching up.
                 session.is_partial = is_joining && self.is_joining();
                 self.sync.knows_own_tip |= !session.is_partial;
                 self.lags.insert(from, PeerTips::default());
@@ -217,7 +219,7 @@ impl<L: LogStore> Replica<L> {
             }
             (SyncStep::Tips { groups, later }, SyncResponse::Tips { mut tips, left }) => {
                 tips.retain(|tip| !self.directory.is_forgotten(tip.node));
-                // Only groups that were requested and not deferred are complete.
+                // `left` are the groups that did not fit into the reply, and `later` those not requested yet.
                 let complete = groups & !left;
                 let deferred = (groups & left) | later;
                 self.record_tips(from, &tips, complete);

@@ -2,7 +2,8 @@
 //! *frame* (a compressed chunk of a NAR), a *manifest* (a NAR's chunk list) or a numbered metadata *row*.
 //!
 //! *Sealing* finishes a pack and marks it as *applied*: the index, the database of metadata, has all its rows, so crash
-//! recovery skips it. A writer that is checked in may be sealed at any time, so its rows must be applied before that.
+//! recovery skips it. Each unsealed pack has one writer, which is *checked out* of a pool and later *checked in* again.
+//! A pack whose writer is in the pool may be sealed at any time, so its rows must be in the index by then.
 
 use crate::error::Result;
 use crate::hash::ChunkId;
@@ -17,7 +18,6 @@ use crate::record::{HEADER_LEN, ManifestRecordBody, MetadataRow, RecordHeader, R
 use crate::store::inner::StoreInner;
 use crate::store::timeline::now;
 
-/// Appends records with a checked-out pack writer, which it checks in again on drop.
 pub(crate) struct RecordAppender<'a> {
     store: &'a StoreInner,
     writer: Option<PackWriter>,
@@ -77,7 +77,7 @@ impl<'a> RecordAppender<'a> {
     /// Stores a manifest and records it in the index.
     pub(crate) fn manifest(&mut self, manifest: &Manifest) -> Result<()> {
         self.store.writable_index()?.reserve_space(NAR_ROW_LEN)?;
-        // `timeline` tracks jumps of the system clock. It must know that a stored time comes from the current setting.
+        // `timeline` corrects ages for jumps of the clock, and must know that a time was stored since the last jump.
         self.store.timeline.mark_used();
         let imported = ManifestRecordBody {
             seq: self.store.seq.next()?,
@@ -129,8 +129,8 @@ impl<'a> RecordAppender<'a> {
         Ok((pack, entry))
     }
 
-    /// Adds the number of a row about to be stored to its pack's range. Garbage collection keeps a removal row only
-    /// while the range of another pack shows that an older row may still exist.
+    /// Widens the range of row numbers that is tracked for the current pack to include `seq`. Garbage collection keeps
+    /// a row that records a removal only while another pack's range shows that the removed row may still be on disk.
     fn record_seq(&mut self, seq: u64) -> Result<()> {
         let pack = self.writer()?.file().id;
         self.store.packs.record_seq(pack, seq);
@@ -161,7 +161,7 @@ impl Drop for RecordAppender<'_> {
 /// Bytes that a NAR's row in the index may take.
 const NAR_ROW_LEN: u64 = 256;
 
-/// Whether a write must fit under the size cap. The file listing of a NAR whose chunks are stored need not.
+/// Whether a write must fit under the size cap. A NAR's file listing is exempt, so that no import fails at its end.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CapEnforcement {
     Enforced,

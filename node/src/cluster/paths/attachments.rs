@@ -78,7 +78,8 @@ impl AttachmentTracker {
             for hash in hashes {
                 let stored = local.store.attachments(&cache.name, &hash)?;
                 let is_listed = local.store.listed_path(&cache.name, &hash)?.is_some();
-                // A path that is kept here should have exactly the announced attachments, and any other path none.
+                // A promised path must have exactly the announced attachments, and so must any other stored path that
+                // has some (`is_listed` includes damaged paths). A path that is not stored must have none.
                 let is_due =
                     if self.is_promised_here(&cache, &hash)? || (is_listed && !stored.is_empty()) {
                         let announced = self.announced(&cache, &hash)?;
@@ -99,7 +100,8 @@ impl AttachmentTracker {
         Ok(())
     }
 
-    /// Announces a live path's stored attachments that have no record yet, unless they are too long to send.
+    /// Announces a path's stored attachments that have no record yet, unless they are too long to send. Does nothing if
+    /// the path is not in the directory, or this node may not write the cache or lacks its key (`may_append_for`).
     pub(crate) fn announce(
         &self,
         cache: &SharedCache,

@@ -69,7 +69,7 @@ impl LocalPublishOutcome {
 }
 
 impl Services {
-    /// Like [`LocalPublishOutcome::results`], and also notifies distant members, which get the records only later.
+    /// Awaits the results, then tells distant members of the push, so that their lookups need not wait for gossip.
     pub(crate) async fn finish_push(
         &self,
         publishing: LocalPublishOutcome,
@@ -93,7 +93,7 @@ impl Services {
         self.publish_as(caller, cache, infos, arrival, self.own_push(caller))
     }
 
-    /// Like [`publish`](Self::publish), for a client that has sent build times and marked fetched references.
+    /// Like [`publish`](Self::publish). `push` has the client's build times, and the paths that it has only fetched.
     pub(crate) fn publish_as(
         self: &Arc<Self>,
         caller: &Caller,

@@ -48,7 +48,6 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
         true
     }
 
-    /// Returns whether `may_reuse` is true for every NAR.
     fn may_reuse_all(&self) -> bool {
         false
     }
@@ -120,7 +119,7 @@ impl ClusterHolders {
 impl HolderLookup for ClusterHolders {
     fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, SourceTier)> {
         if self.context.network.is_dialing_on_demand() {
-            // Each request keeps one node of its list connected. The second takes over if the first falls asleep.
+            // `request_connection` is satisfied by any one node of its list. Two calls keep a spare holder connected.
             let holders = self.finder.holders_to_dial(&nar.nar).into_iter();
             let (connected, others) = holders.partition(|node| self.context.is_connected(node));
             self.context.network.request_connection(connected);
@@ -134,9 +133,10 @@ impl HolderLookup for ClusterHolders {
         sources
     }
 
-    /// The bucket cannot name the other nodes that read from it, and a far holder names them too late. So the nodes
-    /// find each other by a ranking that all of them share. The costlier the NAR's source, the farther away they look.
+    /// Nodes that download the same NAR can share its chunks. A holder tells them of each other, but a far one does so
+    /// too late, and the bucket cannot. So each queries the first peers of a ranking that all nodes compute alike.
     fn readers(&self, nar: &AnnouncedNar, holders: &[(NodeId, SourceTier)]) -> Vec<NodeId> {
+        // The costlier the NAR's source, the farther away a peer may be and still be worth querying.
         let farthest = match holders.iter().map(|(_, tier)| *tier).min() {
             _ if self.bucket.is_some() => SourceTier::Wan,
             Some(SourceTier::Crowded) => SourceTier::Lan,

@@ -30,7 +30,7 @@ pub(super) struct NarinfoBatcher {
     queue: Mutex<LookupQueue>,
     requests: Arc<Semaphore>,
     narinfos: Mutex<ExpiringMap<PathKey, Arc<PathInfo>>>,
-    /// The time at which the member last postponed a lookup for all of [`READ_TIME_MAX`]. It is then skipped.
+    /// When the member last kept replying "retry later" for all of [`READ_TIME_MAX`]. It is then skipped for a while.
     unreadable_at: Mutex<Option<Instant>>,
 }
 
@@ -202,7 +202,6 @@ const REQUESTS_MAX: usize = 4;
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
 /// Over a short round trip, lookups gather for the next batch until the last reply is in, but at most this long.
 const GATHER_MAX: Duration = Duration::from_millis(100);
-/// A member may postpone a lookup for this long.
 const READ_TIME_MAX: Duration = Duration::from_secs(17);
 const UNREADABLE_FOR: Duration = Duration::from_secs(300);
 /// This is well below the five minutes after which Nix gives a request up.

@@ -1,6 +1,6 @@
-//! Grants the keys of caches to members. A grant is a log record with a key that is sealed (encrypted) to one
-//! recipient. Its *epoch* numbers the cache's keys, so that a grant of an older key is known to be outdated. Grants are
-//! signed with the cache's owner key, which `seed` yields. Nobody waits for them to reach the log (`detach`).
+//! Distributes a cache's *signing key*, which signs its paths, and the *read key*, which decrypts a private cache's
+//! records. A *grant* is a log record with one key, sealed (encrypted) to one recipient; a newer key has a higher
+//! *epoch*. Grants are signed with the cache's *owner key*, derived from `seed`. Their writes are not awaited.
 //! A cache's creator *owns* it, and so do the administrators, who share the *cluster key*. Its *escrow* is its owner
 //! key, sealed to the cluster key. Its *genesis* is the record that founded it, and determines its id.
 
@@ -71,7 +71,7 @@ impl CacheConfigWriter {
         // The escrow comes first, so that a member that writes the bucket never has a read key without its escrow.
         self.put_into_escrow(&config.genesis, seed);
         self.writer.append(grants).detach();
-        // The version serves as the epoch because each key change raises it. Other changes only repeat the grant.
+        // The configuration's version is the epoch, as each new key raises it. Other changes just cause a second grant.
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let needs_grant = |node| !self.view.has_grant(id, node, CacheRight::Sign, epoch);
         if let Some(secret) = &cache.secret {

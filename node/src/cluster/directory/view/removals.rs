@@ -1,5 +1,6 @@
 //! Queries the *directory* (the state that follows from all members' logs) about the lifetime of paths: the *pins* that
-//! protect them from expiry, their last use, and the *tombstones* that record their removal.
+//! protect them from expiry, their last use, and the *tombstones* that record their removal. A member *announces* a
+//! path by adding a *record* to its log. A path may have several records, and a removal lists the ids of all of them.
 
 use std::collections::BTreeSet;
 
@@ -41,8 +42,8 @@ impl DirectoryView {
         self.read(|directory, log| directory.removal_targets(log, key, now))
     }
 
-    /// Returns a path's records that only repeat a removed push, or that a *quarantine* (a ban on the path) covers.
-    /// They are not served, but older releases do not know that, so they should be removed.
+    /// Returns a path's records that only *renew* (sign or announce again) a push that has been removed, or that a ban
+    /// on the path covers. This release does not serve them, but older ones would, so they should be removed.
     pub(crate) fn stale_renewals(
         &self,
         cache: CacheId,
