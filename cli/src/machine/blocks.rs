@@ -27,7 +27,7 @@ pub(super) fn is_offline(conf: &NixConf) -> bool {
         .any(|line| line == offline::NO_SUBSTITUTERS)
 }
 
-/// Reads the CI job's caches. Each has a line with its URL, and then one with its keys.
+/// Reads the caches that are set up for the duration of a CI job. Each has a line with its URL, then one with its keys.
 pub(super) fn job_caches(conf: &NixConf) -> Vec<Substituter> {
     let mut caches: Vec<Substituter> = Vec::new();
     for line in lines(conf.settings(&JOB).join("\n").as_bytes()) {

@@ -99,7 +99,7 @@ impl MachineSnapshot {
         Netrc(self.bytes(file.path()).map(<[u8]>::to_vec))
     }
 
-    /// Derives the current setup. Services, their hooks and the record belong only to the system's scope.
+    /// Derives the current setup. Services, their hooks and `RECORD` exist only if `scope` is the system's nix.conf.
     pub(super) fn setup(&self) -> MachineSetup {
         let conf = self.conf();
         let netrcs = self.system.netrcs.iter();
@@ -130,7 +130,7 @@ impl MachineSnapshot {
             !complete.any(|cache| cache.matches(name, &lost.url))
         });
         let mut push_hook = self.hook(&hook::PUSH, &conf);
-        // Released versions kept no record of the lines, so a lost hook is inferred from its script and its service.
+        // Older versions wrote no `RECORD`, so the hook is also lost if it is unset but its script and service exist.
         push_hook.is_lost |= !push_hook.is_set && push_hook.script.is_some() && pusher.is_some();
         MachineSetup {
             lost_caches,
@@ -143,6 +143,7 @@ impl MachineSnapshot {
             queue_hook: self.queue_hook(file.path()),
             build_hook: BuildOnceSetup {
                 hook: self.hook(&build_hook::KIND, &conf),
+                // This drop-in sets the hook in the daemon's `NIX_CONFIG`, as some Nix versions ignore it in nix.conf.
                 has_variable: self.bytes(build_hook::DROP_IN).is_some(),
             },
             new_caches: self
@@ -159,7 +160,7 @@ impl MachineSnapshot {
         let script = kind.script_path(file);
         let value = script.display().to_string();
         let is_set = conf.has_setting(kind.setting, &value);
-        let has_more_lines = lines(kind.more_lines.as_bytes()).all(|line| {
+        let has_accompanying_settings = lines(kind.more_lines.as_bytes()).all(|line| {
             line.setting()
                 .is_none_or(|(name, value)| conf.has_setting(name, &value.join(" ")))
         });
@@ -167,17 +168,18 @@ impl MachineSnapshot {
         HookState {
             script: self.text(&script),
             is_set,
-            is_lost: is_recorded && !(is_set && has_more_lines),
+            is_lost: is_recorded && !(is_set && has_accompanying_settings),
         }
     }
 
-    /// The script of `queue hook` that the operator has named in nix.conf, as opposed to the hooks that we manage.
+    /// The post-build-hook, if it is a script from `attic-node queue hook` that the operator has set up by hand.
     fn queue_hook(&self, conf: &Path) -> Option<String> {
         let script = self.system.queue_hook.clone()?;
         let own = [hook::PUSH, hook::JOB].map(|kind| kind.script_path(conf));
         (!own.contains(&PathBuf::from(&script))).then_some(script)
     }
 
+    /// The access tokens in a netrc file, and whether Nix or Determinate Nix is configured to read it (`is_named`).
     fn tokens(&self, file: &NetrcFile, conf: &NixConf) -> NetrcTokens {
         NetrcTokens {
             file: file.clone(),

@@ -65,7 +65,6 @@ fn group(infos: &[&PathInfo], order: &[usize]) -> Vec<Vec<usize>> {
     groups
 }
 
-/// Small paths collected into one batch.
 #[derive(Default)]
 struct SmallPathBundle<'a> {
     paths: Vec<usize>,

@@ -77,7 +77,6 @@ pub(crate) struct SeenRetentionPeriod {
     pub(crate) at: u64,
 }
 
-/// A cache of a cluster that this node left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct FormerClusterCache {
@@ -90,7 +89,6 @@ pub(crate) struct FormerClusterCache {
     pub(crate) at: Option<u64>,
 }
 
-/// An old key that will be retired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct KeyRetirement {

@@ -34,7 +34,7 @@ pub(super) enum LogUpdateSource {
 }
 
 impl LogUpdateSource {
-    /// Determines the route from the open connections. A keeper never relies on others to read the journals for it.
+    /// Determines the source from the open connections. A keeper never relies on others to read the journals for it.
     pub(super) fn current(context: &ClusterContext) -> Self {
         let keepers = context.view.other_keepers_with_bucket();
         let present = keepers.iter().filter(|node| context.is_open(node)).count();
@@ -91,7 +91,7 @@ impl JournalLogReader {
         }
     }
 
-    /// Queues the segments of consecutive entries, and advances the position unless there is a gap before them.
+    /// Queues the segments of the entries that follow `span.after`. The position advances only if it has reached that.
     pub(super) fn add(&mut self, span: JournaledSegments) {
         for bytes in span.segments {
             if let Ok(segment) = Segment::decode(bytes.into()) {

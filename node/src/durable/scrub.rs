@@ -64,12 +64,12 @@ impl Worker for BucketScrubber {
         let BucketUploader { files, context, .. } = &*self.collector.writer;
         let shared = &self.collector.writer.bucket;
         shared.wait_for_first_listing().await;
-        // A pack whose damage nobody has confirmed in time may be read again.
+        // If nobody has confirmed a pack's damage in time, downloads may use its copies of chunks again.
         for pack in shared.damage().take_expired_suspicions() {
             shared.index.restore_copies(pack);
         }
         if !context.is_keeper() {
-            // A report fails if no keeper is reached, or if this node is about to become the keeper.
+            // A failed report is retried soon, since a keeper may become reachable, or this node may become one.
             let is_reported = report_damage(shared, context).await;
             return Ok(if is_reported {
                 self.schedule.pause()
@@ -96,7 +96,7 @@ impl Worker for BucketScrubber {
             (true, VerifyRoundOutcome::RetryNeeded) => READ_AGAIN_AFTER,
             (false, _) | (_, VerifyRoundOutcome::BucketUnreachable) => {
                 // The worker sleeps here so that new reports cannot wake it, as each attempt lists the entire bucket.
-                sleep(TRY_AGAIN_AFTER).await;
+                sleep(PAUSE_AFTER_FAILURE).await;
                 Duration::ZERO
             }
         };
@@ -123,7 +123,6 @@ impl ScrubSchedule {
         Self { period, done }
     }
 
-    /// Records that all due packs have been verified.
     async fn save(&self, files: &ClusterFiles) -> Result<(), FileError> {
         if self.period.is_zero() {
             return Ok(());
@@ -165,7 +164,6 @@ impl ScrubSchedule {
     }
 }
 
-/// Returns whether a pack becomes due between `since` and `now`.
 fn is_due(pack: &PackId, period: Duration, since: Duration, now: Duration) -> bool {
     let period = period.as_millis();
     let name = pack.as_bytes().first_chunk().expect("16 bytes");
@@ -180,7 +178,7 @@ fn since_1970() -> Duration {
     std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// Reports damaged and suspect packs to a keeper. Returns `false` if no keeper accepts them.
+/// Reports suspects and packs with confirmed damage (`unreported`) to a keeper. Returns `false` if none accepts them.
 async fn report_damage(bucket: &SharedBucket, context: &ClusterContext) -> bool {
     let packs: Vec<PackId> = {
         let damage = bucket.damage();
@@ -206,7 +204,7 @@ async fn report_damage(bucket: &SharedBucket, context: &ClusterContext) -> bool 
     false
 }
 
-/// Marks newly damaged packs and rewrites their live data. Returns whether this succeeded.
+/// Marks and rewrites the damaged packs that a keeper has yet to repair (`unreported`). Returns whether this succeeded.
 async fn repair_damage(bucket: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) -> bool {
     let found = bucket.unreported_packs();
     if found.is_empty() {
@@ -233,9 +231,9 @@ async fn repair_damage(bucket: &Arc<SharedBucket>, collector: &Arc<BucketCollect
 
 /// This file has [`ScrubSchedule::done`] in seconds, so that packs due during downtime are scrubbed later.
 const SCHEDULE_FILE: &str = "bucket/scrubbed";
-/// These are the pauses after an inconclusive read, a failed repair or an outage, and a failed report.
+/// The pause after an inconclusive read of a pack, or an incomplete search of the journals.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
-const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5 * 60);
 const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);

@@ -112,7 +112,6 @@ impl<T> PrefetchPlan<T> {
         paths.map(|(hash, planned)| (*hash, planned.nar)).collect()
     }
 
-    /// Empties the queue, so that none of the paths in it is started.
     pub(super) fn cancel_queue(&mut self) {
         self.queue.clear();
     }

@@ -21,7 +21,7 @@ impl Directory {
         self.promisers(cache, version).any(|other| other == node)
     }
 
-    /// The nodes that promise to keep a path version, whether or not their promise still counts.
+    /// The nodes that promise to keep a path version, including any that can no longer be relied on for a copy.
     pub fn promisers(&self, cache: CacheId, version: VersionTag) -> impl Iterator<Item = NodeId> {
         let of_cache = self.promises.get(&cache).into_iter();
         let numbers = of_cache.flat_map(move |promises| promises.get(version.0));

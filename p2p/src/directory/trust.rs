@@ -4,6 +4,7 @@
 //! cluster key, replace those later. A *keeper* is a member that may write the bucket. A log *carries* the signed
 //! statements that it contains, and the `u32` in `carriers` is its author's number. The *cluster key* is the root of
 //! trust, which administrators have. A certificate's *issuer* is that key, or a member or invitation that it delegated.
+//! Each cache has an *owner key*, which signs its configuration, and *signing keys*, which sign its paths.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -40,7 +41,7 @@ impl Directory {
         nodes.filter_map(|node| self.member(*node))
     }
 
-    /// The [current](Self::is_current) members, ascending.
+    /// The [current](Self::is_current) members, ascending. `staying` lists the nodes that have not left.
     pub fn current_members(&self) -> impl Iterator<Item = &Certificate> {
         let nodes = self.staying.iter().filter(|node| !self.is_revoked(**node));
         nodes.filter_map(|node| self.member(*node))
@@ -189,14 +190,14 @@ impl Directory {
         }
     }
 
-    /// The newest configuration of a cache that is signed by its owner and carried by a member that
-    /// may sign for its name. Includes destroyed caches.
+    /// The newest configuration of a cache that is signed with its owner key, and carried by a member whose certificate
+    /// allows it the cache's signing key. It is returned even if it marks the cache as destroyed.
     pub fn cache(&self, cache: CacheId) -> Option<&CacheConfig> {
         Some(self.configs(cache).next()?.value.value())
     }
 
-    /// The next configuration of a cache, if administrators changed it concurrently and the changes have to be merged.
-    /// Its higher version also makes the cache's owners hand the winning signing key to the members again.
+    /// The configuration to publish next if a cache was changed concurrently: all changes merged, with a new version.
+    /// That version also makes the holders of the owner key send the resulting signing key to the members again.
     pub fn merged_cache(&self, cache: CacheId) -> Option<CacheConfig> {
         let mut configs = self.configs(cache).map(|carried| carried.value.value());
         let newest = configs.next()?;
@@ -209,8 +210,8 @@ impl Directory {
         (!unmerged.is_empty()).then_some(merged)
     }
 
-    /// The keys of which one must have signed a path before the cache takes it. An older program leaves them out when
-    /// it changes the cache, so they may be in an earlier configuration.
+    /// The keys of which one must have signed a path before the cache takes it. An older release leaves them out when
+    /// it changes the cache, so all configurations are searched for the latest change of them (the highest `rank`).
     pub fn required_keys(&self, cache: CacheId) -> Option<&RequiredSigners> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().required.as_ref())
@@ -231,7 +232,7 @@ impl Directory {
         carriers.map(|number| self.nodes.name(*number)).collect()
     }
 
-    /// The configurations that count, highest rank first.
+    /// The configurations carried by a member that may sign for the cache, by descending version and then by hash.
     fn configs(
         &self,
         cache: CacheId,
@@ -246,7 +247,8 @@ impl Directory {
         })
     }
 
-    /// Whether the cluster key ended a cache, which permanently removes its paths.
+    /// Whether the cluster key has revoked a cache, which permanently removes its paths. Unlike marking the cache as
+    /// destroyed in its configuration, this needs no owner key.
     pub fn is_ended(&self, cache: CacheId) -> bool {
         self.is_subject_revoked(RevokeTarget::Cache(cache))
     }
@@ -269,8 +271,8 @@ impl Directory {
     }
 }
 
-/// Whether `other` is a concurrent change that is not merged into `newest` yet. Equal versions always count as one,
-/// unless an older program, which writes no history of keys, wrote either.
+/// Whether `other` is a concurrent change that `newest` does not include yet. That is always so if their versions are
+/// equal, unless one is from an older release: it lacks the `history` (when each key was valid) needed to merge keys.
 pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
     let mut merged = newest.clone();
     merged.merge(other);

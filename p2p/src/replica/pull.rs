@@ -1,18 +1,19 @@
 //! Fetches the segments (numbered batches of records) of the members' logs that a peer has and this node is missing.
 //!
-//! A comparison with the peer has given the session its *targets*: one for each log to fetch. [`Replica::pull`] sends
-//! one request, and the handler of the response calls it again. A session that sends no further request has ended. Each
-//! request is the first of these that applies:
+//! A *session* is one sync with one peer. Comparing logs has given it its *targets*: one for each log to fetch.
+//! [`Replica::pull`] sends one request, and the handler of the response calls it again. A session that sends no further
+//! request has ended. Each request is the first of these that applies:
 //!
 //! | [`SyncStep`] | when | requests |
 //! |---|---|---|
 //! | `Awaited` | all targets are blocked, and the peer has not offered a log that is waited for | that log |
-//! | `Probe` | the peer has compacted the first target's log, and its new start is too uncertain | one segment |
+//! | `Probe` | the peer has compacted the first target's log, whose new start is sought by bisection | one segment |
 //! | `Pull` | any target is left | the next segments of the first targets |
 //!
 //! A segment may name records of another log. Until that has arrived, the segment waits, and its own log is *blocked*.
-//! The *window* is the most segments in one request. A *checkpoint* is a run of segments that replaces all earlier ones
-//! of a log. A log is *forked* if its author signed two segments of one number, and *forgotten* if all have dropped it.
+//! The *window* is the most segments in one request. *Compacting* a log replaces its segments so far by a *checkpoint*,
+//! a run of new segments. A log is *forked* if its author signed two segments of one number. The log of a finished CI
+//! job is eventually *forgotten*: a record in another log tells all members to delete it.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +30,7 @@ use crate::segment::{Segment, SegmentKind};
 use crate::time::UnixMillis;
 
 impl<L: LogStore> Replica<L> {
-    /// Decides what to fetch of a log, given the last segment that the peer has.
+    /// Decides what to fetch of a log, given the peer's last segment. If that conflicts with ours, it proves a fork.
     pub(super) fn fetch_target_for(&self, theirs: &AbbreviatedTip) -> Option<LogToFetch> {
         let mine = AbbreviatedTip::from(&self.directory.tip(theirs.node));
         let kind = if theirs.seq > mine.seq {
@@ -96,8 +97,8 @@ impl<L: LogStore> Replica<L> {
             && (target.kind == LogFetchMode::ForkProof || self.missing(target) > 0)
     }
 
-    /// A log that blocked logs wait for, and that no session is fetching. It may be the forgotten log of a CI job; the
-    /// peer then sends the records that say so, which unblocks the others. `None` while any target is not blocked.
+    /// A log that the blocked targets wait for, and that no session is fetching. If it is forgotten, the peer instead
+    /// sends the records that say so, which unblocks the targets. `None` while any target is not blocked.
     fn next_awaited(
         &self,
         session: &SyncSession,
@@ -136,7 +137,7 @@ impl<L: LogStore> Replica<L> {
                 let range = SegmentRange::single(node, seq);
                 return (SyncStep::Probe { seq }, vec![range]);
             }
-            // The log starts soon after `after`, and the peer skips what it has dropped, so at most a window comes.
+            // The peer has nothing up to `after`, so this long range yields at most a window of segments.
             LogFetchMode::Compacted(LogStartBounds { after, .. }) => vec![SegmentRange {
                 node,
                 from: self.directory.next_missing_seq(node),
@@ -184,10 +185,11 @@ impl<L: LogStore> Replica<L> {
                 Ok(()) => {
                     session.has_received = true;
                     self.sync.fetched += 1;
+                    // A starting node waits for its own log before it writes. Progress on that log extends the wait.
                     self.prolong_start(now, requested.node);
                 }
                 Err(refused) if refused.is_misbehaviour() => return,
-                // A new member has not caught up while it cannot store the logs.
+                // The segment could not be stored. A joining member must not count such a session as complete.
                 Err(SegmentRejection::Log(_)) => session.is_partial |= self.is_joining(),
                 Err(_) => {}
             }
@@ -222,7 +224,8 @@ impl<L: LogStore> Replica<L> {
         self.pull(now, session);
     }
 
-    /// Narrows the first target's [`LogStartBounds`] by whether the peer has segment `seq`, and requests more.
+    /// Handles the response to a probe for segment `seq`, and requests more. The peer's first segment of the log lies
+    /// in `after + 1..=until`, and whether it has `seq` narrows that range.
     pub(super) fn receive_probe(
         &mut self,
         now: UnixMillis,
@@ -262,5 +265,5 @@ fn first_segment(segments: &[Bytes]) -> Option<Segment> {
     Segment::decode(segments.first()?.clone()).ok()
 }
 
-/// For the dropped log of a CI job, a peer sends up to this many segments that drop it and the logs of later jobs.
+/// The most segments in an `Awaited` request. The response can declare the logs of several CI jobs forgotten at once.
 const AWAITED_WINDOW: u64 = 16;

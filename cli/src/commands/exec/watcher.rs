@@ -160,7 +160,6 @@ fn daemon_socket_for(store_url: &str, store: &LocalStore) -> Option<PathBuf> {
     uses_default.then(daemon::socket)
 }
 
-/// Queues the outputs of the builds that the proxy sees.
 #[derive(Clone)]
 struct BuildQueuer {
     ui: Ui,

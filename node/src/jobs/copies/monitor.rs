@@ -46,8 +46,8 @@ impl ReplicationMonitor {
         }
     }
 
-    /// Counts if the schedule says so, and then starts a repair. Other jobs hasten both by requesting a `Copies`
-    /// *sweep*, which means a scan of all paths for their number of copies.
+    /// Counts if that is due, and then starts a repair if one is needed and due. During a repair, counts only show its
+    /// progress. Other jobs can request an early count and repair, which is called a `Copies` *sweep*.
     pub(super) async fn run_if_due(&mut self) {
         let members = self.promises.context.view.with_directory(lasting_members);
         self.schedule.set_members(members);
@@ -60,18 +60,19 @@ impl ReplicationMonitor {
         if !self.schedule.until_count().is_zero() {
             return;
         }
-        let due = self.count().await;
-        if due.is_empty() || is_repairing {
+        let to_repair = self.count().await;
+        if to_repair.is_empty() || is_repairing {
             return;
         }
         if self.schedule.is_repair_due() {
-            self.start_repair(due);
+            self.start_repair(to_repair);
         } else {
+            // A repair starts only after a count, so there must be another count when the repair becomes due.
             self.schedule.schedule_count_before_repair();
         }
     }
 
-    /// Waits for an event that changes the schedule. This is cancel safe.
+    /// Waits for an event that changes the schedule. Records the paths that a repair left short (`stuck`). Cancel safe.
     pub(super) async fn wait_for_change(&mut self) {
         // Events during a repair are handled after it, because the repair has missed them for some paths.
         if let Some(running) = &mut self.running_repair {
@@ -93,6 +94,8 @@ impl ReplicationMonitor {
         let promises = &self.promises;
         let started_at = Instant::now();
         let found = promises.blocking(find_shortfalls).await;
+        // `missing` counts the stored paths with too few copies, and `missed` those that this node has not promised
+        // although it is configured to keep all. `uncopied` has its own pushes that are not yet safe without it.
         let shortage = &promises.shortage;
         shortage.set_under_replicated(found.missing, found.missed);
         shortage.set_uncopied(found.uncopied);

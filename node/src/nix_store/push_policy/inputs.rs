@@ -48,7 +48,7 @@ pub struct InputGraph {
 }
 
 impl GatheredPath {
-    /// The NAR hash. Unknown contents get one that no NAR has, so that they never match a published or clean version.
+    /// The NAR hash. Unknown contents get one that no NAR has, so that they are never taken for any known version.
     pub fn nar_hash(&self) -> NarHash {
         let valid = self.valid.as_ref();
         valid.map_or_else(|| NarHash::of(b""), |valid| valid.info.nar_hash)
@@ -99,14 +99,14 @@ impl InputGraph {
     ///
     /// An input with unknown contents can never be found to be published, so its own inputs are followed at once. That
     /// is skipped if only a build on another machine has used it, since this store never needed it. But one with
-    /// `preferLocalBuild` is always followed: it may be a harmless script, which only its inputs can show.
+    /// `preferLocalBuild` is always followed: if it is a script made from public inputs, it holds no build back.
     pub(super) fn follow_inputs<S: NixStoreReader>(
         &mut self,
         store: &S,
         round: Range<usize>,
     ) -> Result<Range<usize>, S::Error> {
         let first = self.paths.len();
-        let is_open =
+        let is_unpublished =
             |input: &GatheredPath| input.valid.is_some() && !input.attributes.is_published;
         let is_followed_at_once = |input: &GatheredPath| {
             let is_local = || {
@@ -116,9 +116,9 @@ impl InputGraph {
             };
             input.valid.is_none() && (input.built_at.is_some() || is_local())
         };
-        let mut indices: Vec<usize> = round.filter(|index| is_open(&self.paths[*index])).collect();
+        let mut indices: Vec<_> = round.filter(|i| is_unpublished(&self.paths[*i])).collect();
         while !indices.is_empty() {
-            let mut needs = Vec::new();
+            let mut builds = Vec::new();
             for index in indices {
                 let input = &self.paths[index];
                 // If Nix has collected the derivation, the queue may still know the inputs from an earlier attempt.
@@ -130,16 +130,16 @@ impl InputGraph {
                     }
                     None => self.saved_inputs.get(&input.path).cloned(),
                 };
-                needs.push((index, direct.unwrap_or_default()));
+                builds.push((index, direct.unwrap_or_default()));
             }
-            self.load(store, needs.iter().flat_map(|(_, direct)| direct.keys()))?;
-            let round = self.paths.len();
-            for (user, direct) in needs {
+            self.load_closures(store, builds.iter().flat_map(|(_, direct)| direct.keys()))?;
+            let first_added = self.paths.len();
+            for (build, direct) in builds {
                 for (path, derivation) in direct {
-                    self.add_input(user, path, derivation);
+                    self.add_input(build, path, derivation);
                 }
             }
-            indices = (round..self.paths.len())
+            indices = (first_added..self.paths.len())
                 .filter(|index| is_followed_at_once(&self.paths[*index]))
                 .collect();
         }
@@ -159,7 +159,7 @@ impl InputGraph {
             used.extend(self.direct_inputs(store, &text).into_keys());
         }
         used.retain(|path| !except.contains(path));
-        self.load(store, used.iter())?;
+        self.load_closures(store, used.iter())?;
         let mut todo: Vec<StorePath> = used.iter().cloned().collect();
         while let Some(path) = todo.pop() {
             if let Some(Some(valid)) = self.known.get(&path) {
@@ -194,7 +194,7 @@ impl InputGraph {
         direct
     }
 
-    fn load<'a, S: NixStoreReader>(
+    fn load_closures<'a, S: NixStoreReader>(
         &mut self,
         store: &S,
         paths: impl Iterator<Item = &'a StorePath>,
@@ -213,9 +213,9 @@ impl InputGraph {
         Ok(())
     }
 
-    /// Adds an input of the build whose index is `user`, and the input's runtime closure.
-    fn add_input(&mut self, user: usize, path: StorePath, derivation: Option<StorePath>) {
-        let used_at = self.paths[user].built_at;
+    /// Adds an input of the path at index `build`, and the input's runtime closure.
+    fn add_input(&mut self, build: usize, path: StorePath, derivation: Option<StorePath>) {
+        let used_at = self.paths[build].built_at;
         // An input that became valid after the build may have other contents now, unless it is content-addressed.
         let is_replaced = |valid: &ValidPath| {
             valid.info.ca.is_none() && used_at.is_some() && valid.registration.at > used_at
@@ -224,7 +224,7 @@ impl InputGraph {
         let valid = valid.filter(|valid| !is_replaced(valid));
         let mut next = self.paths.len();
         let index = self.index_or_insert(path, valid, used_at);
-        self.paths[user].attributes.inputs.push(index);
+        self.paths[build].attributes.inputs.push(index);
         let input = &mut self.paths[index];
         input.derivation = input.derivation.take().or(derivation);
         // `paths` serves as the work list: each path that was just appended gets its references appended in turn.
@@ -239,7 +239,6 @@ impl InputGraph {
         }
     }
 
-    /// Returns the index of a path, and adds the path if it is new.
     fn index_or_insert(
         &mut self,
         path: StorePath,

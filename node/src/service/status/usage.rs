@@ -42,7 +42,7 @@ enum StorageReason {
     Copy,
 }
 
-/// Sums up a cache's `paths` by the reason for which they are stored. A large cache is sampled, and the sums scaled up.
+/// Sums up a cache's paths by why they are stored. A large cache is sampled, and scaled up to its total of `paths`.
 fn sum_usage(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByReason, StoreError> {
     let store = &services.local.store;
     let upstream = UpstreamKeys::all_for_cache(&cache.view());
@@ -81,6 +81,7 @@ fn sum_usage(services: &Services, cache: &Cache, paths: u64) -> Result<UsageByRe
     Ok(reasons)
 }
 
+/// Infers the reason from the nodes to which the path was pushed (`pushers`), and from what this node has announced.
 fn storage_reason(
     services: &Services,
     cache: &Cache,
@@ -92,13 +93,14 @@ fn storage_reason(
         return StorageReason::Pushed;
     }
     // A path without pushers was stored by an older version, or fetched from an upstream, whose signature shows that.
-    let own = || match upstream.key_name(&row.info, &cache.settings.store_dir) {
+    let by_signature = || match upstream.key_name(&row.info, &cache.settings.store_dir) {
         Some(_) => StorageReason::Fetched,
         None => StorageReason::Pushed,
     };
     let Some((shared, cluster)) = services.as_shared(cache) else {
+        // No cluster shares this cache, so the path cannot be a copy that is kept for one.
         return if row.pushers.is_empty() {
-            own()
+            by_signature()
         } else {
             StorageReason::Fetched
         };
@@ -106,12 +108,12 @@ fn storage_reason(
     if row.pushers.is_empty()
         && let Some(record) = cluster.view.own_record(shared.id, row.info.path.hash())
     {
-        // This node has announced the path itself. A push time of 0 marks a path taken from a member's Nix store.
+        // This node has announced the path. `Repeat(0)` means that it was never pushed, but taken from a Nix store.
         let is_from_nix_store = matches!(record.origin, OriginalPush::Repeat(at) if at.0 == 0);
         return if is_from_nix_store {
             StorageReason::Fetched
         } else {
-            own()
+            by_signature()
         };
     }
     // A promise is this node's record that it keeps a copy for the cluster.
