@@ -1,4 +1,4 @@
-//! The client's side of a push, which uploads paths of the local Nix store to a cache on a node (the server). The node
+//! The client's side of a push, which uploads paths of the local Nix store to a cache on a running node. That node
 //! may be a *member* of a cluster, whose members copy each other's paths. This module never prints.
 //!
 //! [`PlannedPush::make`] learns from the node which paths are missing, and decides for each whether to send it.
@@ -518,7 +518,6 @@ fn plan_request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath
     plan
 }
 
-/// Maximum batches in flight.
 const JOBS_MAX: usize = 64;
 /// Maximum unacknowledged uncompressed bytes per batch. Bounds the data resent if either side
 /// crashes while pushing one large path.

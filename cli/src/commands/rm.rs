@@ -163,7 +163,6 @@ async fn pushed_by(
     Ok(pushed)
 }
 
-/// Paths to be removed from a cache, and how.
 struct PathRemoval<'a> {
     cache: &'a CacheName,
     paths: &'a [StorePathArg],
@@ -190,7 +189,7 @@ impl PathRemoval<'_> {
         Err(CliError::Incomplete(message.to_owned()))
     }
 
-    /// Removes `self.paths` and `more`. Paths in `more` need not exist.
+    /// Removes `self.paths` and `more`, which need not exist. A reply is `unheard` if no other member has the removal.
     async fn run(&self, context: &Context, more: &[StorePathHash]) -> Result<()> {
         let ui = &context.ui;
         let mut named: BTreeSet<_> = self.paths.iter().map(|path| path.hash).collect();
@@ -199,13 +198,13 @@ impl PathRemoval<'_> {
         let reply = self.send(&client, &named, self.how.dry_run).await?;
         ui.report(self.how.json, &reply, |ui, reply| ui.lines(&reply.removed))?;
         let paths = count(reply.removed.len() as u64, "path");
-        let mood = if self.how.dry_run { " would be" } else { "" };
+        let verb = if self.how.dry_run { " would be" } else { "" };
         let scope = if reply.shared && !reply.removed.is_empty() && !reply.unheard {
             ", for all members of the cluster"
         } else {
             ""
         };
-        ui.note(format_args!("{paths}{mood} removed{scope}"));
+        ui.note(format_args!("{paths}{verb} removed{scope}"));
         if reply.unheard {
             ui.warn("no other member was reached: they serve these paths until one of them meets this node");
         }
@@ -230,7 +229,7 @@ impl PathRemoval<'_> {
                 ui.note(format_args!(
                     "{} is not in the cache, and{} quarantined all the same: automatic pushes hold it back",
                     path.text,
-                    if self.how.dry_run { mood } else { " is" }
+                    if self.how.dry_run { verb } else { " is" }
                 ));
             }
         } else {

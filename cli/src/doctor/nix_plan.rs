@@ -84,7 +84,7 @@ impl NixDryRunCheck<'_> {
             return None;
         }
         let started = unix_now();
-        let problem_found = match self.refused_token().await {
+        let problem_found = match self.check_private_fetches().await {
             Some(problem) => Ok(Some(problem)),
             None => self.check_nix_plan(),
         };
@@ -103,8 +103,8 @@ impl NixDryRunCheck<'_> {
         problem_found
     }
 
-    /// Fetches a test path from each private cache: Nix has its own token, which only a real download tests.
-    async fn refused_token(&self) -> Option<Problem> {
+    /// Has Nix fetch a test path (`prove`) from each private cache, as only a real download tests Nix's own token.
+    async fn check_private_fetches(&self) -> Option<Problem> {
         let mut tried = BTreeSet::new();
         for (cache, _) in &self.needed_paths.served {
             if !cache.public
@@ -148,7 +148,7 @@ impl NixDryRunCheck<'_> {
 
     /// Finds the paths that Nix cannot get, and tells a missing setting from a cached miss or an unpushed reference.
     fn check_nix_plan(&self) -> Result<Option<Problem>, NixRunError> {
-        let mut unknown = unknown_elsewhere(&self.needed_paths.unserved);
+        let mut unknown = paths_in_no_substituter(&self.needed_paths.unserved);
         if unknown.is_empty() {
             unknown = unknown_paths(nix_command("nix-store"), &self.needed_paths.roots)?;
         }
@@ -176,7 +176,8 @@ impl NixDryRunCheck<'_> {
             .map_or(Ok(None), |flake| self.check_flake_plan(flake))
     }
 
-    /// Checks Nix's plan for the flake output too, since a flake's `nixConfig` can override the machine's settings.
+    /// Checks Nix's plan for the flake output too: a list in the flake's `nixConfig` replaces the machine's, unless Nix
+    /// prints that it ignores the setting. Nix also turns substitution off when it detects no Internet access.
     fn check_flake_plan(&self, flake: &str) -> Result<Option<Problem>, NixRunError> {
         let store = LocalStore::system();
         let plan = |more: &[&str]| {
@@ -193,8 +194,8 @@ impl NixDryRunCheck<'_> {
             let mut lines = printed.lines();
             lines.any(|line| line.contains("ignoring") && line.contains(&quoted))
         };
-        let replaces = |name: &str| !config[name].is_null() && !is_ignored(name);
-        let blame = |name: &str| {
+        let flake_sets = |name: &str| !config[name].is_null() && !is_ignored(name);
+        let override_problem = |name: &str| {
             let hint = format!("In flake.nix, write `extra-{name}` in place of `{name}`.");
             Some(Error.of(
                 "Nix would build it, although the cache has it",
@@ -203,12 +204,13 @@ impl NixDryRunCheck<'_> {
             ))
         };
         if !builds {
-            // A dry run checks no signatures, so compare keys. A daemon ignores an untrusted user's flake settings.
+            // Nix plans to fetch, but a dry run checks no signatures, so the flake's keys are compared here. They have
+            // no effect if the daemon distrusts this user, which shows in that it ignores the user's `netrc-file`.
             let keys = config[TRUSTED_KEYS].to_string();
             let mut served = self.needed_paths.served.iter();
             let is_key_missing = served.any(|(cache, _)| !keys.contains(&cache.public_key));
-            if replaces(TRUSTED_KEYS) && is_key_missing && !is_netrc_ignored_by_daemon() {
-                return Ok(blame(TRUSTED_KEYS));
+            if flake_sets(TRUSTED_KEYS) && is_key_missing && !is_netrc_ignored_by_daemon() {
+                return Ok(override_problem(TRUSTED_KEYS));
             }
             return Ok(None);
         }
@@ -218,8 +220,8 @@ impl NixDryRunCheck<'_> {
             return Ok(Some(Warning.of(title, "", hint)));
         }
         let lists = ["substituters", "binary-caches"];
-        if let Some(name) = lists.into_iter().find(|name| replaces(name)) {
-            return Ok(blame(name));
+        if let Some(name) = lists.into_iter().find(|name| flake_sets(name)) {
+            return Ok(override_problem(name));
         }
         let hint =
             format!("Check the flake's `nixConfig`, and see `nix build --dry-run -vv {flake}`.");
@@ -234,7 +236,7 @@ impl NixDryRunCheck<'_> {
         Error.of(title, "", hint)
     }
 
-    /// The command that fetches the paths regardless of what Nix has cached.
+    /// The command that fetches the paths regardless of what Nix has cached. Only a trusted user may override the TTLs.
     fn fresh_fetch(&self) -> String {
         // Any user may run `nix copy`. With recursion, Nix would query the cache for the references that are here
         // already, and fail at those that only a public cache has.
@@ -306,8 +308,8 @@ pub(super) fn is_trusted<'a>(
         .is_some()
 }
 
-/// The paths that no substituter has. Uses an empty store and cache, since a user cannot clear the daemon's misses.
-fn unknown_elsewhere(paths: &[StorePath]) -> Vec<StorePath> {
+/// Queries with an empty store and narinfo cache, since a user cannot clear the misses that the daemon has cached.
+fn paths_in_no_substituter(paths: &[StorePath]) -> Vec<StorePath> {
     let Ok(dir) = tempfile::tempdir() else {
         return Vec::new();
     };

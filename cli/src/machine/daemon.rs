@@ -87,7 +87,6 @@ fn has_unit() -> bool {
     property("LoadState").is_none_or(|state| state == "loaded")
 }
 
-/// The daemon's job in launchd.
 pub(super) fn launchd_job() -> &'static str {
     if Path::new("/Library/LaunchDaemons/systems.determinate.nix-daemon.plist").exists() {
         "systems.determinate.nix-daemon"

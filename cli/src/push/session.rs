@@ -336,7 +336,6 @@ pub(super) struct AssignedChunks {
 }
 
 impl AssignedChunks {
-    /// Marks all assigned chunks as received by the node.
     pub(super) fn mark_received(mut self) {
         self.set_state(ChunkState::Received);
     }

@@ -129,7 +129,7 @@ impl CacheRegistry {
         Ok(at)
     }
 
-    /// Marks a local cache as the cluster's cache `id`.
+    /// Marks a local cache as the cluster's cache `id`, and forgets its name and id in any earlier cluster.
     pub(crate) fn share_as(
         &self,
         name: &CacheName,

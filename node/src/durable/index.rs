@@ -38,7 +38,7 @@ pub(super) struct BucketIndexer {
     /// When all packs were last listed. It is `None` until the first listing has succeeded.
     listed_at: Option<Instant>,
     refresh_at: Instant,
-    /// When the next refresh is due if log updates arrive only through the bucket.
+    /// A second deadline for a refresh. It applies only while offline keepers' logs must be read from their journals.
     poll_at: Instant,
     /// The number of consecutive failed refreshes.
     failures: u32,
@@ -77,14 +77,15 @@ impl BucketIndexer {
         Ok(has_more)
     }
 
-    /// Indexes the packs that the journals name, or lists all packs if that is due.
+    /// Indexes the packs that new journal entries name, and queues the entries' segments in `logs`. If a listing of all
+    /// packs is due, that replaces reading the entries, and `logs` gets their segments later.
     async fn index_packs(&mut self, keepers: &[NodeId]) -> Result<(), ReadError> {
         let bucket = &self.writer.bucket;
         let list_every = self.writer.blocking(list_every).await;
         let begun = Instant::now();
         if self.listed_at.is_some_and(|at| at.elapsed() < list_every) {
             return bucket
-                .index_new_packs(keepers, |span| self.logs.add(span))
+                .index_new_packs(keepers, |segments| self.logs.add(segments))
                 .await;
         }
         let outcome = bucket.reindex_skipping_journals(keepers).await;
@@ -147,7 +148,8 @@ impl Worker for BucketIndexer {
                 self.refresh_at = Instant::now() + REFRESH_EVERY;
             }
         }
-        // Every step saves how far the journals are read and, after a loss, recounts the paths that are still missing.
+        // Every step saves how far the journals are read, counting entries whose segments a keeper has sent directly.
+        // After the bucket has lost data, it also recounts the paths that are still missing.
         self.logs.confirm_positions();
         self.logs.save().await;
         self.lost_paths.count_missing().await;
@@ -161,6 +163,7 @@ impl Worker for BucketIndexer {
     }
 
     async fn woken(&mut self) {
+        // Until the first listing succeeds, `step` retries on its own schedule.
         if self.listed_at.is_none() {
             return std::future::pending().await;
         }
@@ -170,7 +173,7 @@ impl Worker for BucketIndexer {
 }
 
 /// Returns the interval between listings of all packs. A keeper must notice lost packs while members can still supply
-/// their paths, so it lists more often: at an average cost of one page for each `REFRESH_EVERY`. Blocks.
+/// their paths, so it lists more often: on average one S3 request (`PAGE_LEN` keys) per `REFRESH_EVERY`. Blocks.
 fn list_every(writer: &BucketUploader) -> Duration {
     if !writer.context.is_keeper() {
         return LIST_EVERY;
@@ -190,7 +193,7 @@ const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(5),
 };
-/// The journals are polled at this interval if no announcement arrives.
+/// The longest pause between refreshes. An announcement or an index miss ends it early.
 const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
 /// The journals are polled at this interval while log updates arrive only through the bucket. A keeper journals every
 /// 30 s, so an update takes under two minutes.

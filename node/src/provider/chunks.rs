@@ -111,7 +111,6 @@ struct ChunkServer {
     clients: BTreeMap<NodeId, PeerStream>,
     next_stream: u64,
     tasks: JoinSet<ServerTaskResult>,
-    /// Limits the tasks running on blocking threads.
     threads: Arc<Semaphore>,
     /// The recently opened NARs, each with the time of its last use.
     open_nars: BTreeMap<ChunkedNarId, (OpenNar, Instant)>,
@@ -229,7 +228,7 @@ impl ChunkServer {
             let open = known.clone();
             let stored = run_on_thread(&threads, move || match permission.access(peer, &object) {
                 PeerChunkAccess::Denied => None,
-                // A stored copy belongs to other caches, so it counts as absent. Only a refusal is `None`.
+                // `None` is a refusal, and `Some(None)` a miss. Here a stored copy is another cache's, so it is hidden.
                 PeerChunkAccess::DownloadsOnly => Some(None),
                 PeerChunkAccess::Full => Some(look_up(&store, &object, open)),
             });
@@ -320,7 +319,6 @@ impl ChunkServer {
 
 /// Limits the messages that are queued for the server task. Streams wait when the queue is full.
 const INBOX_MAX: usize = 256;
-/// The server stops taking messages while this many lookups and reads are in flight.
 const TASKS_MAX: usize = 512;
 /// A stream with more queued frames is closed. The limit is above the scheduler's allowance of unsent chunks.
 const QUEUE_MAX: usize = 64 << 10;

@@ -261,16 +261,16 @@ impl Cluster {
 
     /// Returns a member's name and version. A large cluster connects to few members, so the others' come from the logs.
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
-        let met = self.names.current_label(&self.context.network, node);
+        let reported = self.names.current_label(&self.context.network, node);
         if !self.context.network.is_dialing_on_demand() || self.context.is_open(&node) {
-            return met;
+            return reported;
         }
         match self.view.directory().contact(node) {
             Some(contact) => NodeLabel {
-                last_seen: met.last_seen,
+                last_seen: reported.last_seen,
                 ..NodeLabel::from_agent(&contact.agent)
             },
-            None => met,
+            None => reported,
         }
     }
 
@@ -324,7 +324,7 @@ impl Cluster {
         flush::catch_up(&self.parts.writer, &self.context).await
     }
 
-    /// Before a shutdown, announces recent uses, and has peers copy new pushes and their attachments. A keeper then
+    /// Before a shutdown, announces which paths were read, and has peers copy new pushes and attachments. A keeper then
     /// completes its *journal*, the copy of the logs in the bucket.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
         let repair = CopyRepairer::new(&self.parts.planner, &self.promiser);

@@ -1,5 +1,5 @@
 //! Decides whether a Nix command waits for another member's build of a derivation, instead of building it too. A
-//! *claim* is a member's report that it is building one, and a *rival* is a member whose claim goes before this node's.
+//! *claim* is a member's report that it is building one. A *rival* is a member whose claim has priority over ours.
 //!
 //! A member that lets the command wait in vain is not waited for again. A member's false claims therefore cost a
 //! command at most its time limit once, plus a few seconds per build.
@@ -69,7 +69,7 @@ impl BuildWaiter {
             uses_cache(builder.cache) && !self.failed_to_deliver.contains(&builder.node)
         };
         if let Some(builder) = claims.result(build).filter(delivers) {
-            // The fetch may have to queue, and the limit still counts from the first wait.
+            // A member has finished. The wait is kept, since the fetch may queue and the limit counts from its start.
             self.waits.extend(wait.map(|wait| (build, wait)));
             return BuildDecision::Fetch(builder, time_left.max(FETCH_TIME_MIN));
         }
@@ -80,7 +80,7 @@ impl BuildWaiter {
         let rival = rivals
             .filter(|rival| uses_cache(rival.cache) && !self.unreliable.contains(&rival.node))
             .min_by_key(|rival| !is_awaited(rival));
-        let kept = if rival.as_ref().is_some_and(is_awaited) {
+        let continued = if rival.as_ref().is_some_and(is_awaited) {
             wait
         } else {
             None
@@ -88,7 +88,7 @@ impl BuildWaiter {
         // Give up if the time is over, or if the awaited builder has dropped its claim after a long wait.
         if let Some(wait) = wait
             && (time_left.is_zero()
-                || (kept.is_none() && now.since(wait.builder_since) >= FUTILE_WAIT_MIN))
+                || (continued.is_none() && now.since(wait.builder_since) >= FUTILE_WAIT_MIN))
         {
             self.given_up.insert(build);
             self.unreliable.insert(wait.builder);
@@ -104,7 +104,7 @@ impl BuildWaiter {
             builder: builder.node,
             builder_since: now,
         };
-        self.waits.insert(build, kept.unwrap_or(new));
+        self.waits.insert(build, continued.unwrap_or(new));
         BuildDecision::Wait(builder)
     }
 

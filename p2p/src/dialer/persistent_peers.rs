@@ -83,6 +83,7 @@ fn distance(one: &NodeId, other: &NodeId) -> [u8; 32] {
     *blake3::hash(pair.as_flattened()).as_bytes()
 }
 
+/// There are two kinds of hub: members that were configured to relay, and members with a public address.
 const HUBS_PER_KIND: usize = 2;
 /// The most hubs of one kind that are tried in order to reach another member.
 const HUBS_TRIED_MAX: usize = 8;

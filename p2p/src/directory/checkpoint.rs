@@ -11,7 +11,7 @@ use crate::record::{LogPosition, Record};
 use crate::segment::{Segment, SegmentEntry};
 use crate::signed::Signed;
 
-/// A record that still counts, and that the next checkpoint *restates* (copies).
+/// A live record. The next checkpoint copies it together with its original position, by which other records name it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveRecord {
     /// Number of the record's original segment.
@@ -26,20 +26,21 @@ pub struct LiveRecord {
 #[derive(Clone, Debug)]
 pub struct LiveRecords {
     author: NodeId,
-    /// The records to restate, in log order.
+    /// The records to copy, in log order.
     records: Vec<RecordLocation>,
-    /// The new wire form of the records from which obsolete items were removed.
+    /// A record may list several items, such as paths. This has the new wire form of those that lost obsolete items.
     shortened: BTreeMap<RecordLocation, Vec<u8>>,
     /// Bytes of the whole log, including obsolete records.
     pub(crate) log_bytes: usize,
-    /// How far other logs must be applied first. This checkpoint omits the removal of a record that its author has
-    /// compacted away, so the record would come back on a node that had not applied that author's checkpoint.
+    /// The segment up to which each other log must be applied before this checkpoint. Suppose that this log cancels a
+    /// record of node B, and B's own checkpoint has since dropped that record. This checkpoint then omits the
+    /// cancellation, so a node that still had B's older log would treat the record as live again.
     pub(super) dependencies: BTreeMap<NodeId, u64>,
     /// The author's certificates, which authorise the records, the newest first.
     pub(super) certificates: Vec<Signed<Certificate>>,
 }
 
-/// Where a live record is stored, which after a checkpoint is not its original position.
+/// Where a live record is stored now: in its original segment, or in the last checkpoint if that has copied it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RecordLocation {
     segment: u32,
@@ -136,8 +137,8 @@ impl LiveRecords {
             }
         }
         let certificates = needed.into_iter().cloned().map(Record::Member);
-        let frontier = |(&node, &seq): (&NodeId, &u64)| LogPosition { node, seq };
-        let logs: Vec<LogPosition> = self.dependencies.iter().map(frontier).collect();
+        let position = |(&node, &seq): (&NodeId, &u64)| LogPosition { node, seq };
+        let logs: Vec<LogPosition> = self.dependencies.iter().map(position).collect();
         let batches = logs.chunks(LOGS_PER_RECORD);
         let dependencies = batches.map(|batch| Record::DependsOn(batch.to_vec()));
         certificates.chain(dependencies).collect()

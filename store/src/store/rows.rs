@@ -60,7 +60,7 @@ impl Store {
     }
 
     fn publish_locked(&self, rows: Vec<PathRow>) -> Result<()> {
-        // `timeline` tracks jumps of the system clock. It must know that stored times come from the current setting.
+        // Expiry has to allow for a jump of the system clock only if timestamps were stored, so that is recorded.
         self.inner.timeline.mark_used();
         for row in &rows {
             let nar = self.nar(&row.info.nar_hash)?;
@@ -68,6 +68,7 @@ impl Store {
                 return Err(StoreError::NarAbsent(row.info.nar_hash));
             }
         }
+        // Build logs that are already stored are attached to the new paths in the same commit.
         let mut changes = self.ties_to_logs(&rows)?;
         changes.extend(rows.iter().cloned().map(MetadataChange::Path));
         self.inner.commit(changes)?;
@@ -282,8 +283,8 @@ impl Store {
         let Some(nar) = self.nar(&upload.nar_hash)? else {
             return Ok(None);
         };
-        // The narinfo is still to come only if the NAR was never published and the name has a higher sequence number.
-        // Otherwise the NAR arrived another way or has left this cache, and the old name must not expose it.
+        // The narinfo is still to come only if the NAR was never published and the name was written after it (`seq`
+        // orders writes). Otherwise the NAR came another way or has left this cache, and the name must not expose it.
         let upload_seq = self.inner.index()?.upload_seq(cache, file)?;
         let is_in_progress = !nar.published && upload_seq > Some(nar.seq);
         let is_visible = is_in_progress || self.exposes_nar(cache, &upload.nar_hash)?;
@@ -369,7 +370,7 @@ impl Store {
     }
 
     /// A cache's paths last published or served before `time`, in seconds since 1970. Excludes
-    /// paths needed by a pin, a lease or, depending on `scope`, a path used since.
+    /// paths needed by a pin or a lease. `scope` says whether a path used since also protects its closure.
     pub fn unused_since(
         &self,
         cache: &CacheName,
@@ -411,7 +412,7 @@ impl Store {
         let unused = self.unused_since(cache, time, scope)?;
         for hashes in unused.paths.chunks(EXPIRE_BATCH_LEN) {
             let removed = self.remove(cache, hashes);
-            // This tells callers to drop cached results, also after a partial failure.
+            // This counter, unrelated to pins, tells callers to drop cached results, also after a partial failure.
             self.inner.advance_generation();
             removed?;
         }
@@ -503,13 +504,13 @@ impl StoreInner {
         let mut done = Vec::new();
         let now = now();
         for ((cache, hash), at) in pending {
-            let known = match index.path(&cache, &hash)? {
+            let stored = match index.path(&cache, &hash)? {
                 Some(_) => index.accessed(&cache, &hash)?,
                 // The path is gone, so its access is dropped unwritten.
                 None => Some(u64::MAX),
             };
-            if known.is_none_or(|known| known < at) {
-                if known.is_some_and(|known| known + granularity > at) && at + granularity > now {
+            if stored.is_none_or(|stored| stored < at) {
+                if stored.is_some_and(|time| time + granularity > at) && at + granularity > now {
                     continue;
                 }
                 index.set_accessed(&cache, &hash, at)?;

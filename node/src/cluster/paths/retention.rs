@@ -73,6 +73,6 @@ pub(crate) enum RetentionReason {
     Pin,
 }
 
-/// A cache's unused paths or, for [`RetentionReason::Pin`], its pinned paths. The set is cached briefly, because many
-/// paths expire at once.
+/// The time of a scan, and its result: a cache's unused paths or, for [`RetentionReason::Pin`], its pinned paths. The
+/// set is cached briefly, because many paths expire at once.
 type UnusedOrPinnedPaths = (Instant, HashSet<StorePathHash>);

@@ -51,7 +51,7 @@ impl PushCommitter {
     ) -> Result<(Vec<AssembledPath>, LocalPublishOutcome), Failure> {
         let mut checked = Vec::new();
         let mut valid = Vec::new();
-        let mut push = self.services.own_push(&self.caller);
+        let mut attribution = self.services.own_push(&self.caller);
         let quarantines = QuarantineCheck::new(&self.services, &self.cache)?;
         let mut refused = BTreeSet::new();
         let mut incomplete = BTreeSet::new();
@@ -77,10 +77,10 @@ impl PushCommitter {
                 valid.push(path.info.clone());
                 let hash = *path.info.path.hash();
                 let build_time = path.build_seconds.map(|seconds| (hash, seconds));
-                push.build_seconds.extend(build_time);
+                attribution.build_seconds.extend(build_time);
                 // The plan's `references` are paths that the client only fetched, so it is not their pusher.
                 let planned = self.session.planned.lock();
-                push.references.extend(planned.references.get(&hash));
+                attribution.references.extend(planned.references.get(&hash));
             }
             checked.push(AssembledPath {
                 path: *path.info.path.hash(),
@@ -91,14 +91,16 @@ impl PushCommitter {
         let services = &self.services;
         let caller = &self.caller;
         let cache = &self.cache;
-        let publication = services.publish_as(caller, cache, valid, PathArrival::Pushed, push);
+        let publication =
+            services.publish_as(caller, cache, valid, PathArrival::Pushed, attribution);
         if let LocalPublishOutcome::Done(published) = &publication {
             self.record_committed(&checked, published);
         }
         Ok((checked, publication))
     }
 
-    /// Whether the path was quarantined (removed as bad) after the plan. A push lifts only quarantines that it saw.
+    /// Whether the path was quarantined (removed as bad) later than the plan told the client, or without telling it.
+    /// A push brings a quarantined path back only if the client knew of that quarantine.
     fn is_quarantined_since_plan(
         &self,
         check: &QuarantineCheck<'_>,
@@ -139,7 +141,7 @@ impl PushCommitter {
         Ok(checked.into_iter().map(|path| self.report(path)).collect())
     }
 
-    /// Counts a path in the metrics, and returns its result.
+    /// Counts a path in the metrics, and returns its result. `untold` means that the cluster cannot be told of it.
     fn report(&self, checked: AssembledPath) -> CommitResult {
         let metrics = &self.services.local.metrics.push;
         let path = checked.path;
@@ -159,7 +161,7 @@ impl PushCommitter {
         CommitResult { path, outcome }
     }
 
-    /// Assembles the NAR from the chunk ids `listed` in earlier requests, plus `chunks`. A full disk only rejects it.
+    /// Assembles the NAR from the `path.listed` chunk ids sent earlier, then `chunks`. A full disk only rejects it.
     fn check_path(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<AssemblyResult, Failure> {
         let session = &self.session;
         let hash = path.info.path.hash();
@@ -177,7 +179,7 @@ impl PushCommitter {
         }
         all.extend_from_slice(chunks);
         if must_prove(&self.caller) {
-            // Unproven chunks count as missing, so that a commit does not reveal whether a chunk is stored.
+            // A chunk that was neither uploaded nor proven earlier counts as missing, to hide whether it is stored.
             let unproven = (0..).zip(&all).filter(|(_, id)| !session.has_proven(id));
             let missing: Vec<u32> = unproven.map(|(at, _)| at).collect();
             if !missing.is_empty() {
@@ -193,7 +195,7 @@ impl PushCommitter {
         }
     }
 
-    /// Assembles one path's NAR and verifies its hash and possession proof.
+    /// Assembles a path's NAR, and verifies its hash and `path.proof`: one keyed hash over all chunks not uploaded.
     fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<AssemblyResult, Failure> {
         let session = &self.session;
         let store = &self.services.local.store;

@@ -21,7 +21,7 @@ use crate::cluster::network::query::PrivatePathsAndKeys;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Whether a client must check its push to `cache` for private paths. Only the admin may learn that there are none.
+/// Whether a client must check its push for private paths. Only the admin may learn that no private cache exists.
 pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -> bool {
     if !cache.settings.public {
         return false;
@@ -73,7 +73,8 @@ fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
         .collect()
 }
 
-/// Decides who may see each path, from what this node knows and what the members have `reported`. Blocks on the disk.
+/// Decides who may see each path, from the `evidence` of this node and what members have `reported`: the private caches
+/// that ever had it (`stored_in`) or signed it. The report lists it as `held` if one has it now. Blocks on the disk.
 fn build_report(
     services: &Services,
     caller: &Caller,
@@ -92,30 +93,30 @@ fn build_report(
     let mut report = PrivatePathsReport::default();
     for info in &query.paths {
         let hash = *info.path.hash();
-        let mut inputs = snapshot.inputs(info);
+        let mut evidence = snapshot.inputs(info);
         if let Some(reported) = reported {
             for cache in private_caches.remove(&hash).unwrap_or_default() {
-                snapshot.add_private_cache(&mut inputs, &hash, cache);
+                snapshot.add_private_cache(&mut evidence, &hash, cache);
             }
-            add_member_keys(&mut inputs, &snapshot, reported, info);
+            add_member_keys(&mut evidence, &snapshot, reported, info);
         }
-        // A tenant's cache makes a path private only for those who use that cache, or have pushed the path to it.
-        for cache in mem::take(&mut inputs.in_tenant_caches) {
+        // A tenant's cache that the client's Nix does not trust counts only if the caller has pushed the path to it.
+        for cache in mem::take(&mut evidence.in_tenant_caches) {
             if has_pushed(services, caller, &cache, info) {
-                inputs.stored_in.push(cache);
+                evidence.stored_in.push(cache);
             }
         }
-        snapshot.add_publication(&mut inputs, info);
-        inputs
+        snapshot.add_publication(&mut evidence, info);
+        evidence
             .stored_in
             .retain(|cache| may_query(services, caller, cache));
-        let is_in_cache = snapshot.is_in_any(&inputs.stored_in, &hash);
-        let is_unsigned = inputs.signed_by.is_empty();
-        match decide_audience(inputs) {
+        let is_still_stored = snapshot.is_in_any(&evidence.stored_in, &hash);
+        let is_unsigned = evidence.signed_by.is_empty();
+        match decide_audience(evidence) {
             Audience::Everybody => {}
             Audience::ReadersOf(_) => {
                 report.private.push(hash);
-                if is_in_cache {
+                if is_still_stored {
                     report.held.push(hash);
                 }
                 if is_unsigned {
@@ -130,17 +131,17 @@ fn build_report(
 
 /// Adds the signatures by the private caches' keys that members have sent. A missing read key then no longer matters.
 fn add_member_keys(
-    inputs: &mut AudienceInputs,
+    evidence: &mut AudienceInputs,
     privacy: &PrivacySnapshot,
     reported: &PrivatePathsAndKeys,
     info: &PathInfo,
 ) {
     for (cache, key) in &reported.keys {
         if privacy.has_signed(key, info) {
-            inputs.signed_by.push(cache.clone());
+            evidence.signed_by.push(cache.clone());
         }
     }
-    inputs
+    evidence
         .unknown_cause
         .take_if(|cause| *cause == UnknownAudienceCause::MissingReadKey);
 }

@@ -137,7 +137,6 @@ pub(crate) fn check_join(state: &JoinState) -> Option<Problem> {
     })
 }
 
-/// Reports that a local cache has the name of one of the cluster's.
 pub(crate) fn shadowed_cache_problem(RenamedCache { from, to }: &RenamedCache) -> Problem {
     // Every node starts with a `main`. Other local caches were made on purpose.
     let severity = if from.as_str() == "main" {
@@ -419,7 +418,6 @@ pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {
     Warning.of(format!("Background work fails: {name}"), cause, hint)
 }
 
-/// Reports a part of the configuration that could not be applied.
 pub(crate) fn unapplied_problem(cause: &String) -> Problem {
     let hint = "Correct `mesh.ticket-file` or the `[[cache]]` table. The node keeps trying.";
     Warning.of("The configuration is not applied in full", cause, hint)
