@@ -49,7 +49,7 @@ enum ConfPart {
 pub(crate) struct SettingsBlockKind {
     /// Takes the place of the cache's name in the markers. No cache can have this name.
     pub(crate) name: &'static str,
-    /// Whether some version writes this line, given with single spaces and no line break.
+    /// Whether any version of attic-node writes this line, given with single spaces and no line break.
     pub(crate) is_ours: fn(&str) -> bool,
 }
 
@@ -84,7 +84,6 @@ impl NixConf {
         self.warnings.extend(substituter.key_error());
         let keys = substituter.writable_keys();
         let mut desired = substituter.clone();
-        // Duplicate blocks are removed, and the first one is kept.
         let positions = self.positions(cache, &substituter.url);
         for copy in positions.iter().skip(1).rev() {
             self.remove_cache_block(*copy, &keys);
@@ -164,7 +163,6 @@ impl NixConf {
             .collect()
     }
 
-    /// Whether any line gives a setting this value.
     pub(crate) fn has_setting(&self, name: &str, value: &str) -> bool {
         lines(&self.render().unwrap_or_default()).any(|line| line.sets(name, value))
     }

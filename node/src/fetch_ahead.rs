@@ -61,7 +61,7 @@ pub(crate) struct PrefetchSession {
     tasks: Mutex<TaskSet>,
 }
 
-/// Starts the downloads of a plan.
+/// Starts the downloads of a plan. `requested` wakes it at each request for a NAR, which may let it go further ahead.
 struct PlanRunner {
     plan: Mutex<PrefetchPlan<PlannedNar>>,
     own: OwnNixStoreUse,
@@ -75,7 +75,7 @@ struct PlanRunner {
 /// A request for a NAR, with its path if the URL names that.
 type NarRequest = (NarHash, Option<StorePathHash>);
 
-/// Counts the earlier runs of Nix whose paths are being looked up again, and keeps the requests that arrive meanwhile.
+/// Counts the running `restore` tasks, and keeps the NAR requests that arrive meanwhile, to replay them on the plan.
 #[derive(Default)]
 struct EarlierRunLookups {
     running: usize,
@@ -193,7 +193,7 @@ impl PlanRunner {
     }
 
     /// Adds the paths of an earlier run to the plan. They are looked up again, since they may have been stored or
-    /// removed, and their sources may have changed.
+    /// removed, and their sources may have changed. `Hidden` leaves this machine's Nix store out of that lookup.
     async fn restore(self: Arc<Self>, cache: Arc<Cache>, mut hashes: Vec<StorePathHash>) {
         let store = self.resolver.downloads.store().clone();
         let name = cache.name.clone();
@@ -220,7 +220,7 @@ impl PlanRunner {
         self.requested.notify_one();
     }
 
-    /// Starts downloads as far ahead as the plan allows, and then waits for the client's next request.
+    /// Starts downloads as far ahead as the plan allows after each request, and regularly drops its expired paths.
     async fn run(self: Arc<Self>) {
         let mut transfers = JoinSet::new();
         let mut expired_at = Instant::now();
@@ -243,8 +243,8 @@ impl PlanRunner {
         Some((Arc::clone(&planned.cache), planned.path.clone()))
     }
 
-    /// Waits for a transfer permit, and starts a download if the client has not requested the NAR meanwhile and the
-    /// *spool* (the disk space for downloads) can take it. The returned future keeps the permit while it runs.
+    /// Waits for a transfer permit, and starts a download if there is disk space for it and the path is still in the
+    /// plan, which it leaves when the client requests it. The returned future keeps the permit while the download runs.
     async fn start(
         self: &Arc<Self>,
         cache: Arc<Cache>,
@@ -260,7 +260,7 @@ impl PlanRunner {
         if !self.resolver.downloads.has_space(&spec).await {
             return None;
         }
-        // If both the members and a public cache have the NAR, these two sides race, and the faster one delivers.
+        // If both the cluster's members and an upstream cache have the NAR, these two *sides* race to deliver it.
         let sides = self.resolver.sides(&cache, &path, self.own).await;
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;

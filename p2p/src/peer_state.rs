@@ -44,13 +44,12 @@ impl PeerHealth {
         }
     }
 
-    /// Records that a Nix client has waited for the peer in vain. The peer then counts as owing a reply from time zero.
+    /// Records that a Nix client has waited in vain. A reply is then owed since time zero, so others need not wait.
     pub(crate) fn record_client_failure(&mut self, now: Duration) {
         self.awaiting_since = Some(Duration::ZERO);
         self.failed_at = now;
     }
 
-    /// Since when the peer owes a reply.
     pub(crate) fn awaiting_since(&self, now: Duration) -> Option<Duration> {
         let is_forgotten = self.open_requests == 0 && now >= self.failed_at + FAILURE_COUNTS_FOR;
         self.awaiting_since.filter(|_| !is_forgotten)

@@ -57,7 +57,7 @@ pub struct CollectReport {
     pub dropped_nars: u64,
     /// Packs deleted without copying anything.
     pub deleted_packs: u64,
-    /// Packs rewritten.
+    /// Packs whose live records were copied into a new pack.
     pub rewritten_packs: u64,
     /// Packs left alone because a download, or a very large upload, uses them.
     pub leased_packs: u64,
@@ -100,9 +100,9 @@ impl Store {
 
     /// Installs callbacks that protect paths from eviction. Only the first call has an effect.
     ///
-    /// `clearance` decides on one path during eviction, and must be quick. `confirm` gets the paths next in line that
-    /// were `Unconfirmed`, so that `clearance` can decide them afterwards. It may take seconds: paths are served and
-    /// published meanwhile. Neither may publish, remove or pin anything.
+    /// `clearance` must quickly decide whether one path may be evicted. It returns `Unconfirmed` if that takes a slow
+    /// check, such as a search for a copy in S3. `confirm` runs that check, whose result `clearance` then reports. It
+    /// may take seconds: paths are served and published meanwhile. Neither may publish, remove or pin anything.
     pub fn set_eviction_guard(
         &self,
         clearance: impl Fn(&CacheName, &StorePathHash) -> EvictDecision + Send + Sync + 'static,
@@ -532,7 +532,7 @@ impl StoreInner {
     /// Every chunk that a lease, a NAR or a blob (such as a log) needs, and all manifests. Skips the NARs in `without`.
     pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveHashSet> {
         let mut live = LiveHashSet::default();
-        // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
+        // Read leases first. A lease that ends meanwhile leaves a NAR or blob, which is found below.
         self.leases.for_each_chunk(|id| live.insert(id.as_bytes()));
         for nar in self.index()?.nars() {
             let (hash, row) = nar?;
@@ -573,7 +573,6 @@ fn for_each_referenced(
     Ok(())
 }
 
-/// The findings of one pass over the paths in the index.
 struct UnreferencedNarScan {
     /// Unleased NARs past their grace period that no path refers to.
     unreferenced: BTreeSet<NarHash>,

@@ -4,6 +4,7 @@
 //! that is *private* (from a private cache) or *quarantined* (removed as bad). A path that is *left out* leaves the
 //! queue without failing. *Tooling* is small generated text, such as a wrapper, which holds nothing back. A build is
 //! *reserved* if an `attic-node exec` pushes it itself. The node *postpones* pushes that would reach no other member.
+//! An *evaluation* has the policy's decision for each path, by index, and the node's `reply` to a dry run of the push.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +52,7 @@ pub(crate) struct BatchPusher<'a> {
     /// Whether the hint about paths that were skipped for an upstream cache's signature was shown.
     hinted_left_out: bool,
     warned_of_missing_derivation: bool,
-    /// The private tooling that the log has named.
+    /// The private tooling about which a note has been printed, so that each is mentioned only once.
     named_tooling: BTreeSet<StorePath>,
 }
 
@@ -111,7 +112,6 @@ impl<'a> BatchPusher<'a> {
         })
     }
 
-    /// Delay before the next batch.
     pub(crate) fn retry_pause(&self) -> Duration {
         match self.failures {
             0 => Duration::ZERO,
@@ -139,7 +139,6 @@ impl<'a> BatchPusher<'a> {
         client.narinfo(cache, path.hash()).await.is_ok()
     }
 
-    /// Like `check_cache`, but only warns if the node is unavailable.
     pub(crate) async fn check_cache_or_warn(&mut self) -> Result<()> {
         match self.check_cache().await {
             Err(error) if is_unavailable(&error) => {
@@ -192,7 +191,6 @@ impl<'a> BatchPusher<'a> {
         }
     }
 
-    /// Backs off before the next batch and prints the error.
     pub(crate) fn back_off(&mut self, error: &CliError) {
         self.failures = self.failures.saturating_add(1);
         self.warn_once(error);
@@ -340,7 +338,7 @@ impl<'a> BatchPusher<'a> {
         Ok(None)
     }
 
-    /// Names the paths that are left out or held back, and adds them to `unsent`.
+    /// Tells the user which paths are left out or held back, and adds them to `unsent`.
     fn report(&mut self, evaluation: &BatchPushDecisions, unsent: &mut UnsentPaths) {
         if let Some(left_out) = upstream_skip_hint(&evaluation.planned)
             && !self.hinted_left_out
@@ -435,7 +433,7 @@ impl<'a> BatchPusher<'a> {
         }
     }
 
-    /// Removes from `batch` the paths that an earlier command's `filter` excludes, by a dry run, and names them.
+    /// Removes and reports the paths that `filter` excludes. It is the filter of an earlier run that has left `batch`.
     pub(crate) async fn apply_filter(
         &self,
         filter: FilterArgs,
@@ -468,8 +466,8 @@ impl<'a> BatchPusher<'a> {
         Ok(plan.abandon().await?)
     }
 
-    /// Takes the paths out of `batch` that an earlier command has held back, and returns them, unless this pusher would
-    /// hold them back too. Its token may see fewer private caches, so that it would take them for public.
+    /// Removes and returns the paths of `batch` that an earlier run has held back, unless this pusher would hold them
+    /// back too. This pusher's token may see fewer private caches, and it would then upload private paths as public.
     pub(crate) async fn take_held_back(&self, batch: &mut QueueBatch) -> QueueBatch {
         if batch.values().all(|entry| entry.hold.is_none()) {
             return QueueBatch::new();
@@ -482,7 +480,8 @@ impl<'a> BatchPusher<'a> {
         held_back
     }
 
-    /// Whether the node reveals to this pusher that the private paths in `batch` are private, so that none is uploaded.
+    /// Whether this pusher would keep the private paths in `batch` secret. The node must ask for a privacy check
+    /// (`check_private`), and no path may be uploaded unless another member or the bucket has it (`in_cluster`).
     async fn is_privacy_visible(&self, batch: &QueueBatch) -> Result<bool> {
         let mut private = batch.clone();
         private.retain(|_, entry| entry.is_private());
@@ -500,7 +499,6 @@ impl<'a> BatchPusher<'a> {
         Ok(evaluation.reply.check_private && !(0..evaluation.planned.len()).any(discloses))
     }
 
-    /// Prints a warning unless it repeats the previous one.
     fn warn_once(&mut self, error: &CliError) {
         let text = chain(error);
         if self.last_warning.as_ref() != Some(&text) {

@@ -135,7 +135,7 @@ pub struct CachePatch {
     /// See [`CacheView::keep_references`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_references: Option<bool>,
-    /// See [`CacheView::tenant`]. A token that may create only some names cannot choose: its caches are marked.
+    /// See [`CacheView::tenant`]. A token that may create only some names cannot choose: its caches are a tenant's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<bool>,
     /// See [`CacheView::quota`]; 0 lifts it. Any node of a cluster may change its own.

@@ -86,7 +86,8 @@ impl BucketCollector {
         outcome
     }
 
-    /// Queues the *broken* paths, whose packs are gone or damaged, for upload. Returns false if it has to be repeated.
+    /// Queues the *broken* paths, whose packs are gone or damaged, for upload. Returns false if the search failed or
+    /// this node has not opened its journal yet. The caller must then try again later.
     pub(super) async fn requeue_broken_paths(&self) -> bool {
         let writer = &self.writer;
         let broken = match run::find_broken_paths(writer, &mut *self.journals.lock().await).await {
@@ -97,7 +98,8 @@ impl BucketCollector {
                 return false;
             }
         };
-        // The lookup also removes vanished packs from the index, which reveals paths that have lost only some chunks.
+        // A path that is not found in full is evidence of data loss, which is recorded. The lookup also drops vanished
+        // packs from this node's index of the bucket, which reveals paths that have lost only some chunks.
         let examined = &broken[..broken.len().min(EXAMINED_MAX)];
         let found = find_in_bucket(&writer.context, examined.to_vec(), &mut BTreeSet::new()).await;
         if found.is_ok_and(|found| found.len() < examined.len()) {
@@ -108,7 +110,8 @@ impl BucketCollector {
             .await
     }
 
-    /// Reports what a collection would delete if the paths in `without` were gone. `dots` are their log records' ids.
+    /// Reports what a collection would delete if the paths in `without` were gone. Members announce paths by records in
+    /// their replicated logs, and `view.dots` returns the ids of those records.
     pub(crate) async fn dry_run(
         self: &Arc<Self>,
         force: bool,
@@ -226,7 +229,6 @@ fn log_outcome(outcome: Result<BucketGcReply, Failure>) {
     }
 }
 
-/// How long a collection waits for the bucket's first response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of broken paths that are looked up in the bucket, so that `status` can name them.
 const EXAMINED_MAX: usize = 4096;

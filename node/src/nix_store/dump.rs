@@ -131,7 +131,6 @@ struct NarTreeWriter<'a, 'c, S> {
     path: PathBuf,
     /// For each directory above it, the names not yet written.
     open_dirs: Vec<vec::IntoIter<OsString>>,
-    /// See [`DumpSummary::refused_file`].
     refused_file: Option<PathBuf>,
     stopped: &'a Cell<bool>,
     contents: ContentsMode<'c>,

@@ -73,7 +73,6 @@ impl OnDemandDaemon {
         }
     }
 
-    /// Gives up all roots, and the connection.
     pub(super) fn release(&mut self) {
         self.roots.clear();
         self.close();

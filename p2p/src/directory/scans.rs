@@ -1,5 +1,9 @@
-//! Queries that scan all paths of a cache in the *directory*, the in-memory indexes over the members' logs. They read
-//! few records. A *dot* is a record's id, and a record is *published* if it is by a writer and not removed.
+//! Queries that scan all paths of a cache. Each member (*author*) announces paths by records in its own log. The
+//! *directory* indexes these in memory, with a *row* for each, so that few records have to be read from the logs.
+//!
+//! A record is *published* if it is not removed and its author ever had the right to write the cache. Rights go by the
+//! cache's original name (`genesis.name`). A *dot* is a record's id. The indexes identify caches and authors by small
+//! numbers, here `number` and `by`. An author's `derived` state has the indexes and totals of its own records.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +33,8 @@ impl Directory {
             {
                 continue;
             }
-            // A long path is split into parts and a *head* record. `referrers` omits it, so each head is a candidate.
+            // A path too long for one record is logged as parts and a *head* record. The head lists no references, so
+            // `referrers` cannot find it, and every head is a candidate.
             let candidates = author
                 .derived
                 .referrers

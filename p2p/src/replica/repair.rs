@@ -70,7 +70,6 @@ impl<L: LogStore> Replica<L> {
         });
     }
 
-    /// Verifies a few segments, if it is time.
     fn continue_verification(&mut self, now: UnixMillis) {
         let due = |walk: &mut LogVerification| walk.next_step <= now;
         let Some(mut walk) = self.repair.verification.take_if(due) else {
@@ -146,11 +145,11 @@ impl<L: LogStore> Replica<L> {
         let damaged = &self.repair.damaged;
         let to_range = |(node, seq): &(NodeId, u64)| SegmentRange::single(*node, *seq);
         let mut ranges: Vec<_> = damaged.iter().rev().map(to_range).collect();
-        let runs: Vec<_> = (0..ranges.len())
+        let run_starts: Vec<_> = (0..ranges.len())
             .filter(|at| !damaged.contains(&(ranges[*at].node, ranges[*at].to + 1)))
             .collect();
         if ranges.len() > count {
-            ranges.rotate_left(runs[self.sync.random() as usize % runs.len()]);
+            ranges.rotate_left(run_starts[self.sync.random() as usize % run_starts.len()]);
             ranges.truncate(count);
         }
         ranges

@@ -1,5 +1,8 @@
 //! Tracks which caches are entitled to a NAR's bytes, so that deduplication cannot leak private data.
 //!
+//! A member *announces* a path with a *record* in its signed log, which all members replicate. A *dot* is the id of
+//! such a record. A *manifest* is the list of a NAR's chunks, and an *object* is a NAR with one particular manifest.
+//!
 //! Chunks are shared by all caches, and a record identifies a NAR only by hashes. A writer of any
 //! cache could thus announce a private cache's NAR without having it, and a node that assembled it
 //! from local chunks would leak it to that cache's readers. Two rules prevent this:
@@ -16,9 +19,6 @@
 //!
 //! Public data is not protected. Leftover chunks of a destroyed private cache are protected until collection only if
 //! the node has another private cache. Older releases name no cache in requests, so they remain open to this attack.
-//!
-//! A member *announces* a path with a *record* in its signed log, which all members replicate. A *dot* is the id of
-//! such a record. A *manifest* is the list of a NAR's chunks, and an *object* is a NAR with one particular manifest.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -99,10 +99,10 @@ impl ChunkReuseChecker {
         self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
     }
 
-    /// Returns whether a member that may sign for every cache has announced these compressed frames from its own store.
+    /// Returns whether the record's zstd frames (compressed chunks) come from a member that may sign for every cache.
     ///
-    /// All caches share one zstd frame for each chunk, so any other writer could change the bytes that another cache
-    /// serves. No member may sign for a cache that is local to this node, so with one this is false. This call blocks.
+    /// All caches share one frame for each chunk, so any other writer could change the bytes that another cache serves.
+    /// The result is false if this node has an unshared cache, since no member may sign for that. This call blocks.
     pub(crate) fn has_trusted_frames(&self, record: &PathRecord) -> bool {
         let caches = self.local.caches.snapshot();
         if caches
@@ -115,7 +115,7 @@ impl ChunkReuseChecker {
     }
 
     /// Returns whether a member that may still sign for the cache has named this manifest in its signed log. A record
-    /// from a query is not enough, since Nix's signature does not cover the manifest. This call blocks.
+    /// in a peer's reply to a lookup is not enough, since Nix's signature omits the manifest. This call blocks.
     pub(crate) fn is_vouched_for(&self, record: &PathRecord) -> bool {
         self.is_announced_by(record, |node| self.view.may_sign(node, record.cache))
     }
@@ -139,13 +139,14 @@ impl ChunkReuseChecker {
         caches.values().all(|cache| cache.settings.public) && self.knows_all_caches()
     }
 
-    /// Returns whether this node knows every cache whose data it can reach. It may have no key for some in the bucket.
+    /// Returns whether this node knows every cache whose data it can reach. The bucket also has the chunks of
+    /// *unopened* caches: private ones whose records this node cannot decrypt.
     fn knows_all_caches(&self) -> bool {
         self.local.bucket.get().is_none() || self.view.count_unopened_caches() == 0
     }
 
-    /// Returns whether an announcer of the object may read all data available to this node, or no data is private, or a
-    /// keeper has checked the object.
+    /// Returns whether no data is private, or an announcer of the object may read all data available to this node, or a
+    /// keeper has announced the object as durable, and so has applied the same check.
     fn is_announcer_trusted(&self, cache: CacheId, object: &ChunkedNarId) -> bool {
         if self.is_all_public() {
             return true;
@@ -224,7 +225,8 @@ pub(crate) fn is_upstream(local: &LocalNode, cache: &Cache, info: &PathInfo) -> 
 }
 
 /// Returns whether `author` received the push itself; a member also repeats others' records without having the bytes.
-/// The record must say so, or else re-sign (`renews`) no other record and name its author as a direct pusher.
+/// The record's `origin` says so, but older versions omit it. So it is also enough that the record re-signs no other
+/// records (`renews`), and lists its author as a pusher without `witnesses`, the members that passed that claim on.
 fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
     let mut pushers = record.pushers.iter();
     matches!(record.origin, OriginalPush::Push(_))

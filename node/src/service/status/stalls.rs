@@ -29,7 +29,7 @@ use crate::sys::worker::Worker;
 /// The stalled work at one moment. `find` gathers it; `problems` and `update_metrics` report it.
 pub(crate) struct StalledWork {
     queue: Arc<QueueHealth>,
-    /// A build that automatic pushes leave in the queue, because of a private path or one that was removed as bad.
+    /// A build that is *held back*: it stays queued because it needs a private path, or one that was removed as bad.
     held_back: Option<Problem>,
     /// Why a push to some cache would not reach the other members now.
     blocker: Option<PushBlocker>,
@@ -38,9 +38,9 @@ pub(crate) struct StalledWork {
     /// Whether this node is in no cluster.
     is_alone: bool,
     logs: Vec<Problem>,
-    /// The lines that `install` wrote to nix.conf, as listed in the file `RECORD`, and that are gone.
+    /// The lines that are gone from nix.conf although `attic-node install` wrote them. The file `RECORD` lists those.
     lost: LostSettings,
-    /// The builds that would be lost with this machine.
+    /// This machine's builds that have no safe copy elsewhere, and would be lost with it.
     pub(crate) own_builds: Option<SoleCopyFindings>,
     pub(crate) dropped: DroppedCounts,
 }
@@ -151,8 +151,8 @@ fn dropped_builds_problem(dropped: DroppedCounts) -> Option<Problem> {
     ))
 }
 
-/// Reports builds that were never pushed after `attic-node exec` *reserved* them, so that the service left them to it.
-/// Any local user can reserve a build, and an `exec` may be killed before it pushes.
+/// Reports *reserved* builds that were never pushed. `attic-node exec` reserves a build to push it itself, and the push
+/// service then skips it. But any local user can reserve a build, and an `exec` may be killed before it pushes.
 fn reserved_builds_problem(builds: u64) -> Option<Problem> {
     if builds == 0 {
         return None;
@@ -300,7 +300,8 @@ impl Worker for LogStallWatcher {
     }
 }
 
-/// Measures the outstanding log work. Disconnected members do not count, so a node that is alone waits for nobody.
+/// Measures the outstanding log work: the bytes to append to this node's log, and the segments (batches of records) to
+/// fetch from each connected member. `Append` has the number of the last segment, so each write starts a new wait.
 fn log_waits(cluster: &Cluster) -> Vec<(PendingLogWork, u64)> {
     let unwritten = cluster.view.replica().backlog().queued_bytes;
     let mut waits = vec![(

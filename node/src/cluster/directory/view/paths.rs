@@ -76,7 +76,6 @@ impl DirectoryView {
         }
     }
 
-    /// Returns the live records of a path.
     pub(crate) fn dots(&self, cache: CacheId, hash: &StorePathHash) -> Vec<RecordId> {
         self.directory().live_dots(cache, *hash)
     }

@@ -1,4 +1,5 @@
-//! Fetches a NAR of a few kilobytes with a single request, which saves the usual four requests and the scheduler.
+//! Fetches a NAR of a few kilobytes with a single request. The usual transfer takes four requests, and a *scheduler*
+//! that distributes the chunks over the sources. A source's *tier* is its network distance, where lower means nearer.
 //!
 //! The manifest (list of chunks) and then the *frames* (compressed chunks) arrive on that request, from one *holder* of
 //! the NAR. Many such requests travel in one batch. If the holder refuses or is late, the usual transfer takes over.
@@ -21,16 +22,18 @@ use crate::source::chunks::manifest_requests::ManifestRequests;
 use crate::source::chunks::transfer::RunningChunkTransfer;
 
 impl RunningChunkTransfer {
-    /// Requests the manifest and the chunks at once from the nearest holder. Returns `None` if the NAR is so large, or
-    /// the link so slow, that sharing it with neighbours or fetching only differences (deltas) would save more.
+    /// Requests the manifest and the chunks at once from the nearest holder, which must be on the local network.
+    /// Returns `None` if the NAR is large enough (`SMALL_LEN.start`) to be worth asking nearby nodes that fetch it too,
+    /// or the link is so slow that fetching only the differences from a similar NAR (*deltas*) would save more.
     pub(super) fn request_small_nar(&self, requests: &mut ManifestRequests) -> Option<CallId> {
-        let (_, len) = self.nar.file;
-        if len >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
+        let (_, file_size) = self.nar.file;
+        if file_size >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
             return None;
         }
         let exchange = &self.context.exchange;
         let holders = self.context.holders.holders_of(&self.nar);
-        // Only the scheduler can switch away from a slow holder. So with several holders, it fetches all but tiny NARs.
+        // Only the scheduler can switch away from a slow holder. So with several peers, it fetches all but tiny NARs.
+        // The tiers from `Origin` on are the S3 bucket and paused members, which do not count.
         let is_peer = |(_, tier): &&(NodeId, SourceTier)| *tier < SourceTier::Origin;
         let peers = holders.iter().filter(is_peer);
         if peers.count() > 1 && !self.download.is_tiny() {
@@ -40,7 +43,7 @@ impl RunningChunkTransfer {
         let (node, tier) = holders
             .into_iter()
             .min_by_key(|(node, tier)| (*tier, weight(exchange.me().as_bytes(), node)))?;
-        if !tier.is_local() || exchange.speed(&node)?.time_for(len) > TRANSFER_TIME_MAX {
+        if !tier.is_local() || exchange.speed(&node)?.time_for(file_size) > TRANSFER_TIME_MAX {
             return None;
         }
         let request = DataRequest::SmallNar(self.nar.object());
@@ -50,7 +53,8 @@ impl RunningChunkTransfer {
         Some(id)
     }
 
-    /// Passes the frames that follow the manifest to the download. Returns whether all arrived and were valid.
+    /// Passes the frames that follow the manifest to the download. Returns whether all arrived and were valid. Frames
+    /// from `delegates`, the members that read the bucket for this node, count as the bucket's.
     pub(super) async fn receive_small_nar(
         &mut self,
         node: NodeId,
@@ -106,8 +110,8 @@ impl RunningChunkTransfer {
 
 /// Bounds the number of chunks, however well they compress.
 const NAR_LEN_MAX: u64 = 512 << 10;
-/// Up to this transfer time, a delta saves less than its requests take. `is_slow` is no use here, because many small
-/// NARs keep both nodes so busy that any link looks slow.
+/// Up to this transfer time, a delta saves less than its requests take. The usual test for a slow link does not work
+/// here, because many small NARs keep both nodes so busy that any link looks slow.
 const TRANSFER_TIME_MAX: Duration = Duration::from_millis(20);
 /// The chunks soon follow the manifest, unless the holder withholds them.
 const WAIT_MAX: Duration = Duration::from_secs(20);
