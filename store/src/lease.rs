@@ -42,7 +42,6 @@ pub(crate) struct LeaseTable {
 
 #[derive(Debug, Default)]
 struct LeaseTableState {
-    /// The number of the next lease.
     next: u64,
     /// The chunks that each lease retains; leases without any are not listed.
     chunks: BTreeMap<u64, HashSet<ChunkId>>,

@@ -23,8 +23,9 @@ use crate::nix::settings::{NixSettings, is_netrc_ignored_by_daemon, locations_of
 use crate::nix_conf::{cache_name, is_same_cache};
 use crate::ui::Ui;
 
-/// Puts a token for `cache` into `desired`, for the user's `own_conf` or else for the system. The node's admin creates
-/// one; anybody else's own token is narrowed to pulling. `as_root` is the command with sudo, for hints.
+/// Puts a token for `cache` into `desired`. `own_conf` is the user's nix.conf, or `None` to set up the whole system.
+/// If the client is the node's admin, it creates a token. Otherwise its own token is used, narrowed to pulling.
+/// `as_root` is the current command with sudo, which an error may suggest.
 pub(crate) async fn store(
     changes: ChangeReporter<'_>,
     client: &Client,
@@ -172,7 +173,8 @@ pub(crate) async fn withdraw(
     Ok(())
 }
 
-/// Removes the token for the host of `url`, or replaces it by one for the `rest` of its caches. Only an admin can.
+/// Removes the token for the host of `url`. If other private caches in use need it, an admin replaces it by a token for
+/// just those. Anybody else cannot create tokens, and so keeps it.
 async fn withdraw_from(
     changes: ChangeReporter<'_>,
     client: Option<&Client>,
@@ -187,7 +189,7 @@ async fn withdraw_from(
         return Ok(());
     };
     let mut rest = used.readable_with(token, &host);
-    // A token that reads no cache in use is left over from one that was destroyed.
+    // If Nix no longer uses any cache at this host, the token is left over, and goes even if it is for another cache.
     let mut hosts = used.0.iter().map(|url| host_of(url));
     let is_left_over = hosts.all(|other| other.as_ref() != Some(&host));
     if !is_left_over && (!may_pull(token, &cache) || rest.contains(&cache)) {
@@ -287,16 +289,15 @@ pub(super) async fn revoke_dropped(
     }
 }
 
-/// The URLs that Nix substitutes from.
 struct SubstituterUrls(Vec<String>);
 
 impl SubstituterUrls {
     /// The URLs that Nix will use once `desired` has replaced `current`.
     fn after(current: &MachineSetup, desired: &MachineSetup) -> Self {
-        // A URL that only our lines in `current` name goes away with them, unless `desired` has it too.
+        // A URL from `current` that no second line of Nix's configuration names goes away, unless `desired` has it too.
         let is_only_ours = |url: &str| {
-            let mut blocks = current.caches.iter();
-            blocks.any(|cache| is_same_cache(&cache.substituter.url, url))
+            let mut caches = current.caches.iter();
+            caches.any(|cache| is_same_cache(&cache.substituter.url, url))
                 && locations_of(url).len() <= 1
         };
         let settings = NixSettings::of_user().unwrap_or_default();

@@ -211,5 +211,4 @@ fn base_name(path: &str) -> &str {
 }
 
 const ATTEMPTS_MAX: u32 = 5;
-/// How many of the newest paths are searched for the outputs of a build that has just ended.
 const RECENT_PATHS: i64 = 4096;

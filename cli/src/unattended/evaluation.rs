@@ -22,7 +22,8 @@ use attic_store::{CacheName, StoreDir, StorePath};
 use crate::path_filter::{explain, explain_no_package};
 use crate::push::plan::PlannedPushPath;
 
-/// Paths are identified by index. The first indices, those in `planned`, are the batch's closure; build inputs follow.
+/// Paths are identified by index. The first indices, those in `planned`, are the batch's closure. The rest are only
+/// *inputs*: paths that a build was made with, as opposed to the *references* that its result needs at run time.
 pub(super) struct BatchPushDecisions {
     /// The response of the node (the cache server) to a dry run of the push, which says which paths it is missing.
     pub(super) reply: PushPlanReply,
@@ -43,7 +44,7 @@ impl BatchPushDecisions {
         self.decisions[index].action == PushAction::Send && self.at(index).attributes.is_missing
     }
 
-    /// The derivations of the paths that are no packages. Their logs may show secrets.
+    /// The derivations of the builds that are not packages. Their logs may show secrets.
     pub(super) fn derivations_of_other_builds(&self) -> BTreeSet<StorePath> {
         (0..self.planned.len())
             .filter(|index| matches!(self.at(*index).attributes.kind, PathKind::OtherBuild(_)))
@@ -52,7 +53,7 @@ impl BatchPushDecisions {
     }
 
     /// Returns the paths that are worth looking up in the upstreams, since finding them there would unblock others: the
-    /// private paths that block a push, and the deleted inputs that keep such a path from counting as tooling.
+    /// private paths that block a push, and their deleted inputs, which must be public for them to count as tooling.
     pub(super) fn upstream_candidates(&self) -> BTreeSet<usize> {
         let kept_out = (0..self.planned.len()).filter(|index| {
             matches!(
@@ -63,7 +64,8 @@ impl BatchPushDecisions {
                 } | PushAction::LeaveOut(OmissionReason::UsesPrivate(_))
             )
         });
-        // A private script or profile may be private only because of its inputs, so the search goes on through it.
+        // The search stops at the inputs of a private path, unless that is generated: a small text, or a build with
+        // `preferLocalBuild` such as a profile. Such a path may be private only because of its inputs.
         let is_generated = |index: usize| {
             let attributes = &self.at(index).attributes;
             match attributes.kind {
@@ -73,13 +75,16 @@ impl BatchPushDecisions {
                 _ => false,
             }
         };
-        let is_followed = |index: usize| !self.is_private_input(index) || is_generated(index);
+        let is_followed = |index: usize| !self.is_private_non_tooling(index) || is_generated(index);
         let mut candidates = BTreeSet::new();
-        for part in self.parts(kept_out, is_followed) {
-            let is_reference = part < self.planned.len();
-            if self.is_private_input(part) || (is_reference && self.decisions[part].is_private) {
-                candidates.insert(part);
-                let attributes = &self.at(part).attributes;
+        for index in self.deps_of(kept_out, is_followed) {
+            let is_in_closure = index < self.planned.len();
+            // Private tooling blocks a push only as a reference, while other private paths do so as inputs too.
+            if self.is_private_non_tooling(index)
+                || (is_in_closure && self.decisions[index].is_private)
+            {
+                candidates.insert(index);
+                let attributes = &self.at(index).attributes;
                 if attributes.may_be_tooling {
                     let inputs = attributes.inputs.iter();
                     candidates.extend(inputs.filter(|input| self.at(**input).valid.is_none()));
@@ -92,14 +97,14 @@ impl BatchPushDecisions {
     /// The private tooling that the uploads were built with.
     pub(super) fn private_tooling(&self) -> impl Iterator<Item = &StorePath> {
         let uploads = (0..self.planned.len()).filter(|index| self.is_uploaded(*index));
-        self.parts(uploads, |_| true)
+        self.deps_of(uploads, |_| true)
             .into_iter()
             .filter(|index| self.decisions[*index].is_private && self.decisions[*index].is_tooling)
             .map(|index| &self.at(index).path)
     }
 
-    /// Explains why the path at `index` is held back, and what the user can do. It never suggests pushing a quarantined
-    /// path itself, which would bring that back. `needed` is the path at fault, and `is_input` if it is no reference.
+    /// Explains why the path at `index` is held back, and what the user can do, without suggesting a push that brings a
+    /// quarantined path back. The path at fault, `needed`, is the path itself, a reference or (`is_input`) an input.
     pub(super) fn explain_hold(
         &self,
         index: usize,
@@ -145,13 +150,13 @@ impl BatchPushDecisions {
         cache: &CacheName,
         store_dir: &StoreDir,
     ) -> Option<String> {
-        let mut inputs = self.parts([build], |index| !self.is_private_input(index));
-        let downloads = self.parts([build], |_| true).into_iter().filter(|index| {
+        let mut inputs = self.deps_of([build], |index| !self.is_private_non_tooling(index));
+        let downloads = self.deps_of([build], |_| true).into_iter().filter(|index| {
             let input = self.at(*index);
             input.attributes.kind == PathKind::Download && input.valid.is_some()
         });
         inputs.extend(downloads);
-        inputs.retain(|index| self.is_private_input(*index));
+        inputs.retain(|index| self.is_private_non_tooling(*index));
         let is_held =
             |decision: &&PushDecision| matches!(decision.action, PushAction::HoldBack { .. });
         if inputs.len() * self.decisions.iter().filter(is_held).count() > NAMED_INPUTS_MAX {
@@ -209,12 +214,12 @@ impl BatchPushDecisions {
         })
     }
 
-    fn is_private_input(&self, index: usize) -> bool {
+    fn is_private_non_tooling(&self, index: usize) -> bool {
         self.decisions[index].is_private && !self.decisions[index].is_tooling
     }
 
-    /// Returns the `builds` with their closures. For each path that `is_followed`, its inputs are added likewise.
-    fn parts(
+    /// Returns the `builds` and all that they reach by references, and by the inputs of paths that pass `is_followed`.
+    fn deps_of(
         &self,
         builds: impl IntoIterator<Item = usize>,
         is_followed: impl Fn(usize) -> bool,

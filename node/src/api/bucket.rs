@@ -17,7 +17,7 @@ pub struct BucketView {
     /// The last error message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
-    /// Start of the current run of failed requests.
+    /// Start of the current run of failed requests, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_since: Option<u64>,
     /// Chunks and manifests that are known to be there.
@@ -135,7 +135,7 @@ pub struct BucketGcReply {
     pub going: PackTotals,
     /// Unneeded packs that stay for now, because they have been unneeded for less than the setting `s3.grace`.
     pub in_grace: PackTotals,
-    /// When `s3.grace` is over for all of those.
+    /// When `s3.grace` is over for all of those, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ends_at: Option<u64>,
     /// Deleted packs.

@@ -40,7 +40,6 @@ use crate::exchange::traffic::TrafficCounters;
 pub(crate) enum DataRequest {
     /// Requests the sections that the peer has, with later updates.
     Have(ChunkedNarId),
-    /// Requests the encoded manifest.
     Manifest(ChunkedNarId),
     /// Requests the manifest of a small NAR, followed by all its chunks.
     SmallNar(ChunkedNarId),
@@ -589,7 +588,6 @@ impl DataRequest {
 pub(crate) const MEMORY_UNIT: usize = 1024;
 /// A stream is given up if the peer is silent for this long before its greeting.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A stream without requests is closed after this long.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// With more queued requests than this, the peer counts as stuck.
 const OUTBOX_MAX: usize = 4096;

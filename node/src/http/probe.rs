@@ -132,7 +132,6 @@ This is attic-node, a binary cache for Nix.
 Have the Nix of this machine substitute from one of its caches:  attic-node use CACHE
 Push a path to one, with all that it refers to:                  attic-node push CACHE PATH
 ";
-/// Raises a counter to a total tracked elsewhere.
 fn raise_to(counter: &Counter, total: u64) {
     counter.inc_by(total.saturating_sub(counter.get()));
 }

@@ -53,7 +53,6 @@ impl<K: Clone + Eq + Hash, V> ExpiringMap<K, V> {
         }
     }
 
-    /// The value of a key, unless it has expired.
     pub(crate) fn find(&self, key: &K, now: Instant) -> Option<&V> {
         let entry = self.entries.get(key)?;
         let age = now.saturating_duration_since(entry.inserted_at);

@@ -1,6 +1,8 @@
 //! Takes a NAR download's requests away from stalled sources, and *hedges* late ones: repeats them at a second source.
-//! A *tier* is a network distance, and `Origin` is the bucket. *Goodput* is measured bytes a second, or 0 if unknown.
-//! For 30 s, a *demoted* source gets requests only for sections (runs of chunks) that no other has.
+//! A source is a peer or the S3 bucket. Its *tier* is its network distance (`Origin` for the bucket), and its *goodput*
+//! is its measured bytes a second, or 0 if unknown. A *suspect* is briefly silent while another source delivers. A
+//! *stalled* source is silent for longer or very slow, and is *demoted*: for 30 s it gets requests only for sections
+//! (runs of chunks) that no other has.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -30,12 +32,12 @@ impl FetchScheduler {
             self.cancel_requests_to(node, peers);
             // The first time, a suspect is only avoided briefly. The second time in a row, it is demoted.
             match self.sources.count_error(node) {
-                1 => self.sources.avoid(node, now + SUSPECTED_FOR),
+                1 => self.sources.avoid(node, now + AVOID_SUSPECT_FOR),
                 _ => peers.demote(now, node),
             }
         }
-        let is_lost = |sent: &SentRequest| sent.issued_at + self.request_timeout(&sent.node) <= now;
-        for (id, node) in self.requests.matching(is_lost) {
+        let expired = |sent: &SentRequest| sent.issued_at + self.request_timeout(&sent.node) <= now;
+        for (id, node) in self.requests.matching(expired) {
             self.actions.push(FetchAction::Cancel { node, request: id });
             self.drop_request(node, id, peers);
             self.count_error(now, node, peers);
@@ -70,8 +72,8 @@ impl FetchScheduler {
         stalled
     }
 
-    /// Sources that are briefly silent while another delivers. They lose their requests before they count as stalled,
-    /// since the budget for hedges would not cover several that fall silent at once.
+    /// Returns the suspects. They lose their requests before they count as stalled, because the bytes that a download
+    /// may request twice (`hedge_budget`) would not cover several sources that fall silent at once.
     fn find_suspect_sources(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
         let is_delivering = |(node, source): (&NodeId, &ChunkSource)| {
             is_responsive(source, now) && peers.snapshot(now, node).goodput > 0
@@ -82,7 +84,7 @@ impl FetchScheduler {
         let silent = |(node, source): &(&NodeId, &ChunkSource)| {
             let usual = self.requests.usual_latency(source.tier) * LATE_FACTOR;
             let chunk = chunk_time(peers.snapshot(now, node).goodput);
-            // The bucket gets requests only for sections that no peer can send instead.
+            // The bucket is never a suspect, because it gets requests only for sections that no peer can send instead.
             source.tier != SourceTier::Origin
                 && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
         };
@@ -101,8 +103,8 @@ impl FetchScheduler {
         }
         let in_flight = self.requests.in_flight.values();
         let mut requests = in_flight.filter(|request| request.node == node);
-        // `may_move_request` allows a source that is no farther at once. For a farther one, or while a local source is
-        // overloaded, the link must be silent for 1 s or the request 2 s old (20 s for a wireless or paused source).
+        // A request may move at once to a source that is no farther away. It must first stall or wait for seconds if
+        // the source is farther, or if many nodes share a local source, since replies then queue and would come twice.
         requests.any(|request| {
             self.sources.iter().any(|(other, source)| {
                 *other != node
@@ -153,10 +155,10 @@ impl FetchScheduler {
 
     /// The late, unhedged requests that the reading client needs soon, or all of them once nothing is left to request.
     fn late_requests(&self, now: Duration) -> Vec<(RequestId, NodeId)> {
-        let head = self.reader_section();
+        let first = self.reader_section();
         let is_all_requested = self.is_all_requested();
         self.requests.matching(|request| {
-            let soon = (head..head.saturating_add(WINDOW_SECTIONS)).contains(&request.section);
+            let soon = (first..first.saturating_add(WINDOW_SECTIONS)).contains(&request.section);
             (soon || is_all_requested) && !request.hedged && self.is_late(now, request)
         })
     }
@@ -183,8 +185,8 @@ impl FetchScheduler {
             bytes <= self.hedge_budget
         };
         let outstanding = request.chunks.iter().copied();
-        let single = outstanding.filter(|chunk| self.chunks.request_count(*chunk) == 1);
-        let chunks: Vec<u32> = single.take_while(affordable).collect();
+        let unhedged = outstanding.filter(|chunk| self.chunks.request_count(*chunk) == 1);
+        let chunks: Vec<u32> = unhedged.take_while(affordable).collect();
         if !chunks.is_empty()
             && let Some(second) = self.second_source(now, request, peers)
             && self.is_outrun(now, request, &second, peers)
@@ -205,13 +207,13 @@ impl FetchScheduler {
         late: &SentRequest,
         peers: &PeerTable,
     ) -> Option<NodeId> {
-        // `rank_max` is set while several nodes divide this NAR's sections. They all wait for the sources that have the
-        // complete NAR, so those have no capacity for duplicate requests.
-        let is_crowd = self.rendezvous.rank_max.is_some();
+        // While several nodes download this NAR and divide its sections among themselves, they all wait for the sources
+        // that have the complete NAR. Those then have no capacity for duplicate requests.
+        let is_download_divided = self.rendezvous.rank_max.is_some();
         let is_eligible = |(node, source): &(&NodeId, &ChunkSource)| {
             **node != late.node
                 && self.may_move_request(now, late, source.tier, peers)
-                && !(is_crowd && source.is_complete)
+                && !(is_download_divided && source.is_complete)
                 && is_responsive(source, now)
                 && source.have.contains(late.section)
         };
@@ -245,10 +247,8 @@ const SLOW_FRACTION: u64 = 10;
 const SLOW_FOR: Duration = Duration::from_secs(2);
 /// A request at a source that does send is late only after this many times the usual time.
 const LATE_FACTOR: u32 = 4;
-/// A source that is silent for so long while another delivers is a suspect.
 const SUSPECTED_AFTER: Duration = Duration::from_millis(250);
-/// A suspect gets no requests for this long.
-const SUSPECTED_FOR: Duration = Duration::from_secs(1);
+const AVOID_SUSPECT_FOR: Duration = Duration::from_secs(1);
 /// The length of two maximal chunks. A source has not stalled until it is silent for the time that these take.
 const LARGE_CHUNK_LEN: u64 = 1 << 20;
 const STALLED_AFTER_MAX: Duration = Duration::from_secs(10);

@@ -61,7 +61,6 @@ pub(crate) struct SwarmSupervisor {
 struct SwarmInstance {
     swarm: Swarm<Behaviour>,
     tasks: TaskTracker,
-    /// Ends the tasks.
     stop: CancellationToken,
     /// Set by a task that panicked.
     failed: CancellationToken,

@@ -65,7 +65,6 @@ impl Frame {
         }
     }
 
-    /// The cache that a request names, if any.
     fn cache(&self) -> Option<CacheId> {
         match self {
             Self::HaveQuery { object, .. }

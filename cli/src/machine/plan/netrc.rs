@@ -1,5 +1,6 @@
-//! Plans the steps for the netrc files in which Nix finds tokens. A file is *named* if Nix's settings lead to it.
-//! Order matters: Determinate Nix, which merges the files that its configuration lists, fails if one is missing.
+//! Plans the steps that take the netrc files, in which Nix finds tokens, from the `current` setup to the `desired` one.
+//! A file is *named* if Nix is set to read it. Determinate Nix, a distribution of Nix, merges the netrc files that its
+//! configuration lists (its *sources*) and fails if one is missing, so a file must exist for as long as it is named.
 
 use crate::machine::netrc::{NEW_FILE, NetrcLogin};
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile, with_source};
@@ -7,7 +8,7 @@ use crate::machine::observe::MachineSnapshot;
 use crate::machine::setup::{MachineSetup, NetrcTokens};
 use crate::machine::step::SetupStep;
 
-/// The edits after which the file exists, to run before it is named. Warns if our entry hides somebody else's.
+/// The steps that create or update files, to run before they are named. Warns if our entry hides somebody else's.
 pub(super) fn write(
     observed: &MachineSnapshot,
     current: &MachineSetup,
@@ -34,7 +35,7 @@ pub(super) fn write(
     steps
 }
 
-/// The edits after which the file is gone. They come after the settings that named it.
+/// The steps that delete files, to run once Nix's settings no longer name them.
 pub(super) fn remove(
     observed: &MachineSnapshot,
     current: &MachineSetup,
@@ -89,7 +90,7 @@ fn changed_files<'a>(
     pairs.filter(|(old, new)| old.entries != new.entries)
 }
 
-/// The file's new contents, or `None` to remove it. It stays, without tokens, if Determinate's list cannot be edited.
+/// The file's new contents, or `None` to remove it. A source that cannot be unlisted stays, with only a header line.
 fn contents(observed: &MachineSnapshot, old: &NetrcTokens, new: &NetrcTokens) -> Option<Vec<u8>> {
     let contents = observed.netrc(&new.file).with_entries(&new.entries).0;
     let stays_named = new.file == NetrcFile::Determinate

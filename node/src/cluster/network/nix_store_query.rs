@@ -20,7 +20,7 @@ use crate::nix_store::rules::OfferScope;
 pub(crate) enum NixStoreQuery {
     /// Tells the receiver that the set of paths that the sender offers may have changed.
     Changed,
-    /// Requests the filters' summaries: one for each set of paths, public or private, that is offered to the sender.
+    /// Requests a `FilterHashAndDiff` for each set of paths, public or private, that is offered to the sender.
     Offer,
     /// Requests a part of the filter whose hash, from a [`FilterHashAndDiff`], is `name`.
     Filter { name: [u8; 32], piece: u64 },
@@ -39,7 +39,7 @@ pub(crate) enum NixStoreQuery {
         /// [`CheckLevel::Size`] allows the reply [`NixStoreReply::Unhashed`].
         #[serde(default, deserialize_with = "or_default")]
         check: CheckLevel,
-        /// If this is set, the reply may be [`NixStoreReply::RegionDelta`].
+        /// Lets the sharer choose another byte range of the older NAR, and reply [`NixStoreReply::RegionDelta`].
         #[serde(default, deserialize_with = "or_default")]
         takes_any_region: bool,
     },

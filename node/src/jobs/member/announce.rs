@@ -66,12 +66,12 @@ impl Worker for OutboxAnnouncer {
             }
             self.retry_at = Some(retry_at);
         }
-        let begun = Instant::now();
+        let pages_started_at = Instant::now();
         let configs = &self.configs;
         let has_more_pages = configs.blocking(CacheConfigWriter::announce_next_pages);
         if has_more_pages.await? {
             // The pause is about as long as the work, which leaves half of the time to clients.
-            sleep(begun.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            sleep(pages_started_at.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)).await;
             return Ok(Duration::ZERO);
         }
         announced.map(|()| retry_at.duration_since(Instant::now()))

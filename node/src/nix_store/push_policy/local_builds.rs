@@ -53,7 +53,7 @@ impl BuildEvaluator<'_> {
             // The service skips the builds that `attic-node exec` has reserved to push itself. A shared store does not.
             gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
         }
-        // Each round looks up the inputs that the last one found. The first is the build, which needs no lookup.
+        // Each round looks up the build inputs that the last one found. Round one is the build itself, with no lookup.
         let mut lookups = vec![PathCacheStatus::default()];
         while !lookups.is_empty() {
             gatherer.apply_lookups(store, lookups)?;
@@ -66,8 +66,9 @@ impl BuildEvaluator<'_> {
         Ok(gatherer.decide().swap_remove(0))
     }
 
+    /// Finds whether an input is private, quarantined or *published*: in a public cache, or signed by an external one.
     fn look_up(&self, input: &GatheredPath, upstream: &UpstreamKeys) -> PathCacheStatus {
-        // Only a cache of the cluster has an id, and the lookups need one.
+        // The lookups need an id, which only a cache of the cluster has. The default status keeps no build back.
         let Some(id) = self.cache.settings.shared_as else {
             return PathCacheStatus::default();
         };
@@ -81,21 +82,22 @@ impl BuildEvaluator<'_> {
         }
     }
 
+    /// An input is private if its *audience* (those who may see it) excludes the readers of the cache `id`.
     fn privacy_of(&self, id: CacheId, input: &GatheredPath) -> PathPrivacy {
         // A push to a private cache publishes nothing, so private inputs do not matter there.
         if self.route == DeliveryRoute::Queue && !self.cache.settings.public {
             return PathPrivacy::Public;
         }
         let hash = input.path.hash();
-        let audience_inputs = match &input.valid {
-            Some(valid) => self.privacy.inputs(&valid.info),
+        let privacy_facts = match &input.valid {
+            Some(in_nix_store) => self.privacy.inputs(&in_nix_store.info),
             None => self.privacy.inputs_for_hash(id, hash),
         };
-        if !decide_audience(audience_inputs.clone()).excludes(id) {
+        if !decide_audience(privacy_facts.clone()).excludes(id) {
             return PathPrivacy::Public;
         }
         PathPrivacy::Private {
-            is_stored: self.privacy.is_in_any(&audience_inputs.stored_in, hash),
+            is_stored: self.privacy.is_in_any(&privacy_facts.stored_in, hash),
         }
     }
 }
@@ -131,6 +133,7 @@ fn push_options(queue: &Path) -> PushOptions {
     }
 }
 
+/// Presents the build to the rules as if it were in the queue, and missing from the cache.
 fn queued(build: ValidPath) -> InputGraph {
     let mut inputs = InputGraph::from_paths(vec![build]);
     let attributes = &mut inputs.paths[0].attributes;

@@ -1,6 +1,6 @@
-//! Syncs the files of the members' logs to disk while other threads keep reading and appending to them. The *staged*
-//! segment is this node's next batch of records, which must be on disk before it is published. A *rewritten* log is a
-//! compacted or repaired copy, which replaces the original file once it is synced.
+//! Syncs the files of the cluster members' logs to disk while other threads keep reading and appending to them. A log
+//! is a series of *segments* (batches of records). This node's next one is *staged*: it must be on disk before it is
+//! published. A *rewritten* log is a compacted or repaired copy, which replaces the original file once it is synced.
 //!
 //! Each function calls `lock` to get the logs, and releases them before it waits for the disk. Only one of them may run
 //! at a time. `at(node, seq)` labels an error with a log and a segment, or with 0 for no particular segment.
@@ -46,6 +46,7 @@ fn write_staged<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) {
         }
         Some(_) | None => return,
     };
+    // If the segment depends on records in other members' logs, those must reach the disk first.
     let others_synced = if relies_on_others {
         LogFiles::sync_all(lock)
     } else {
@@ -74,8 +75,8 @@ fn write_own<G: DerefMut<Target = LogFiles>>(
 ) -> Result<(), LogError> {
     let mut logs = lock();
     let own = logs.own;
-    let reserve = logs.reserve.clone();
-    let file = reserve.run_write(|| logs.open_log(own)?.write_ahead(seq, bytes));
+    let spare_space = logs.reserve.clone();
+    let file = spare_space.run_write(|| logs.open_log(own)?.write_ahead(seq, bytes));
     // A new or rewritten file needs its name synced too.
     let has_other_changes = logs.unsynced.contains_key(&own);
     drop(logs);
@@ -137,6 +138,7 @@ fn try_sync_all<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) -> Result
         let _ = fs::remove_file(path);
     }
     let mut logs = lock();
+    // Only this node's file stays open. Changes are numbered, and those made during this sync remain unsynced.
     logs.close_other();
     logs.files_to_delete.drain(..files_to_delete.len());
     logs.unsynced.retain(|_, change| *change > change_count);
