@@ -45,8 +45,8 @@ impl NarInfo {
 
     /// Reads the text of a narinfo.
     ///
-    /// Lines may come in any order. `Compression` defaults to `bzip2`, as in Nix; `Deriver:
-    /// unknown-deriver` parses as `None`. Signatures are sorted and deduplicated.
+    /// `Compression` defaults to `bzip2`, as in Nix, and `Deriver: unknown-deriver` parses as `None`. Signatures are
+    /// sorted and deduplicated.
     ///
     /// **Errors** name the line, the field and the reason.
     pub fn parse(text: &[u8], store_dir: &StoreDir) -> Result<Self, NarInfoError> {
@@ -303,7 +303,6 @@ pub enum NarInfoError {
     Missing { field: &'static str },
 }
 
-/// Why the value of a known field is wrong.
 type FieldError = Box<dyn Error>;
 
 /// The fields read so far. In `deriver` and `ca`, `Some(None)` is a line without a value, so that a repeat is noticed.

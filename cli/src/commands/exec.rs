@@ -1,8 +1,8 @@
 //! `exec`: runs a command, and pushes each path that the command builds.
 //!
-//! `child` runs the command, and `watcher` detects its builds through a hook or socket in a directory from `dir`. They
-//! go into a *run*, an on-disk queue that a later `exec` takes over if this one fails. For a private cache, `private`
-//! *reserves* the builds, so that the machine's service does not also push them to a public one.
+//! A watcher detects the builds through a post-build-hook or a proxy of Nix's daemon, and adds them to a *run*: a queue
+//! on disk, whose leftovers a later `exec` inherits. The machine's service may push every build to a public cache. So
+//! for a private cache, the `reserver` tells the service of each build that has `begun`, to make it skip that build.
 
 use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
@@ -37,7 +37,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let store = pusher.evaluator.store.clone();
     let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
     let is_private = checked.map_err(|error| error.for_push_to(&args.cache))?;
-    // Runs are matched by their destination. A local node is named by its data directory, since its port may change.
+    // Only runs with the same destination share leftovers. A local node's port may change, so its directory is used.
     let node = match context.named_endpoint()? {
         Some(endpoint) => endpoint.to_string(),
         None => context.config()?.data_dir.display().to_string(),
@@ -68,7 +68,7 @@ async fn run_and_push(
     pusher.excluded = Some(run.excluded.clone());
     run.inherit_leftovers(ui, pusher).await?;
     let started = unix_now();
-    // The mark is the current state of Nix's database. Without it, only the warning about other builds is lost.
+    // This position in Nix's database lets `warn_of_unseen` find later builds. An error only disables that warning.
     let mark = store.mark().ok();
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);

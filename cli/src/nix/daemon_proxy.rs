@@ -21,7 +21,8 @@ pub(crate) struct EndedBuild {
     pub(crate) derivation: String,
     /// The daemon protects the outputs from garbage collection for as long as this connection stays open.
     _connection: Arc<OwnedFd>,
-    /// The client learns of the end only when this is dropped or used, so it cannot collect the outputs first.
+    /// The relay pauses until this is dropped (the build is handled) or sent on (report it again). So the client cannot
+    /// learn of the build's end and garbage-collect the outputs first.
     again: oneshot::Sender<String>,
 }
 
@@ -33,7 +34,6 @@ impl EndedBuild {
     }
 }
 
-/// The channels through which the proxy reports builds.
 #[derive(Clone)]
 pub(crate) struct BuildReportChannels {
     /// Gets each derivation as soon as its build is seen.
@@ -78,9 +78,8 @@ async fn relay(
     let mut builds = BuildMessageScanner::default();
     // Builds that have ended without valid outputs so far.
     let mut awaiting_outputs = BTreeSet::new();
-    // This connection's share of `reports.running`.
-    let mut counted = 0;
-    let mut begun = BTreeSet::new();
+    let mut running_here = 0;
+    let mut reported_as_begun = BTreeSet::new();
     let (mut from_client, mut to_client) = client.split();
     let (mut from_daemon, mut to_daemon) = daemon.split();
     let replies = async {
@@ -90,11 +89,11 @@ async fn relay(
             let is_finished = builds.scan(&buffer[..len], |derivation| {
                 ended.insert(derivation);
             });
-            if let Some(report) = &reports.begun {
+            if let Some(begun_sender) = &reports.begun {
                 for derivation in builds.running.values().chain(&ended) {
-                    if !begun.contains(derivation) {
-                        begun.insert(derivation.clone());
-                        let _ = report.send(derivation.clone());
+                    if !reported_as_begun.contains(derivation) {
+                        reported_as_begun.insert(derivation.clone());
+                        let _ = begun_sender.send(derivation.clone());
                     }
                 }
             }
@@ -110,7 +109,7 @@ async fn relay(
                 }
             }
             let open = builds.running.len() + awaiting_outputs.len();
-            let before = mem::replace(&mut counted, open);
+            let before = mem::replace(&mut running_here, open);
             if open != before {
                 let running = &reports.running;
                 running.send_modify(|count| *count = *count + open - before);
@@ -127,7 +126,7 @@ async fn relay(
     for derivation in builds.running.into_values().chain(awaiting_outputs) {
         drop(report(derivation));
     }
-    reports.running.send_modify(|count| *count -= counted);
+    reports.running.send_modify(|count| *count -= running_here);
     relayed
 }
 

@@ -1,5 +1,5 @@
-//! Finds in Nix's database the builds of a CI job that its post-build-hook has missed, and adds them to the job's queue
-//! (its *run*). A *mark* is a moment in the store's history: the last path id, and a time. All methods block.
+//! Finds in Nix's database the builds of a CI job that its post-build-hook has missed, and adds them to the job's push
+//! queue, `run`. A *mark* (`StoreCheckpoint`) is the last id that Nix gave to a path, and a time. All methods block.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ pub(crate) struct MissedBuildFinder {
     pub(crate) start: StoreCheckpoint,
 }
 
-/// How far the store has been searched. It is in a file, since the job's processes may be ended.
+/// How far the store has been searched. It is saved in a file, so that it outlasts the process that has searched.
 #[derive(Serialize, Deserialize)]
 struct SearchProgress {
     mark: StoreCheckpoint,
@@ -33,17 +33,18 @@ impl MissedBuildFinder {
         self.search().map(drop)
     }
 
-    /// Queues all builds since the job's start, after reading the entire database. Builds that Nix has collected before
-    /// they were found are recorded as *lost*, which fails the job.
+    /// Queues all builds since the job's start. It reads every row (the `true` below), in case the database has been
+    /// replaced. Builds that were garbage-collected before a search found them are *lost*, which fails the job.
     pub(crate) fn queue_all(&self) -> Result<()> {
         let has_gaps = self.search()?.has_gaps;
         let built = self.store.built_since(self.start, true)?;
-        let mut known = self.run.seen_derivations()?;
-        known.extend(built.values().flatten().cloned());
+        let mut found_derivations = self.run.seen_derivations()?;
+        found_derivations.extend(built.values().flatten().cloned());
         self.run.add(&self.store, &self.run.never_queued(built)?)?;
-        // A build log without known outputs belongs to a failed build, or, only if there are gaps, to a lost one.
+        // A derivation with a build log but no outputs has failed, unless paths were deleted: then it counts as lost.
         if has_gaps {
-            for derivation in self.store.logged_since(self.start).difference(&known) {
+            let logged = self.store.logged_since(self.start);
+            for derivation in logged.difference(&found_derivations) {
                 let added = self.run.add_lost(&derivation.to_string());
                 added.map_err(CliError::file("write in", self.run.queue.dir()))?;
             }
@@ -64,7 +65,8 @@ impl MissedBuildFinder {
             mark: self.start,
             has_gaps: false,
         });
-        // A remote build is recognised by a log newer than the mark, and may take long, so the time stays the same.
+        // Only the id advances. Remote builds are recognised by a build log newer than the mark's time, and that log
+        // may have been written long before the result arrives.
         let mark = self.store.mark()?.with_time_of(self.start);
         if mark == before.mark {
             return Ok(before);

@@ -99,8 +99,8 @@ fn add_replica(
         return Ok(());
     }
     if !is_announced {
-        // The mark makes the planner spare the path until its record arrives. It is set before the check for a record
-        // or a removal, so that one that arrives in between still clears it.
+        // The record came from a query, so this entry keeps the planner from deleting the path until gossip brings it.
+        // It is withdrawn if the view has a record or a removal by now. Adding it before that check avoids a race.
         planner.expected_records.add((id, *hash));
         let status = view.status((id, *hash), nar, record.pushed_at());
         if !matches!(status, PathStatus::Unrecorded | PathStatus::Expired) {
@@ -112,7 +112,8 @@ fn add_replica(
         used_at,
     };
     let mut replaced = None;
-    // A stored other version is replaced only if it awaits no announcement and the cluster has chosen the new one.
+    // `keep` stores the path. The closure decides whether it replaces another stored version: only if this node is not
+    // about to announce that one, and the cluster's records prefer the new one.
     let is_new = local.publisher.keep(cache, info, (times, None), |other| {
         replaced = Some(other.clone());
         !planner.announcer.is_pending(id, hash)

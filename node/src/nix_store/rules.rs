@@ -33,7 +33,7 @@ impl OfferScope {
 #[derive(Clone, PartialEq)]
 pub(super) struct OfferRules {
     config: NixStoreConfig,
-    /// The keys of the cluster's caches (those with a `shared_as` id). A public cache's retired keys are left out.
+    /// The keys of the cluster's caches (those with a `shared_as` id). A public cache's old keys count until expiry.
     cache_keys: Vec<(PublicKey, OfferScope)>,
     /// If there are any, a build is shared only with a signature by one of them.
     required_keys: Vec<PublicKey>,
@@ -88,8 +88,9 @@ impl OfferRules {
         if self.config.public_keys.iter().any(has_signed) {
             scopes.insert(OfferScope::AllMembers);
         }
-        let may_sign = self.required_keys.is_empty() || self.required_keys.iter().any(has_signed);
-        if may_sign && self.is_local_build(entry) {
+        let required = &self.required_keys;
+        let has_required_signature = required.is_empty() || required.iter().any(has_signed);
+        if has_required_signature && self.is_local_build(entry) {
             scopes.extend(self.local_builds);
         }
         if scopes.is_empty() {
@@ -110,7 +111,7 @@ impl OfferRules {
         (!scopes.is_empty()).then_some((path, scopes))
     }
 
-    /// Why [`OfferRules::apply`] does not offer a path that is not private.
+    /// Why [`OfferRules::apply`] does not offer a path that is not private. `is_added` means as by `nix-store --add`.
     pub(super) fn reason_not_offered(&self, entry: &CatalogEntry) -> PathOfferStatus {
         let name = parse_store_path(&entry.path)
             .map(|path| path.name().to_owned())

@@ -115,7 +115,7 @@ impl RemoteNar for OwnStoreNar {
 #[derive(Clone)]
 struct OwnStoreTransfer {
     nar: Arc<OwnStoreNar>,
-    /// How the files are checked before they are read. Their size is enough if the download withholds the entire NAR.
+    /// How the files are checked first. Their size is enough if clients get no byte until the NAR's hash is verified.
     check: CheckLevel,
 }
 

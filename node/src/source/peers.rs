@@ -31,8 +31,8 @@ pub(crate) struct PeerSource {
 }
 
 impl PeerSource {
-    /// Connects to a holder of one of these versions of a path. This waits beyond the lookup's deadline only if the
-    /// path has no other source, and a client has not just waited in vain for the same holders.
+    /// Connects to a holder of any of a path's `versions` (records with different NARs). It gives up at the deadline if
+    /// the path has another source, or if a client has just waited in vain for its holders (`has_missed_holders`).
     async fn reach_holder(&self, cache: &Cache, versions: &[PathRecord]) {
         let context = &self.finder.context;
         let holders: Vec<_> = versions
@@ -46,7 +46,7 @@ impl PeerSource {
         if timeout(self.finder.deadline, reach()).await.is_ok() {
             return;
         }
-        // If an upstream or the bucket has the path too, Nix must not wait for a member that is turned off.
+        // If an upstream cache or the S3 bucket (`is_durable`) has the path, Nix must not wait for an offline member.
         let is_elsewhere = |record: &PathRecord| {
             let hash = *record.info.path.hash();
             is_upstream(&context.local, cache, &record.info)
@@ -65,6 +65,7 @@ impl PeerSource {
 impl PathSource for PeerSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
+            // Only a cache that is shared with the cluster has this id.
             let id = cache.settings.shared_as?;
             if self.finder.context.network.is_dialing_on_demand() {
                 let announced = || async {
@@ -72,7 +73,7 @@ impl PathSource for PeerSource {
                     let versions = blocking(move || view.versions(id, &hash)).await;
                     (!versions.is_empty()).then_some(versions)
                 };
-                // Just after a start, this repeats a miss once the other members' records have arrived.
+                // If this finds nothing during the sync at startup, it waits for the members' records and looks again.
                 if let Some(versions) = self.finder.sync.look_up(announced).await {
                     self.reach_holder(cache, &versions).await;
                 }
@@ -82,13 +83,14 @@ impl PathSource for PeerSource {
         })
     }
 
-    /// Finds a NAR with a connected holder (`is_confirmed`). When all other sources have missed (`LastResort`), an
-    /// absent holder counts too: the download waits a few seconds for it, unless that was in vain recently.
+    /// Finds a NAR with a connected holder (`is_confirmed`). When all other sources have missed (`LastResort`), the
+    /// download may also wait a few seconds for a holder to connect. It does not if such a wait has just failed, or if
+    /// a holder already has a connection that cannot carry NARs (`has_unusable_holder`).
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;
             let record = match self.finder.find_nar(id, query.nar, query.path).await {
-                // The narinfo may have come from a peer's reply that has expired, while the record is still on its way.
+                // The client's narinfo may be from a peer's reply that is no longer cached, so look the path up again.
                 None if scope == SearchScope::LastResort => {
                     let found = self.finder.find_path(id, query.path?).await;
                     found.filter(|record| record.info.nar_hash == query.nar)?

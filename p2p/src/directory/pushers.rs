@@ -1,7 +1,7 @@
-//! Tells from the log records of a path which members have pushed it, to find the paths that rest on trust in one.
+//! Works out from a path's log records which members have pushed it, to find the paths that only one vouches for.
 //!
 //! A record names the pushers that its author knew, so this information outlasts the pushers' own logs. Only the
-//! author's signature is checked, so its claims about other pushers are unverified, with the author as a *witness*.
+//! author's signature is checked, so a claim about another pusher lists the members that passed it on (`witnesses`).
 
 use attic_store::pusher::{FirstPushers, PathPushRecord};
 use attic_store::{NarHash, StorePathHash};
@@ -57,14 +57,15 @@ impl Directory {
     ) -> Result<(), LogError> {
         let hash = *record.info.path.hash();
         record.pushers = self.pushers(log, (record.cache, hash), &record.info.nar_hash)?;
-        // The pushers follow `seen_quarantine` in the encoding, so they would be lost without that field.
+        // Fields are encoded by position, so the pushers would be lost if the optional field before them were unset.
         if !record.pushers.is_empty() && record.seen_quarantine.is_none() {
             record.seen_quarantine = Some(self.seen_quarantine(record.cache, hash));
         }
         Ok(())
     }
 
-    /// The path's records, with their authors, that are by a writer of the cache and that no removal has ended.
+    /// The path's valid records, with their authors. The author must have had write access to the cache, and no removal
+    /// may have ended the record, either by naming its id (*dot*) or indirectly (`stale_reason`).
     fn authored_records<L: LogStore>(
         &self,
         log: &L,
@@ -94,19 +95,20 @@ fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushRespon
     let mut latest = 0;
     for (author, record) in records {
         let pushers = record.pushers_stated_by(*author);
-        // A pusher's own time is only that of its first push. So use the record's, unless the member had no part in it.
+        // `pushers` lists only first pushes, so the record's own push time is used if the member may be behind it.
         if *author == member || pushers.is_empty() || !pushers.iter().all(is_independent_of(id)) {
             latest = latest.max(record.pushed_at().0);
         }
         stated.extend(pushers.iter().cloned());
     }
     let has_pushed = stated.iter().any(|pusher| pusher.node == *id);
-    let has_other = stated.iter().any(is_independent_of(id));
-    let involvement = match (has_pushed, has_other) {
+    let has_independent_pusher = stated.iter().any(is_independent_of(id));
+    let involvement = match (has_pushed, has_independent_pusher) {
         (true, true) => PushResponsibility::Shared,
         (false, true) => PushResponsibility::None,
         (true, false) if stated.iter().all(|pusher| pusher.node == *id) => PushResponsibility::Sole,
         (_, false) if stated.is_empty() => PushResponsibility::Unknown,
+        // Other pushers are named, but only on the word of `member`.
         (_, false) => PushResponsibility::Unconfirmed,
     };
     (involvement, latest)

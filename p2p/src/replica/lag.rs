@@ -18,7 +18,7 @@ impl<L: LogStore> Replica<L> {
         let directory = &self.directory;
         let is_ahead = |author, seq| seq > directory.seq(author) && !directory.is_forgotten(author);
         let tips = known.tips.iter();
-        // The segments of a compacted log count as they arrive, though they are applied only with the last.
+        // Counts from the first segment not yet received to the tip, inclusive. Some are received but not yet applied.
         let behind = tips
             .filter(|(author, seq)| is_ahead(**author, **seq))
             .map(|(author, seq)| seq.saturating_sub(directory.next_missing_seq(*author)) + 1);
@@ -54,7 +54,7 @@ impl<L: LogStore> Replica<L> {
         self.sync.has_new_from_bucket
     }
 
-    /// Compares the logs with a peer, starting at the next event. A session that is already running does not count.
+    /// Schedules a session with a peer. It saves the request counter, so that a session begun earlier does not count.
     pub fn request_comparison(&mut self, peer: NodeId) {
         self.sync.requested.insert(peer, self.sync.next_id);
         self.sync.sync_soon(peer);
@@ -69,6 +69,7 @@ impl<L: LogStore> Replica<L> {
     pub fn sync_progress(&self) -> SyncProgress {
         let sessions = self.sync.sessions.values();
         let is_fetching = sessions.clone().any(|session| match session.step {
+            // These four steps request the peer's tips or missing segments. `targets` are the logs left to fetch.
             SyncStep::Tips { .. } | SyncStep::Pull { .. } => true,
             SyncStep::Probe { .. } | SyncStep::Awaited => true,
             SyncStep::Hello | SyncStep::Shards { .. } | SyncStep::Repair => false,
@@ -93,7 +94,8 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Records a peer's tips. They must be complete for `groups`, which has a bit for each group of logs.
+    /// Records one batch of a peer's tips. Logs are split into 64 groups by author, and `theirs` must have all tips of
+    /// the groups whose bit is set in `groups`. The batches add up in `peer_missing`, which each session resets.
     pub(super) fn record_tips(&mut self, peer: NodeId, theirs: &[AbbreviatedTip], groups: u64) {
         let theirs: BTreeMap<NodeId, u64> = theirs.iter().map(|tip| (tip.node, tip.seq)).collect();
         let (mine, _) = tips_in_groups(&self.directory.tips(), groups);

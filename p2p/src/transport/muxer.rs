@@ -19,7 +19,6 @@ use crate::transport::send_queue::{FrameLenLimit, NoiseBufferLimit};
 use crate::transport::tap::{HookedStream, StreamHook};
 use crate::wire::CREDIT_WINDOW;
 
-/// The upgrade of a connection to a [`YamuxMuxer`].
 #[derive(Clone, Copy)]
 pub(crate) struct YamuxUpgrade {
     /// Concurrent streams. Exceeding this closes the connection.
@@ -78,7 +77,6 @@ impl<C: AsyncRead + AsyncWrite + Unpin> OutboundConnectionUpgrade<C> for YamuxUp
     }
 }
 
-/// The streams of one connection.
 pub(crate) struct YamuxMuxer<C> {
     connection: Connection<HookedStream<C, NoiseBufferLimit>>,
     frames: FrameLenLimit,

@@ -19,9 +19,7 @@ pub(super) struct IndexChecksumGuard {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IndexChecksumStatus {
-    /// The files are unchanged since closing.
     Intact,
-    /// The files changed since closing.
     Changed,
     /// No seal: the index is new, or the last process was killed.
     Absent,
@@ -111,6 +109,5 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
 
 const FILE: &str = "seal";
 const BUFFER_LEN: usize = 1 << 20;
-/// How long to wait until sled has closed its files.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(1);

@@ -30,7 +30,6 @@ enum ListingFormat {
     Table,
 }
 
-/// A line of `ls --json`.
 #[derive(Serialize)]
 struct PathJsonLine<'a> {
     /// The full path, as Nix's commands take it.

@@ -175,17 +175,17 @@ impl Worker for StoreCollector {
             let mut pause = self.jobs.local.config.gc.interval;
             // After a cap was lowered, paths become evictable only as members and the bucket confirm their copies.
             if self.jobs.local.store.bytes_above(CapThreshold::Full) > 0 {
-                let rest = CpuShare::Unhurried.pause_after(begun.elapsed());
-                pause = pause.min(ABOVE_CAP_BACKOFF.pause(self.runs_above_cap).max(rest));
+                let cpu_pause = CpuShare::Unhurried.pause_after(begun.elapsed());
+                pause = pause.min(ABOVE_CAP_BACKOFF.pause(self.runs_above_cap).max(cpu_pause));
                 self.runs_above_cap = self.runs_above_cap.saturating_add(1);
             } else {
                 self.runs_above_cap = 0;
             }
             self.due = Instant::now() + pause;
         }
-        let rest = self.due.saturating_duration_since(Instant::now());
-        self.jobs.history.set_next_store_run(rest);
-        Ok(rest.min(POLL_INTERVAL))
+        let until_due = self.due.saturating_duration_since(Instant::now());
+        self.jobs.history.set_next_store_run(until_due);
+        Ok(until_due.min(POLL_INTERVAL))
     }
 }
 

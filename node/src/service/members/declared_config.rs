@@ -88,7 +88,7 @@ impl ConfigApplier {
     /// Joins with the configured ticket (invitation). Its hash is saved, so the node does not rejoin after `leave`.
     async fn join_once(&self) -> Result<(), String> {
         let services = &self.0;
-        let record = self.0.local.data.used_ticket();
+        let hash_file = self.0.local.data.used_ticket();
         let Some(file) = &services.local.config.cluster.ticket_file else {
             return Ok(());
         };
@@ -115,7 +115,7 @@ impl ConfigApplier {
             );
         }
         services
-            .blocking(move |_| replace_file(&record, &hash, FileMode::Public))
+            .blocking(move |_| replace_file(&hash_file, &hash, FileMode::Public))
             .await
             .map_err(|error| chain(&error))
     }

@@ -127,7 +127,7 @@ fn has_logs(cluster: &Cluster) -> bool {
     if !view.has_caught_up() || view.replica().is_catching_up() {
         return false;
     }
-    // Just after an older version has founded a cluster, its log is empty, so this waits for a first other member.
+    // A founder that runs an older release has an empty log at first, so a sync counts only if it shows another member.
     view.members().iter().any(|member| member.node != view.me)
 }
 
@@ -142,7 +142,8 @@ async fn introduce(cluster: &Cluster) {
     flush(&records.writer, &cluster.context).await;
 }
 
-/// Whether this node can decrypt each private cache that its rights may cover, or all that a CI job has named.
+/// Whether no more keys are expected. A private cache's name is unknown until its key arrives, so this waits while the
+/// node's rights (`scopes`) could match an undecrypted cache. A CI job needs only the caches in `only_caches`.
 fn has_all_keys(cluster: &Cluster) -> bool {
     let Some(certificate) = cluster.members.effective_certificate() else {
         return true;

@@ -40,7 +40,7 @@ use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
-/// Founds a cluster, and shares this node's public caches with it.
+/// Founds a cluster, and shares this node's public caches with it. It first cancels any join that is only waiting.
 pub(crate) async fn init(
     services: &Arc<Services>,
     name: Option<String>,
@@ -53,14 +53,15 @@ pub(crate) async fn init(
     })
 }
 
-/// Has other members take over the paths of which this node has the last copy, and then leaves the cluster.
+/// Has other members take over the paths of which this node has the last copy, and then leaves the cluster. An
+/// administrator first gives up its rights (`step_down`), so that joining again does not restore them.
 pub(crate) async fn leave(
     services: &Arc<Services>,
     request: LeaveRequest,
 ) -> Result<LeaveReply, Failure> {
     let _membership = services.membership.lock().await;
     let cluster = services.require_cluster()?;
-    // A joining node whose log is not writable yet has announced no path, and a handover would wait for that log.
+    // A joining node that may not write its log yet has announced no path, so it skips the handover, which would wait.
     if cluster.is_joining() && !cluster.view.is_writable() {
         detach(services, cluster).await?;
         return Ok(LeaveReply::default());
@@ -80,14 +81,14 @@ pub(crate) async fn leave(
     // While this lock is held, the node makes no promises, so two members that leave cannot hand paths to each other.
     let _leaving = promises.leaving.write().await;
     let handed_over = hand_over_all(&cluster.promiser, &parts.announcer, &cluster.exchange).await?;
-    // Uploaded attachments are linked to their paths, and then handed over too. No member accepted the `untaken` ones.
+    // Uploaded attachments are linked to their paths and handed over too. `untaken` are those that no member accepted.
     attach_uploads(&services.jobs).await?;
     let tracker = &parts.attachments;
     let attached = tracker.blocking(AttachmentTracker::paths_with_attachments);
     let attached = attached.await?;
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
-    // Announce the latest reads (*touches*) in all caches, or paths that only this node has used would expire.
+    // Announce the latest reads (*touches*) in every cache. Otherwise paths that only this node has used would expire.
     let retention = &parts.retention;
     let reads = retention.blocking(|retention| retention.announce_touches(|_, _| true));
     log_failure(reads.await);
@@ -156,8 +157,9 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     done.await
 }
 
-/// Whether another machine has, or had, this node's id: its log has two histories, was dropped as that of an ended CI
-/// job, or a clone was seen. This node then must not give up the id's membership or rights, and needs a new id.
+/// Whether another machine uses or has used this node's id, as after a disk was cloned. The signs are a log with two
+/// histories, a log dropped as that of an ended CI job, or a detected clone. This node then takes a new id when it
+/// leaves, and gives up neither membership nor rights, since the other machine would lose them too.
 async fn is_id_shared(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
     cluster.view.has_forked(cluster.context.me)
@@ -207,19 +209,20 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     let mut orphaned = cluster.view.caches_created_by(node);
     orphaned.retain(|(id, _)| cluster.view.directory().escrows(*id).is_empty());
     // The node may know a signing key if it was entitled to it, or was granted one in any key generation (0 or later).
-    let mut writable = cluster.view.caches();
-    writable.retain(|(id, _, config)| {
+    let mut exposed_caches = cluster.view.caches();
+    exposed_caches.retain(|(id, _, config)| {
         let was_entitled = certified
             .as_ref()
             .is_some_and(|certificate| certificate.scopes.may_sign(&config.genesis.name));
         (was_entitled || cluster.view.has_grant(*id, node, CacheRight::Sign, 0))
             && orphaned.iter().all(|(other, _)| other != id)
     });
+    // An open ticket admits any number of nodes, so the revoked machine could use it to join again under another id.
     let open_tickets = {
         let cluster = Arc::clone(&cluster);
         blocking(move || ticket_withdrawals::open_tickets_for(&cluster, certified.as_ref())).await
     };
-    // This is true if no other member has received the revocation yet.
+    // The reply also tells whether the revocation has yet to reach any member, and which paths now have no copy left.
     let unheard = cluster.is_log_undelivered().await;
     let promises = &cluster.parts.promises;
     let without_copy = promises.blocking(|promises| {
@@ -234,7 +237,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
             .into_iter()
             .map(|(id, name)| local_name(id, name))
             .collect(),
-        keys_to_rotate: writable
+        keys_to_rotate: exposed_caches
             .into_iter()
             .map(|(id, name, _)| local_name(id, name))
             .collect(),

@@ -70,7 +70,6 @@ pub(crate) struct AvoidedBuild {
     at: Instant,
     /// The build is of one of these derivations. A NAR does not show which, if several produce the same one.
     derivers: BTreeSet<StorePathHash>,
-    /// The outputs that were fetched.
     nars: BTreeSet<NarHash>,
     /// This has its own lock, so that reading a build's time blocks only the other outputs of that build.
     pub(crate) counted: Arc<Mutex<CountedInSavings>>,

@@ -50,7 +50,6 @@ pub(super) struct SideDownload {
     wire_bytes: u64,
 }
 
-/// The activity and the failures of one side, from which the race's task decides when to retry it.
 #[derive(Default)]
 struct AttemptHistory {
     /// The time at which the running attempt began, or last received bytes.
