@@ -141,7 +141,6 @@ impl Debug for AdminToken {
     }
 }
 
-/// Whether `text` can be sent in a header.
 fn is_header_safe(text: &str) -> bool {
     !text.is_empty() && !text.contains(char::is_control)
 }

@@ -179,13 +179,11 @@ impl PackDirectory {
         }
     }
 
-    /// The sequence numbers in a pack that is being written.
     pub(crate) fn seqs_of_open(&self, id: PackId) -> SeqRange {
         let open = &self.state.lock().open;
         open.get(&id).map_or(SeqRange::EMPTY, |open| open.seqs)
     }
 
-    /// The sequence numbers in the packs that are being written.
     pub(crate) fn open_seqs(&self) -> BTreeMap<PackId, SeqRange> {
         let open = &self.state.lock().open;
         open.iter().map(|(id, open)| (*id, open.seqs)).collect()

@@ -216,7 +216,6 @@ const ALGORITHMS: &[Algorithm] = &[
 ];
 /// How long keys are cached, and so how long a withdrawn key stays valid.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(300);
-/// Minimum time between fetches of a provider's keys.
 const FETCH_PAUSE: Duration = Duration::from_secs(10);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_LEN_MAX: usize = 1 << 20;

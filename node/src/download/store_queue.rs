@@ -116,8 +116,8 @@ impl StoreTask {
             None => self.import()?,
         };
         let file = (imported.file_hash, imported.file_size);
-        let is_announced = spec.file.is_none_or(|announced| announced == file);
-        let is_expected = imported.nar_hash == spec.key.nar && is_announced;
+        let is_same_compressed_file = spec.file.is_none_or(|announced| announced == file);
+        let is_expected = imported.nar_hash == spec.key.nar && is_same_compressed_file;
         if !is_expected {
             return Err(DownloadError::WrongNar);
         }
@@ -163,7 +163,7 @@ impl StoreTask {
     }
 
     /// Stores a NAR that arrived in chunks. The store calls `frame_at` for each chunk that it does not have. Untrusted
-    /// frames must not be stored as they are, so they are recompressed beforehand, and a call then means a lost chunk.
+    /// frames must not be stored as they are, so `store_chunks` recompresses them first. A call then means one is lost.
     fn import_chunks(
         &self,
         source: &dyn RemoteNar,

@@ -1,7 +1,7 @@
 //! Attaches uploaded build logs and realisations to their store paths, so that these *attachments* are copied and
-//! deleted with the paths. It also *announces* debug links (`debuginfo/<build id>`): it writes them to this node's log,
-//! which all members read. Later runs skip the uploads in `orphans`: build logs without a path, and links that are
-//! announced already. That set names each by its cache's `serial` (a local id) and its key in the store.
+//! deleted with the paths. It also *announces* debug links (`debuginfo/<build id>`, which point into a NAR): it writes
+//! them to the record log that all members read. Later runs skip the uploads in `orphans`: build logs without a path,
+//! and debug links that are announced already. Each entry is a cache's `serial` (a local id) and a key in the store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ impl Worker for AttachmentLinker {
     }
 }
 
-/// Attaches all uploads so far whose paths are known.
+/// Attaches all uploads whose paths are known, if a run was requested since the last. A failure renews the request.
 pub(crate) async fn attach_uploads(jobs: &Arc<JobContext>) -> Result<(), StoreError> {
     let jobs = Arc::clone(jobs);
     let attached = blocking(move || {
@@ -113,24 +113,24 @@ fn attach_in_cache(
     };
     let mut logs = local.store.unattached_keys(&cache.name, LOGS)?;
     logs.retain(|key| !orphans.contains(&(cache.serial, key.clone())));
-    let mut links = paths.match_realisations()?;
-    links.extend(paths.match_logs(&mut logs)?);
-    for links in links.chunks(LINKS_AT_ONCE) {
-        let attach = || local.store.attach(&cache.name, links);
+    let mut matched = paths.match_realisations()?;
+    matched.extend(paths.match_logs(&mut logs)?);
+    for batch in matched.chunks(ATTACHMENTS_PER_WRITE) {
+        let attach = || local.store.attach(&cache.name, batch);
         cache.lifecycle.while_alive(attach).transpose()?;
     }
     orphans.extend(logs.into_iter().map(|key| (cache.serial, key)));
     if let Some(cluster) = jobs.cluster.get()
         && let Some(id) = cache.settings.shared_as
     {
-        for (hash, _) in links {
+        for (hash, _) in matched {
             cluster.parts.attachments.record_upload((id, hash));
         }
     }
     Ok(())
 }
 
-/// Announces the cache's links to debug information that are not in `done`, and adds them to it.
+/// Announces the debug links that are not in `done`, and adds them to it. One that cannot be announced yet stays out.
 fn announce_debug_links(
     jobs: &JobContext,
     cache: &Cache,
@@ -194,7 +194,7 @@ impl PathMatcher<'_> {
         Ok(links)
     }
 
-    /// Scans the paths for the deriver of each build log in `logs`. Only the logs without a path remain in the set.
+    /// Finds an output of each build log's derivation, here or else in the cluster. Unmatched logs remain in `logs`.
     fn match_logs(&self, logs: &mut BTreeSet<String>) -> Result<AttachmentLinks, StoreError> {
         let mut links = Vec::new();
         if !logs.is_empty() {
@@ -230,5 +230,4 @@ fn remove_matched(logs: &mut BTreeSet<String>, links: &AttachmentLinks) {
 
 /// The minimum pause between runs, so that one scan covers all uploads of a push.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
-/// This many uploads are attached in one write to the store.
-const LINKS_AT_ONCE: usize = 512;
+const ATTACHMENTS_PER_WRITE: usize = 512;

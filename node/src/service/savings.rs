@@ -50,7 +50,8 @@ impl TrackedFetch {
     }
 
     /// Adds the fetch's bytes to the savings, unless they came from outside the cluster, and its build, unless another
-    /// output has counted it. The build's duration may become known only with a later output. Blocks on the disk.
+    /// output has counted it. A path that the client has fetched recently is a retry, and adds nothing. A build counts
+    /// as *untimed* until one of its outputs reveals its duration. Blocks on the disk.
     fn count(self) -> Result<(), StoreError> {
         let Services { fetches, local, .. } = &*self.services;
         let candidates = self.candidates()?;
@@ -69,6 +70,7 @@ impl TrackedFetch {
             return Ok(());
         }
 
+        // Several derivations may produce this NAR. `build.deriver()` is `None` until other outputs leave only one.
         let derivers = candidates.iter().filter_map(deriver_of).copied().collect();
         let mut builds = fetches.builds.lock();
         let build = builds.record_output(self.client, self.nar, derivers, Instant::now());
@@ -100,7 +102,8 @@ impl TrackedFetch {
         Ok(())
     }
 
-    /// Whether Nix could have fetched the path elsewhere, and would not have built it.
+    /// Whether Nix could have fetched the path elsewhere instead of building it. A signature shows that, if its key is
+    /// in the node's configuration but not the cache's own, or is among the upstream keys in the cache's settings.
     fn is_from_upstream(&self, info: &PathInfo) -> bool {
         let config = &self.services.local.config;
         let store_dir = &self.cache.settings.store_dir;

@@ -1,5 +1,6 @@
 //! Tells when each path was last used, so that unused ones can expire. A *touch* is a log record with the paths that
-//! its author read in one hour. A *dot* is a record's id, and `u32` authors and `u16` caches are short local numbers.
+//! its author read in one hour, each as a *tag*: 8 bytes of its hash. A *dot* is a record's id, and a *removal* is a
+//! record that cancels another, such as a path or a pin. `u32` authors and `u16` caches are short local numbers.
 //!
 //! The latest touch by any author counts. Touches are not verified, so a member can keep any path
 //! that it may read from expiring, but cannot make a path expire early.
@@ -80,12 +81,12 @@ impl Directory {
         })
     }
 
-    /// Indexes a touch, keeping the latest hour per path and author. `None` means that the record is ignored. `seal` is
-    /// set if it was encrypted. Such records have their own quota, because not every node can read and count them.
+    /// Indexes a touch, keeping the latest hour per path and author; `None` means that it is ignored. Each new path
+    /// uses up its author's quota. Encrypted records have their own, because not every node can read and count them.
     pub(super) fn fold_touch(
         &mut self,
         author: u32,
-        seal: EncryptedForCacheId,
+        encrypted_for: EncryptedForCacheId,
         touch: &PathReads,
     ) -> Option<()> {
         let cache = self.intern_cache(author, touch.cache)?;
@@ -96,7 +97,7 @@ impl Directory {
             match last {
                 Some(last) if last.hour >= hour => continue,
                 Some(last) => _ = self.touches.remove(&last),
-                None if quota.take(seal, TOUCHED_MAX).is_some() => {}
+                None if quota.take(encrypted_for, TOUCHED_MAX).is_some() => {}
                 None => {
                     self.ignored_records += 1;
                     continue;
@@ -112,7 +113,7 @@ impl Directory {
         Some(())
     }
 
-    /// Whether a touch is too old to retain any path. "Now" is the author's log clock (`hlc`), in milliseconds.
+    /// Whether a touch is too old to retain any path, as of the latest time in its author's log (`hlc`, milliseconds).
     fn is_too_old(&self, author: u32, touch: &PathReads) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
@@ -173,7 +174,7 @@ impl Directory {
             })
     }
 
-    /// The removals of a record, authorised or not.
+    /// The removals, authorised or not, of the record at `location`: its author and its position in that author's log.
     pub(super) fn all_removals(
         &self,
         location: (u32, RecordPosition),

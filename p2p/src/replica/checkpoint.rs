@@ -1,6 +1,6 @@
 //! Compacts this node's log when most of its records are obsolete. A *checkpoint* restates the live records in new
-//! segments (signed batches), its *parts*, and replaces the earlier ones. A *scan* reads the whole log to find them.
-//! Peers refuse a log that is longer than `log_len_max`.
+//! segments (signed batches), its *parts*, which replace all earlier segments. A *scan* reads the whole log to find the
+//! live records, and is due after `scan_after` bytes were written. Peers refuse a log longer than `log_len_max`.
 
 use std::ops::Range;
 
@@ -34,8 +34,8 @@ impl<L: LogStore> Replica<L> {
         Some(segment.expect("the body is of records and fits"))
     }
 
-    /// Begins a checkpoint if that halves the log or, near the size limit, saves an eighth. The next scan comes after
-    /// the log grows by half or nears the limit, then after each eighth. So scans cost only a few times the writes.
+    /// Scans the log if that is due, and begins a checkpoint if it would save enough: an eighth of the log near the
+    /// size limit, a quarter if the scan is for the sake of CI jobs, and otherwise half.
     fn begin_checkpoint_if_due(&mut self) {
         let is_due_for_ci_jobs = self.is_due_for_ci_jobs();
         if self.bytes_since_scan < self.scan_after && !is_due_for_ci_jobs {
@@ -86,7 +86,8 @@ impl<L: LogStore> Replica<L> {
         self.log_len_max / 4 * 3
     }
 
-    /// The growth that triggers the next scan of a log of this length.
+    /// The growth that triggers the next scan: half of the log's length, or less if that reaches `near_limit_len`, and
+    /// an eighth beyond that. As it is proportional to the length, scans read only a few times the bytes written.
     fn growth_to_scan(&self, log_bytes: usize) -> usize {
         let growth = match self.near_limit_len().saturating_sub(log_bytes as u64) {
             0 => log_bytes / 8,

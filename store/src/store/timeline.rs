@@ -42,7 +42,6 @@ struct SteadyClockSpans(Vec<SteadyClockSpan>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SteadyClockSpan {
-    /// The clock when the span began.
     begun: ClockSample,
     /// Whether any stored timestamp comes from this span.
     is_used: bool,
@@ -52,7 +51,7 @@ struct SteadyClockSpan {
 struct ClockSample {
     /// The wall-clock time, in seconds since 1970.
     shown: u64,
-    /// Seconds known to have elapsed.
+    /// Seconds known to have elapsed since the store was created, as measured by uptime.
     passed: u64,
 }
 

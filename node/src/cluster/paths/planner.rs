@@ -42,6 +42,7 @@ pub(crate) struct PathPlanner {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<PromiseLedger>,
     pub(crate) announcer: Arc<PathAnnouncer>,
+    /// Paths that were downloaded before their records arrived. They are not deleted for lack of a record for a while.
     pub(crate) expected_records: PathsAwaitingRecord,
     attachments: Arc<AttachmentTracker>,
     retention: Arc<PathRetention>,
@@ -76,11 +77,12 @@ impl PathPlanner {
     }
 
     pub(crate) fn on_records_changed(&self, id: CacheId, hashes: &[StorePathHash]) {
-        // Pushes to this node get their copies first. They are picked out before the loop clears their pending state.
+        // Fresh pushes to this node are replicated first. Only the outbox identifies them, and the loop clears that.
         let (pushed, others): (Vec<_>, Vec<_>) = hashes.iter().partition(|hash| {
             self.announcer.pending_cause(id, hash) == Some(AnnounceCause::Pushed)
         });
         for hash in hashes {
+            // Older releases may bring a removed path's records back, or omit its tombstone. This repairs both.
             self.announcer.complete_legacy_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
             self.expected_records.remove((id, *hash));
@@ -92,7 +94,7 @@ impl PathPlanner {
         self.plan_changed_paths(id, &others);
     }
 
-    /// Plans paths that may differ from their records, and queues those that need a job.
+    /// Plans paths that may differ from their records. Those that need a job are queued as `Repeated`: no fresh push.
     pub(crate) fn plan_changed_paths(&self, id: CacheId, hashes: &[StorePathHash]) {
         let remaining = self.act(id, hashes, PlanTrigger::Change);
         self.enqueue(id, remaining, AnnounceCause::Repeated);
@@ -126,8 +128,8 @@ impl PathPlanner {
         self.attachments.queue_mismatched_paths()
     }
 
-    /// Plans all paths of a cache that this node brings back into the cluster, and marks the cache
-    /// as shared again. After an error, the next attempt starts from the beginning.
+    /// Plans all paths of a cache that this node brings back into the cluster, and marks it as shared again. Then it
+    /// requests scans of the stored versions (`Store`) and the numbers of copies (`Copies`). A retry starts over.
     pub(crate) fn rejoin(&self, cache: &SharedCache) -> Result<(), LogChangeError> {
         let local = &self.context.local;
         let mut remaining = DeferredActions::new();
@@ -149,7 +151,7 @@ impl PathPlanner {
         Ok(())
     }
 
-    /// Runs [`try_plan_paths`](Self::try_plan_paths), but only logs a failure. The caller must retry the paths.
+    /// Plans paths, executes the local actions, and returns the rest. It only logs a failure: the caller must retry.
     pub(crate) fn act(
         &self,
         id: CacheId,
@@ -203,7 +205,7 @@ impl PathPlanner {
         (remaining, failure)
     }
 
-    /// Evicts paths that another member has taken over or the S3 bucket has, unless they are pinned or needed again.
+    /// Evicts paths that the caller knows to be kept elsewhere, except those in the closure of a pinned path.
     pub(crate) fn evict(
         &self,
         id: CacheId,
@@ -234,7 +236,7 @@ impl PathPlanner {
     }
 
     /// Returns `None` while the cluster ignores this node's log (it has *forked* into conflicting versions, or belongs
-    /// to an ended CI job), or the cache still has to [`rejoin`](Self::rejoin).
+    /// to an ended CI job and is *forgotten*), or the cache still has to [`rejoin`](Self::rejoin) (`left` is set).
     fn cache_to_plan(&self, id: CacheId) -> Option<SharedCache> {
         let ClusterContext { local, view, .. } = &self.context;
         let cache = local.caches.find_shared(&id)?;
@@ -307,9 +309,9 @@ impl PathPlanner {
             (PathAction::ReportUnrecorded, _) => {
                 self.unrecorded.lock().insert((cache.id, hash));
             }
-            (PathAction::RemoveRival(dot), _) => {
+            (PathAction::RemoveRival(record), _) => {
                 let reason = RemovalReason::Expired;
-                self.announcer.remove_records(&[dot], reason).detach();
+                self.announcer.remove_records(&[record], reason).detach();
             }
             (PathAction::Delete(status), Some(row)) => {
                 if !self.announcer.delete_row(cache, row, &status)? {

@@ -95,7 +95,7 @@ pub(crate) fn patch_cache(
     let local = &services.local;
     let current = find_cache(services, name)?;
     let is_for_all = patch.is_for_all_members();
-    // The other settings are local to this node, so changing them needs no ownership.
+    // Ownership is needed for cluster-wide settings, visibility and sharing. All other settings are local to this node.
     let cluster = if !is_for_all && patch.public.is_none() && patch.shared.is_none() {
         None
     } else {

@@ -134,7 +134,7 @@ fn has_public_address(ticket: &Ticket) -> bool {
     })
 }
 
-/// Makes this node a member. Its [`first_sync`] goes on in the background.
+/// Makes this node a member, holding the `membership` lock throughout. Its [`first_sync`] goes on in the background.
 pub(crate) async fn enter(
     services: &Arc<Services>,
     membership: OwnedMutexGuard<()>,

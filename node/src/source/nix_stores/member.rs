@@ -38,7 +38,7 @@ struct MemberStoreState {
     /// Whether another refresh was requested during the running one.
     is_stale: bool,
     penalty: MissPenalty,
-    /// The last wrong NAR for which this member may be to blame: it was one of several senders, or had not hashed it.
+    /// The last corrupt NAR that may be this member's fault: it was one of several senders, or sent an unverified copy.
     suspected_nar: Option<NarHash>,
 }
 

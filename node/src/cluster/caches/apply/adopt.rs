@@ -2,9 +2,7 @@
 //! describe it. To *adopt* a cache is to create or update the local cache that represents it on this node.
 //!
 //! A cache is *detached* (made local, with `settings.left` set) when this node leaves, and *reattached* when it
-//! rejoins. The local settings *lead*, that is, override the directory, only on the cache's creator: if an older
-//! release wrote the configuration, or if this node is rejoining and nobody else has changed the cache. A cache's
-//! *genesis* is the record that founded it, with its original name. Its *tenant mark* says whether an outsider owns it.
+//! rejoins. A cache's *genesis* is the record that founded it, with its original name.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +33,7 @@ impl LocalCacheUpdater {
             outcome = outcome.and(self.apply_cache(id, &name));
         }
         let saved = self.local.caches.save_adopted();
-        // The next call reads all stored paths, so it runs without the lock.
+        // Removing the signatures of keys that the caches have lost reads all stored paths, so it runs unlocked.
         drop(adopting);
         let dropped = self.drop_retired_keys();
         outcome?;
@@ -62,14 +60,16 @@ impl LocalCacheUpdater {
         }
     }
 
-    /// Applies the directory's settings to one local cache, unless the local settings are newer.
+    /// Applies the directory's settings to one local cache, unless a local change has yet to reach the log, or the
+    /// local settings *lead*, that is, take precedence. They lead only on the cache's creator: if an older release
+    /// wrote the configuration, or if this node is rejoining and nobody else has changed the cache.
     fn apply_cache(&self, id: CacheId, name: &CacheName) -> Result<(), LogChangeError> {
         let is_changing = self.configs.is_changing(id);
         // The configuration is read after `is_changing`, so that it includes this node's last change.
         let Some(mut config) = self.view.cache(id) else {
             return Ok(());
         };
-        // An older release omits these two fields when it changes a cache, so they may be in an earlier configuration.
+        // Older releases omit the required signers and the tenant mark (an outsider owns it), so earlier records count.
         config.required = self.view.directory().required_keys(id).cloned();
         config.tenant = self.view.directory().tenant_mark(id);
         let known = self.local.caches.find_shared(&id);
@@ -81,15 +81,15 @@ impl LocalCacheUpdater {
             return Ok(());
         }
         match (known, self.find_detached(id, &config)?) {
-            (None, Some(left)) => {
-                let config = self.record_ended_keys(&left, &config);
+            (None, Some(detached)) => {
+                let config = self.ban_removed_keys(&detached, &config);
                 let ended_keys = &self.local.caches.ended_keys;
                 ended_keys.save().map_err(CacheError::from)?;
-                let updated = self.reattach(&left, &config)?;
-                self.record_retired_keys(id, &left, &updated);
+                let updated = self.reattach(&detached, &config)?;
+                self.record_retired_keys(id, &detached, &updated);
             }
             (Some(known), _) => {
-                let config = self.record_ended_keys(&known, &config);
+                let config = self.ban_removed_keys(&known, &config);
                 if let Some(updated) = self.adopt(id, name, &config)? {
                     self.record_retired_keys(id, &known, &updated);
                 }
@@ -99,12 +99,13 @@ impl LocalCacheUpdater {
         Ok(())
     }
 
-    /// Records which keys of a cache the cluster has retired for good ("ended"), and returns `config` without them.
-    /// Older releases write no key history. A missing key then counts as ended, unless this node has been away.
-    fn record_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
+    /// Adds the signing keys that the cluster has removed from a cache to `ended_keys`, the keys that may never be used
+    /// again, and returns `config` without any such key. Older releases write no history of a cache's keys. Any key
+    /// that `config` lacks then counts as removed, unless this node has left the cluster and may have a newer key.
+    fn ban_removed_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut ended = cache.own_keys.keys().to_vec();
         if config.has_history() {
-            // A key can also be missing while concurrent rotations are not merged yet, so only dropped keys count.
+            // A key can also be missing until concurrent rotations are merged, so it counts only if the history has it.
             ended.retain(|key| config.has_dropped_key(key));
         } else if cache.settings.left.is_none() {
             ended.retain(|key| !config.public_keys.contains(key));
@@ -125,7 +126,7 @@ impl LocalCacheUpdater {
         caches
     }
 
-    /// Allows local caches to be created for the cluster's caches from now on.
+    /// Allows local caches to be created. Their names are permanent, so a new member must first resolve name clashes.
     pub(crate) fn start_adopting(&self) {
         self.may_adopt.store(true, Ordering::Relaxed);
     }
@@ -147,7 +148,7 @@ impl LocalCacheUpdater {
                 .last_config_authors(id)
                 .contains(&self.view.me);
         let follow = |here: &CacheName, settings: &mut CacheSettings| {
-            // If this node has only announced its default retention period, the local setting stays unset to follow it.
+            // This node logs an unset retention period as its default value. Reading that back must leave it unset.
             let has_default_period = is_own_change && settings.retention_period.is_none();
             settings.copy_from(config);
             settings.retention_period.take_if(|_| has_default_period);
@@ -176,19 +177,20 @@ impl LocalCacheUpdater {
         id: CacheId,
         config: &CacheConfig,
     ) -> Result<Option<Arc<Cache>>, ClusterFileError> {
-        let left = self
+        let detached = self
             .local
             .caches
             .find_detached_caches(self.members.cluster(), id);
-        if left.is_empty() {
+        if detached.is_empty() {
             return Ok(None);
         }
-        let leads = self.configs.leads(config, true)?;
+        let leads = self.configs.leads(config, /* is_rejoining */ true)?;
         let current = config.public_keys.first();
         let can_reattach = |cache: &Arc<Cache>| {
             let settings = &cache.settings;
             let key_fits = if leads {
-                // The cache must know the cluster's current key. Its secret may be in another local cache, though.
+                // The owner may have rotated the key while away, so the cluster's current key may be an old one here.
+                // Only public keys are compared, because the secret may be in another local cache.
                 current.is_some_and(|key| {
                     cache.public_key().as_ref() == Some(key)
                         || settings.old_public_keys.contains(key)
@@ -199,12 +201,12 @@ impl LocalCacheUpdater {
             };
             key_fits && settings.public == config.public && settings.store_dir == config.store_dir
         };
-        Ok(left.into_iter().find(can_reattach))
+        Ok(detached.into_iter().find(can_reattach))
     }
 
     /// Reattaches a detached cache. [`LocalCacheUpdater::finish_rejoining`] reconciles its paths later.
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, LogChangeError> {
-        let leads = self.configs.leads(config, true)?;
+        let leads = self.configs.leads(config, /* is_rejoining */ true)?;
         let founded = &config.genesis.name;
         let cache = self.local.caches.reshare(&left.name, |here, settings| {
             if !leads {

@@ -1,5 +1,6 @@
 //! Stores the latest counts of paths that have too few copies in the cluster, and the reasons, so that the `status`
-//! command need not scan. A *repair* is a background attempt to have further members keep such paths.
+//! command need not scan. A *repair* is a background attempt to have further members keep such paths. A *server* is a
+//! member that is configured to keep every path (`copies = "all"`).
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,8 @@ pub(crate) struct ShortageStats {
     uncopied: Mutex<BTreeMap<CacheId, UncopiedPushes>>,
 }
 
-/// The paths pushed to this node that were not safe without it at the last count. `status` has to check only these and
-/// later pushes. A *server* is a member that keeps every path (`copies = "all"`); if there is one, it must have them.
+/// The paths pushed to this node that, at the last count, were only here or had reached none of the cluster's servers.
+/// `listed` names a limited number of them. `status` has to check only those and later pushes.
 #[derive(Clone, Default)]
 pub(crate) struct UncopiedPushes {
     pub(crate) listed: Vec<StorePathHash>,
@@ -34,7 +35,7 @@ pub(crate) struct UncopiedPushes {
     pub(crate) log_end: u64,
 }
 
-/// The paths that had no copy at all, at the last count.
+/// The paths that had no copy at all, at the last count. `listed` names a limited number of them.
 #[derive(Clone, Default)]
 pub(crate) struct LostPathList {
     pub(crate) listed: Vec<PathKey>,
@@ -48,7 +49,7 @@ pub(crate) struct UnderReplicatedCounts {
     pub(crate) paths: u64,
     /// The Unix time at which their number last fell, or rose from zero.
     pub(crate) since: u64,
-    /// The paths that this node has not committed to keep, although it is a server.
+    /// If this node is a server, the number of the cluster's paths that it should keep, but does not keep yet.
     pub(crate) missed: u64,
     pub(crate) stuck: StuckRepairs,
 }
@@ -62,7 +63,7 @@ pub(crate) struct StuckRepairs {
     pub(crate) is_single_on_server: bool,
     /// Why paths are left without their copies.
     pub(crate) reason: Option<CopyShortageCause>,
-    /// The paths that this node should keep but has no capacity for, and that no upstream has.
+    /// The part of `missed` that this node has no capacity for, and that no upstream has.
     pub(crate) without_capacity: u64,
 }
 
@@ -94,7 +95,7 @@ impl ShortageStats {
         *self.lost.lock() = lost;
     }
 
-    /// Returns the last count. If the servers have changed, it returns `log_end` 0, so that `status` checks every push.
+    /// Returns the last count. If the servers have changed since, its `log_end` is 0, so `status` checks every push.
     pub(crate) fn uncopied(&self, cache: CacheId, servers: &[NodeId]) -> UncopiedPushes {
         match self.uncopied.lock().get(&cache) {
             Some(uncopied) if uncopied.servers == servers => uncopied.clone(),
