@@ -150,7 +150,6 @@ impl LocalNode {
         self.narinfos.find(key)
     }
 
-    /// Logs a failed read of the store, and counts it in the metrics.
     pub(crate) fn record_read_error(&self, what: &'static str, error: &StoreError) {
         tracing::error!(cause = chain(error), "read {what}");
         self.metrics.store.read_errors.inc();

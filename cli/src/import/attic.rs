@@ -151,7 +151,6 @@ impl AtticSource {
         Ok(chunks)
     }
 
-    /// Any stored chunk with this hash.
     fn find_other_copy(&self, hash: &str) -> Result<Option<StoredChunk>> {
         for row in self.database.chunks_by_hash(hash)? {
             if let Some(found) = self.storage.find(&row)? {

@@ -202,7 +202,7 @@ pub struct SessionGrant {
     pub id: String,
     /// The key under which the client hashes chunks to prove that it has them: 64 hexadecimal digits.
     pub challenge: String,
-    /// Whether `missing` takes [`wire::ChunkProof`](super::wire::ChunkProof)s instead of ids. True except for the admin.
+    /// Whether `/missing` takes [`wire::ChunkProof`](super::wire::ChunkProof)s, not ids. True except for the admin.
     #[serde(default, skip_serializing_if = "is_default")]
     pub prove_chunks: bool,
     /// Whether a commit may have [`CommitPath::build_seconds`], which older nodes refuse.
@@ -232,7 +232,7 @@ pub struct CommitRequest {
 pub struct CommitPath {
     /// Path metadata, with the signatures from the client's Nix.
     pub info: PathInfo,
-    /// How many chunk ids at the beginning of its NAR were sent ahead with `list`.
+    /// How many chunk ids at the beginning of its NAR were sent ahead, to the session's `/list` route.
     #[serde(default, skip_serializing_if = "is_default")]
     pub listed: u32,
     /// How many of the chunk ids that follow belong to it, after the listed ones, in NAR order.

@@ -197,7 +197,6 @@ impl PackUploader {
         failure.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Uploads the last pack, and waits for all uploads.
     pub(crate) async fn finish(mut self) -> Result<(), WriteError> {
         if !self.builder.is_empty() {
             self.upload_current_pack().await?;

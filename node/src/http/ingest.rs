@@ -52,7 +52,6 @@ impl HttpServer {
 }
 
 impl LimitedBody {
-    /// Reads the whole body into memory.
     pub(crate) async fn read(&mut self) -> Result<Bytes, Failure> {
         let mut buffer = BytesMut::new();
         while let Some(part) = self.next_part().await? {

@@ -1,7 +1,9 @@
-//! Checks that a *segment*, a numbered batch of one member's log records, may be *folded* (applied to the directory).
+//! Checks that a *segment*, a numbered batch of one member's log records, may be *folded*: applied to the *directory*,
+//! which is the cluster's state as derived from all members' logs.
 //!
-//! A *checkpoint* is a run of segments that replaces all earlier ones, so a log may *jump* over a gap to it. A *fork*
-//! is two conflicting segments by one author. A *cut* is the last segment that a revocation lets count.
+//! A *checkpoint* is a run of segments (its *parts*) that replaces all earlier ones, so a log may *jump* over a gap to
+//! it. It may be *received* but not yet folded, while parts are missing or it waits for other logs. A *fork* is two
+//! conflicting segments by one author. A revoked member's log counts only up to a segment that is called its *cut*.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +76,7 @@ impl Directory {
             let fork = detect_fork(segment, received.seq, log)?;
             return Err(fork.unwrap_or(SegmentRejection::Misplaced));
         }
-        // The parts of a checkpoint without predecessors must be consecutive and all valid.
+        // A jump must begin with a checkpoint's first part, and only its next part may follow until it is complete.
         if (head.seq > next || author.is_jumping()) && !author.may_jump(segment) {
             return Err(SegmentRejection::Misplaced);
         }
@@ -99,8 +101,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Whether the author signed a segment with this or a higher number, even if earlier segments
-    /// are missing. Prevents removing a record before it is written.
+    /// Whether the log is received up to `seq` or will never count that far. A removal of a record must wait for this.
     pub(super) fn has_received(&self, node: NodeId, seq: u64) -> bool {
         self.next_missing_seq(node) > seq || self.will_be_void(node, seq)
     }
@@ -110,7 +111,7 @@ impl Directory {
         self.seq(node) >= seq || self.will_be_void(node, seq)
     }
 
-    /// Also covers a CI job whose log is about to be dropped, since nothing must wait for that log.
+    /// Whether the segment is void, or in the log of an ended CI job that is about to be dropped. Nothing waits for it.
     fn will_be_void(&self, node: NodeId, seq: u64) -> bool {
         self.is_void(node, seq) || self.forgotten.announced.contains(&node)
     }
@@ -130,7 +131,7 @@ impl Directory {
         logs.chain(checkpoints).collect()
     }
 
-    /// Whether the segment is void: its author has forked, was revoked before it, or is a CI job with a dropped log.
+    /// Whether the segment does not count: its author has forked, or it is past the cut, which is 0 for a dropped log.
     pub(super) fn is_void(&self, node: NodeId, seq: u64) -> bool {
         self.forks.contains(&node) || self.cut(node).is_some_and(|cut| cut < seq)
     }

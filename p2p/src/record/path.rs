@@ -15,8 +15,8 @@ use crate::raw_record::RECORD_LEN_MAX;
 /// Publishes a path in a cache.
 ///
 /// **Shape** on the wire: postcard; hashes are raw bytes, a store path is its hash part and its
-/// name, a signature is its key's name and 64 bytes. About 400 bytes for a path of five references. The other
-/// lines of its narinfo are left out where they would make the record too long.
+/// name, a signature is its key's name and 64 bytes. About 400 bytes for a path of five references. Unrecognised
+/// narinfo lines (`info.other_lines`) are left out where they would make the record too long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathRecord {
     /// The cache.
@@ -31,13 +31,12 @@ pub struct PathRecord {
     pub manifest: ManifestId,
     /// The time of the last push or read known to the author, from which the path expires; 0 if not recorded.
     pub used_at: UnixTime,
-    /// The records that this record re-signs without a new push. It must be removed once all of
-    /// them are removed. At most [`RENEWS_MAX`](Self::RENEWS_MAX); empty for a push.
+    /// The earlier records of the path, if this one only signs it again. This record ends once they are all removed, so
+    /// that signing cannot bring a removed path back. At most [`RENEWS_MAX`](Self::RENEWS_MAX); empty for a push.
     pub renews: Vec<RecordId>,
     /// The push that the record stems from, which decides the removals that end it.
     pub origin: OriginalPush,
-    /// The time of the path's latest quarantine that the author knew of, or 0. `None` if it does
-    /// not say, as before version 0.3.0.
+    /// The time of the path's latest quarantine that the author knew of, or 0. Releases before 0.3.0 leave it `None`.
     pub seen_quarantine: Option<UnixTime>,
     /// The members that first pushed this version of the path, according to the author. They follow `seen_quarantine`
     /// on the wire, so a record without that field has none.
@@ -49,7 +48,7 @@ pub struct PathRecord {
 /// A push is identified by its time, which is later than every removal of the path that its node knew of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OriginalPush {
-    /// Older versions do not say.
+    /// The record was written by an older release, which does not tell a push from a repeat.
     #[default]
     Unstated,
     /// The record announces this push. It ends with a removal that names it, or a quarantine unseen by its author.
@@ -62,7 +61,7 @@ impl PathRecord {
     /// Maximum length of `renews`.
     pub const RENEWS_MAX: usize = 64;
 
-    /// The time of the push, or for a record of an older version a time that is no earlier.
+    /// The time of the push. For a record of an older release it is the time of the last use, which is no earlier.
     pub fn pushed_at(&self) -> UnixTime {
         match self.origin {
             OriginalPush::Push(at) | OriginalPush::Repeat(at) => at,
@@ -70,8 +69,8 @@ impl PathRecord {
         }
     }
 
-    /// The pushers that the record names, with `author` as the *witness* on whose word the others rest. An older
-    /// program names none, but if the record announces a push, then its author is the pusher.
+    /// The pushers that the record names. Its signature proves only the push of `author`, so the others are marked as
+    /// reported by `author`. An older release names none, but if the record announces a push, its author is the pusher.
     pub fn pushers_stated_by(&self, author: NodeId) -> FirstPushers {
         match self.origin {
             OriginalPush::Push(at) if self.pushers.is_empty() => {
@@ -85,7 +84,8 @@ impl PathRecord {
         }
     }
 
-    /// Whether the quarantine at this time ends the record, even if it does not name it.
+    /// Whether the author was unaware of the quarantine at this time, which then ends the record without naming it.
+    /// For an older record, the time of the push decides. One that has neither time counts as not ended.
     pub(crate) fn is_ended_by_quarantine(&self, quarantine: UnixTime) -> bool {
         match (self.seen_quarantine, self.origin) {
             (Some(seen), _) => seen < quarantine,
@@ -110,10 +110,10 @@ impl PathRecord {
             signatures: info.signatures.iter().map(WireSignature::new).collect(),
         };
         let mut encoded = postcard::to_stdvec(&wire).expect("plain data");
-        let has_capacity = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
+        let other_lines_fit = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
         // The trailing fields are optional but have no tags, so each one is written if it or any later one is needed.
         let has_origin = self.origin != OriginalPush::Unstated || self.seen_quarantine.is_some();
-        let has_lines = has_origin || (has_capacity && !info.other_lines.is_empty());
+        let has_lines = has_origin || (other_lines_fit && !info.other_lines.is_empty());
         let has_renews = has_lines || !self.renews.is_empty();
         if has_renews || self.used_at != UnixTime(0) {
             encoded = postcard::to_extend(&self.used_at, encoded).expect("plain data");
@@ -123,7 +123,7 @@ impl PathRecord {
         }
         if has_lines {
             let mut lines: Vec<&str> = Vec::new();
-            if has_capacity {
+            if other_lines_fit {
                 lines.extend(info.other_lines.iter());
             }
             encoded = postcard::to_extend(&lines, encoded).expect("plain data");
@@ -181,7 +181,7 @@ impl PathRecord {
     }
 }
 
-/// Longest record that includes the narinfo lines without a field of their own. It must still fit when encrypted.
+/// Unrecognised narinfo lines may lengthen a record only this far, so that it still fits the limit when encrypted.
 const LEN_WITH_OTHER_LINES_MAX: usize = RECORD_LEN_MAX / 2;
 
 /// Reads the next field, and returns it with the remaining bytes. Uses `default` if the input ends here.

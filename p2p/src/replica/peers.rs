@@ -2,7 +2,7 @@
 //! In a sync, or *session*, this node compares the logs' *tips* (last segments) with a peer and fetches what is
 //! missing. Data flows only to the requester, so a peer may sync *back*. A *round* is the periodic sync with a random
 //! peer. A *checkpoint* is a run of segments that replaces all earlier ones of its log. The *bucket* is S3 storage,
-//! from which copies of the logs can be read too.
+//! from which copies of the logs can be read too. Between syncs, new segments spread by *gossip*, which may lose some.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,18 +24,19 @@ pub(super) struct SyncScheduler {
     due: BTreeMap<NodeId, bool>,
     /// Scheduled syncs, after a failed request or when this node has new segments.
     retries: BTreeMap<NodeId, UnixMillis>,
-    /// Peers that missed gossip, with the earliest time of the next sync for that reason.
+    /// For each peer that has missed gossip, the earliest time at which another miss may cause a sync.
     unsent: BTreeMap<NodeId, UnixMillis>,
     pub(super) sessions: BTreeMap<NodeId, SyncSession>,
+    /// The id of the last request sent to any peer. It is incremented before each request.
     pub(super) next_id: u64,
     /// When the next round is due; `None` before the first event.
     next_round: Option<UnixMillis>,
     random: SplitMix64,
-    /// Whether a peer has reported its tip of this node's log.
+    /// Whether a peer has reported its tip of this node's log, which shows the segment numbers that are already used.
     pub(super) knows_own_tip: bool,
     /// Whether a session has fetched everything that its peer had.
     pub(super) has_caught_up: bool,
-    /// Whether segments have come from the bucket since then.
+    /// Whether segments have come from the bucket since the last session that fetched everything.
     pub(super) has_new_from_bucket: bool,
     /// Whether more segments are still being read from the bucket.
     pub(super) is_reading_bucket: bool,
@@ -49,12 +50,11 @@ pub(super) struct SyncScheduler {
 #[derive(Debug)]
 pub(super) struct SyncSession {
     pub(super) peer: NodeId,
-    /// The id of its first request.
+    /// The id of its first request. `id`, `sent_at` and `step` describe the request that now awaits a response.
     pub(super) first_id: u64,
     pub(super) id: u64,
     pub(super) sent_at: UnixMillis,
     pub(super) step: SyncStep,
-    /// The logs to fetch, each with the peer's last segment.
     pub(super) targets: Vec<LogToFetch>,
     /// The logs for which [`SyncStep::Awaited`] was tried, so that each is tried only once.
     pub(super) awaited: BTreeSet<NodeId>,
@@ -81,7 +81,7 @@ impl SyncSession {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SyncStep {
-    /// Compares one hash of all tips.
+    /// Compares one hash of all tips. If it differs, the tips themselves are requested.
     Hello,
     Tips {
         /// The groups of logs whose tips were requested, one bit for each of 64.
@@ -95,9 +95,11 @@ pub(super) enum SyncStep {
     },
     /// Requests one segment of the first target, to narrow its [`LogStartBounds`].
     Probe { seq: u64 },
-    /// Requests a log that segments of other logs depend on, and that the peer did not offer, as it may be dropped.
+    /// Requests a log that is not a target, but that the targets' next segments depend on. If the cluster has dropped
+    /// that log, the peer sends the records that say so, which ends the wait.
     Awaited,
-    /// Compares hashes of the state derived from the logs, from part `first` on, as long as the tips hash to `summary`.
+    /// Checks that both nodes derive the same state from the same logs, by comparing hashes of that state's 256 parts
+    /// (*shards*) from number `first` on. The comparison is valid only while all tips still hash to `summary`.
     Shards { summary: u64, first: u8 },
     /// Requests segments that are damaged on this node.
     Repair,
@@ -119,7 +121,7 @@ pub(super) enum LogFetchMode {
     Next,
     /// The peer no longer has the next segment, since a checkpoint has replaced the start of the log.
     Compacted(LogStartBounds),
-    /// The peer's last one, which differs from this node's of the same number and so proves that its author forked.
+    /// The peer's last one. It differs from this node's of that number, which proves that the author has signed two.
     ForkProof,
 }
 
@@ -202,7 +204,7 @@ impl SyncScheduler {
         self.next_round = self.next_round.map(|at| at.min(now.plus(AFTER_FAILURE)));
     }
 
-    /// Syncs with all peers soon. For segments that gossip may not bring them, such as the first write.
+    /// Syncs with all peers soon, for segments that gossip may not deliver: the first after a start, or the bucket's.
     pub(super) fn sync_with_all(&mut self, now: UnixMillis) {
         let soon = now.plus(RETRY_AFTER);
         let peers = self.peers.keys().map(|peer| (*peer, soon));
@@ -215,8 +217,7 @@ impl SyncScheduler {
         }
     }
 
-    /// Syncs with a peer that missed gossip, so that it syncs back: immediately, then every
-    /// [`RETRY_AFTER`] while drops continue.
+    /// Syncs with a peer that missed gossip, so that it syncs back. This happens at most once per [`RETRY_AFTER`].
     pub(super) fn on_gossip_dropped(&mut self, now: UnixMillis, node: NodeId) {
         if !self.peers.contains_key(&node) {
             return;

@@ -4,7 +4,6 @@
 //! used: the same requests hit the same faults.
 //!
 //! Requests through a [`MemoryBucket`] take effect immediately and in order unless an [`InjectedFault`] applies.
-//! [`MemoryBucket::new_shared_client`] creates another client of the same objects, with its own faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::ready;

@@ -1,8 +1,9 @@
 //! Crash recovery when a store is opened: repairs torn *packs* (the append-only data files), replays them into the
 //! index of metadata and the locator of chunks, and marks incomplete NARs as damaged.
 //!
-//! A pack is *applied* if the index has all its rows, *covered* if the locator has all its chunks, and *sealed* once it
-//! is finished with a footer. A *manifest* is a NAR's list of chunks.
+//! A pack holds chunks, *manifests* (a NAR's list of chunks) and *rows* (metadata such as paths and pins). Rows have
+//! sequence numbers, and the highest wins. A pack is *applied* if the index has all its rows, *covered* if the locator
+//! has all its chunks, and *sealed* once it is finished with a footer.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ use crate::store::inner::StoreInner;
 use crate::store::replay::{applied_on_disk, apply_rows, forget_unconfirmed, index_chunks};
 use crate::store::timeline::now;
 
-/// Replays and seals the packs that need it. Returns the number of packs that have vanished with needed data.
+/// Replays and seals the packs that need it. Returns how many pack files have vanished, or 0 if no path lost data.
 pub(super) fn run(store: &StoreInner) -> Result<u64> {
     let index = store.index()?;
     let on_disk = store.packs.ids();
@@ -30,7 +31,8 @@ pub(super) fn run(store: &StoreInner) -> Result<u64> {
     let mut vanished: BTreeSet<PackId> =
         index.applied()?.into_iter().map(|(pack, _)| pack).collect();
     vanished.retain(|pack| !on_disk.contains(pack));
-    // Unless the index was closed cleanly, it may point to manifests that never reached the disk.
+    // Unless the index was closed cleanly (`was_sealed`), it may point to manifests that never reached the disk. So it
+    // forgets the NARs outside applied packs, and the replay below restores those that have survived.
     let is_unchanged_since_close = index.was_sealed && applied == on_disk && vanished.is_empty();
     if !is_unchanged_since_close {
         vanished.extend(forget_unconfirmed(&index, &applied)?.difference(&on_disk));
@@ -44,7 +46,7 @@ pub(super) fn run(store: &StoreInner) -> Result<u64> {
             highest = highest.max(replay_pack(store, *pack, is_applied, &mut nars)?);
         }
     }
-    // New rows must outrank all replayed ones, and known damage must be hidden again.
+    // New rows need higher numbers than all existing ones, and chunks that are known to be corrupt must stay hidden.
     store.seq.raise_above(highest);
     for (id, at) in index.bad_copies()? {
         store.locator.hide_copy(&id, &at);

@@ -33,7 +33,7 @@ pub(crate) struct ShortfallSummary {
 
 /// Counts the shortfalls for `status`, and lists those to repair.
 pub(crate) fn find_shortfalls(promises: &PromiseLedger) -> ShortfallSummary {
-    // This is read before the scan, because `status` itself checks the pushes that are logged after this position.
+    // `status` itself checks the pushes after this position in this node's log. Reading it first leaves no gap.
     let log_end = promises.context.view.log_end();
     let shared = promises.context.local.caches.shared();
     let caches: Vec<SoleCopyFinder<'_>> = shared
@@ -79,7 +79,7 @@ fn sample_unreplicated_pushes(
         pushes.extend(directory.published_since(copies.cache.id, context.me, 0));
     }
     pushes.dedup();
-    // Copies are made in the order of this list, so it is filtered first: a sample of all pushes would be biased.
+    // Sampling extrapolates from the start of the list, which tends to be copied first. Filtering avoids that bias.
     pushes.retain(|hash| copies.copy_status(*hash) == RemoteCopyStatus::NotOnServer);
     let not_on_server = copies.sample_not_on_server(&pushes);
     let sampled = only_here.paths.iter().chain(&not_on_server.paths);
@@ -114,7 +114,6 @@ struct FoundShortfall {
     cache: CacheId,
     version: PathVersion,
     shortfall: ShortfallReasons,
-    /// Whether this node stores the version.
     is_stored: bool,
     location: CopyLocation,
 }
@@ -179,7 +178,8 @@ fn scan_page(
     // A version appears once for each member that has pushed it.
     page.sort_by_key(|found| found.version);
     page.dedup_by_key(|found| found.version);
-    // A version may be stored without a promise. The disk is read only once the directory is unlocked.
+    // A promise by this node implies that it stores the version, but it may also store one without a promise. The disk
+    // is read for those only now that the directory is unlocked.
     for found in page.iter_mut().filter(|found| !found.is_stored) {
         let row = local.store.path(&cache.name, &found.version.hash);
         found.is_stored =

@@ -49,7 +49,7 @@ pub(super) async fn forget_ended_ci_jobs(
                 return Ok(());
             }
             if ahead.is_none() {
-                // Nothing confirms the clock of the only member, so only time that has certainly passed counts.
+                // No peer or bucket confirms the clock, so `now` is capped to discount any recent forward jump of it.
                 let certain = cluster.context.local.store.time_before(LOG_RETENTION)
                     + LOG_RETENTION.as_secs();
                 jobs = due_ci_jobs(&cluster, now().min(UnixTime(certain)), by_turn);

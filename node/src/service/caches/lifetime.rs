@@ -63,7 +63,7 @@ pub(super) fn path_lifetime(
         },
     };
 
-    // Every pin affects the expiry, but only the admin may see the pins that are not published.
+    // Every pin affects the expiry, but only the admin may see those that are not `published` to the cache's readers.
     pins.retain(|pin| pin.published || *caller == Caller::Admin);
     let (own_pins, referrer_pins) = pins.into_iter().partition(|pin| pin.path == *path);
     let pins = pin_names(own_pins);
@@ -108,7 +108,7 @@ pub(crate) fn all_lifetimes(
     let visible = pins
         .iter()
         .filter(|pin| pin.published || *caller == Caller::Admin);
-    // Several revisions of one pin count once.
+    // A pin may also keep the paths that it was set to earlier. If it lists one path several times, that counts once.
     let distinct: BTreeSet<_> = visible.map(|pin| (pin.path.hash(), &pin.name)).collect();
     for (hash, _) in distinct {
         if let Some(lifetime) = lifetimes.get_mut(hash) {
@@ -141,7 +141,6 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure>
     Ok(uses)
 }
 
-/// Returns the distinct names, so that several revisions of one pin count once.
 fn pin_names(pins: Vec<Pin>) -> BTreeSet<String> {
     pins.into_iter().map(|pin| pin.name).collect()
 }

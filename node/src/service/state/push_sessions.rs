@@ -47,7 +47,6 @@ struct OpenSessions {
 /// A token's issuer and subject; `None` for the admin.
 type ClientIdentity = Option<(TokenIssuer, Option<String>)>;
 
-/// Usage of one client's sessions.
 struct ClientUsage {
     /// The number of chunk ids in this client's sessions.
     ids: AtomicUsize,

@@ -30,6 +30,7 @@ impl SwarmTask<'_> {
         }
     }
 
+    /// Starts a search for a better relay for each peer that is connected through a last-resort one.
     pub(super) fn leave_last_resort_relays(&mut self) {
         for (node, peer) in &self.peers {
             if let Some(relay) = peer.relay()
@@ -48,7 +49,8 @@ impl SwarmTask<'_> {
         let relays = self.ranked_relays();
         let last_resort = &self.state.last_resort_relays;
         let preferred = &relays[..relays.partition_point(|relay| !last_resort.contains(relay))];
-        // A connected peer needs a circuit only to leave a last-resort relay. Others may use any, unless banned.
+        // A connected peer needs a circuit only to leave a last-resort relay. A node that is not connected, or is
+        // `rerouting` because its only circuit has closed, may be reached through any relay unless it is banned.
         let relays_to = |node: &NodeId| match self.peers.get(node) {
             Some(peer) if peer.rerouting.is_none() => {
                 last_resort.contains(&peer.relay()?).then_some(preferred)
@@ -57,6 +59,7 @@ impl SwarmTask<'_> {
         };
         let capacity = self.dial_capacity();
         for route in self.searches.take_due_routes(now, capacity, relays_to) {
+            // A dial that cannot start counts as a failed reply, so that the search does not wait for this relay.
             match self.open_circuit(route) {
                 Some(id) => drop(self.opening_circuits.insert(id, route)),
                 None => self.searches.on_reply(route),
@@ -121,9 +124,9 @@ impl SwarmTask<'_> {
         Some(id)
     }
 
-    /// Gives hole punching the addresses at which peers may find this node: the `observed` IP address with the port
-    /// that punches leave from, whose number most routers keep. For other routers, `observed` itself is added if the
-    /// connection left from that port.
+    /// Gives hole punching this node's likely public addresses, from the one that a peer has `observed`. Hole punching
+    /// dials from the local `punch_port`, whose number is `kept` by most NAT routers, so that port is joined to the
+    /// observed IP address. For routers that change it, `observed` itself is added if its connection used that port.
     pub(super) fn on_observed_address(
         &mut self,
         observed: &Multiaddr,

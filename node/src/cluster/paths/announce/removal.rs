@@ -2,7 +2,8 @@
 //!
 //! A removal is two records in this node's replicated log: a *tombstone*, which names the path and the time, so that
 //! members do not announce their copies again, and a `Remove`, which lists the ids (*dots*) of the path's records. A
-//! *quarantine* is a removal that also blocks automatic pushes. It names the path's known NARs, or *versions*.
+//! *quarantine* is a removal that also blocks automatic pushes. It names the path's known NARs, or *versions*. The
+//! *directory* is the state derived from all members' logs, and the *outbox* lists the paths yet to be announced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -38,8 +39,8 @@ impl PathAnnouncer {
         if self.writer.is_stuck() {
             return Err(CommitError::TimedOut.into());
         }
-        // Pending announcements must not be sent later. Those in flight must reach the log first, because they would
-        // survive a removal that does not name them.
+        // The paths are cleared from the outbox, so that they are not announced later. Announcements in flight must
+        // reach the log first, because they would survive a removal that does not name them.
         self.clear(cache.id, hashes);
         self.writer.barrier().wait()?;
         let now = now();
@@ -59,6 +60,7 @@ impl PathAnnouncer {
             }
         }
         for hash in hashes {
+            // `at` is `now`, or the time of the path's last push if that is later. Each time needs its own tombstone.
             let (records, at) = self.view.records_to_remove((cache.id, *hash), now)?;
             dots.extend(records);
             by_time.entry(at).or_default().push(*hash);
@@ -121,7 +123,7 @@ impl PathAnnouncer {
     ) -> PendingCommit {
         let mut commit = PendingCommit::default();
         for (at, paths) in by_time {
-            for paths in paths.chunks(TOMBSTONES_MAX) {
+            for paths in paths.chunks(PATHS_PER_TOMBSTONE_MAX) {
                 let mut path_versions = Vec::new();
                 for hash in paths {
                     let nars = versions.get(hash).into_iter().flatten().take(VERSIONS_MAX);
@@ -142,7 +144,7 @@ impl PathAnnouncer {
 
     pub(crate) fn remove_records(&self, dots: &[RecordId], reason: RemovalReason) -> PendingCommit {
         let mut commit = PendingCommit::default();
-        for dots in dots.chunks(DOTS_MAX) {
+        for dots in dots.chunks(DOTS_PER_RECORD_MAX) {
             let dots = dots.to_vec();
             let record = Record::Remove(PathRemovalRecord { dots, reason });
             commit.add(self.writer.append(vec![record]));
@@ -150,7 +152,7 @@ impl PathAnnouncer {
         commit
     }
 
-    /// Runs [`Self::complete_legacy_removal`] for every removal that the directory lists for review.
+    /// Runs [`Self::complete_legacy_removal`] for every path with a removed record, or a live record and a tombstone.
     pub(crate) fn review_removals(&self) {
         for cache in self.local.caches.shared() {
             let paths = self.view.directory().removals_to_review(cache.id);
@@ -160,8 +162,8 @@ impl PathAnnouncer {
         }
     }
 
-    /// Completes a removal in a cluster with older releases. It deletes the records that those have brought back or
-    /// would still serve, and writes the tombstone that they omit.
+    /// Completes a removal in a cluster with older releases. Those write no tombstones, and they still serve *stale*
+    /// records, which are under quarantine or only repeat a removed push. So this adds the tombstone and removes them.
     pub(crate) fn complete_legacy_removal(&self, id: CacheId, hash: &StorePathHash) {
         let stale = self.view.stale_renewals(id, hash);
         let tombstones = self.view.missing_tombstone(id, hash);
@@ -219,7 +221,7 @@ impl PathAnnouncer {
     }
 }
 
-const DOTS_MAX: usize = 64;
+const DOTS_PER_RECORD_MAX: usize = 64;
 /// This many paths, with `VERSIONS_MAX` versions each, still fit into one record.
-const TOMBSTONES_MAX: usize = 128;
+const PATHS_PER_TOMBSTONE_MAX: usize = 128;
 const VERSIONS_MAX: usize = 12;
