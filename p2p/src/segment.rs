@@ -177,9 +177,7 @@ impl Segment {
         Self::decode(bytes.into())
     }
 
-    /// Reads a segment and checks its form, hash of the body included. No signature is verified.
-    ///
-    /// Nothing is copied.
+    /// Reads a segment without copying it, and checks its form and the hash of its body. No signature is verified.
     pub fn decode(bytes: Bytes) -> Result<Self, SegmentError> {
         if bytes.len() > SEGMENT_LEN_MAX {
             return Err(SegmentError::Length);

@@ -61,7 +61,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
             queue_unhooked(ui, unhooked.clone()).await;
         }
     };
-    // The search also runs before each push. Otherwise a path that is pushed and then deleted at once would look lost.
+    // The search also runs before each push. If Nix deleted a pushed build before any search, it would count as lost.
     let pushing = push_forever(&context, &run.queue, &mut pusher, &search);
     let searching = async {
         loop {

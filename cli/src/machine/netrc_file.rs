@@ -38,7 +38,8 @@ impl NetrcFile {
         }
     }
 
-    /// This file if writable. If it is missing, one beside the user's nix.conf, since naming that hides no entries.
+    /// Returns this file if it is writable, or else one beside the user's nix.conf. Nix reads only one netrc file, so
+    /// it is pointed at another only if this one is missing, and thus has no credentials that Nix would lose.
     pub(super) fn writable(self, own_conf: Option<&Path>) -> Option<Self> {
         if files::is_writable(&self.path()) {
             return Some(self);

@@ -1,15 +1,13 @@
 //! Decides who may see a store path: everybody, or only the readers of the private caches that have had it. No I/O.
 //!
 //! [`PrivacyChecker`](super::privacy::PrivacyChecker) gathers the [`AudienceInputs`] for [`decide_audience`]. No other
-//! code decides whether a path is private. Each caller has its own rule for an unknown audience:
+//! code decides whether a path is private. If the result is [`Audience::Unknown`], each caller has its own rule:
 //!
-//! | caller | for [`Audience::Unknown`] |
-//! |---|---|
-//! | paths that this node offers to cluster members from its Nix store, and summaries of them | leaves the path out |
-//! | lookups, replies to members, bases for delta compression | names it only to members that read all private caches that this node may read |
-//! | a path that a member offers, a claim to be building a path | proceeds: the member that shares the store decides |
-//! | automatic pushes | queries members that may know. Without a reply, only a CI job's own builds are sent |
-//! | signing for a CI job | signs, since the job has checked already; refuses after a read error |
+//! - When this node lets other cluster members fetch from its Nix store, it neither serves nor advertises the path.
+//! - Lookups, replies and delta transfers name it only to members that may read all private caches that this node may.
+//! - Fetching it from a member's Nix store, or claiming its build, goes ahead: the member that has the path decides.
+//! - An automatic push queries members that may know. Without a reply, only a CI job's own builds are sent.
+//! - A CI job that has the path signed here has checked it already. It is refused only if the logs or store are unread.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CacheConfig;
@@ -19,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// A private cache, which may no longer exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct PrivateCacheId {
-    /// The name that rights refer to.
+    /// The name that the cache was founded under, by which members' access rights refer to it.
     pub(crate) name: CacheName,
     /// `None` for a cache that exists only on this node, and that no member may read.
     pub(crate) id: Option<CacheId>,
@@ -39,12 +37,12 @@ impl PrivateCacheId {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AudienceInputs {
     /// Whether a public cache has these contents now, or a key like that of cache.nixos.org has signed them. The cache
-    /// of a *tenant* (a user outside the team) does not count. Nor do our public caches' signatures, because their keys
-    /// also sign paths that members only offer from their Nix stores.
+    /// of a *tenant* (an outsider, who can push any path) does not count. Nor does a signature of this cluster's public
+    /// caches, because their keys also sign unpublished paths that members serve from their Nix stores.
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
     pub(crate) stored_in: Vec<PrivateCacheId>,
-    /// The tenants' caches that have had the path, but that this machine does not use. They do not make it private.
+    /// The tenants' caches that have had the path, but that Nix here does not trust. `decide_audience` ignores them.
     pub(crate) in_tenant_caches: Vec<PrivateCacheId>,
     /// The private caches that have signed the path, even with a key that is retired.
     pub(crate) signed_by: Vec<PrivateCacheId>,
@@ -75,7 +73,7 @@ pub(crate) fn decide_audience(inputs: AudienceInputs) -> Audience {
     if inputs.is_published {
         return Audience::Everybody;
     }
-    // Having stored the path outranks having signed it, since a private cache may sign all that a Nix store shares.
+    // A signature is weaker evidence: a private cache's key may sign any path that a member serves from its Nix store.
     if !inputs.stored_in.is_empty() {
         return Audience::ReadersOf(inputs.stored_in);
     }

@@ -1,7 +1,8 @@
 //! Tracks how far one node's log has been *folded* (applied to the directory, the cluster's state). A log is a chain of
 //! numbered *segments* of records. A *checkpoint* is a series of segments, its *parts*, that restate the log's live
-//! records under their old positions and replace all earlier segments. A *run* is the parts of one checkpoint that have
-//! arrived. A log *jumps* if a checkpoint arrives without the segments before it.
+//! records under their old *positions* (segment number and index) and replace all earlier segments. A *run* is the
+//! parts of one checkpoint that have arrived. It is *void*, and discarded, if a part is invalid or the series breaks
+//! off. A log *jumps* if a checkpoint arrives without the segments before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ pub struct LogTip {
     pub node: NodeId,
     /// Number of its last segment.
     pub seq: u64,
-    /// Its last segment.
+    /// The id of that segment.
     pub id: SegmentId,
 }
 
@@ -38,7 +39,7 @@ impl LogTip {
     }
 }
 
-/// A dependency on another log.
+/// How far another node's log must have arrived before a segment or checkpoint can take effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogDependency {
     /// The log must be received up to this segment, because the dependent log removes records in it.
@@ -53,10 +54,10 @@ pub(crate) struct LogDependency {
 pub(crate) struct CheckpointParts {
     /// Number of the first part.
     pub(crate) start: u64,
-    parts: u32,
-    /// The first position of each received part. Positions ascend across all parts.
+    part_count: u32,
+    /// The position of the first record in each received part. Positions ascend across all parts.
     firsts: Vec<RecordPosition>,
-    last: Option<RecordPosition>,
+    last_position: Option<RecordPosition>,
     /// The newest part.
     tip: Option<LogTip>,
     /// Whether this node never received the segments before the first part.
@@ -65,10 +66,10 @@ pub(crate) struct CheckpointParts {
 }
 
 impl CheckpointParts {
-    fn begin(start: u64, parts: u32, jumped: bool) -> Self {
+    fn begin(start: u64, part_count: u32, jumped: bool) -> Self {
         Self {
             start,
-            parts,
+            part_count,
             jumped,
             ..Self::default()
         }
@@ -80,7 +81,7 @@ impl CheckpointParts {
             return false;
         };
         self.firsts.push(validated.first);
-        self.last = Some(validated.last);
+        self.last_position = Some(validated.last);
         self.tip = Some(LogTip::from_segment(segment));
         for (node, needed) in validated.needs {
             let dependency = self.needs.entry(node).or_default();
@@ -92,11 +93,11 @@ impl CheckpointParts {
 
     /// Returns what `segment` adds, if it is the next part. Its records must ascend, and be older than the checkpoint.
     fn validate_part(&self, segment: &Segment, part: u32, parts: u32) -> Option<ValidatedPart> {
-        if part as usize != self.firsts.len() || parts != self.parts {
+        if part as usize != self.firsts.len() || parts != self.part_count {
             return None;
         }
         let mut first = None;
-        let mut last = self.last;
+        let mut last = self.last_position;
         for entry in segment.entries() {
             let position = RecordPosition::of(&entry.dot(segment.head().node))?;
             if last >= Some(position) || entry.seq >= self.start {
@@ -114,11 +115,11 @@ impl CheckpointParts {
     }
 
     pub(crate) fn is_complete(&self) -> bool {
-        self.firsts.len() == self.parts as usize
+        self.firsts.len() == self.part_count as usize
     }
 
     pub(crate) fn end(&self) -> u64 {
-        self.start + u64::from(self.parts) - 1
+        self.start + u64::from(self.part_count) - 1
     }
 
     /// The segment that restates `position` if any does.
@@ -138,7 +139,7 @@ struct ValidatedPart {
 /// How far one node's log has been folded, and where its records are.
 #[derive(Clone, Debug)]
 pub(crate) struct AuthorLog {
-    /// The last folded segment.
+    /// The last folded segment. It is unrelated to `Segment::head`, which is a segment's header.
     pub(crate) head: LogTip,
     /// The checkpoint in force.
     pub(crate) base: Option<CheckpointParts>,
@@ -160,9 +161,9 @@ pub(crate) struct DerivedState {
     pub(crate) grants: RecordQuota,
     /// Counts the paths for which the author's last read time is kept.
     pub(crate) touched: RecordQuota,
-    /// The numbers of the caches that its plain records name, unless an earlier sealed (encrypted) record did.
+    /// The directory's numbers for the caches that the author's records name, kept to limit how many it may name.
     pub(crate) caches: BTreeSet<u16>,
-    /// Caches with sealed records, decrypted or not.
+    /// The caches for which it has sealed (encrypted) records, readable or not. They are limited apart from `caches`.
     pub(crate) sealed_caches: BTreeSet<CacheId>,
     /// Whether the key for any sealed record is missing.
     pub(crate) has_undecrypted: bool,
@@ -170,12 +171,12 @@ pub(crate) struct DerivedState {
     pub(crate) names_dropped_log: bool,
     /// When the node left, unless it has published a certificate since.
     pub(crate) left_at: Option<UnixTime>,
-    /// Boxed, since most authors have none.
+    /// Where the author can be dialed. It is boxed, since most authors have none.
     pub(crate) contact: Option<Box<MemberContact>>,
     /// The author's latest heartbeat.
     pub(crate) presence: Option<MemberPresence>,
-    /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
+    /// The pieces of path records that were too long for one record. They are unrelated to a checkpoint's parts.
     pub(crate) parts: PathPartIndex,
     /// Indexes the references in the author's path records. A record's key is its cache's number and its position.
     pub(crate) referrers: ReferrerIndex<(u16, RecordPosition)>,
@@ -187,7 +188,7 @@ pub(crate) struct DerivedState {
 /// The private cache that a record was sealed (encrypted) for. `None` for an unsealed record.
 pub(crate) type EncryptedForCacheId = Option<CacheId>;
 
-/// Counts open and sealed records separately, since not every node can read the sealed ones.
+/// Counts unsealed and sealed records separately, in that order, since not every node can read the sealed ones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecordQuota([u32; 2]);
 
@@ -204,7 +205,7 @@ impl RecordQuota {
 pub(crate) enum SegmentFoldAction {
     /// Fold its records.
     Append,
-    /// The segment is waiting or void.
+    /// Nothing: the segment belongs to an incomplete or void checkpoint, or follows one that waits for other logs.
     Skip,
     /// A checkpoint is complete and takes effect once its dependencies are met.
     CheckpointComplete,
@@ -228,7 +229,7 @@ impl AuthorLog {
         self.ahead.unwrap_or(self.head)
     }
 
-    /// Whether only the next part of a checkpoint may follow.
+    /// Whether a checkpoint that jumped is still incomplete, so that only a valid part of a checkpoint may follow.
     pub(crate) fn is_jumping(&self) -> bool {
         self.ahead.is_some() && self.pending_checkpoint().is_none()
     }
@@ -265,7 +266,8 @@ impl AuthorLog {
         }
     }
 
-    /// The segment with the record at `position`, if it still counts. An old record has moved into the checkpoint.
+    /// The number of the folded segment in which to look for the record at `position`. A record older than the
+    /// checkpoint in force has moved into it. No record has its position in a part, since parts only hold copies.
     pub(crate) fn segment_of(&self, position: RecordPosition) -> Option<u64> {
         let seq = u64::from(position.seq);
         match &self.base {

@@ -1,6 +1,6 @@
 //! Finds the *live* records of a node's own log: those that still have an effect. A *checkpoint* compacts the log by
 //! *restating* (copying) only these. A record that is a list is shortened to its live items, unless it is *sealed*
-//! (encrypted for a private cache). A *dot* is a record's id, and a *tag* is a short hash of a NAR.
+//! (encrypted for a private cache). A *dot* is a record's id, and a *tag* is a short hash of a NAR or a promised path.
 //!
 //! `Have` and `Release` add to and remove from the NARs that the node stores. `Promise` and `Withdraw` do the same for
 //! the paths that it promises to keep. `Touch` reports reads, `Notes` add signatures, and `Durable` names bucket data.
@@ -18,7 +18,7 @@ use crate::log::{LogError, LogStore};
 use crate::raw_record::RawRecord;
 use crate::record::{NarTag, PathRemovalRecord, PromiseRecord, Record};
 
-/// One pass over the log of the node with the number `author`, which collects its result in `live`.
+/// One pass over a log, which collects its result in `live`. `author` is the directory's number for the log's node.
 struct LiveRecordScan<'a> {
     directory: &'a Directory,
     log: &'a dyn LogStore,
@@ -27,18 +27,19 @@ struct LiveRecordScan<'a> {
     /// The NARs that the author publicly announced as stored, and that are not restated yet.
     stored: BTreeSet<NarTag>,
     /// The NARs that it announced as stored to the readers of each private cache.
-    sealed: BTreeMap<CacheId, LiveNarTags>,
+    stored_privately: BTreeMap<CacheId, LiveNarTags>,
     promised: BTreeMap<CacheId, LiveNarTags>,
 }
 
-/// The stored or promised NARs of one cache, during a scan. A sealed record is restated unchanged or not at all.
+/// The tags that the author stores or promises in one cache, during a scan. A sealed record is restated unchanged or
+/// not at all, so it may bring back tags that were removed later. Their removal must then be restated too.
 #[derive(Default)]
 struct LiveNarTags {
-    /// The present members of the set, ascending.
+    /// The tags that are in force now, ascending. Replaying the checkpoint must yield exactly these.
     all: Vec<NarTag>,
-    /// Members that are not restated yet.
+    /// Those of `all` that are not restated yet.
     missing: BTreeSet<NarTag>,
-    /// The set after the sealed records that are restated so far.
+    /// The tags that result from replaying the sealed records that are restated so far.
     restated: BTreeSet<NarTag>,
 }
 
@@ -51,7 +52,7 @@ impl LiveNarTags {
         }
     }
 
-    /// Whether a sealed record that adds `tags` must be restated: it adds a present member that no restated one has.
+    /// Returns whether a sealed record that adds `tags` must be restated, because one of them is still `missing`.
     fn add(&mut self, tags: Vec<NarTag>) -> bool {
         let mut is_needed = false;
         for tag in &tags {
@@ -88,25 +89,25 @@ impl Directory {
         node: NodeId,
         log: &L,
     ) -> Result<LiveRecords, LogError> {
-        let (Some(number), Some(author)) = (self.nodes.number(&node), self.author(node)) else {
+        let (Some(author), Some(log_state)) = (self.nodes.number(&node), self.author(node)) else {
             return Ok(LiveRecords::new(node));
         };
         let mut scan = LiveRecordScan {
             directory: self,
             log,
-            author: number,
+            author,
             live: LiveRecords::new(node),
             stored: self.stored_by(node).into_iter().collect(),
-            sealed: BTreeMap::new(),
+            stored_privately: BTreeMap::new(),
             promised: BTreeMap::new(),
         };
         scan.live.certificates = self.certificates(node).cloned().collect();
         for cache in self.sealed_holders.keys() {
-            let stored = self.stored_under(*cache, node);
-            scan.sealed.insert(*cache, LiveNarTags::new(stored));
+            let tags = self.stored_under(*cache, node);
+            scan.stored_privately.insert(*cache, LiveNarTags::new(tags));
         }
         for (cache, promises) in &self.promises {
-            let promised = promises.stored_by(number);
+            let promised = promises.stored_by(author);
             scan.promised.insert(*cache, LiveNarTags::new(promised));
         }
         for seq in self.first_needed_seq(node)..=self.seq(node) {
@@ -114,9 +115,9 @@ impl Directory {
             let segment = log.segment(node, seq)?.ok_or_else(damaged)?;
             scan.live.log_bytes += segment.bytes().len();
             for (number, entry) in (0..=u16::MAX).zip(segment.entries()) {
-                // Ignore parts of an unfinished checkpoint.
+                // Skip the copies in an unfinished checkpoint: a record counts only in the segment that is in force.
                 if let Some(position) = RecordPosition::of(&entry.dot(node))
-                    && author.segment_of(position) == Some(seq)
+                    && log_state.segment_of(position) == Some(seq)
                     && let Some(encoded) = scan.restate(position, entry.record)?
                 {
                     scan.live.add(&segment, number, &entry, encoded);
@@ -126,7 +127,7 @@ impl Directory {
         Ok(scan.live)
     }
 
-    /// Whether a record that cannot be shortened is live.
+    /// Whether a record that cannot be shortened is live: in general, if nothing has superseded or removed it.
     fn is_live_record(&self, author: u32, position: RecordPosition, record: &Record) -> bool {
         let is_removed = |position, cache| {
             let config = self.cache(cache);
@@ -138,10 +139,12 @@ impl Directory {
                 rows.any(|row| row.author == author && row.position == position)
                     && !is_removed(position, path.cache)
             }),
+            // This is a piece of a path record that was too long, and it is live as long as that record is.
             Record::PathPart(_) => {
                 let author = self.authors.get(&author);
                 author.is_some_and(|author| author.derived.parts.is_live(position, is_removed))
             }
+            // Keep a cache's newest configuration, and any concurrent change that is not merged into it yet.
             Record::Cache(signed) => {
                 let newest = self.caches.of(&signed.value().genesis.cache_id()).next();
                 newest.is_some_and(|newest| {
@@ -149,9 +152,10 @@ impl Directory {
                 })
             }
             Record::Rights(signed) => self.rights(signed.value().node) == Some(signed),
+            // A grant gives a node a cache's key. A *forgotten* node is an ended CI job whose log has been dropped.
             Record::Grant(signed) if self.is_forgotten(signed.value().node) => false,
             Record::Grant(signed) => {
-                // Keep only the newest grant (encrypted key). One for an unknown cache cannot be verified, and stays.
+                // Keep only the newest grant. One for an unknown cache cannot be verified, and stays.
                 let grant = signed.value();
                 let verified = self.grants(grant.cache, grant.node, grant.right);
                 verified.first().is_none_or(|newest| *newest == signed)
@@ -160,7 +164,7 @@ impl Directory {
             Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
             Record::Attachment(attachment) => self.is_live_attachment(author, position, attachment),
             Record::Left(_) => self.left_at(self.nodes.name(author)).is_some(),
-            // A checkpoint begins with its certificates, and omits both a `Have` and its `Release`.
+            // Certificates (`Member`) are added separately. The other two undo items that the checkpoint omits anyway.
             Record::Member(_) | Record::Release(_) | Record::Withdraw(_) => false,
             Record::Contact(contact) => self.contact(self.nodes.name(author)) == Some(contact),
             Record::Presence(presence) => self.presence(self.nodes.name(author)) == Some(*presence),
@@ -180,7 +184,8 @@ impl LiveRecordScan<'_> {
         let mut record = raw.decode();
         let items_left = match &mut record {
             Record::DependsOn(frontiers) => {
-                // Dependencies are inherited: a node that starts from this checkpoint has not seen the last one.
+                // These say how far other logs must be applied before the last checkpoint. The new one inherits them,
+                // because a node that starts from it has not seen the last one.
                 for frontier in frontiers {
                     self.live.add_dependency(frontier.node, frontier.seq);
                 }
@@ -222,7 +227,7 @@ impl LiveRecordScan<'_> {
                 // A record that cannot be read may come from a newer version.
                 let inside = directory.decode_record(self.author, &raw).record;
                 let is_live =
-                    inside.is_none_or(|inside| self.is_live(sealed.cache, position, inside));
+                    inside.is_none_or(|inside| self.is_live_sealed(sealed.cache, position, inside));
                 return Ok(is_live.then(|| raw.encode()));
             }
             indivisible => {
@@ -237,9 +242,9 @@ impl LiveRecordScan<'_> {
     }
 
     /// Whether the content of a record sealed for `cache` is live.
-    fn is_live(&mut self, cache: CacheId, position: RecordPosition, inside: Record) -> bool {
+    fn is_live_sealed(&mut self, cache: CacheId, position: RecordPosition, inside: Record) -> bool {
         let directory = self.directory;
-        let stored_tags = self.sealed.entry(cache).or_default();
+        let stored_tags = self.stored_privately.entry(cache).or_default();
         let promised = self.promised.entry(cache).or_default();
         let tags =
             |promises: PromiseRecord| promises.versions.iter().map(|version| version.0).collect();
@@ -258,14 +263,15 @@ impl LiveRecordScan<'_> {
         }
     }
 
-    /// Whether the author's log still contains the record, even if it cannot be decrypted.
+    /// Whether the log that `dot` points into still contains that record, even if it cannot be decrypted.
     fn is_in_its_log(&self, dot: &RecordId) -> Result<bool, LogError> {
         Ok(self.directory.open_dot(dot, self.log)?.is_some())
     }
 
     /// The `dots` whose removal must be restated, because their records are still in their authors' logs, or not here
-    /// yet. If another log's checkpoint (its `base`) has dropped the record, or the ended CI job that wrote it, this
-    /// checkpoint depends on that one instead. An author that has *forked* (signed two logs) has no valid records.
+    /// yet. A removal is omitted if its record was dropped by its author's checkpoint (`base`), or with the whole log
+    /// of an ended CI job. Members must then apply the checkpoint that drops it before this one, or the record would
+    /// come back. An author that has *forked* (signed two conflicting logs) has no valid records to remove.
     fn needed_removals(&mut self, dots: &[RecordId]) -> Result<Vec<RecordId>, LogError> {
         let directory = self.directory;
         let mut needed = Vec::new();

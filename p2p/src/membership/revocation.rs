@@ -1,4 +1,5 @@
-//! Revokes nodes, caches, and the *tickets* with which nodes join. With an *open* ticket, a node certifies itself.
+//! Revokes nodes, caches, and the *tickets* with which nodes join. A member proves its membership with a *certificate*.
+//! An *open* ticket contains a key with which any number of joining nodes sign their own certificates.
 //!
 //! A revocation is signed by the *cluster key*, the root of trust that `genesis` names, and is permanent. The set only
 //! grows, so nodes converge regardless of arrival order. A node revoked by mistake must rejoin with a new key.
@@ -7,10 +8,10 @@
 //! with that key could have backdated them. A member that joined with an open ticket survives the ticket's revocation
 //! once an issuer has renewed its certificate. A ticket's [withdrawal](RevokeTarget::withdrawal) keeps all members.
 //!
-//! Caches are included because only the node that created a cache has the owner key that can destroy it. If that node
-//! is revoked, it keeps the cache's signing keys, so the cluster key can *end* the cache instead. This adds no power:
-//! it could already revoke all writers, and ending a cache makes no path trusted. A replacement has a new id and new
-//! keys. The administrator must check that the owner is gone: a check here would let a new log revive the cache.
+//! Revoking a cache removes it for good. Normally its owner deletes it, but a revoked owner cannot, and still knows the
+//! cache's signing keys. This gives the cluster key no new power: it could already revoke all writers, and no path
+//! becomes trusted. A replacement has a new id and new keys. The administrator must check that the owner is gone. If
+//! the revocation's validity depended on that, a node that appears later as an owner would revive the cache.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ pub struct Revocation {
     pub cluster: ClusterId,
     /// The revoked node, ticket or cache.
     pub subject: RevokeTarget,
-    /// For a node, the log's *cut*: the number of the last batch of its records that counts. `None` keeps all.
+    /// For a node, the *cut* of its replicated log: the number of its last batch of records to count. `None` keeps all.
     pub upto_seq: Option<u64>,
     /// The time of revocation. Informational only.
     pub at: UnixTime,
@@ -66,7 +67,7 @@ pub enum RevokeTarget {
 impl RevokeTarget {
     /// The subject that withdraws a ticket: it admits no more nodes, while those that have joined stay.
     ///
-    /// It names a key that nobody has. Older versions thus store and forward it, and do nothing else.
+    /// It poses as another ticket, whose key nobody has. Older releases thus store and forward it, and do nothing else.
     pub fn withdrawal(ticket: NodeId) -> Self {
         let key = blake3::derive_key("attic-node withdrawn ticket 1", ticket.as_bytes());
         Self::Invite(NodeId::from_bytes(key))
@@ -145,7 +146,7 @@ impl RevocationSet {
         self.by_subject.get(&subject)
     }
 
-    /// The revocation that `certificate` falls under: its node's, or its delegate's.
+    /// The revocation that `certificate` falls under: that of its node, or of the open ticket or issuer that signed it.
     pub fn for_certificate(&self, certificate: &Certificate) -> Option<&Signed<Revocation>> {
         let own = self.signed(RevokeTarget::Node(certificate.node));
         own.or_else(|| match &certificate.issuer {

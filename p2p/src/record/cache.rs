@@ -67,8 +67,8 @@ pub struct CacheConfig {
     pub tenant: Option<TenantOwnershipFlag>,
 }
 
-/// Whether a cache belongs to a tenant (a user outside the team). The greatest mark counts, so setting it wins over a
-/// concurrent removal.
+/// The *mark* that says whether a cache belongs to a tenant (a user outside the team). The greatest value in the
+/// derived order counts: the latest change, and of two concurrent ones, the one that sets the mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TenantOwnershipFlag {
     /// The version of the configuration that set or lifted it.
@@ -115,6 +115,7 @@ impl Serialize for CacheConfig {
     }
 }
 
+/// Reads an optional trailing field. Postcard reports its absence as an error, so any error yields the default.
 fn default_if_absent<'de, D, T>(from: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -123,7 +124,6 @@ where
     Ok(T::deserialize(from).unwrap_or_default())
 }
 
-/// Reads an optional trailing field that defaults to true.
 fn true_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     Ok(bool::deserialize(deserializer).unwrap_or(true))
 }

@@ -1,5 +1,5 @@
 //! Imports a NAR that was downloaded and verified, without decoding or compressing it again. Its *manifest* lists its
-//! chunks, and fixes each chunk's zstd *frame* by length and checksum, and all frames together by the *file hash*.
+//! chunks, the length and checksum of each chunk's zstd *frame*, and the *file hash*, a SHA-256 of all frames.
 
 use bytes::Bytes;
 

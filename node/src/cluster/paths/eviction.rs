@@ -18,13 +18,14 @@ use crate::local::LocalNode;
 /// The role that this node's copy of a path has in the cluster.
 #[derive(Clone, Copy, Debug)]
 enum CopyRole {
-    /// The cluster is starting, or this node has rejoined and not yet compared the cache with it (`settings.left`).
+    /// The cluster is starting, or this node has rejoined it and not yet compared its paths with the cluster's records.
     Unknown,
     /// The path's record and promise are not in the log yet.
     Unannounced,
-    /// This node has promised the path, or nobody has. The value says whether the bucket's copy allows the eviction.
+    /// This node has promised the path, or nobody has, so this may be the last copy. The value says whether a copy in
+    /// the bucket allows the eviction. It is `Unconfirmed` if the bucket has yet to be checked.
     Needed(EvictDecision),
-    /// Only other members have promised the path, or it has no live record, or this node [`is_standalone`].
+    /// Only other members have promised the path, or the cluster no longer lists it, or this node [`is_standalone`].
     Spare,
 }
 
@@ -56,6 +57,7 @@ pub(crate) fn eviction_clearance(
         Ok(None) => return EvictDecision::Granted,
         Err(_) => return EvictDecision::Refused,
     };
+    // `left` is set when the node leaves a cluster, and cleared once it has rejoined and compared the cache's paths.
     let copy = match announcer {
         Some(announcer) if cache.settings.left.is_none() => copy_role(announcer, cache.id, &row),
         Some(_) | None => CopyRole::Unknown,
@@ -83,7 +85,7 @@ pub(crate) fn needs_handover(promises: &PromiseLedger, cache: &SharedCache, row:
     promises.must_keep(cache.id, row) && !is_safe_elsewhere(promises, cache, &row.info)
 }
 
-/// Returns whether this node could evict a path even if it had promised it.
+/// Returns whether this node could evict a path even if it had promised it, thanks to the bucket or an upstream.
 pub(crate) fn is_safe_elsewhere(
     promises: &PromiseLedger,
     cache: &SharedCache,

@@ -1,11 +1,11 @@
 //! A file that lists the locally published paths that may not have been announced to the cluster yet.
 //!
 //! To announce a path is to write its record to this node's replicated *log*. A path is added here before its commit to
-//! the store, and cleared once the log has it, so a crash loses no announcement. A local path with neither a live
-//! record nor an outbox entry has been removed.
+//! the store, and cleared once the log has it, so a crash loses no announcement. Hence a stored path with neither a
+//! record in force nor an entry here must have been removed from the cluster's cache.
 //!
-//! Each entry stores the end of this node's log when it was added. Only a later record clears it, because a removal in
-//! flight may cover the earlier ones. A *quarantine* is a removal that also blocks automatic pushes.
+//! Only a record that is logged after an entry was added clears it: a removal that has yet to arrive may cancel the
+//! path's earlier records. A *quarantine* is a removal that also blocks automatic pushes, until a push *lifts* it.
 //!
 //! **Shape** of `cluster/outbox`: one change on each line. A partially written last line is ignored.
 //!
@@ -51,10 +51,10 @@ pub(crate) struct OutboxEntries {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct OutboxEntry {
-    /// The end of the log when the path was added.
+    /// The end of this node's log (the number of its last batch of records) when the path was added.
     end: u64,
     cause: AnnounceCause,
-    /// The time of the quarantine that this node knew of at the push, or 0.
+    /// The Unix time of the quarantine that this node had seen at the push, and that the push thus lifts, or 0.
     seen: u64,
 }
 
@@ -94,8 +94,8 @@ impl Outbox {
         Ok(outbox)
     }
 
-    /// Durably adds paths that need a record after log position `end`. A pending push stays a push.
-    /// `quarantines` are those that the push lifts. Returns the paths whose entries changed.
+    /// Durably adds paths that need a record after log position `end`. A `Repeated` cause never replaces `Pushed`.
+    /// `quarantines` has the time of each quarantine that the push lifts. Returns the paths whose entries changed.
     pub(crate) fn add(
         &mut self,
         cache: CacheId,
@@ -126,7 +126,7 @@ impl Outbox {
         Ok(changed.into_iter().map(|((_, hash), _)| hash).collect())
     }
 
-    /// Durably marks all paths of a cache as pending.
+    /// Durably marks all paths of a cache as pending, with a single *cache-wide* entry.
     pub(crate) fn mark_all_pending(&mut self, cache: CacheId) -> io::Result<()> {
         self.write(&format!("*{cache}\n"), 1)?;
         self.file.sync_data()?;
@@ -211,7 +211,6 @@ impl OutboxEntries {
         self.paths.get(&(cache, *hash)).map(|entry| entry.end)
     }
 
-    /// Returns the cause of the path's own entry, if it has one.
     pub(crate) fn cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<AnnounceCause> {
         self.paths.get(&(cache, *hash)).map(|entry| entry.cause)
     }

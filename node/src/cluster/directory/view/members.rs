@@ -10,7 +10,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::sys::clock::unix_now;
 
 impl DirectoryView {
-    /// Returns a node's certificate with the rights that are in force.
+    /// Returns a node's membership certificate, with any later change of its rights applied.
     pub(crate) fn member(&self, node: NodeId) -> Option<Certificate> {
         let directory = self.directory();
         Some(directory.effective_certificate(directory.member(node)?))
@@ -43,7 +43,6 @@ impl DirectoryView {
         nodes.filter(|node| directory.is_current(*node)).collect()
     }
 
-    /// Returns whether there is no current member other than this node.
     pub(crate) fn is_only_member(&self) -> bool {
         self.directory()
             .members_at(UnixTime(unix_now()))
@@ -92,13 +91,11 @@ impl DirectoryView {
         self.directory().is_revoked(node)
     }
 
-    /// Returns whether a node is revoked or has forked its log.
     pub(crate) fn is_excluded(&self, node: NodeId) -> bool {
         let directory = self.directory();
         directory.is_revoked(node) || directory.has_forked(node)
     }
 
-    /// Returns whether a member has announced that it supports a feature.
     pub(crate) fn has_ability(&self, node: NodeId, ability: MemberAbilities) -> bool {
         self.directory().has_ability(node, ability)
     }

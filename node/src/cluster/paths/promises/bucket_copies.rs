@@ -2,7 +2,7 @@
 //!
 //! A node with access to the bucket checks it directly when the store is about to evict the paths. Any other node
 //! queries a *keeper* (a member that writes the bucket) when it tries to pass its copies on in a *handover*. It cannot
-//! rely on a keeper being online later, so until then it keeps a path that is in the bucket like any other path.
+//! rely on a keeper being online when it needs space, so until the handover it keeps such a path like any other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
@@ -103,17 +103,17 @@ impl BucketCopyChecker {
         paths.into_iter().map(|(_, hash)| hash).collect()
     }
 
-    /// Runs `confirm` and blocks until it ends. The store calls this from one of its own threads.
+    /// Runs `confirm` to fill the cached results, and blocks until it ends. The store calls this from its own threads.
     pub(crate) fn confirm_blocking(self: &Arc<Self>, cache: CacheId, hashes: Vec<StorePathHash>) {
         let (done, is_done) = mpsc::channel();
-        let copies = Arc::clone(self);
+        let checker = Arc::clone(self);
         self.runtime
-            .spawn(async move { done.send(copies.confirm(cache, hashes).await) });
+            .spawn(async move { done.send(checker.confirm(cache, hashes).await) });
         // If the task ends without a result, the paths stay unconfirmed.
         let _ = is_done.recv();
     }
 
-    /// Tells a member which of these versions the bucket has. Returns `None` if this node cannot or may not tell.
+    /// Tells a member which paths the bucket has with the given NARs. `None` if this node cannot or may not tell.
     pub(crate) async fn reply_to_member(
         &self,
         from: NodeId,
