@@ -173,7 +173,7 @@ impl LocalNixStore {
             }
             sign(cache, &mut info);
         }
-        // The rules compare only key names, and a retired key may have the same name as a valid one.
+        // Here the offer rests on the name of the cache's key, which a retired key may share with a valid one.
         let needs_valid_key = scope != OfferScope::AllMembers && cache.settings.public;
         if needs_valid_key && !has_valid_signature(cache, &info) {
             return None;
@@ -182,6 +182,7 @@ impl LocalNixStore {
     }
 
     /// Whether an automatic push would leave this build out, or an input was private or *quarantined* (removed as bad).
+    /// A build that is not a package, such as a dotfile, is left out unless an offered path refers to it.
     fn withholds_build(
         &self,
         rules: &OfferRules,

@@ -279,7 +279,6 @@ fn flush_command_excluding(name: &str, args: &QueueRunArgs, send: &CommonPushArg
     format!("{words}{filter} --exclude {}", quote(name))
 }
 
-/// Lists queued paths, oldest first.
 fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
     let ui = &context.ui;
     let backlog = PushQueue::new(context.queue_dir(args)?).read()?;

@@ -34,16 +34,17 @@ pub(super) fn plan(observed: &MachineSnapshot, desired: &MachineSetup) -> Vec<Se
     }
     steps.extend(netrc::write(observed, &current, desired));
 
-    // Nix's settings: the netrc sources of Determinate Nix, the daemon's environment, our copy of the lines, nix.conf.
+    // Nix's settings are in Determinate Nix's list of netrc files (`sources`), the daemon's environment and nix.conf.
+    // `record` saves a copy of our nix.conf lines, so that they can be restored if something else removes them.
     let sources = netrc::name_in_determinate(observed, &current, desired);
     let variable = plan_hook_variable(observed, &current, desired);
     let (record, conf) = nix_conf::edit(observed, &current, desired, &hooks);
     let is_of_user = matches!(observed.scope, ConfScope::User(_));
-    let is_changed = has_file_change(&sources)
+    let affects_daemon = has_file_change(&sources)
         || netrc::has_source_change(&current, desired)
         || has_file_change(&variable)
         || (has_file_change(&conf) && !is_of_user);
-    let has_reload = variable.contains(&SetupStep::run(RELOAD));
+    let has_systemd_reload = variable.contains(&SetupStep::run(RELOAD));
     steps.extend([record, sources, variable, conf].concat());
 
     steps.extend(netrc::remove(observed, &current, desired));
@@ -51,9 +52,9 @@ pub(super) fn plan(observed: &MachineSnapshot, desired: &MachineSetup) -> Vec<Se
     steps.extend(services::take_down(observed, &current, desired));
     // The Nix daemon reads its settings only when it starts. It is stale if it has missed an earlier change.
     if let Some(daemon) = &observed.system.daemon
-        && (is_changed || daemon.is_stale)
+        && (affects_daemon || daemon.is_stale)
     {
-        if observed.system.services.needs_reload && !has_reload {
+        if observed.system.services.needs_reload && !has_systemd_reload {
             steps.push(SetupStep::run(RELOAD));
         }
         steps.push(SetupStep::RestartDaemon(daemon.restart_command.clone()));

@@ -145,7 +145,6 @@ impl NixSettings {
             .filter(move |word| is_same_cache(word, url))
     }
 
-    /// Whether the settings list the substituter and all its keys.
     fn has_url_and_keys(&self, substituter: &Substituter) -> bool {
         self.has_substituter(&substituter.url) && self.has_keys_of(substituter)
     }

@@ -11,7 +11,6 @@ use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
 use super::window::{ChunkWindow, WindowChunk};
 
-/// The compressing threads of a push.
 #[derive(Clone)]
 pub(super) struct EncoderPool {
     permits: Arc<Semaphore>,

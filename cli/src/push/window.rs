@@ -59,7 +59,6 @@ impl Drop for ChunkWindow {
     }
 }
 
-/// Bounds the memory of a push.
 #[derive(Debug)]
 pub(super) struct WindowPool {
     permits: Arc<Semaphore>,

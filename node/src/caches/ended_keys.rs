@@ -51,7 +51,6 @@ impl EndedKeys {
             .collect()
     }
 
-    /// Whether `key` has ended in this cache.
     pub(crate) fn contains(&self, name: &CacheName, key: &PublicKey) -> bool {
         let ended = self.keys.read();
         ended

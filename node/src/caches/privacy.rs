@@ -84,8 +84,9 @@ impl PrivacyChecker {
         let history = self.publisher.caches.private_history.len();
         let caches = self.publisher.caches.snapshot();
         let cluster = self.publisher.cluster.get();
-        // This is read before the logs. Otherwise a key that arrives in between would hide that they were incomplete.
         let link = cluster.as_ref();
+        // A read key decrypts a private cache's log records. This is checked before the logs are read, or a key that
+        // arrives in between would hide that they were incomplete.
         let awaits_key = link.is_some_and(|link| link.is_awaiting_read_key());
         let logged = link.map_or_else(Vec::new, |link| link.private_caches());
         let keys = self.publisher.caches.private_keys(&logged);
@@ -128,6 +129,7 @@ impl PrivacyChecker {
         caches: &CachesByName,
         logged: &[LoggedPrivateCache],
     ) -> Vec<PrivateCacheId> {
+        // This maps each private cache to whether it is a tenant's. For an existing cache, `retain` ignores the value.
         let mut marks = self.publisher.caches.private_history.tenant_marks();
         for entry in logged {
             marks.insert(entry.cache.clone(), entry.is_tenant_cache);
@@ -180,7 +182,6 @@ impl PrivacySnapshot<'_> {
         decide_audience(self.inputs_for_hash(cache, hash))
     }
 
-    /// Gathers the inputs for a hash in a message about `cache`.
     pub(crate) fn inputs_for_hash(&self, cache: CacheId, hash: &StorePathHash) -> AudienceInputs {
         let mut inputs = self.hash_only_inputs(hash);
         if needs_publication(&inputs) {
@@ -195,7 +196,7 @@ impl PrivacySnapshot<'_> {
     }
 
     /// Decides to whom a Nix store may offer a path, from the key names of its signatures. Verifying a whole store
-    /// would take minutes, so `info` is called to verify only if a tenant's cache has had and seems to sign it.
+    /// would take minutes, so `info` is loaded and verified only if a tenant's cache had the path and seems to sign it.
     pub(crate) fn audience_by_key_names(
         &self,
         hash: &StorePathHash,
@@ -205,9 +206,9 @@ impl PrivacySnapshot<'_> {
         let has_signed = |key: &PublicKey| key_names.contains(&key.name());
         let mut inputs = self.hash_only_inputs(hash);
         inputs.signed_by = self.caches_with_key(has_signed);
-        let is_claimed = |cache: &PrivateCacheId| inputs.in_tenant_caches.contains(cache);
+        let is_tenant_with_path = |cache: &PrivateCacheId| inputs.in_tenant_caches.contains(cache);
         let mut verified = Vec::new();
-        if inputs.signed_by.iter().any(is_claimed)
+        if inputs.signed_by.iter().any(is_tenant_with_path)
             && let Some(info) = info()
         {
             verified = self.caches_with_key(|key| self.has_signed(key, &info));
@@ -299,7 +300,8 @@ impl PrivacySnapshot<'_> {
         inputs
     }
 
-    /// Notes that `cache` has had the path. An unused tenant's cache counts only if this machine has pushed the path.
+    /// Notes that `cache` has had the path. Only the caches in `stored_in` make the path private. A tenant's cache that
+    /// this machine does not use goes to `in_tenant_caches` instead, unless this machine has pushed the path.
     pub(crate) fn add_private_cache(
         &self,
         inputs: &mut AudienceInputs,

@@ -102,7 +102,6 @@ async fn wait_for_escrow(
     }
 }
 
-/// Returns whether this node writes to the bucket, or is connected to a member that may.
 fn is_keeper_reachable(context: &ClusterContext) -> bool {
     context.is_keeper() || !context.connected_keepers().is_empty()
 }

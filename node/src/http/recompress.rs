@@ -59,7 +59,6 @@ fn read_part(encoder: CompressingReader) -> io::Result<Option<(Bytes, Compressin
     Ok((len > 0).then(|| (part.into(), limited.into_inner())))
 }
 
-/// Adapts the blocks of an uncompressed NAR to [`Read`].
 struct PlainNarReader {
     blocks: NarBlockReader,
     current: Bytes,

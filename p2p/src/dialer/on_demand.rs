@@ -1,5 +1,5 @@
 //! The dialer's methods for a cluster that is too large for a *full mesh*, in which all members connect to each other.
-//! A node then stays connected to a few *persistent* peers, and dials other members on demand.
+//! A node then stays connected to a few *persistent* peers, which `selection` picks, and dials other members on demand.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Dialer {
     }
 
     /// Whether to look for a route through a relay to a member that nobody waits for, while `sought` other such
-    /// searches run. A relay cannot carry all members' persistent connections, so only a node with few peers does.
+    /// searches run. A relay cannot carry all members' persistent connections, so only a node with few peers searches.
     pub(crate) fn should_relay_to(&self, node: &NodeId, sought: usize) -> bool {
         let has_few_peers = self.selection.peer_count() + sought <= self.list.limits.persistent / 4;
         self.selection.is_in_full_mesh(node)

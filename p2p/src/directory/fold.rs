@@ -6,7 +6,8 @@
 //!
 //! A *fork* (two conflicting segments) makes a whole log *void*, and a revocation does so past its *cut*. A *seal*
 //! encrypts a record of a private cache. A *carrier* is a log that contains a signed statement, and a *dot* is a
-//! record's id. Each `u32` named `author`, `by` or `number` is a node's short number in `self.nodes`.
+//! record's id. Each `u32` named `author`, `by` or `number` is a node's short number in `self.nodes`. Of several
+//! statements about one subject, the one with the highest *rank* (its version, then its hash) comes first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -114,7 +115,7 @@ impl Directory {
     /// Folds all of `log` into an empty directory.
     pub(super) fn reload(&mut self, log: &mut dyn LogStore) -> Result<(), LogError> {
         let mut waiting = self.replay_all(log)?;
-        // A stored segment may say that a log is dropped. Those that waited for that log can then be folded.
+        // An unfolded segment may say that a CI job's log is dropped. The logs that waited for it can then be folded.
         if self.preview_stored_forgets(log)? {
             waiting = self.replay_all(log)?;
         }
@@ -166,12 +167,12 @@ impl Directory {
         self.replay_replacing(node, log, 0)
     }
 
-    /// Like `replay`, but lets later checkpoints replace waiting ones, up to `checkpoints` times.
+    /// Like `replay`, but a later checkpoint may replace a *pending* one, which is complete but waits for other logs.
     fn replay_replacing(
         &mut self,
         node: NodeId,
         log: &dyn LogStore,
-        mut checkpoints: u32,
+        mut replacements_left: u32,
     ) -> Result<(), LogError> {
         // Skip gaps instead of iterating over them: the author controls their size.
         let mut next = Some(self.next_missing_seq(node));
@@ -184,10 +185,10 @@ impl Directory {
                 return Ok(());
             };
             if segment.head().kind.begins_checkpoint() && self.has_pending_checkpoint(node) {
-                if checkpoints == 0 {
+                if replacements_left == 0 {
                     return Ok(());
                 }
-                checkpoints -= 1;
+                replacements_left -= 1;
             }
             match self.check(&segment, log) {
                 Ok(()) => {}
@@ -215,6 +216,7 @@ impl Directory {
             };
         }
         // Drop stored segments past the folded ones, unless `segment` continues them: they are an abandoned checkpoint.
+        // `head` is the last folded segment. The log `is_ahead` while a checkpoint is received but not yet in force.
         let is_ahead = self.next_missing_seq(node) > head + 1;
         if last > head && (segment.head().kind.begins_checkpoint() || last >= seq || !is_ahead) {
             log.forget_after(node, head)?;
@@ -372,7 +374,7 @@ impl Directory {
                     self.fold_fork(proof, Some(author));
                 }
             }
-            // Only affects ordering.
+            // This says which logs must be folded before a checkpoint, and adds nothing to the directory.
             Record::DependsOn(_) => {}
             Record::Remove(_) | Record::Unpin(_) | Record::Sealed(_) | Record::Unknown { .. } => {
                 return None;
@@ -430,7 +432,8 @@ impl Directory {
         }
         self.by_nar.insert(row.nar_row());
         self.paths.insert(row);
-        // A record that only re-signs removed pushes must be removed too, so the node has to hear of it in any case.
+        // `renews` names the records that this one re-signs. If all of them are removed, the node must remove this one
+        // too, so the event has to survive even if the other events collapse into `Everything`.
         let is_removed = |dot: &RecordId| {
             let location = self.locate(dot);
             location.is_some_and(|location| self.all_removals(location).next().is_some())
@@ -452,7 +455,7 @@ impl Directory {
         self.paths.with_prefix(path, |row| (row.cache, row.hash))
     }
 
-    /// Removes the NAR row of a removed path, unless another path needs it.
+    /// Removes a path's entry from `by_nar`, the index from NARs to paths, unless another path row shares the entry.
     fn unlink_nar(&mut self, removed: &PathRow) {
         let link = removed.nar_row();
         if self.rows_linked_by(link).next().is_none() {
@@ -460,7 +463,7 @@ impl Directory {
         }
     }
 
-    /// The path rows that an entry of `by_nar`, the index from NARs to paths, stands for.
+    /// The path rows that an entry of `by_nar` stands for. The entry has only the first bytes of their hash.
     pub(super) fn rows_linked_by(&self, link: super::NarRow) -> impl Iterator<Item = &PathRow> {
         let prefix = |row: &PathRow| (row.cache, row.nar_row().hash_prefix);
         self.paths
@@ -566,6 +569,7 @@ impl Directory {
         Some(())
     }
 
+    /// Records when `author` left the cluster, or that it has not. `staying` is the set of nodes that have not left.
     fn set_left(&mut self, author: u32, left: Option<UnixTime>) -> Option<()> {
         let node = self.nodes.name(author);
         match left {
@@ -630,6 +634,7 @@ impl Directory {
         Some(number)
     }
 
+    /// Removes from every index what the logs of `authors` have contributed, and reports the changes.
     fn clear_authors(&mut self, authors: &BTreeSet<u32>) {
         let mut removed = Vec::new();
         self.paths.retain(|row| {

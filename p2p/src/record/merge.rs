@@ -12,7 +12,7 @@ use super::key_history::{KeyPeriod, KeyTag, key_tag};
 use crate::membership::time::UnixTime;
 
 impl CacheConfig {
-    /// Whether the keys have their periods. Older versions write none, and ignore changes by others.
+    /// Whether the keys have their periods. Older releases write none, and ignore other nodes' changes to their caches.
     pub fn has_history(&self) -> bool {
         !self.history.is_empty()
     }
@@ -44,7 +44,7 @@ impl CacheConfig {
         !self.public_keys.contains(key) && self.has_had_key(key)
     }
 
-    /// When an old key ends; `None` is never.
+    /// When an old key *ends*, that is, expires; `None` is never.
     pub fn key_end(&self, key: &PublicKey) -> Option<UnixTime> {
         self.period(key_tag(key))?.until
     }
@@ -86,7 +86,7 @@ impl CacheConfig {
         }
     }
 
-    /// Removes the expired keys that an older version has restored. If one of them is the signing key, the newest other
+    /// Removes the expired keys that an older release has restored. If one of them is the signing key, the newest other
     /// key replaces it; without another key nothing changes.
     pub fn drop_ended_keys(&mut self, has_ended: impl Fn(&PublicKey) -> bool) {
         let Some((current, old)) = self.public_keys.split_first() else {
@@ -103,8 +103,9 @@ impl CacheConfig {
         self.public_keys.retain(|key| !has_ended(key));
     }
 
-    /// Merges the lower-ranked `other` into this configuration: its keys, earlier key expiries, a destruction, and a
-    /// later change of the `required` signers or the `tenant` flag. The newest key becomes the signing key.
+    /// Merges `other`, whose version is not higher: its keys, earlier key expiries, and the cache's destruction.
+    /// The newest key becomes the signing key. For the `required` signers and the `tenant` flag, which both compare by
+    /// the version that set them, the later change wins.
     pub fn merge(&mut self, other: &Self) {
         let required = self.required.iter().chain(&other.required).cloned();
         self.required = required.max_by_key(RequiredSigners::rank);

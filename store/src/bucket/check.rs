@@ -326,7 +326,6 @@ async fn check_list(
     }
 }
 
-/// Lists from all clients concurrently and compares the results with `present`.
 async fn check_paging(
     clients: &[Arc<dyn Bucket>],
     folder: &str,
@@ -366,7 +365,6 @@ async fn keys(client: &dyn Bucket, prefix: &str) -> Result<(Vec<String>, usize),
     Ok((keys, PAGES_MAX))
 }
 
-/// Deletes every object listed under `folder`.
 async fn delete_folder(client: &dyn Bucket, folder: &str) -> Result<(), BucketError> {
     let (keys, _) = keys(client, &format!("{folder}/")).await?;
     for key in keys {

@@ -2,8 +2,9 @@
 //!
 //! Each member announces paths as *records* in its replicated *log*; the *directory* (`view`) indexes all logs. A scan
 //! first signs the stored paths, and then the directory's with *notes*: records that carry only signatures. An *owner*,
-//! which controls the cache, does so for all paths, and any other writer for those pushed to it. Until then, a path
-//! that a writer has signed with a retired key, as during a network partition, is untrusted.
+//! which controls the cache, does so for all paths, and any other member for those that it has announced. Until then, a
+//! path signed only with a *retired* key, one that the cluster no longer accepts, is untrusted. That can happen during
+//! a network partition. This node's *former* keys (`held_keys`) are those with which it signed before.
 //!
 //! `settings.signing` marks the pending work, so it resumes after a restart. Without that marker, no paths are read.
 
@@ -97,6 +98,7 @@ impl Worker for PathResigner {
                 Ok(scan)
             });
             let scan = next.await?;
+            // A finished scan is dropped. With `again`, the marker is still set, so the next step starts a new one.
             if scan.stage != ResignStage::Done {
                 pause = PAGE_PAUSE;
                 self.scans.insert(name, scan);

@@ -1,6 +1,7 @@
 //! Classifies a store path ([`PathKind`]) by its derivation and files, for automatic pushes. A *package* is built from
 //! source code, and is safe to send. A development *shell* or another build, such as a dotfile, may contain secrets.
-//! *Tooling* is small text, such as a setup hook, that blocks no build even if it is private. Blocks on the Nix store.
+//! A build with a private input is *held back* from the push, unless that input is *tooling*: small text, such as a
+//! setup hook, that many projects share. The functions here do blocking I/O on the Nix store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -40,7 +41,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         let valid = input.valid.as_deref();
         let is_text = match valid {
             Some(valid) => self.is_small_text(&valid.info),
-            // Nix has collected the path, so this guesses: a trivial build is text, unless it once held a build back.
+            // Nix has deleted the files. Guess that a `preferLocalBuild` output is text, unless it held a build back.
             None => {
                 text.as_deref().is_some_and(prefers_local) && !input.attributes.has_blocked_build
             }
@@ -122,8 +123,8 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         Ok(&named & &derivations)
     }
 
-    /// Classifies a source, or a build whose derivation is missing from this store. Without the derivation, a download
-    /// cannot be distinguished from the output of a content-addressed derivation.
+    /// Classifies a file (`Source`) or directory (`Tree`) that evaluation has added, or a build whose derivation is
+    /// missing. Without that, a download cannot be distinguished from the output of a content-addressed derivation.
     fn classify_without_derivation(&self, valid: &ValidPath) -> PathKind {
         let is_directory = is_directory(&self.store.location(&valid.info.path));
         let is_addressed = valid.is_content_addressed(&self.store.store_dir());

@@ -104,8 +104,8 @@ impl Directory {
     }
 
     /// Whether the dependencies of an author's pending checkpoint are met once the checkpoints of the authors in
-    /// `applied_with` take effect too. That list must be sorted. A dependency names how far another log must be
-    /// `received` (the checkpoint removes records in it) and `folded` (its own checkpoint has dropped removed records).
+    /// the sorted `applied_with` take effect too. Another log must be `received` up to the records that the checkpoint
+    /// removes. It must be `folded` up to where it dropped the records whose removals the checkpoint now omits.
     pub(super) fn may_apply_checkpoint(&self, number: u32, applied_with: &[u32]) -> bool {
         let pending = |number: u32| self.authors.get(&number)?.pending_checkpoint();
         pending(number).is_some_and(|run| {

@@ -73,7 +73,7 @@ impl DirectoryView {
                 .is_some_and(|record| !bucket.has(&record.manifest))
     }
 
-    /// Returns whether this node's records for a path are all durable or, if it has none, any record is. If the path
+    /// Returns whether this node's record for a path is durable or, if it has none, any record is. If the path
     /// has several versions (different NARs), only the one that is served counts.
     pub(crate) fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let mut dots = self.dots(cache, &hash);
