@@ -259,7 +259,7 @@ pub struct ConfigLayers {
     top: SettingsTable,
     /// Each `[[table]]` with its name, in the order of the file.
     tables: Vec<(&'static str, SettingsTable)>,
-    /// Values overridden by later layers.
+    /// Values overridden by later *layers*. These are the file, the environment and the flags, in that order.
     replaced: Vec<(String, (RawSetting, SettingOrigin))>,
     /// Errors other than invalid values.
     errors: Vec<ConfigError>,

@@ -138,7 +138,7 @@ pub(crate) struct StoreIndex {
     bad_copies: Tree,
     /// Locked while a row of `nars` is read and replaced.
     replacing_nar: Mutex<()>,
-    /// Whether the last process closed the index cleanly, and its files have not changed since.
+    /// Whether the *seal*, a checksum of the files that is written at a clean close, was present and still matched.
     pub(crate) was_sealed: bool,
     reserve: IndexDiskReserve,
     /// Writes a checksum of the files when dropped. It must be declared after the database, which is then closed first.
@@ -172,7 +172,7 @@ impl StoreIndex {
         }
         catch_panic(|| {
             let index = Self::open_files(dir, reserve, seal)?;
-            // The *seal* is the checksum written at a clean close. Without one, as after a crash, every row is checked.
+            // Without a seal, as after a crash, every row is checked.
             if sealed == IndexChecksumStatus::Absent {
                 index.read_all()?;
             }
@@ -823,7 +823,6 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// Marks or clears a NAR as not servable.
     pub(crate) fn set_damaged(&self, hash: &NarHash, damaged: bool) -> Result<()> {
         if damaged {
             self.damaged.insert(hash.as_bytes(), &[])?
@@ -887,7 +886,6 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// When a path was last served.
     pub(crate) fn accessed(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<u64>> {
         number_at(&self.accessed, &keys::path(cache, hash))
     }
@@ -916,7 +914,6 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], kind: &'static str) -> Result<T> {
     postcard::from_bytes(bytes).map_err(|_| StoreError::IndexRow(kind))
 }
 
-/// Decodes a numbered row and discards its number.
 fn decode_row<T: DeserializeOwned>(bytes: &[u8], kind: &'static str) -> Result<T> {
     decode(bytes, kind).map(|numbered: SequencedRow<T>| numbered.row)
 }
@@ -934,7 +931,6 @@ fn seq_at(tree: &Tree, key: &[u8]) -> Result<Option<u64>> {
     Ok(tree.get(key)?.and_then(|row| seq_of(&row)))
 }
 
-/// Reads a value that is one big-endian number.
 fn number_at(tree: &Tree, key: &[u8]) -> Result<Option<u64>> {
     let bytes = tree.get(key)?.and_then(|value| value[..].try_into().ok());
     Ok(bytes.map(u64::from_be_bytes))
@@ -963,7 +959,6 @@ pub(crate) fn is_in_use(error: &sled::Error) -> bool {
     matches!(error, sled::Error::Io(error) if error.to_string().starts_with("could not acquire lock"))
 }
 
-/// How long to wait for an index that is in use.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 const IN_USE_PAUSE: Duration = Duration::from_millis(10);
 /// sled's page cache size, excluding per-key overhead.

@@ -19,13 +19,14 @@ pub(crate) const NIX_LINES: &str =
     "# cache.nixos.org was out of reach, so the node asks it instead of Nix.\nsubstituters =\n";
 pub(crate) const NO_SUBSTITUTERS: &str = "substituters =";
 
-/// Whether Nix uses cache.nixos.org, or did before `was_offline`, and neither has its settings cached nor can reach it.
+/// Whether Nix can neither reach cache.nixos.org nor has its settings cached. That matters only if Nix uses it, or if
+/// an earlier run has taken it out (`was_offline`).
 /// The check may take seconds. In doubt, as with a proxy that only Nix may have, the machine counts as online.
 pub(crate) fn is_offline(file: &DaemonConfFile, was_offline: bool) -> bool {
     let Ok(settings) = NixSettings::of_system() else {
         return false;
     };
-    // Our line empties the list, so all other substituters must be named in the same file, where they follow it.
+    // `NIX_LINES` empties the list, so all other substituters must be named in the same file, where they follow it.
     let own = format!("{}:", file.path().display());
     let survives = |url: &str| {
         let locations = locations_of(url);

@@ -1,13 +1,13 @@
 //! Remembers the paths and keys that private caches have ever had, as far as this node has seen, so that such a path is
 //! never published by accident. Writes block on the disk.
 //!
-//! Nothing is dropped: a path stays in Nix stores long after its record, its key and its cache are
-//! gone. A path is stored as the first 8 bytes of its hash, so a collision only makes one more path private.
+//! A signature by such a key shows that a path is private. Nothing is dropped, as a path stays in Nix stores long after
+//! its cache is gone. Only 8 bytes of a path's hash are stored, so a collision merely makes one more path private.
 //!
 //! **Shape** of the file: append-only lines of words. A line has the name of a cache, its id or `-`, then public keys,
-//! and paths as 16 hexadecimal digits. The word `all` says that the cache's paths in the store were copied here. The
-//! words `tenant` (an outsider) and `team` say who owns the cache from then on. A line that begins with `- -` has the
-//! paths that were pushed from this machine's Nix store, each after `own:`.
+//! and paths as 16 hexadecimal digits. `all` says that a scan of the node's store has added all of the cache's paths.
+//! `team` and `tenant` say who owns the cache from then on: the node's operators, or an outsider that they host. A line
+//! that begins with `- -` has the paths that were pushed from this machine's Nix store, each after `own:`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
@@ -28,7 +28,8 @@ use crate::sys::file::{FileError, FileMode};
 pub(crate) struct PrivatePathHistory {
     file: PathBuf,
     caches: RwLock<BTreeMap<PrivateCacheId, CacheHistory>>,
-    /// The paths that this machine has pushed to any private cache. They are private even if the cache is a tenant's.
+    /// The paths that this machine has pushed to any private cache. A tenant's cache that this machine's Nix does not
+    /// use makes only these paths private.
     own_paths: RwLock<HashSet<u64>>,
     /// The lines that could not be written yet. The lock is held while the file is written.
     unsaved: Mutex<String>,
@@ -163,7 +164,7 @@ impl PrivatePathHistory {
         keys
     }
 
-    /// Whether the paths that the store had for a cache were ever listed.
+    /// Whether the node's store was scanned for the cache's paths. If not, as after an upgrade, some may be missing.
     pub(super) fn has_stored_paths(&self, cache: &PrivateCacheId) -> bool {
         let caches = self.caches.read();
         caches
@@ -212,8 +213,8 @@ impl CacheHistory {
     }
 }
 
-/// Parses the file, skipping damaged words and the zero bytes that a crash can leave. Paths whose cache name is
-/// illegible stay private, with no readers.
+/// Parses the file, skipping damaged words and the zero bytes that a crash can leave. If a cache's name is damaged, its
+/// paths are filed under the name `illegible`, so that they stay private.
 fn parse(text: &str) -> BTreeMap<PrivateCacheId, CacheHistory> {
     let mut caches = BTreeMap::<PrivateCacheId, CacheHistory>::new();
     for line in text.lines() {

@@ -107,7 +107,6 @@ fn require_authentication(server: &HttpServer, headers: &HeaderMap) -> Result<Ca
     }
 }
 
-/// Queries which of these paths are missing from a cache.
 #[derive(Deserialize)]
 struct MissingPathsRequest {
     cache: String,
@@ -153,7 +152,6 @@ async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>
     Ok(Json(json!({ "missing_paths": missing_paths })))
 }
 
-/// The client's metadata for an uploaded NAR.
 #[derive(Deserialize)]
 struct UploadMetadata {
     cache: String,
@@ -421,7 +419,6 @@ enum KeypairSetting {
 }
 
 impl CacheSettingsRequest {
-    /// Whether any setting other than the retention period is present.
     fn has_non_retention_setting(&self) -> bool {
         self.keypair.is_some()
             || self.is_public.is_some()

@@ -2,8 +2,9 @@
 //! every node would otherwise keep for ever. A log is a series of *segments* (batches of records), and the *directory*
 //! indexes all logs. A *dot* is a record's id, a *live* record still has an effect, and a *keeper* writes the bucket.
 //!
-//! An administrator, the *heir*, repeats the job's live records in its own log. The job's log is dropped only when the
-//! directory shows all of them there. A live record that cannot be repeated with the same effect keeps the log.
+//! An administrator, the *heir*, writes a *repeat* (a copy) of each live record of the job to its own log. The job's
+//! log is dropped only when all are there, so it stays while a live record cannot be repeated with the same effect.
+//! A *removal* ends the records that it names. A *tombstone* has a path's removal time, and ends older pushes' repeats.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ impl Directory {
     /// **Errors**: returns a member whose older program would wait for ever for a dropped log.
     pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
         // The last segments of a killed job may have reached only a member that is offline. So its log is complete only
-        // if the job has announced leaving, or all members have sent a heartbeat since its certificate expired.
+        // if the job has announced leaving, or all members have sent a heartbeat (`presence`) since its certificate
+        // expired. Jobs (`is_temporary`) are not awaited, nor are members that are away longer than tombstones last.
         let oldest_heartbeat = self
             .members_at(now)
             .filter_map(|member| self.presence(member.node))
@@ -48,7 +50,8 @@ impl Directory {
                     && self.gone_since(job.node, now).is_some();
                 let is_complete =
                     self.left_at(job.node).is_some() || oldest_heartbeat > Some(job.not_after);
-                // A keeper's log stays, since its certificate is needed to accept its journal in the bucket.
+                // A keeper's log stays: its certificate is needed to accept its signed list of uploads in the bucket.
+                // Any job with `rights` may have been one, since these replace the role in its certificate.
                 let may_be_keeper = job.role == Role::Keeper || self.rights(job.node).is_some();
                 has_ended && is_complete && !may_be_keeper
             })
@@ -93,7 +96,7 @@ impl Directory {
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }
-        // A compacted log stays: others may depend on its checkpoint for good, and older programs would wait for it.
+        // A log whose start was replaced by a snapshot stays: others may depend on that, and older programs await it.
         if self.first_needed_seq(job) > 1 {
             return Ok(false);
         }
@@ -115,7 +118,7 @@ impl Directory {
                 let opened = self.decode_record(number, &entry.record);
                 has_all &= match (opened.record, RecordPosition::of(&entry.dot(job))) {
                     (Some(record), Some(position)) => review.may_drop(position, record)?,
-                    // An unreadable record may go only if it is sealed (encrypted) for a cache that has been ended.
+                    // An unreadable record may go only if it is sealed (encrypted) for a permanently revoked cache.
                     _ => opened.seal.is_some_and(|cache| self.is_ended(cache)),
                 };
             }
@@ -124,8 +127,8 @@ impl Directory {
     }
 
     /// Builds one record that can replace all live records of a path, with their latest times. `None` if they differ,
-    /// since a new author could change which one is served. `None` too if a push has survived a concurrent removal:
-    /// that removal's tombstone would end the repeated record.
+    /// since a new author could change which one is served, or if one is *stale*: it repeats a removed push, or is in
+    /// *quarantine* (banned as bad). `None` too if the path has a tombstone since its push, which would end the repeat.
     pub fn merged_path_record<L: LogStore>(
         &self,
         log: &L,
@@ -163,7 +166,7 @@ impl Directory {
 }
 
 /// Reviews the log of one CI job. Each method that takes a record, or its contents, returns whether the record may be
-/// dropped. If not, it adds the record to `repeats`, provided that it can be repeated. The `u32`s are node numbers.
+/// dropped. If not, it adds the record to `repeats` if possible. `heir` and `job` are indices into `directory.nodes`.
 struct JobLogDropCheck<'a, L> {
     directory: &'a Directory,
     log: &'a L,
@@ -225,8 +228,8 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         })
     }
 
-    /// Whether the job's records count in a cache. If they do not, the heir must not repeat them with its own rights.
-    /// `None` if the cache is unknown.
+    /// Whether the cache still exists and the job was allowed to write it. If not, its records there have no effect,
+    /// and the heir must not repeat them. `None` if the cache is unknown. Rights use its original (`genesis`) name.
     fn counts_in(&self, cache: CacheId) -> Option<bool> {
         let directory = self.directory;
         let name = &directory.cache(cache)?.genesis.name;
@@ -256,7 +259,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         if !directory.is_published(&row, name) {
             return Ok(true);
         }
-        // The path has a second NAR, and a repeat could change which one is served.
+        // A `tag` identifies a NAR. If the path has a second one, a repeat could change which of them is served.
         let mut rows = directory.path_rows(cache, hash);
         if rows.any(|other| other.tag != row.tag && directory.is_published(other, name)) {
             return Ok(false);
@@ -267,19 +270,19 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
             self.log,
             config,
             row_of(self.heir).into_iter().collect(),
-            |own| {
-                own.manifest == path.manifest
-                    && own.pushed_at() >= path.pushed_at()
-                    && own.used_at >= path.used_at
-                    && (own.pushers.contains(&job) || !pushers.contains(&job))
+            |repeat| {
+                repeat.manifest == path.manifest
+                    && repeat.pushed_at() >= path.pushed_at()
+                    && repeat.used_at >= path.used_at
+                    && (repeat.pushers.contains(&job) || !pushers.contains(&job))
             },
         )?;
-        let Some((own, _)) = inherited else {
+        let Some((copy, _)) = inherited else {
             self.repeats.paths.insert((path.cache, hash));
             return Ok(false);
         };
         // The bucket keeps data per record, so a *durable* record (its data is there) stays until its repeat is too.
-        Ok(directory.is_durable(own) || !directory.is_durable(directory.dot(self.job, position)))
+        Ok(directory.is_durable(copy) || !directory.is_durable(directory.dot(self.job, position)))
     }
 
     fn may_drop_attachment(
@@ -311,7 +314,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         false
     }
 
-    /// A *tombstone* records when a path was removed. It is repeated unless the heir has one that is as recent.
+    /// A tombstone is repeated unless the heir has one with the same reason that is as recent.
     fn may_drop_tombstones(&mut self, mut tombstones: TombstoneRecord) -> bool {
         let TombstoneRecord {
             cache, reason, at, ..
@@ -329,7 +332,8 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         false
     }
 
-    /// A removal of another log's records must be repeated, or they would come back when the job's log is dropped.
+    /// A removal of another log's records must be repeated, or they would come back when the job's log is dropped. That
+    /// is needless if the heir has removed them for a reason as strong, or they are *void*, as after a revocation.
     fn may_drop_removals(
         &mut self,
         dots: Vec<RecordId>,
@@ -338,13 +342,13 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         let directory = self.directory;
         let mut missing = Vec::new();
         for dot in dots {
-            let Some(location) = directory.locate(&dot) else {
+            let Some(location @ (author, _)) = directory.locate(&dot) else {
                 continue;
             };
             let is_inherited = directory
                 .all_removals(location)
                 .any(|removal| removal.by == self.heir && removal.reason >= reason);
-            if is_inherited || location.0 == self.job || directory.is_void(dot.node, dot.seq) {
+            if is_inherited || author == self.job || directory.is_void(dot.node, dot.seq) {
                 continue;
             }
             let counts = match directory.open_dot(&dot, self.log)? {

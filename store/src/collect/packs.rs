@@ -23,7 +23,6 @@ use crate::store::append::RecordAppender;
 use crate::store::inner::StoreInner;
 use crate::store::progress::CollectionProgress;
 
-/// A sealed pack with its live and dead byte counts.
 struct PackUsage {
     pack: PackId,
     len: u64,
@@ -58,7 +57,6 @@ impl CollectReport {
     }
 }
 
-/// How a chunk record's liveness is decided.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ChunkLivenessRule {
     /// It is live if its chunk is in use. This is cheap, but counts duplicates as live.
@@ -122,7 +120,7 @@ impl StoreInner {
         outcome
     }
 
-    /// Whether a damaged chunk or manifest is in use and has no other copy. The last argument matters only for rows.
+    /// Whether a damaged chunk or manifest is in use and has no other copy. `is_live` ignores the 0 for these records.
     pub(crate) fn is_needed(
         &self,
         pack: &PackFile,
@@ -210,7 +208,7 @@ impl StoreInner {
             || (predates_cap && self.fits_into_reserve(victim.live_bytes))
     }
 
-    /// The sealed packs that are mostly dead, have any garbage in a full run, or are small and many. Cheapest first.
+    /// The sealed packs that are mostly dead, are small and many, or with `full` have any garbage. Cheapest first.
     fn choose_victims(
         &self,
         options: &CollectionOptions,

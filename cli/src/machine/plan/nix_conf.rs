@@ -1,6 +1,7 @@
-//! Plans the edit of nix.conf, and of the *record*, a saved copy of our lines. A line that is only in the record is
-//! *lost*: something else, such as a Nix upgrade, has removed it. The node (the cache server) reports that, and
-//! `install` restores it. `observed` is a snapshot of the machine, `current` is what it has set up, `desired` the goal.
+//! Plans the edit of this program's lines in nix.conf, which form *blocks* between marker comments, and of the
+//! *record*, a file with a copy of them. A line that is only in the record is *lost*: something else, such as a Nix
+//! upgrade, has removed it. The node (the cache server) reports that, and `attic-node install` restores it.
+//! `observed` is a snapshot of the machine's files and settings, `current` is what is set up there, `desired` the goal.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +17,7 @@ use crate::machine::unit::NODE;
 use crate::machine::{allowed_users, blocks, new_caches};
 use crate::nix_conf::{NixConf, node_url};
 
-/// The current and the desired state of one of our Nix hooks, with the path of its script.
+/// The current and the desired state of a hook, a script of ours that Nix runs for builds. `is_set` means in nix.conf.
 pub(super) struct HookChange<'a> {
     pub(super) kind: &'static HookKindConstants,
     pub(super) script: PathBuf,
@@ -32,8 +33,8 @@ impl HookChange<'_> {
     }
 }
 
-/// Returns the steps for the record of the lines, and those for nix.conf. The record goes first, or a
-/// line that a killed command has taken out would count as lost.
+/// Returns the steps that update the record, and those that update nix.conf. The former must run first: if this program
+/// were killed in between, a line that it had removed from nix.conf on purpose would otherwise count as lost.
 pub(super) fn edit(
     observed: &MachineSnapshot,
     current: &MachineSetup,
@@ -46,7 +47,8 @@ pub(super) fn edit(
     let mut conf = observed.conf();
     set_caches(&mut conf, current, desired);
     set_hooks(&mut conf, current, desired, hooks);
-    name_netrc(&mut conf, current, desired);
+    set_netrc_file(&mut conf, current, desired);
+    // If the node's service needs the Nix daemon and `allowed-users` excludes its account, the account is added there.
     match desired.needs_daemon {
         Some(true) if observed.system.is_service_excluded => allowed_users::add_service(&mut conf),
         Some(false) => allowed_users::remove_service(&mut conf),
@@ -139,7 +141,7 @@ fn set_caches(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup
     }
 }
 
-/// Adds and removes the lines of our hooks. `queue_hook` is a script of ours that the operator has set by hand.
+/// Adds and removes the lines of our hooks. The operator sets `queue_hook` by hand, so its line is only ever removed.
 fn set_hooks(
     conf: &mut NixConf,
     current: &MachineSetup,
@@ -161,7 +163,8 @@ fn set_hooks(
     }
 }
 
-fn name_netrc(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
+/// Points `netrc-file` to the netrc next to the user's nix.conf while that has tokens for private caches (`is_named`).
+fn set_netrc_file(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
     for (old, new) in current.netrcs.iter().zip(&desired.netrcs) {
         if matches!(new.file, NetrcFile::BesideUserConf(_)) && new.is_named != old.is_named {
             let line = format!("netrc-file = {}\n", new.file.path().display());
@@ -170,7 +173,8 @@ fn name_netrc(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup
     }
 }
 
-/// Rewrites the general settings only on request or if their conditions change, and not with every edit.
+/// Rewrites the block of settings that all caches need, such as a short time for which Nix remembers a miss. That is
+/// due only if an outdated block is to be updated, `is_offline` changes, or the first cache comes or the last one goes.
 fn set_defaults(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
     let is_due = (desired.has_current_defaults && !current.has_current_defaults)
         || desired.is_offline != current.is_offline
@@ -195,8 +199,8 @@ fn forget_narinfos(current: &MachineSetup, desired: &MachineSetup) -> Option<Set
     (!nodes.is_empty()).then_some(SetupStep::ForgetNarinfos(nodes))
 }
 
-/// The step that writes `conf`. In a container image, nix.conf is a link into the store: a file replaces it for as long
-/// as it has our lines, and the link is restored if the rest still equals the link's target.
+/// The step that writes `conf`. In container images nix.conf is a symlink into the read-only store, so a file replaces
+/// it and notes its target (`former_link`). The link is restored once the file, without that note, equals the target.
 fn write_step(observed: &MachineSnapshot, path: &Path, conf: &mut NixConf) -> SetupStep {
     let link = observed.system.conf_link.as_deref();
     if link.is_some() {

@@ -106,7 +106,7 @@ async fn fetch_cluster_key(
     records: &Arc<MemberAnnouncer>,
     context: &ClusterContext,
 ) -> Result<(), ClusterFileError> {
-    // Former administrators are queried too, because one of them may be the only member with the key.
+    // All peers with a record of rights are queried, because a former administrator may be the only one with the key.
     let membership = records.members.view();
     let mut peers = context.network.peer_ids();
     peers.retain(|node| membership.rights_of(node).is_some());

@@ -161,7 +161,7 @@ pub(crate) async fn find_unreplicated(
 }
 
 /// Whether the caller may learn nothing of members and their Nix stores: it is a *tenant* (somebody outside the team
-/// who has caches on this node), or it uses a tenant's cache with a limited token.
+/// who has caches on this node), or it uses a tenant's cache with a token that may not create caches of every name.
 pub(crate) fn is_outsider(caller: &Caller, cache: &Cache) -> bool {
     let is_limited = matches!(caller, Caller::Token(_)) && !caller.may_create_any_name();
     caller.is_tenant() || (is_limited && cache.settings.tenant)
@@ -246,7 +246,8 @@ async fn bucket_readers(
     Some(readers.map(|node| cluster.name_of(node)).collect())
 }
 
-/// Returns the name of a member that is online but exchanges no paths with this node, with the reason.
+/// Returns the name of a member that is online but exchanges no paths with this node, with the reason: its connection
+/// exists (`is_open`) but cannot carry paths (`is_connected`), or only another peer reaches it.
 fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
     let context = &cluster.context;
     if context.is_connected(&node) {
@@ -260,8 +261,8 @@ fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
     Some(format!("{} ({reason})", cluster.name_of(node)))
 }
 
-/// Looks the path up as Nix's request would. If a public cache has signed it, that cache and the members are the two
-/// `sides` that compete to deliver it, and the result also says which one would be used, and why.
+/// Looks the path up as Nix's request would. If a *public cache*, an external one like cache.nixos.org, has signed it,
+/// that cache and the members are two `sides` that compete to deliver it. The result says which would be used, and why.
 async fn find_at_source(
     services: &Services,
     cache: &Arc<Cache>,
@@ -293,6 +294,7 @@ async fn find_at_source(
     Some((served, path.origin))
 }
 
+/// Notes in `served` the side that would not be used, or its fault. `left_to` is set if the public cache would deliver.
 async fn describe_public_cache(served: &mut ServedPath, sides: &RaceSources) {
     let url = sides.public_cache.public_url().map(ToString::to_string);
     let public_cache = url.as_deref().unwrap_or(describe_origin(Origin::Upstream));

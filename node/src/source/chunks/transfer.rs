@@ -1,7 +1,7 @@
 //! The transfer of one NAR: it finds peers that have chunks, gets the *manifest* (list of chunks), and feeds the
 //! scheduler, which requests the chunks. A *holder* has the complete NAR, a *section* is a run of chunks, a *frame* is
 //! a compressed chunk, and a peer's *tier* is its distance. The *provider* is this node's server, which passes what has
-//! arrived on to other members. A *pass-through* is a download that is not stored.
+//! arrived on to other members. A *kept* download ends up in the node's store, while a *pass-through* is only streamed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ use crate::sys::task::{blocking, joined};
 mod search;
 mod small_nar;
 
-/// Fetches an announced NAR from peers and the bucket. Only chunks that match the manifest reach the download.
+/// Fetches a NAR of the cluster from peers and the S3 bucket. Verified chunks go to a `Download`, which clients read.
 pub(super) struct ChunkTransfer {
     pub(super) context: Arc<ChunkTransferContext>,
     pub(super) nar: AnnouncedNar,
@@ -73,7 +73,7 @@ impl NarTransfer for ChunkTransfer {
             has_searched_nix_store: false,
             has_sought_base: false,
             is_reported: false,
-            batch: JoinSet::new(),
+            verification: JoinSet::new(),
         };
         Box::pin(async {
             let outcome = self.context.stop.run_until_cancelled(session.run()).await;
@@ -82,7 +82,7 @@ impl NarTransfer for ChunkTransfer {
     }
 }
 
-/// The state of one run of a [`ChunkTransfer`]. All replies arrive in `inbox`, and one loop handles them.
+/// The state of one run of a [`ChunkTransfer`]. Each request carries `listener`, which sends its replies to `inbox`.
 struct RunningChunkTransfer {
     context: Arc<ChunkTransferContext>,
     nar: AnnouncedNar,
@@ -97,7 +97,7 @@ struct RunningChunkTransfer {
     /// The holders whose stream broke and that have not replied since, each with the time of the break.
     stream_broke_at: BTreeMap<NodeId, Instant>,
     has_searched: bool,
-    /// The tier of the nearest holder that may deliver.
+    /// The tier of the nearest holder that *may deliver*: it has not denied having chunks, and its link is not stalled.
     nearest: Option<SourceTier>,
     /// Whether a wired holder on the local network is alive.
     has_wired_holder: bool,
@@ -114,11 +114,11 @@ struct RunningChunkTransfer {
     /// Whether the provider knows of this transfer.
     is_reported: bool,
     /// At most one task, which verifies a batch of received frames against the manifest.
-    batch: JoinSet<Result<Vec<FetchEvent>, DownloadError>>,
+    verification: JoinSet<Result<Vec<FetchEvent>, DownloadError>>,
 }
 
 impl RunningChunkTransfer {
-    /// Gets the manifest, and then the chunks. Those of a small NAR follow on the manifest's request. Otherwise, or if
+    /// Gets the manifest, and then the chunks. For a small NAR, one request to a holder brings both. Otherwise, or if
     /// that fails, the node's store supplies what it has, and the scheduler requests the rest from peers.
     async fn run(mut self) -> Result<(), DownloadError> {
         let holders = Arc::clone(&self.context.holders);
@@ -148,9 +148,9 @@ impl RunningChunkTransfer {
         self.fetch(&mut scheduler).await
     }
 
-    /// Requests the manifest from one peer, and from more peers while those are slow. A small NAR's chunks follow on
-    /// the request that brought the manifest, which is then returned too. Peers that request the NAR from this node
-    /// download it too, and so are queried as possible sources.
+    /// Requests the manifest from one peer, and from more peers while those are slow. Returns it as a `ChunkMap`, with
+    /// the still open request if that will bring a small NAR's chunks too. Peers that request the NAR from this node
+    /// (`take_requesters`) are downloading it as well, and so are queried as possible sources.
     async fn find_manifest(
         &mut self,
     ) -> Result<(ChunkMap, Option<(NodeId, PendingCall)>), DownloadError> {
@@ -325,6 +325,7 @@ impl RunningChunkTransfer {
     }
 
     /// Fetches the missing chunks. Each round updates the scheduler and the provider, and then waits for one event.
+    /// `follow_readers` tells the scheduler which chunk the clients need next, and the priority (`urgency`) of that.
     async fn fetch(&mut self, scheduler: &mut ChunkScheduler) -> Result<(), DownloadError> {
         self.find_base(scheduler).await;
         scheduler.step(FetchEvent::Urgency(self.download.urgency()));
@@ -345,10 +346,10 @@ impl RunningChunkTransfer {
             }
             let wake = Instant::now() + scheduler.until_tick();
             let context = Arc::clone(&self.context);
-            let is_idle = scheduler.is_idle() && self.batch.is_empty();
+            let is_idle = scheduler.is_idle() && self.verification.is_empty();
             tokio::select! {
                 Some(response) = self.inbox.recv() => self.on_reply(response, Some(scheduler)),
-                Some(checked) = self.batch.join_next() => {
+                Some(checked) = self.verification.join_next() => {
                     scheduler.on_frames_checked(joined(checked)?);
                     // A near link shows that it is slow only once it is used.
                     if scheduler.outcome.is_none() && self.should_search_nix_store() {
@@ -378,7 +379,7 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Passes the peers' replies to the scheduler, nearest first, because it uses a source at once.
+    /// Tells the scheduler which sections the peers have, nearest first, because it starts to use each source at once.
     fn schedule_peers(&mut self, scheduler: &mut ChunkScheduler) {
         let mut due: Vec<(SourceTier, NodeId)> = self
             .peers
@@ -435,14 +436,14 @@ impl RunningChunkTransfer {
     /// Starts verifying the next batch of received frames, unless a batch is being verified.
     fn check_arrivals(&mut self, scheduler: &mut ChunkScheduler) {
         let len = scheduler.arrivals.len().min(BATCH_MAX);
-        if len > 0 && self.batch.is_empty() {
+        if len > 0 && self.verification.is_empty() {
             let arrivals = scheduler.arrivals.drain(..len).collect();
             let download = Arc::clone(&self.download);
             let map = Arc::clone(&scheduler.map);
             let base = scheduler.base.clone();
             let delegates = self.delegates.clone();
             let check = verify_frames(download, map, base, delegates, arrivals);
-            self.batch.spawn(check);
+            self.verification.spawn(check);
         }
     }
 
@@ -482,8 +483,9 @@ impl RunningChunkTransfer {
         }
     }
 
-    /// Handles a reply to the open query for a peer's sections: those that it has, has `Gained` since, or is fetching
-    /// from a far source (`Intent`). `Gone` means a broken stream. Other replies go to the scheduler, if one exists.
+    /// Handles a reply to a peer's `query`, a request that stays open. The peer reports the sections that it has, has
+    /// `Gained` since, or is fetching from a far source (`Intent`). `Gone` means a broken stream. Replies to other
+    /// requests go to the scheduler, which exists once the manifest has arrived.
     fn on_reply(&mut self, response: ReplyEnvelope, scheduler: Option<&mut ChunkScheduler>) {
         let node = response.node;
         let mut known = self.peers.get_mut(&node);
