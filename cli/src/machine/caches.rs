@@ -40,7 +40,7 @@ pub(crate) struct NodeCache {
     /// Whether the cache belongs to a tenant: somebody outside the team who has caches on the node.
     pub(super) is_tenant_cache: bool,
     pub(super) store_dir: String,
-    /// Former keys, by which the cache's lines in nix.conf are still recognised.
+    /// All former signing keys, even those that are still valid. The cache's lines in nix.conf are recognised by them.
     pub(super) ended_keys: Vec<String>,
 }
 

@@ -616,7 +616,7 @@ enum UploadAttemptError {
 }
 
 impl From<ClientError> for UploadAttemptError {
-    /// A 404 means a lost session, since every request but the plan names nothing else that could be unknown.
+    /// A 404 means a lost session, since the requests of an upload name nothing else that could be unknown.
     fn from(error: ClientError) -> Self {
         if error.is_not_found() {
             Self::SessionLost

@@ -1,4 +1,4 @@
-//! Defines the inputs of [`plan`](crate::copies::plan()), and the queries that read them from the directory.
+//! Gathers the inputs of [`plan`](crate::copies::plan()), which decides what a node does about its copy of a path.
 //!
 //! The *directory* is the state derived from the *records* in all members' *logs*, which travel in *segments*.
 //! A *dot* is a [`RecordId`]: the position of a record in its author's log. A *version* is a path with one particular
@@ -27,7 +27,7 @@ pub struct PathPlanInputs {
     pub sync_state: LogSyncState,
     /// Why the path is planned now.
     pub trigger: PlanTrigger,
-    /// Whether the path has a live record.
+    /// Whether the path has a *live* record: one that announces it to the cluster, and has not been removed.
     pub is_announced: bool,
     /// Whether this node has written a live record.
     pub has_own_record: bool,
@@ -75,7 +75,7 @@ pub struct StoredPath {
     pub is_intact: bool,
     /// Whether the node's promise is in its log, or on its way there.
     pub is_promised: bool,
-    /// Whether this node has `copies = "own"`, and has only signed the path for another member.
+    /// Whether this node keeps only its own pushes (`copies = "own"`), and has only signed this one for another member.
     pub is_unwanted: bool,
     /// Whether other members could keep all its copies, and one that could take over is connected.
     pub has_successors: bool,
@@ -179,7 +179,7 @@ pub enum SweepDepth {
 }
 
 impl CacheMembers {
-    /// Returns the status of a stored path, or `None` if it agrees with the directory.
+    /// Returns the directory's status for a path that this node stores in this cache, or `None` if the two agree.
     ///
     /// **Errors**: a log cannot be read.
     pub fn compare(
@@ -223,10 +223,11 @@ impl CacheMembers {
         }
     }
 
-    /// Returns whether this node keeps only its own pushes, and has signed this one for a member without the key.
+    /// Returns whether this node keeps only its own pushes, and has this path only because it signed and announced it
+    /// for a pusher without the cache's key.
     ///
     /// A record names only the first two pushers, so this node may have pushed the path as a third. That is assumed if
-    /// both wrote records of their own, since this node then had no reason to sign for them.
+    /// those two announced the path themselves, since this node then had no reason to sign for them.
     pub fn is_unwanted(
         &self,
         directory: &Directory,
@@ -250,7 +251,7 @@ impl CacheMembers {
     }
 
     /// Returns whether other members could keep all copies of a version, and one that could take over this node's
-    /// promise is connected.
+    /// promise is connected. If this node may write the cache, that member must have the same right.
     pub fn has_successors(&self, copies: &PromisedCopies) -> bool {
         let others = || self.members.keys().copied().filter(|node| *node != self.me);
         let may_take =
@@ -261,7 +262,7 @@ impl CacheMembers {
             && others().any(|node| may_take(node) && (!self.may_write || self.may_both_write(node)))
     }
 
-    /// Returns the availability of the version `nar`, which wins over the one that this node stores.
+    /// Returns the availability of the rival `nar`. *Legacy* members cannot promise, so their announced copies count.
     pub fn rival(
         &self,
         directory: &Directory,
@@ -272,10 +273,10 @@ impl CacheMembers {
         let copies = promisers.iter().filter(|node| **node != self.me).count()
             + self.count_legacy_holders(directory, nar);
         let others = self.members.keys().filter(|node| **node != self.me).count();
-        let is_durable = self.is_durable(directory, hash, nar);
+        let is_in_bucket = self.is_durable(directory, hash, nar);
         let is_in_reach = self.is_in_reach(directory, hash, nar);
         WinningVersionAvailability {
-            is_kept: copies > 0 || is_durable || is_in_reach,
+            is_kept: copies > 0 || is_in_bucket || is_in_reach,
             is_in_reach,
             has_enough_copies: copies >= self.replicas.min(others).max(1),
         }

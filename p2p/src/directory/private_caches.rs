@@ -92,7 +92,7 @@ impl Directory {
             })
     }
 
-    /// Whether `other` may read each private cache that `scopes` allow, undecrypted ones included.
+    /// Whether `other` may read every private cache that a member with `scopes` may read, undecrypted ones included.
     pub fn may_read_private_caches(&self, other: NodeId, scopes: &Scopes) -> bool {
         let Some(theirs) = self.scopes(other) else {
             return false;
@@ -120,7 +120,7 @@ impl Directory {
             .grants
             .of(&(cache, node, right))
             .map(|carried| &carried.value)
-            .find(|(_, dot)| self.may_be_admin(dot.node))?;
+            .find(|(_, record_id)| self.may_be_admin(record_id.node))?;
         Some(grant.value().epoch)
     }
 

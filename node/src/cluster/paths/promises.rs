@@ -39,7 +39,6 @@ use crate::cluster::replica::writer::{CommitError, HasLogWriter, LogWriter, Pend
 use crate::local::rows::for_each_row;
 use crate::sys::task::spawn;
 
-// These modules define the types of the ledger's fields `bucket_copies`, `capacity`, `older` and `shortage`.
 pub(crate) mod bucket_copies;
 pub(crate) mod capacity;
 pub(crate) mod legacy_copies;
@@ -48,8 +47,8 @@ pub(crate) mod shortage;
 /// Gives and withdraws this node's promises. It keeps the changes that have not reached the log yet, and what the node
 /// has learnt about other copies. None of that is on disk. The methods block, unless they are async.
 ///
-/// A push gets its promise in `announce.rs`, and code that deletes or replaces a path withdraws it. The workers in
-/// `jobs/copies` make the other calls: `responder.rs` promises, `handover.rs` hands over, and `sweep.rs` cleans up.
+/// A pushed path is promised when it is *announced* (recorded in the log), and any other when the node is asked to keep
+/// it. Code that deletes or replaces a path withdraws the promise. The workers in `jobs/copies` make the other calls.
 ///
 /// These invariants always hold:
 ///
@@ -61,17 +60,17 @@ pub(crate) mod shortage;
 pub(crate) struct PromiseLedger {
     pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
-    /// Recent checks that the bucket has a path. `jobs/eviction_guard.rs`, `handover.rs` and `leave.rs` use them.
+    /// Recent checks that the bucket has a path, on which eviction, handovers and leaving the cluster rely.
     pub(crate) bucket_copies: Arc<BucketCopyChecker>,
-    /// The copies on members that log no promises. `requester.rs` adds them; `planner.rs` and `responder.rs` drop them.
+    /// The copies on members of older releases. These log no promises, so their replies to queries are kept instead.
     pub(crate) older: LegacyCopies,
-    /// The paths to plan again. Any code may add to it, and the workers in `jobs/copies` take from it.
+    /// The paths whose copies and records must be checked again. Any code may add to it, and the workers take from it.
     pub(crate) queue: PathQueue,
-    /// The counts of paths with too few copies, which `status` shows. `monitor.rs` and `lost.rs` update them.
+    /// The counts of paths with too few copies, which background scans update and `status` shows.
     pub(crate) shortage: ShortageStats,
-    /// The capacity below the size cap. `responder.rs` and pushes reserve it, and `handover.rs` frees it.
+    /// The space below the store's size cap. Pushes and requested copies reserve it, and handovers free it.
     pub(crate) capacity: CapacityTracker,
-    /// `service/members/membership.rs` locks it for writing while this node leaves the cluster.
+    /// This is locked for writing while this node leaves the cluster.
     pub(crate) leaving: RwLock<()>,
     /// Whether this is the node of a CI job, which promises nothing.
     pub(crate) is_temporary: bool,
@@ -193,7 +192,8 @@ impl PromiseLedger {
         members.rival(&self.context.view.directory(), version.hash, version.nar)
     }
 
-    /// Returns whether this node has promised a stored path, or may have its last copy.
+    /// Returns whether this node has promised a stored path, or may have its last copy. The replies of older members
+    /// count for longer here than in `CopyCounter::copies`, so that they are renewed before they expire.
     pub(crate) fn must_keep(&self, cache: CacheId, row: &PathRow) -> bool {
         if self.has_promised(cache, row) {
             return true;
@@ -205,7 +205,7 @@ impl PromiseLedger {
         counter.members.must_keep(&directory, &copies)
     }
 
-    /// Builds the promise to log with the announcement of paths. Until it is logged, they are protected as unannounced.
+    /// Builds the promise to log with the announcement of paths. Paths that await their announcement are kept anyway.
     pub(crate) fn own_paths_promise(
         &self,
         cache: CacheId,
@@ -289,15 +289,15 @@ impl PromiseLedger {
         let mut unlogged = self.unlogged.lock();
         versions.retain(|version| !unlogged.handovers.contains_key(&(cache, version.hash)));
         for version in &versions {
-            // The handover starts from the state in which this node has promised the path.
-            let mut handover = PathHandover::restored(true);
+            let is_promised = true;
+            let mut handover = PathHandover::restored(is_promised);
             handover.begin_request();
             unlogged.handovers.insert((cache, version.hash), handover);
         }
         versions
     }
 
-    /// Cancels the handover of paths that are being pushed here.
+    /// Cancels the handover of paths that are being pushed here, so that this node keeps its promises for them.
     pub(crate) fn cancel_handover(&self, cache: CacheId, hashes: &[StorePathHash]) {
         let mut unlogged = self.unlogged.lock();
         for hash in hashes {
@@ -350,7 +350,7 @@ impl PromiseLedger {
             }
         }
         if tags.len() < rows.len() {
-            // A promise may be on its way into the log. The sweep withdraws it.
+            // The paths without a withdrawal may have a promise on its way into the log. The sweep withdraws it.
             self.queue.request_sweep(SweepDepth::Store);
         }
         drop(self.append_withdrawals(cache, tags));

@@ -49,7 +49,7 @@ use crate::sys::random::random;
 pub(crate) enum CollectError {
     #[error("this node is not a keeper of the bucket, or the bucket's contents are not known yet")]
     NotReady,
-    /// The bucket has log segments that do not fit the local replica. It is then unknown which paths are live, because
+    /// The bucket has log segments that this node's copy of the logs lacks. Which paths are live is then unknown, as
     /// a removed path may have been added again.
     #[error("the bucket has segments of the log of {0} that this node cannot apply")]
     Behind(NodeId),
@@ -73,6 +73,7 @@ pub(super) async fn collect(
     gone: HashSet<RecordId>,
 ) -> Result<BucketGcReply, CollectError> {
     let bucket = &writer.bucket;
+    // `journal_logs` copies all new segments to this keeper's journal, and returns false if that is not open yet.
     let is_ready = writer.context.is_keeper() && (request.dry_run || writer.journal_logs().await?);
     if !is_ready {
         return Err(CollectError::NotReady);
@@ -91,7 +92,7 @@ pub(super) async fn collect(
         plan = run.plan(journals, &others).await?;
     }
     if !request.dry_run {
-        // The removals that the plan relies on must survive the loss of this node.
+        // The plan relies on records that remove paths, which must survive the loss of this node.
         writer.journal_logs().await?;
     }
     let mut reply = summarize(&plan);
@@ -162,12 +163,11 @@ fn has_lost_packs(plan: &CollectionPlan) -> bool {
     stops.any(|stop| matches!(stop, AbortReason::Lost { .. }))
 }
 
-/// The inputs of one collection, which all its phases share.
+/// The inputs of one collection. The records in `gone` count as dead even if they are still live in the logs.
 struct CollectionRun<'a> {
     writer: &'a Arc<BucketUploader>,
     bucket: &'a Arc<SharedBucket>,
     request: BucketGcRequest,
-    /// The records that count as dead even if they are still live in the logs.
     gone: HashSet<RecordId>,
 }
 
@@ -254,7 +254,7 @@ impl CollectionRun<'_> {
         let damaged_packs: Vec<PackId> = self.bucket.damaged_packs().into_iter().collect();
         let damaged: Vec<String> = journals.damaged.iter().cloned().collect();
         let dead_packs = read_dead_packs(&self.writer.files).into_iter();
-        let allowed: Vec<_> = dead_packs
+        let exempt_from_limit: Vec<_> = dead_packs
             .filter_map(|(pack, dead)| dead.is_exempt.then_some(pack))
             .collect();
         let input = PlanInput {
@@ -263,14 +263,15 @@ impl CollectionRun<'_> {
             damaged: &damaged,
             damaged_packs: &damaged_packs,
             condemned,
-            allowed: &allowed,
+            allowed: &exempt_from_limit,
             now: ClockReadings { server, own: now() },
             limits,
         };
         Ok(block_in_place(|| CollectionPlan::new(input, liveness)))
     }
 
-    /// Returns a function that tells whether a record is live. Fails if the local logs are behind the journals.
+    /// Returns a function that tells whether a record needs its data. `Live` means that it is not durable yet, and
+    /// `Lingering` that it is removed or replaced but its data must stay. Fails if the logs are behind the journals.
     async fn liveness(
         &self,
         journals: &JournalCache,
@@ -281,15 +282,15 @@ impl CollectionRun<'_> {
             return Err(CollectError::Behind(*node));
         }
         let list_live = |writer: &BucketUploader| writer.context.view.live_records();
-        let live_records = self.writer.blocking(list_live).await;
-        let are_durable = live_records.values().all(|is_durable| *is_durable);
-        Ok(move |dot: &RecordId| match live_records.get(dot) {
+        let durability_of_live = self.writer.blocking(list_live).await;
+        let all_are_durable = durability_of_live.values().all(|is_durable| *is_durable);
+        Ok(move |dot: &RecordId| match durability_of_live.get(dot) {
             _ if self.gone.contains(dot) => RecordLiveness::Dead,
             Some(true) => RecordLiveness::Durable,
             Some(false) => RecordLiveness::Live,
             None => match view.liveness(*dot) {
-                // A re-signed path has a new record that is about to reference the same packs, so they must stay.
-                RecordLiveness::Dead if !are_durable && view.is_reannounced(*dot) => {
+                // A re-signed path has a new record that is not durable yet, and is about to reference the same packs.
+                RecordLiveness::Dead if !all_are_durable && view.is_reannounced(*dot) => {
                     RecordLiveness::Lingering
                 }
                 liveness => liveness,
@@ -389,6 +390,7 @@ impl CollectionRun<'_> {
                     }
                 }
                 Collector::CheckPacks(step) => {
+                    // A live record can do without a condemned pack only if the packs that replace it are intact.
                     let existing = self.listed(step.packs()).await?;
                     self.bucket.read_damage_marks().await?;
                     step.checked(&(&existing - &self.bucket.damaged_packs()))
@@ -428,27 +430,27 @@ impl CollectionRun<'_> {
             .filter(|(_, why)| *why == RepackReason::Small);
         // Replacing one small pack with another would never end.
         let are_small_many = small.count() >= SMALL_MIN;
-        let without: BTreeSet<PackId> = plan
+        let old_packs: BTreeSet<PackId> = plan
             .packs_to_repack()
             .filter(|(_, why)| *why == RepackReason::Sparse || are_small_many)
             .map(|(pack, _)| pack)
             .take(REPACKED_MAX)
             .collect();
-        if without.is_empty() {
+        if old_packs.is_empty() {
             return Ok(0);
         }
-        let dots = Vec::from_iter(journals.references.records_of(&without));
+        let dots = Vec::from_iter(journals.references.records_of(&old_packs));
         let live = &[RecordLiveness::Live, RecordLiveness::Durable];
         let paths = self.paths(dots, live, usize::MAX);
         let keys = paths.await.into_keys().collect();
-        let written = self.writer.rewrite(&keys, &without).await?;
+        let written = self.writer.rewrite(&keys, &old_packs).await?;
         if written == keys {
             // The exemption is saved now. If a path is re-signed, the next plan cannot tell that its pack was replaced.
             let mut dead_packs = read_dead_packs(&self.writer.files);
             let since = unix_now();
             let is_exempt = true;
             let dead = DeadPack { since, is_exempt };
-            dead_packs.extend(without.iter().map(|pack| (*pack, dead)));
+            dead_packs.extend(old_packs.iter().map(|pack| (*pack, dead)));
             block_in_place(|| write_dead_packs(&self.writer.files, &dead_packs))?;
         }
         Ok(written.len() as u64)
@@ -542,7 +544,6 @@ fn count_pack(packs: &mut PackTotals, len: u64) {
     packs.bytes += len;
 }
 
-/// The maximum number of lost paths that a message names.
 const LOST_NAMED_MAX: usize = 8;
 /// Small packs are merged only if there are at least this many.
 const SMALL_MIN: usize = 8;

@@ -201,6 +201,7 @@ impl PromiseResponder {
         let mut versions = Vec::new();
         for (index, hash) in hashes.iter().enumerate() {
             if is_handover {
+                // The requester is about to drop its copy, so an earlier reply that it has one must no longer count.
                 self.promises.older.forget((id, *hash));
             }
             if let Some(record) = self.paths.finder.find_announced_or_query(id, *hash).await {
@@ -419,7 +420,7 @@ impl PromiseResponder {
         Ok((promised, logged))
     }
 
-    /// Reads a stored NAR and compares it with its hash.
+    /// Reads a stored NAR and compares it with its hash. Only a match is remembered in `checked`.
     fn check(&self, nar: &NarHash) -> Result<bool, StoreError> {
         let is_intact = self.context.local.store.verify_stored_nar(nar)?;
         if is_intact {
@@ -507,7 +508,7 @@ fn now() -> std::time::Instant {
     Instant::now().into_std()
 }
 
-/// A reply waits this long for work, and `LOGGED_WITHIN` more for the log. The sum must stay below the 5 s time limit.
+/// A reply waits this long for work, and `LOGGED_WITHIN` more for the log. The sum must be below a request's 5 s limit.
 const REPLY_WITHIN: Duration = Duration::from_secs(2);
 const LOGGED_WITHIN: Duration = Duration::from_secs(2);
 /// A larger NAR is checked in the background.

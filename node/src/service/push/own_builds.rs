@@ -138,7 +138,7 @@ pub(crate) fn find_unreplicated(
     let Some((cache, cluster)) = services.as_shared(cache) else {
         return found;
     };
-    let is_signed_here = cache.secret.is_some();
+    let has_signing_key = cache.secret.is_some();
     let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
     if !copies.is_replicated() {
         return found;
@@ -146,8 +146,8 @@ pub(crate) fn find_unreplicated(
     let has_server = !copies.members.servers().is_empty();
     for hash in hashes {
         match copies.copy_status(hash) {
-            RemoteCopyStatus::OnlyHere if is_signed_here => found.only_here.push(hash),
-            // A path that another member has signed is not only here, since that member got a copy first.
+            RemoteCopyStatus::OnlyHere if has_signing_key => found.only_here.push(hash),
+            // Without the key, another member has signed the path. It got a copy first, so the path is not only here.
             RemoteCopyStatus::OnlyHere | RemoteCopyStatus::NotOnServer if has_server => {
                 found.not_on_server.push(hash);
             }
@@ -159,7 +159,8 @@ pub(crate) fn find_unreplicated(
     found
 }
 
-/// Reads the push queue. The service's queue counts as empty while pushing is off, since nothing will push its paths.
+/// Reads the push queue. The system service's queue counts as empty if no process works on it, and neither nix.conf nor
+/// the settings that `install` has saved (`RECORD`) have a hook that fills it, since nothing will then push its paths.
 pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
     let dir = services.local.data.queue();
     let queue = services.probes.queue_health(&dir);
@@ -224,9 +225,9 @@ impl<'a> UnreplicatedCounter<'a> {
         })
     }
 
-    /// Counts this node's pushes: those not announced yet, those that the last background count (`shortage`) found
-    /// without a safe copy, and those logged after that count's `log_end`. The count names only some (`listed`), and
-    /// gives just the number of the rest. So does the announcer for the paths of a newly shared cache (*unpaged*).
+    /// Counts this node's unsafe pushes. To avoid a full scan, it checks only the paths that are not in the log yet,
+    /// those that the last background scan listed as unsafe, and those logged since that scan. It adds estimates for
+    /// the paths that did not fit that list, and for those of a newly shared cache that the announcer has yet to read.
     fn add_pushed(&mut self) {
         let id = self.copies.cache.id;
         let context = &self.cluster.context;
@@ -236,20 +237,20 @@ impl<'a> UnreplicatedCounter<'a> {
         let mut hashes: Vec<_> = pending.map(|(_, hash)| hash).collect();
         let promises = &self.cluster.parts.promises;
         let servers = self.copies.members.servers();
-        let sole = promises.shortage.uncopied(id, servers);
-        hashes.extend(sole.listed);
+        let last_scan = promises.shortage.uncopied(id, servers);
+        hashes.extend(last_scan.listed);
         context.view.with_directory(|directory| {
-            if directory.seq(context.me) > sole.log_end {
-                hashes.extend(directory.published_since(id, context.me, sole.log_end));
+            if directory.seq(context.me) > last_scan.log_end {
+                hashes.extend(directory.published_since(id, context.me, last_scan.log_end));
             }
         });
         hashes.sort_unstable();
         hashes.dedup();
-        let unnamed = sole.unlisted + announcer.estimate_unpaged_paths_in(id);
+        let unnamed = last_scan.unlisted + announcer.estimate_unpaged_paths_in(id);
         self.add_only_here(&hashes, unnamed);
-        let named = self.add_not_on_server(&hashes, sole.unlisted_not_on_server);
-        if sole.unlisted_not_on_server > 0 && named < SAMPLE_LEN {
-            // A server is catching up, which makes the estimate stale. Only a *sweep*, a scan of all paths, renews it.
+        let named = self.add_not_on_server(&hashes, last_scan.unlisted_not_on_server);
+        if last_scan.unlisted_not_on_server > 0 && named < SAMPLE_LEN {
+            // The sample is no longer full, so a server is catching up and the estimate is stale. A new scan renews it.
             promises.queue.request_sweep(SweepDepth::Copies);
         }
     }
@@ -380,7 +381,8 @@ impl<'a> UnreplicatedCounter<'a> {
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
         let stuck = self.cluster.parts.promises.shortage.missing().stuck;
-        // Other members may be full while the server has accepted every request.
+        // `stuck` describes the paths for which the last attempt got too few copies. If all with a single copy have it
+        // on a server, then that server has space, even if other members are full.
         let has_server_space =
             stuck.is_single_on_server && !self.copies.members.servers().is_empty();
         if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {

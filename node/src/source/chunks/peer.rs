@@ -1,11 +1,9 @@
 //! The state of one peer, or of the bucket, in the transfer of one NAR.
 //!
-//! The transfer queries each peer for the sections (runs of chunks) that it has, and passes the reply to the scheduler,
-//! which requests chunks at once. So a far peer's reply is delayed a little, in favour of nearer peers.
+//! The transfer queries each peer for the sections (runs of chunks) that it has. The reply goes to the *scheduler*,
+//! which assigns chunks to sources at once. So a far peer's reply is held back a little, in favour of nearer peers.
 //!
 //! A `TransferPeer` exists only while its query is open, and a reply is never taken back, only replaced.
-//! `transfer/search.rs` adds peers and sets their tier and role. `transfer.rs` passes them their replies, and removes
-//! those whose query has failed.
 
 use std::time::Duration;
 
@@ -20,7 +18,7 @@ use crate::exchange::link::PendingCall;
 pub(super) struct TransferPeer {
     /// The peer's distance, where less is nearer. All tiers are *far* but `Lan` (wired) and `Origin` (the bucket).
     pub(super) tier: SourceTier,
-    /// Whether the peer is known to have the complete NAR.
+    /// Whether the peer is a *holder*: one that is known to have the complete NAR.
     pub(super) is_holder: bool,
     /// Whether the peer is known to download the NAR.
     is_downloader: bool,
@@ -140,21 +138,22 @@ impl TransferPeer {
         self.queried_at.elapsed() < DEAD_AFTER && !self.link.is_stalled(self.queried_at, timeout)
     }
 
-    /// Returns whether this is a holder whose reply is queued behind other data on a live link.
+    /// Returns whether this holder's reply is only queued behind other data, so that the scheduler should not give up.
     pub(super) fn is_awaited(&self) -> bool {
         self.is_holder
             && self.have.is_none()
             && self.tier != SourceTier::Origin
             && self.queried_at.elapsed() < WAIT_MAX
-            && !self.is_silent()
+            && !self.has_stalled()
     }
 
-    /// Returns whether the peer has not denied having chunks, and its link has not stalled since the query.
+    /// Returns whether the search for sources may count on this peer: it has neither denied having chunks, nor stalled.
     pub(super) fn may_deliver(&self) -> bool {
-        self.have != Some(SectionAvailability::Nothing) && !self.is_silent()
+        self.have != Some(SectionAvailability::Nothing) && !self.has_stalled()
     }
 
-    /// Like [`Self::may_deliver`], but tolerates the pauses of a congested access point.
+    /// Like [`Self::may_deliver`], but tolerates the pauses of a congested access point. It decides whether a wired
+    /// holder is left. `is_silent` times the pause from when the peer began to owe any reply, not only from this query.
     pub(super) fn is_alive(&self) -> bool {
         self.have != Some(SectionAvailability::Nothing)
             && !self.link.is_silent(DEAD_AFTER)
@@ -169,14 +168,14 @@ impl TransferPeer {
             )
     }
 
-    fn is_silent(&self) -> bool {
+    fn has_stalled(&self) -> bool {
         self.link.is_stalled(self.queried_at, STALLED_AFTER)
     }
 
-    /// Returns whether the peer has chunks, and its link carries more than short replies, to any download.
+    /// Returns whether clients should keep waiting: the peer has chunks, and is sending bulk data for any download.
     pub(super) fn is_delivering(&self) -> bool {
-        let is_alive = self.link.has_delivered_since(self.queried_at) && !self.is_silent();
-        self.has_chunks() && (is_alive || self.tier == SourceTier::Origin)
+        let is_sending = self.link.has_delivered_since(self.queried_at) && !self.has_stalled();
+        self.has_chunks() && (is_sending || self.tier == SourceTier::Origin)
     }
 
     fn has_chunks(&self) -> bool {

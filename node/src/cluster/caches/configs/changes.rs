@@ -1,10 +1,9 @@
-//! Changes the configuration of a cache, which its creator and every administrator may do.
+//! Changes the configuration of a cache. Only its *owners* may do that: its creator and every administrator.
 //!
 //! A change goes into this node's replicated log first, and the local settings follow it as on any other member. So a
-//! crash loses no key, and concurrent changes are merged by [`Directory::merged_cache`]. A configuration has a
-//! *history* of its keys' periods, unless an older release wrote it. A key has *ended* once it is retired for good.
-//!
-//! [`Directory::merged_cache`]: attic_p2p::directory::Directory::merged_cache
+//! crash loses no key, and concurrent changes are merged by `Directory::merged_cache`. Unless an older release wrote
+//! it, a configuration has a *history*, which says when each signing key came into use and when it *ends* (expires).
+//! `settings.left` is set from when this node leaves the cluster until it has rejoined and compared the cache's paths.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
@@ -22,7 +21,7 @@ use crate::cluster::replica::writer::PendingCommit;
 
 impl CacheConfigWriter {
     /// Merges concurrent changes, removes ended keys that an older program version has brought back, and adds a key
-    /// history to caches that such a version created here. It does not wait for the log.
+    /// history to caches that such a version created here, all by an empty change. It does not wait for the log.
     pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), LogChangeError> {
         for cache in self.local.caches.shared() {
             let Some(config) = self.view.cache(cache.id) else {
@@ -61,8 +60,8 @@ impl CacheConfigWriter {
         self.versions.lock().get(&id).copied() > logged
     }
 
-    /// Returns whether the local settings take precedence over `config`. They do only on the cache's creator: if an
-    /// older program version announced `config`, or if this node is rejoining and no other member changed it.
+    /// Returns whether the local settings take precedence over `config`. They do only on the creator (which has the key
+    /// in `files`), if an older release announced `config`, or on rejoining if no other member has changed it.
     pub(crate) fn leads(
         &self,
         config: &CacheConfig,
@@ -80,7 +79,7 @@ impl CacheConfigWriter {
     }
 
     /// Appends the cache's next configuration to the log: the current one, merged and then modified by `change`. If
-    /// `change` rotates the signing key, `secret` is the new key. The key that `owner_seed` yields signs the record.
+    /// `change` rotates the signing key, `secret` is the new key. The record is signed with the cache's owner key.
     pub(crate) fn announce_change(
         &self,
         id: CacheId,
@@ -94,9 +93,9 @@ impl CacheConfigWriter {
         let caches = &self.local.caches;
         let cache = caches.find_shared(&id).ok_or(LogChangeError::NotInLog)?;
         let logged = self.view.cache(id).ok_or(LogChangeError::NotInLog)?;
-        let leads = self.leads(&logged, cache.settings.left.is_some())?;
+        let prefers_local = self.leads(&logged, cache.settings.left.is_some())?;
         // The creator runs an older release, which would ignore a change by anybody else.
-        if !leads && !logged.has_history() && self.has_present_creator(id) {
+        if !prefers_local && !logged.has_history() && self.is_creator_still_member(id) {
             return Err(LogChangeError::OldOwner);
         }
         let merged = self.view.directory().merged_cache(id);
@@ -106,7 +105,7 @@ impl CacheConfigWriter {
         next.version = version
             .max(versions.get(&id).copied().unwrap_or(0))
             .saturating_add(1);
-        if leads {
+        if prefers_local {
             self.copy_local_settings(&cache, &mut next);
         }
         next.begin_history();
@@ -130,13 +129,13 @@ impl CacheConfigWriter {
         Ok(self.writer.append_for(&cache, vec![Record::Cache(signed)]))
     }
 
-    fn has_present_creator(&self, id: CacheId) -> bool {
+    fn is_creator_still_member(&self, id: CacheId) -> bool {
         let creators = self.view.directory().config_authors(id);
         let members = self.view.members();
         members.iter().any(|member| creators.contains(&member.node))
     }
 
-    /// Updates `config` to match the local settings of `cache`, including its keys.
+    /// Updates `config` to match the local settings of `cache`. The first of `config.public_keys` is the current key.
     pub(crate) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
         let settings = &cache.settings;
         settings.copy_to(config, self.local.config.gc.default_retention_period);
@@ -156,8 +155,9 @@ impl CacheConfigWriter {
         }
         // Replays local rotations, oldest first. Each gets its own version, because the history orders keys by version.
         for key in old.iter().chain(&current) {
-            let is_next = Some(key) == current.as_ref() && config.public_keys.first() != Some(key);
-            if !config.has_had_key(key) || (is_next && !config.has_dropped_key(key)) {
+            let is_current_only_here =
+                Some(key) == current.as_ref() && config.public_keys.first() != Some(key);
+            if !config.has_had_key(key) || (is_current_only_here && !config.has_dropped_key(key)) {
                 config.version = config.version.saturating_add(1);
                 config.rotate_key(key.clone(), None);
             }
