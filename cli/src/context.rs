@@ -1,6 +1,6 @@
 //! State shared by all commands: the configuration, the data directory, and the choice of a node and a token.
 //!
-//! *The service* is the node that `install` sets up. A *guest* is a local user who reaches the node without a token.
+//! *The service* is this machine's system-wide node. A *guest* is a local user who reaches the node without a token.
 //! The *admin token*, a file in the data directory, allows everything. A *login* is a remote node's endpoint and token
 //! that `attic-node login` has stored. *Named* means given by an option, a variable or a login.
 
@@ -154,7 +154,7 @@ impl Context {
             && (self.is_service || service::is_set_up())
         {
             let dir = service::data_dir();
-            // The operator's own systemd unit may run the node with another home, which then has its data.
+            // An operator's own unit may set another `HOME`. If a node has run only there, that data directory stays.
             let has_own_data = || {
                 layers
                     .validate()
@@ -169,8 +169,8 @@ impl Context {
 
     /// A node client with the given token, or else the data directory's admin token, if any.
     ///
-    /// A given token may be for pushing only, or for another node. The admin token never replaces it, but this
-    /// machine's node is queried again as a guest when it forbids a read. Without a home, there is no data directory.
+    /// The admin token never replaces a given one. As that may be for pushing only or for another node, a read that
+    /// this machine's node forbids is repeated as a guest. A named endpoint also works without any data directory.
     pub(crate) fn client(&self) -> Result<Client> {
         if self.is_login {
             let current = self.with_current_login();
@@ -194,8 +194,8 @@ impl Context {
     /// Any local user can listen on a free port, so the client sends its token only after checking that the service or
     /// the data directory's node is the listener. Only a named endpoint that is not the service's goes unchecked.
     fn client_with(&self, token: Option<BearerToken>) -> Result<Client> {
-        let mut named = self.named_endpoint()?;
-        if let Some(endpoint) = &named
+        let mut known_endpoint = self.named_endpoint()?;
+        if let Some(endpoint) = &known_endpoint
             && !self.layers()?.has_data_dir()
         {
             let certificates = self.extra_certificates()?;
@@ -208,15 +208,16 @@ impl Context {
         let config = self.config()?;
         let data = DataDir::new(&config.data_dir);
         // A guest cannot read the node's address from the data directory, and uses the configured one.
-        if named.is_none() && self.is_guest(&data)? {
-            named = Some(endpoint_at(config.http.listen)?);
+        if known_endpoint.is_none() && self.is_guest(&data)? {
+            known_endpoint = Some(endpoint_at(config.http.listen)?);
         }
-        if let Some(endpoint) = named {
+        if let Some(endpoint) = known_endpoint {
             let port = config.http.listen.port();
-            let is_service = !self.has_named_endpoint()
+            // The guest's endpoint from above is the service's. A named one is too if it is the service's local port.
+            let targets_service = !self.has_named_endpoint()
                 || (endpoint.local_port() == Some(port) && self.has_service_settings()?);
             let client = Client::with_authorities(self.extra_certificates()?, endpoint, token)?;
-            if !is_service {
+            if !targets_service {
                 return Ok(client);
             }
             return Ok(client.only_to_service(PortOwnerCheck {
@@ -267,7 +268,6 @@ impl Context {
         Ok(Client::new(endpoint_of_socket(&socket)?, None)?)
     }
 
-    /// Whether commands go to the machine's service.
     pub(crate) fn is_for_service(&self) -> bool {
         if self.has_named_endpoint() || !service::is_set_up() {
             return false;

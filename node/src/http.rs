@@ -95,7 +95,6 @@ pub(crate) struct ListenerHandler {
     pub(crate) tls: Option<TlsAcceptor>,
 }
 
-/// The transport of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SocketKind {
     /// TCP, which a web page can reach through a browser.
@@ -160,7 +159,6 @@ impl Service<Request<Incoming>> for ConnectionService {
     }
 }
 
-/// Handles a request, and records its response in the metrics and in a tracing span.
 async fn handle_request(endpoint: ListenerHandler, request: Request<Incoming>) -> Response<Body> {
     let span = debug_span!(
         target: REQUEST_SPAN_TARGET,

@@ -63,7 +63,8 @@ pub(crate) struct ClusterSources {
     pub(crate) races: RaceSourceFinder,
 }
 
-/// Whether this machine's Nix store is a source for a client. `Hidden` marks a client that uses that store itself.
+/// Whether this machine's Nix store is a source for a client. It is `Hidden` from a client on this machine, which has
+/// that store already. Code that treats local clients differently therefore tests for `Hidden` too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum OwnNixStoreUse {
     Hidden,
@@ -75,14 +76,14 @@ struct RankedSource {
     source: Arc<dyn PathSource>,
     /// How long the earlier sources may look for a narinfo before this one is queried too.
     head_start: Duration,
-    /// Whether the source has the paths pushed to the cache, in the *frames* (zstd-compressed chunks) that every member
-    /// stores. Such sources return the same result, so the first one wins. Any other result waits for earlier sources.
+    /// True for the peers and the bucket, which have the cache's pushed paths as identical *frames* (zstd chunks).
+    /// A narinfo from either is used at once. One from another source is used only if all earlier sources miss.
     has_cache_paths: bool,
 }
 
 /// The way in which a missing NAR can be served to a client.
 pub(crate) enum ResolvedNar<T> {
-    /// The NAR is streamed from a source. The fields are the result of `select`, and a reader of the range it chose.
+    /// The NAR is streamed from a source. It has the result of `resolve_nar`'s callback, and a reader of its range.
     Remote(T, Option<RemoteNarReader>),
     /// The NAR is in the store now, and the handle protects it from collection.
     Stored(DownloadHandle),
@@ -127,12 +128,12 @@ impl PathResolver {
         if let Some(id) = cache.settings.shared_as
             && let Some(cluster) = cluster
         {
-            let head_start = path.and_then(|hash| cluster.nix_stores.head_start(id, &hash));
+            let stores_lead = path.and_then(|hash| cluster.nix_stores.head_start(id, &hash));
             let before_peers = sources.len();
-            let peers_delay = head_start.unwrap_or(NO_DELAY);
+            let peers_delay = stores_lead.unwrap_or(NO_DELAY);
             sources.push(ranked(cluster.peers.clone(), peers_delay, true));
             sources.push(ranked(cluster.bucket.clone(), LAN_DELAY, true));
-            let index = if head_start.is_some() {
+            let index = if stores_lead.is_some() {
                 before_peers
             } else {
                 sources.len()
@@ -208,7 +209,7 @@ impl PathResolver {
         select: impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
     ) -> Option<ResolvedNar<T>> {
         let wait_until = Instant::now() + WAIT_MAX;
-        let mut failed = None;
+        let mut failed_prefetch = None;
         if let Some(EarlyDownload { path, download }) = started
             && self.may_use(query, &path, &download).await
         {
@@ -230,7 +231,7 @@ impl PathResolver {
             if resolved.is_some() {
                 return resolved;
             }
-            failed = Some(nar.spec().key);
+            failed_prefetch = Some(nar.spec().key);
         }
         let sources = self.sources(&query.cache, None, own).await;
         let mut has_tried_cache = false;
@@ -251,7 +252,7 @@ impl PathResolver {
                     continue;
                 };
                 has_tried_cache |= ranked.has_cache_paths;
-                if failed == Some(path.nar.spec().key) {
+                if failed_prefetch == Some(path.nar.spec().key) {
                     continue;
                 }
                 match self.open(path, query, own, &select, wait_until).await {
@@ -306,7 +307,7 @@ impl PathResolver {
     ) -> Option<ResolvedNar<T>> {
         let spec = path.nar.spec();
         if spec.len(query.encoding).is_none() {
-            // The client's narinfo dates from when the NAR was here, and names frames. Only the store can produce them.
+            // The client wants the compressed NAR that was once here. This source lacks frames; storing creates them.
             return self.open_stored(path, wait_until).await;
         }
         let (selected, range) = select(&spec, &path.info);
@@ -422,7 +423,7 @@ fn find_path<'a>(
             Ok(None) => find_last().await,
             Err(_) => match select(earlier, find_last()).await {
                 Either::Left((Some(path), _)) => Some(path),
-                Either::Left((None, last)) => last.await,
+                Either::Left((None, last_lookup)) => last_lookup.await,
                 Either::Right((Some(path), _)) if last.has_cache_paths => Some(path),
                 Either::Right((path, earlier)) => earlier.await.or(path),
             },

@@ -82,7 +82,7 @@ pub(crate) enum AnnounceCause {
     Pushed,
 }
 
-/// Contains the link while the node is in a cluster, and is empty otherwise. Clones share the slot.
+/// Contains the trait's implementation while the node is in a cluster, and is empty otherwise. Clones share the slot.
 #[derive(Clone, Default)]
 pub(crate) struct ClusterPublishingSlot(Arc<RwLock<Option<Arc<dyn ClusterPublishing>>>>);
 

@@ -84,7 +84,6 @@ pub(crate) async fn get(
     not_found()
 }
 
-/// Serves from the store and caches the response.
 async fn from_store(
     server: &Arc<HttpServer>,
     cache: &Arc<Cache>,
@@ -103,7 +102,6 @@ async fn from_store(
     Some(serve_hit(server, cache, &hash, &*rendered?, &head.headers))
 }
 
-/// Serves the narinfo of a path that a source has.
 async fn from_source(
     server: &Arc<HttpServer>,
     cache: &Arc<Cache>,

@@ -1,8 +1,8 @@
 //! Hashes the *directory*, the cluster state that each node derives from the members' logs, so that two nodes can
 //! compare theirs. A *shard* is a 256th of its paths, a *row* is an index entry, and a *dot* is the id of a log record.
 //!
-//! Node and cache numbers, and thus row order, differ between nodes. Each row is therefore hashed with its full ids,
-//! and the hashes are summed. This detects corruption and bugs, but not crafted rows.
+//! Rows refer to nodes and caches by short numbers, which differ between nodes, as does row order. Each row is thus
+//! hashed with the full ids (`name`), and the hashes are summed. This detects corruption and bugs, not crafted rows.
 //!
 //! Nodes also have different keys. If an author has sealed (encrypted) records for a cache, which every node can see,
 //! all its rows for that cache are left out. Digests thus match regardless of keys, and reveal no sealed row.
@@ -27,7 +27,7 @@ impl Directory {
     }
 
     /// The digest of the rows whose key starts with the byte `shard`: paths, members' promises to keep a path, and
-    /// holders (members that store a NAR). Scans only these rows.
+    /// holders (members that store a NAR). A `tag` is a hash shortened to 8 bytes. Scans only these rows.
     pub fn shard_digest(&self, shard: u8) -> u128 {
         let mut sum = 0u128;
         for (cache, name) in (0..=u16::MAX).zip(&self.cache_numbers.names) {
@@ -58,16 +58,13 @@ impl Directory {
         sum
     }
 
-    /// Whether `author` has sealed records for `cache`.
     fn is_sealed(&self, author: u32, cache: &CacheId) -> bool {
         let author = self.authors.get(&author);
         author.is_some_and(|author| author.derived.sealed_caches.contains(cache))
     }
 
-    /// Sums the hashes of the rows outside the shards. Each loop covers one index. A *tombstone* dates a removal, a
-    /// *note* adds signatures, an *attachment* is a build log or realisation, a *touch* dates a read, a *grant* gives a
-    /// member a key, and a *pin* prevents expiry. *Durable* means in the bucket, and *forgotten* are ended CI jobs. The
-    /// `rank` of a signed statement is its version and hash, and its *carriers* are the logs that contain it.
+    /// Sums the hashes of the rows outside the shards. Each loop covers one index. In a row, `author` and `position`
+    /// locate a log record, and `by` is the node that reported the removal or the upload to the S3 bucket.
     fn unsharded_sum(&self) -> u128 {
         let name = |number: &u32| self.nodes.name(*number);
         let mut sum = 0u128;
@@ -76,6 +73,7 @@ impl Directory {
             let dot = self.dot(removal.author, removal.position);
             add(hash("removal", (dot, name(&removal.by), removal.reason)));
         }
+        // A tombstone dates a path's removal, a note adds signatures, and an attachment is a build log or realisation.
         for row in self.tombstones.iter() {
             let cache = self.cache_numbers.name(row.cache);
             if !self.is_sealed(row.by, &cache) {
@@ -97,6 +95,7 @@ impl Directory {
                 add(hash("attachment", (cache, row.hash, row.key, dot)));
             }
         }
+        // A record is durable once its data is in the bucket. A touch is the hour in which a node last read a path.
         for durable in self.durable.iter() {
             let dot = self.dot(durable.author, durable.position);
             add(hash("durable", (dot, name(&durable.by))));
@@ -108,9 +107,10 @@ impl Directory {
                 add(hash("touch", (cache, touch.tag, author, touch.hour)));
             }
         }
-        for ((mark, author), at) in &self.revoked_tokens {
-            add(hash("revoked token", (mark, name(author), at)));
+        for ((id, author), at) in &self.revoked_tokens {
+            add(hash("revoked token", (id, name(author), at)));
         }
+        // The `rank` of a signed statement is its version and hash, and its carriers are the logs that contain it.
         for (node, rank, _) in self.members.iter() {
             add(hash("member", (node, rank)));
         }
@@ -124,6 +124,7 @@ impl Directory {
                 }
             }
         }
+        // A grant gives a member a cache's key, and a pin keeps a path from expiring. Ended CI jobs are `forgotten`.
         for (subject, rank, _) in self.grants.iter() {
             add(hash("grant", (subject, rank)));
         }
@@ -132,7 +133,7 @@ impl Directory {
                 add(hash("pin", (self.dot(*author, *position), pin)));
             }
         }
-        // Nodes may have different proofs against the same node.
+        // A fork means that a node signed two versions of its log. Proofs of it may differ, so they are not hashed.
         for (node, _) in self.forks.iter() {
             add(hash("fork", node));
         }

@@ -17,7 +17,7 @@ pub(super) struct ForgottenJobs {
     lists: Vec<EndedJobsList>,
     /// Each node with the index of its list.
     nodes: SortedSet<(NodeId, u32)>,
-    /// The nodes of lists that have been received, but not applied yet. Other logs already stop waiting for theirs.
+    /// The jobs in lists that are received but not applied yet. Records that depend on their logs no longer wait.
     pub(super) announced: BTreeSet<NodeId>,
     /// The nodes whose logs and index entries are still to be dropped.
     pub(super) to_drop: Vec<NodeId>,

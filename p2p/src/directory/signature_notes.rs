@@ -66,7 +66,7 @@ impl Directory {
             || self.removed_since(cache, hash, UnixTime(0)).is_some()
     }
 
-    /// Indexes a record of notes. For each path, it replaces the earlier note of the same author.
+    /// Indexes notes, each replacing its author's earlier one for the path. `None` if the author names too many caches.
     pub(super) fn fold_notes(
         &mut self,
         author: u32,

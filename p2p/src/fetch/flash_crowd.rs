@@ -2,8 +2,8 @@
 //!
 //! Rendezvous hashing ranks the nodes for each section (run of chunks): rank 0 fetches it, and the next takes over if
 //! it stalls. A section is *scarce* until a node of the crowd has it. Neighbours *share a line* (their uplink) if the
-//! nearest complete source is *far*: a peer that is remote, wireless, overloaded or paused. Each then announces an
-//! *intent* for the sections that it fetches, so that the others wait for those instead of fetching them too.
+//! nearest complete source is *far*: a peer that is remote, wireless, overloaded, or paused by its operator. Each then
+//! announces an *intent* for the sections that it fetches, so that the others wait for those instead of fetching them.
 
 use std::time::Duration;
 
@@ -26,21 +26,22 @@ impl FetchScheduler {
             self.rendezvous.shares_line = self.sources.shares_line();
         }
         let (takeover_after, left_out_after) = self.crowd_timeouts(now, peers);
-        let idle = now.saturating_sub(self.rendezvous.progressed_at);
+        // This is the time since another node of the crowd got a scarce section, or a source was added or changed.
+        let crowd_stalled_for = now.saturating_sub(self.rendezvous.progressed_at);
         if self.scarce_sections(now).next().is_none() {
             return;
         }
-        // A node finishes its own sections before it takes over those of others.
+        // A node first finishes its own sections (rank 0). Then each `takeover_after` of a stall admits one more rank.
         let has_own_section = self
             .scarce_sections(now)
             .any(|section| self.rendezvous.ranks[section as usize] == 0);
         let rank_max = if has_own_section {
             0
         } else {
-            idle.as_millis() / takeover_after.as_millis()
+            crowd_stalled_for.as_millis() / takeover_after.as_millis()
         };
         self.rendezvous.has_own_section = has_own_section;
-        // A node that has received nothing for this long stops relying on its crowd.
+        // This `progressed_at` is when this node itself last got a chunk. If that is too long ago, it ignores ranks.
         let is_left_out = now.saturating_sub(self.progressed_at) >= left_out_after;
         if !is_left_out {
             self.rendezvous.rank_max = Some(u16::try_from(rank_max).unwrap_or(u16::MAX));
@@ -50,7 +51,7 @@ impl FetchScheduler {
     /// Returns two timeouts: until the next in rank takes over, and until a node stops waiting for the crowd.
     fn crowd_timeouts(&self, now: Duration, peers: &PeerTable) -> (Duration, Duration) {
         if self.rendezvous.shares_line {
-            return (NO_INTENT_TAKEOVER_AFTER, NO_INTENT_LEFT_OUT_AFTER);
+            return (SHARED_LINE_TAKEOVER_AFTER, SHARED_LINE_LEFT_OUT_AFTER);
         }
         // Behind a slow link the others are as slow as this node, and have not failed.
         let takeover_after = TAKEOVER_AFTER.max(2 * self.section_time(now, peers));
@@ -69,10 +70,10 @@ impl FetchScheduler {
     }
 
     /// Whether this node's rank lets it request `section` from `source`. Ranks limit only the sources that the whole
-    /// crowd competes for: complete ones and, on a shared line, far ones.
+    /// crowd competes for: complete ones and, on a shared line, far ones. A section in this node's intent is exempt.
     pub(super) fn is_allowed_by_rank(&self, source: &ChunkSource, section: u32) -> bool {
-        let is_shared = source.is_complete || (self.rendezvous.shares_line && source.tier.is_far());
-        if !is_shared || self.intents.is_own(section) {
+        let is_ranked = source.is_complete || (self.rendezvous.shares_line && source.tier.is_far());
+        if !is_ranked || self.intents.is_own(section) {
             return true;
         }
         self.rendezvous.rank_max.is_none_or(|max| {
@@ -80,7 +81,7 @@ impl FetchScheduler {
         })
     }
 
-    /// The missing sections that only complete sources have, and that no neighbour intends to fetch.
+    /// The scarce sections that this node is missing, except those that it leaves to a neighbour's intent.
     fn scarce_sections(&self, now: Duration) -> impl Iterator<Item = u32> + '_ {
         let missing = (0..self.layout.sections()).filter(|s| !self.stored().contains(*s));
         missing.filter(move |section| {
@@ -94,7 +95,7 @@ const TAKEOVER_AFTER: Duration = Duration::from_millis(150);
 /// A node that receives no chunk for this long ignores the ranks.
 const LEFT_OUT_AFTER: Duration = Duration::from_millis(1_500);
 /// The same two timeouts on a shared line. There a node waits only for an intent, which a busy machine sends late.
-const NO_INTENT_TAKEOVER_AFTER: Duration = Duration::from_millis(750);
-const NO_INTENT_LEFT_OUT_AFTER: Duration = Duration::from_secs(10);
+const SHARED_LINE_TAKEOVER_AFTER: Duration = Duration::from_millis(750);
+const SHARED_LINE_LEFT_OUT_AFTER: Duration = Duration::from_secs(10);
 /// Keeps all waits for the crowd below the time after which a download fails.
 const SECTION_TIME_MAX: Duration = Duration::from_secs(5);

@@ -178,7 +178,6 @@ impl ImportRun<'_> {
         Ok(())
     }
 
-    /// Prints the key and settings that a cache gets, and what follows from them.
     fn print_settings(&self, cache: &AtticCache, settings: &CachePatch) {
         let AtticCache { name, priority, .. } = cache;
         let verb = if self.how.dry_run {

@@ -38,7 +38,6 @@ mod sync;
 /// Its methods read and write files, but only `open` and `sync` wait for an fsync.
 pub(crate) struct LogFiles {
     dir: PathBuf,
-    /// The id of this node.
     own: NodeId,
     /// The free disk space that only this node's own records and removals may use.
     pub(crate) reserve: FreeSpaceFloor,
@@ -50,7 +49,8 @@ pub(crate) struct LogFiles {
     change_count: u64,
     /// The logs that may have unsynced changes, each with the number of its last change.
     unsynced: BTreeMap<NodeId, u64>,
-    /// The logs whose rewritten copy has not replaced the original yet, each with the number of that change.
+    /// The logs that were compacted or repaired into a new file, each with the number of that change. The log's `path`
+    /// is that of the copy until a sync renames it over the original.
     rewritten: BTreeMap<NodeId, u64>,
     /// The files of forgotten logs, which are deleted after the next sync.
     files_to_delete: Vec<PathBuf>,
@@ -168,7 +168,7 @@ impl LogFiles {
         Ok(())
     }
 
-    /// Returns whether this segment is already written after the last entry of this node's log.
+    /// Returns whether this staged segment is already in this node's file, although it does not count as appended yet.
     fn is_written_ahead(&self, bytes: &Bytes) -> bool {
         self.logs
             .get(&self.own)

@@ -1,4 +1,4 @@
-//! Dispatches each query from another member to the part of the node that replies to it. [`PeerQuery`] documents them.
+//! Dispatches each query from another member of the cluster to the part of this node that replies to it.
 //! A *promise* is a member's commitment to keep a copy of a path, and `Legacy` queries come from older versions.
 
 use std::sync::Arc;
@@ -67,6 +67,7 @@ pub(crate) async fn respond(
             let copies = &cluster.parts.promises.bucket_copies;
             PeerReply::InBucket(copies.reply_to_member(from, cache, versions).await?)
         }
+        // This lists the paths that one token's user has pushed to this node.
         PeerQuery::PushedBy(request) => {
             reply_to_pushed_by(&cluster, services, from, request).await?
         }
@@ -77,6 +78,7 @@ pub(crate) async fn respond(
             }
             PeerReply::Store(cluster.providers.nix_store.respond(from, query).await)
         }
+        // `Pull` and `FromBucket` have this node supply a NAR, such as one from an upstream cache or the S3 bucket.
         PeerQuery::Pull(pull) => {
             PeerReply::Pull(cluster.providers.upstream.respond(from, pull).await)
         }
@@ -84,6 +86,7 @@ pub(crate) async fn respond(
             Some(bucket) => bucket.offer(from, request).await,
             None => false,
         }),
+        // This node is to sign and publish a path that was pushed to the sender. `Countersign` only returns signatures.
         PeerQuery::Sign(request) => {
             PeerReply::Sign(sign_for(&cluster, services, from, request).await)
         }
@@ -131,6 +134,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             cluster, from,
         ))),
         PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(cluster.members.is_admin())),
+        // The sender, already a member, requests the rights of a ticket (an invitation to the cluster).
         PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_ticket_for(
             cluster, from, &ticket.0,
         ))),
@@ -150,7 +154,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             cluster.finder.notices.receive_notice(from);
             Some(PeerReply::Pushing)
         }
-        // A *crowd* of neighbours shares an internet line, so they queue to test whether a public cache is faster.
+        // Neighbours that fetch from this node share an uplink, so they take turns to test if a public cache is faster.
         PeerQuery::EnterCrowd => {
             let position = cluster.exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))

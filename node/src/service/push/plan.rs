@@ -59,7 +59,8 @@ pub(crate) fn plan_push(
             local.store.touch(&cache.name, hash, now);
         }
     };
-    // Announcing the paths again makes a concurrent removal spare them. One may be gone already, so this splits anew.
+    // Announcing the present paths again makes a concurrent removal spare them. One may be gone already, so this
+    // returns a fresh partition. If any path must be sent, it runs only after the session's lease protects the others.
     let reannounce = |present: &[StorePathHash]| -> Result<PathsByPresence, Failure> {
         if !plan.dry_run {
             // `touch` records a use. It comes first, because the announcement carries the time of the last use.
@@ -101,7 +102,7 @@ pub(crate) fn plan_push(
     let mut in_cluster = Vec::new();
     if plan.dry_run {
         in_cluster = hashes(&paths.absent);
-        in_cluster.retain(|hash| is_in_cluster(services, cache, hash));
+        in_cluster.retain(|hash| is_stored_elsewhere(services, cache, hash));
     }
     let removed = removed_paths(services, cache, &paths.absent)?;
     let quarantined = quarantines.keys().copied().collect();
@@ -154,22 +155,23 @@ pub(crate) fn plan_push(
 }
 
 /// The paths of a plan, by whether they must be sent. A path is absent too if the cache has it with another NAR, or
-/// if a quarantine has yet to delete it.
+/// if it is quarantined, even while it is still stored.
 #[derive(Default)]
 struct PathsByPresence<'a> {
     present: Vec<&'a PlanPath>,
-    /// Paths that are not stored here, and need not be sent: see [`CiJobSkipCheck::is_fetchable`].
+    /// Paths that a CI job's node does not store, and need not get, because another member or the bucket has them.
     with_members: Vec<&'a PlanPath>,
     absent: Vec<&'a PlanPath>,
 }
 
-/// Sorts the paths of a plan. With `recheck`, a stored path is present only if its NAR still has the right hash.
+/// Sorts the paths of a plan. With `rehash`, a stored path is present only if its NAR still has the right hash. A
+/// client sets `plan.recheck` to replace corrupt copies, so a CI job then relies on no other member's copy either.
 fn partition_paths<'a>(
     store: &Store,
     job: Option<&CiJobSkipCheck>,
     plan: &'a PlanRequest,
     quarantines: &QuarantineTimes,
-    recheck: bool,
+    rehash: bool,
 ) -> Result<PathsByPresence<'a>, StoreError> {
     let mut paths = PathsByPresence::default();
     for path in &plan.paths {
@@ -177,7 +179,7 @@ fn partition_paths<'a>(
         let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash);
         if quarantines.contains_key(&path.hash) {
             paths.absent.push(path);
-        } else if is_stored && (!recheck || store.verify_stored_nar(&path.nar_hash)?) {
+        } else if is_stored && (!rehash || store.verify_stored_nar(&path.nar_hash)?) {
             paths.present.push(path);
         } else if let Some(job) = job
             && !plan.recheck
@@ -251,17 +253,17 @@ fn removed_paths(
     if absent.is_empty() {
         return Ok(Vec::new());
     }
-    let here = services.local.removals.list(&cache.name);
-    let here = here.map_err(Failure::internal)?;
+    let removed_here = services.local.removals.list(&cache.name);
+    let removed_here = removed_here.map_err(Failure::internal)?;
     let shared = services.as_shared(cache);
     let mut removed = Vec::new();
     for PlanPath { hash, nar_hash, .. } in absent {
-        let in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
+        let is_removed_in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
             // `push_time` moves the given time past any *tombstone* (removal record), so a result above 0 shows one.
             let has_tombstone = cluster.view.push_time(shared.id, hash, UnixTime(0)) > UnixTime(0);
             has_tombstone || is_removed(&cluster.view, shared.id, hash)
         });
-        if (in_cluster || here.contains(hash))
+        if (is_removed_in_cluster || removed_here.contains(hash))
             && services
                 .announced_path(cache, hash)
                 .is_none_or(|info| info.nar_hash != *nar_hash)
@@ -286,7 +288,7 @@ fn published_paths(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> 
     published.map(|path| path.hash).collect()
 }
 
-fn is_in_cluster(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
+fn is_stored_elsewhere(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
     services
         .as_shared(cache)
         .is_some_and(|(shared, cluster)| cluster.view.is_kept_elsewhere(shared.id, hash))
@@ -388,7 +390,7 @@ fn is_proven(store: &Store, session: &Session, proof: &ChunkProof) -> Result<boo
     Ok(is_valid && session.record_proof(id))
 }
 
-/// Stores the chunk records of a request body as they arrive, a batch at a time. Returns their number.
+/// Stores the chunks of a request body, each a header and compressed bytes, in batches. Returns their number.
 pub(crate) fn store_chunks(
     services: &Services,
     session: &Session,

@@ -33,7 +33,7 @@ impl DeltaBaseFinder {
         }
     }
 
-    /// Records that `senders` have sent a path, unless it is too short for deltas. Lists are dropped to save memory.
+    /// Records that `senders` have sent a path, unless it is too short for deltas. Bulky fields are emptied.
     pub(super) fn remember(&self, cache: CacheId, info: &PathInfo, senders: Vec<NodeId>) {
         if info.nar_size < FAMILY_NAR_LEN_MIN {
             return;
@@ -73,7 +73,7 @@ impl DeltaBaseFinder {
         DeltaDecoder::open(&self.context.local, chosen).await
     }
 
-    /// Chooses a base that one of `members` has too, in its Nix store (see its filter) or its cache. This blocks.
+    /// Chooses a base that one of `members` has too, in its cache or (probably) in its Nix store. This blocks.
     fn choose(
         &self,
         cache: CacheId,
@@ -92,7 +92,7 @@ impl DeltaBaseFinder {
             member.is_in_filter(cache, base.path.hash())
                 || self.context.view.holders(&base.nar_hash).contains(&node)
         };
-        // A NAR from a Nix store has no list of chunks, so each candidate shares 0 and the nearest in size wins.
+        // A NAR from a Nix store has no list of chunks, so the count of common chunks is 0, and the nearest size wins.
         choose_base(candidates, info.nar_size, has_base, |_| 0)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A cache is announced in this node's *log*, which all members replicate. A random `seed` yields its owner key, which
 //! signs its configuration, and its *genesis*, the founding record that determines its id. Its paths are announced a
-//! *page* (batch) at a time. Its *escrow* is a copy of the owner key for the administrators.
+//! *page* (batch) at a time, its pins with the first. Its *escrow* is a copy of the owner key for the administrators.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -34,6 +34,7 @@ impl CacheConfigWriter {
             self.writer.keys.init(id, &seed)?;
         }
         let pages = self.announcer.lock_paging();
+        // The paths are marked on disk as unannounced before the cache is shared, so that a crash cannot skip them.
         pages.mark_all_pending(id)?;
         let shared = self.local.caches.share_as(&cache.name, id)?;
         let commit = self.announce_cache(&shared, self.initial_config(&shared, genesis), &seed)?;
@@ -75,9 +76,10 @@ impl CacheConfigWriter {
             let Some(seed) = self.members.files.owner_seed(&cache.id)? else {
                 continue;
             };
-            let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
-            let genesis = derive_genesis(founded, &seed);
-            // `share` holds this lock, and its record may still be on its way to the log.
+            let original_name = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
+            let genesis = derive_genesis(original_name, &seed);
+            // The lock waits for a running `share`. A cache is skipped if its record is on its way to the log or
+            // already there, or if the seed does not reproduce its id.
             let pages = self.announcer.lock_paging();
             if self.is_changing(cache.id)
                 || self.view.cache(cache.id).is_some()
@@ -98,8 +100,8 @@ impl CacheConfigWriter {
         Ok(self.owner_seed(id)?.is_some())
     }
 
-    /// Revokes a cache with the cluster key. This is for a cache that is not in escrow and whose creators are all
-    /// revoked: no member can change it, yet the creators may still sign for it.
+    /// Revokes a cache with the cluster key. This is for a cache that is not in escrow, and whose *creators* (the nodes
+    /// that published its configuration) are all revoked: no member can change it, yet they may still sign for it.
     ///
     /// **Errors**: [`LogChangeError::NotOwner`] if the cache is not orphaned, and [`LogChangeError::Orphaned`] if
     /// this node does not have the cluster key.
@@ -113,7 +115,6 @@ impl CacheConfigWriter {
         Ok(commit.wait()?)
     }
 
-    /// Returns whether no member can change the cache.
     fn is_orphaned(&self, id: CacheId) -> bool {
         let creators = self.view.directory().config_authors(id);
         // Local revocations may not be in the log yet.
@@ -126,7 +127,6 @@ impl CacheConfigWriter {
             && self.view.directory().escrows(id).is_empty()
     }
 
-    /// Returns the error for an attempt to change a cache that this node does not own.
     pub(crate) fn not_owner_error(&self, id: CacheId) -> LogChangeError {
         if self.is_orphaned(id) {
             LogChangeError::Orphaned
