@@ -1,12 +1,12 @@
-//! Tracks whether each peer is responsive, and how fast it is. All connections and requests to a peer share one link.
+//! Tracks whether each peer is responsive, and how fast it is. A *link* is this state, which all connections and
+//! requests to one peer share. A *line* is a physical path, such as this node's uplink, that several links may share.
 //!
-//! A request has no deadline of its own, since it may be queued behind others. It fails when the link *stalls*: it is
-//! silent for too long, or delivers less than 2,000 bytes a second over 30 s. Get a [`PeerLink`] from the network, and
-//! wait for a reply with [`PeerLink::wait`]. Check [`PeerLink::is_silent`] before making a client wait. Report what
+//! A request has no deadline of its own, since it may be queued behind others. It fails when the link *stalls*: it
+//! delivers less than the *lowest rate* (2,000 bytes a second over 30 s), or nothing for the caller's timeout plus the
+//! *expected delay*, which is the silence that round trips and full queues explain.
+//!
+//! Wait for a reply with [`PeerLink::wait`], and check [`PeerLink::is_silent`] before making a client wait. Report what
 //! only the caller can observe with [`PeerLink::expect_reply`], [`PeerLink::measure`] and the `record_…` methods.
-//!
-//! What outlives a peer's connections is stored elsewhere: the abilities of its program are in its signed log, and its
-//! bans are in the [`PeerTable`](crate::peer_stats::PeerTable). A *line* is a physical connection that links may share.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -184,12 +184,12 @@ impl PeerLink {
         progress.has_delivered_since(since - self.links.epoch)
     }
 
-    /// The time since the last progress, minus the *expected delay*: the silence that round trips and queues explain.
+    /// The time since the last progress, minus the expected delay.
     pub fn silence(&self) -> Duration {
         self.progress().silence(self.links.now(), Duration::ZERO)
     }
 
-    /// A snapshot of the link's progress. Distant peers may share this node's uplink, so other links count too.
+    /// A snapshot of the link's progress. Distant peers share the uplink, so their traffic adds to each other's delay.
     pub fn progress(&self) -> LinkProgress {
         let progress = self.peer().progress;
         if progress.is_far() {
@@ -219,7 +219,7 @@ impl PeerLink {
         progress.record_raw_bytes(self.links.now(), bytes as u64);
     }
 
-    /// Records that a transfer has advanced after it waited for the line from `since` on.
+    /// Records that a read or write that has been waiting from `since` on has advanced. A long wait means congestion.
     pub(crate) fn record_transfer(&self, since: Instant) {
         let progress = &mut self.peer().progress;
         progress.record_transfer(self.links.now(), since.elapsed());
@@ -253,8 +253,8 @@ impl PeerLink {
         if at > now || timeout < REQUEST_DEADLINE {
             return epoch + at;
         }
-        // Another link may have starved this one on a slow line. A wait with a short timeout ignores that, since giving
-        // up only leads to trying another peer.
+        // Before a request fails, the expected delay is extended if other links congest the line. A timeout below
+        // `REQUEST_DEADLINE` gets no such extension, since its caller only moves on to another peer.
         let with_others = self.with_other_links(progress);
         epoch + with_others.stalls_at(now, since - epoch, timeout)
     }

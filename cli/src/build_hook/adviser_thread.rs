@@ -58,6 +58,7 @@ impl AdviserThread {
 }
 
 /// The thread's loop. Between queries it reports the running builds to the node, which keeps members waiting for them.
+/// While a member's build is being fetched it polls often, to report the end before Nix finishes and kills the hook.
 fn serve_queries(
     mut adviser: BuildAdviser,
     queries: &Receiver<(AdviceQuery, Sender<Option<HookAdvice>>)>,

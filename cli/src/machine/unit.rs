@@ -130,7 +130,6 @@ pub(crate) fn pushed_cache(settings: &NixSettings) -> Option<CacheName> {
     pusher_cache()
 }
 
-/// The cache that the service pushes to.
 pub(crate) fn pusher_cache() -> Option<CacheName> {
     cache_in(&read_pusher()?)
 }

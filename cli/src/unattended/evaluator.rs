@@ -1,8 +1,9 @@
-//! Decides which paths of a batch an automatic push may send, by the rules of
-//! [`push_policy`](attic_node_core::nix_store::push_policy). A build is *held back* if it needs, or was built with, a
-//! path that is *private* (from a private cache) or *quarantined* (removed as bad). So the node is queried in *rounds*:
-//! first about the batch's closure, and then about the build inputs of each path that is not *published* (public) yet.
-//! A *batch* is some paths of the push queue. The *gatherer* collects their attributes, and chooses each round's paths.
+//! Decides which paths an automatic push may send, out of a *batch* of builds from the push queue and their closure.
+//!
+//! The [`push_policy`](attic_node_core::nix_store::push_policy) *holds back* a build that needs, or was built with, a
+//! path from a private cache or a *quarantined* one (removed as bad). This module gets those facts from the node (the
+//! cache server), through dry runs of a push. It works in *rounds*: first the closure, then the build inputs of each
+//! path that neither this nor a public cache has yet. An `AttributeGatherer` picks each round's paths, and decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,8 +37,8 @@ pub(crate) struct PushPolicyEvaluator<'a> {
     pub(super) pusher: PushTrigger,
     /// The builds that an `attic-node exec` has reserved to push them itself, perhaps to a private cache.
     pub(crate) reservations: Option<ExecReservations>,
-    /// The state of the store at the start of a CI job. What the job makes from then on is pushed even if no member can
-    /// tell whether it is private, because it comes from no cache and from no earlier job.
+    /// The state of the store at the start of a CI job. What the job makes from then on is pushed even if no node of
+    /// the cluster can tell whether it is private, because it comes from no cache and from no earlier job.
     pub(crate) job_start: Option<StoreCheckpoint>,
 }
 
@@ -52,14 +53,16 @@ impl PushPolicyEvaluator<'_> {
     ) -> Result<BatchPushDecisions> {
         let options = self.args.plan_options();
         let (reply, planned) = dry_run_plan(client, self.cache, closure, options).await?;
+        // Whether `--exclude` and `--size-max` leave a path out depends on where it is available already.
         let in_cluster = reply.in_cluster.iter().copied().collect();
         let availabilities = planned.iter().map(|planned| planned.located(&in_cluster));
         let exclusions = self.args.filter.to_filter().find_exclusions(availabilities);
-        let valid = planned.iter().map(|planned| planned.path.clone().into());
-        let mut inputs = InputGraph::from_paths(valid.collect());
+        let closure_paths = planned.iter().map(|planned| planned.path.clone().into());
+        let mut inputs = InputGraph::from_paths(closure_paths.collect());
         for (input, PlannedPushPath { decision, .. }) in inputs.paths.iter_mut().zip(&planned) {
             let attributes = &mut input.attributes;
             attributes.is_queued = batch.contains_key(&input.path);
+            // A path is "missing" if this push would have to upload it. With `--no-closure`, only queued paths can be.
             attributes.is_missing = !matches!(
                 decision,
                 SendDecision::Cached | SendDecision::Upstream { .. }
@@ -76,7 +79,7 @@ impl PushPolicyEvaluator<'_> {
         for (path, entry) in held_back.iter().chain(batch) {
             gatherer.add_queue_entry(path, entry);
         }
-        // The first round is the closure, about which the dry run has already told. Later rounds need new requests.
+        // The first round is the closure, which the dry run above has covered. Later rounds need new requests.
         let round = gatherer.next_round().iter().collect();
         let mut statuses = self.read_statuses(client, round, &reply).await?;
         while !statuses.is_empty() {
@@ -126,6 +129,7 @@ impl PushPolicyEvaluator<'_> {
         let found = substituters::find_signed(builds, &gatherer.upstream, &self.store.store_dir);
         for (index, signed) in found.await {
             gatherer.record_found_upstream(index);
+            // `planned` has only the closure. The higher indexes are build inputs, which are not pushed.
             if let Some(planned) = evaluation.planned.get_mut(index) {
                 for signature in signed.signatures {
                     planned.path.info.add_signature(signature);
@@ -170,7 +174,8 @@ impl PushPolicyEvaluator<'_> {
         self.read_statuses(client, round, &reply).await
     }
 
-    /// Derives each input's status from a dry run's `reply`, and from a query for the paths that are private.
+    /// Derives each input's status from a dry run's `reply`. Privacy takes a second query, which is sent only if this
+    /// push could expose private paths (`check_private`). A path is *published* if the cache has it, on any node.
     async fn read_statuses(
         &self,
         client: &Client,

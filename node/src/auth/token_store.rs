@@ -99,7 +99,6 @@ impl TokenStore {
                 .any(|id| revoked_at(id).is_some_and(|at| revocation_covers(token, id, at)))
     }
 
-    /// When a subject was revoked here last.
     pub(crate) fn subject_revoked_at(&self, subject: &str) -> Option<u64> {
         self.contents().revoked.get(&subject_id(subject)).copied()
     }

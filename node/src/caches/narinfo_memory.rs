@@ -126,7 +126,6 @@ impl NarinfoMemoryCache {
         }
     }
 
-    /// Invalidates `key` after its path changed.
     pub(crate) fn invalidate(&self, key: &NarinfoKey) {
         let mut shard = self.shard(key).write();
         shard.epoch += 1;

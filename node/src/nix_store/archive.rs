@@ -40,7 +40,7 @@ enum NarSegment {
 }
 
 impl NarFileMap {
-    /// Lists the files below `root`, and reads none. Nix's recorded `nar_size` shows whether `use-case-hack` was on.
+    /// Lists the files below `root`, and reads none. `nar_size` decides whether to strip Nix's case-hack name suffixes.
     pub(super) fn list(root: &Path, nar_size: Option<u64>) -> Result<Self, DumpError> {
         let file_map = RefCell::new(Self {
             root: root.to_owned(),
@@ -90,7 +90,6 @@ impl NarFileMap {
         self.checksums.is_some()
     }
 
-    /// The approximate memory that this map takes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.parts.len() * PART_MEMORY_BYTES + self.checksums.as_deref().map_or(0, size_of_val)
     }

@@ -20,15 +20,16 @@ use crate::nix_store::rules::{OfferRules, OfferScope};
 pub(crate) struct OfferInventory {
     /// For each scope, its set of paths and the *keys* (8 bytes of each path's hash) from which its filter was built.
     sets: BTreeMap<OfferScope, (ApproximatePathSet, Arc<[u64]>)>,
-    /// All offered paths, sorted by [`StorePath::family`], and in each family from old to new.
+    /// All offered paths, sorted by [`StorePath::family`]. Each family keeps the order of Nix's database: old to new.
     paths: Vec<(u64, StorePathHash)>,
     /// The paths offered only as this machine's builds. A request for one fails unless an automatic push would send it.
     pub(super) local_builds: BTreeSet<StorePathHash>,
 }
 
 impl OfferInventory {
-    /// Builds a new inventory from the store. If few paths have changed, the old filter is reused with a list of the
-    /// changes, which saves members a download. It is not reused if a path has become private, as that reveals its key.
+    /// Builds a new inventory from the store. If few paths have changed, the old filter is reused with lists of the
+    /// added and removed keys, which saves members a download. If one of its paths has become private, a new filter is
+    /// built instead, because the list of removed keys would show part of that path's hash to the scope's members.
     pub(super) fn rebuilt(
         &self,
         catalog: &ValidPathCatalog,
@@ -38,16 +39,16 @@ impl OfferInventory {
         let mut keys = BTreeMap::<OfferScope, Vec<u64>>::new();
         let mut paths = Vec::new();
         let mut local_builds = BTreeSet::new();
-        // These are the keys of the paths that not everybody may see.
-        let mut restricted = BTreeSet::new();
+        let mut non_public_keys = BTreeSet::new();
         let audience_of = |hash: &StorePathHash, key_names: &[&str]| {
             let audience = privacy.audience_by_key_names(hash, key_names, || catalog.info(hash));
             if audience != Audience::Everybody {
-                restricted.insert(short_hash(hash));
+                non_public_keys.insert(short_hash(hash));
             }
             audience
         };
         visit_offered(catalog, rules, audience_of, |path, entry, scopes| {
+            // `rules.local_builds` is the scope that gets this machine's builds. It must be the path's only scope.
             if rules.is_local_build(entry) && scopes.iter().eq(&rules.local_builds) {
                 local_builds.insert(*path.hash());
             }
@@ -63,10 +64,10 @@ impl OfferInventory {
             keys.dedup();
             let has_become_private = |key: &u64| {
                 keys.binary_search(key).is_err()
-                    && (restricted.contains(key) || privacy.was_private(*key))
+                    && (non_public_keys.contains(key) || privacy.was_private(*key))
             };
             let old = self.sets.get(&scope);
-            let old = old.filter(|(_, base)| !base.iter().any(has_become_private));
+            let old = old.filter(|(_, old_keys)| !old_keys.iter().any(has_become_private));
             let amended = old
                 .and_then(|(set, base)| Some((set.with_changes(base, &keys)?, Arc::clone(base))));
             let set = amended.or_else(|| Some((ApproximatePathSet::new(&keys)?, keys.into())))?;

@@ -116,13 +116,13 @@ impl UpstreamProvider {
 /// Returns the chunks of a download that arrive by `deadline`, or `None` if the download fails.
 async fn read_from_download(
     handle: DownloadHandle,
-    from: u64,
+    offset: u64,
     len_max: u64,
     deadline: Instant,
 ) -> Option<NarPartReply> {
     let received = |handle: &DownloadHandle| handle.wire_bytes.load(Ordering::Relaxed);
     let received_before = received(&handle);
-    let mut reader = DownloadReader::new(handle, NarEncoding::Plain, from..u64::MAX);
+    let mut reader = DownloadReader::new(handle, NarEncoding::Plain, offset..u64::MAX);
     let mut reply = ReplyChunkCollector::new(len_max);
     let mut has_capacity = true;
     while has_capacity && (reply.chunks.is_empty() || !reader.has_caught_up()) {

@@ -101,7 +101,7 @@ impl RaceSourceFinder {
         self.sides(cache, path, Arc::clone(&self.upstreams)).await
     }
 
-    /// Pairs the members with an external cache, and picks the meter that compares their speeds across NARs.
+    /// Pairs the members with `public_cache`, which may also be the upstreams. Races of one pair share a speed meter.
     async fn sides(
         &self,
         cache: &Arc<Cache>,
@@ -129,9 +129,10 @@ impl RaceSourceFinder {
             cache: Arc::clone(cache),
             path: *path.info.path.hash(),
             nar: path.info.nar_hash,
+            // If all holders are paused or absent, they get requests only after the external cache has failed.
             spares_members: nearest == SourceTier::Paused,
             delegation: match distance {
-                // A delegate is a neighbour that fetches from the upstream for others. It might be the slow holder.
+                // Delegation fetches from the upstream through a nearby member, which might be the slow holder itself.
                 HolderDistance::Near => DelegationPolicy::Forbidden,
                 HolderDistance::Far => DelegationPolicy::Allowed,
             },
@@ -139,8 +140,8 @@ impl RaceSourceFinder {
         })
     }
 
-    /// Returns the nearest holder's tier. It is the last, `Paused`, if all holders are absent or paused (they then work
-    /// for others only as a last resort). The bucket's tier, `Origin`, applies even if a neighbour reads it.
+    /// Returns the nearest holder's tier, or the worst one, `Paused`, if all are absent or their operators have paused
+    /// sharing. A NAR in the bucket has the distant tier `Origin`, even if it is read through a nearby member.
     fn nearest_tier(&self, path: &RemotePath) -> SourceTier {
         if path.origin == Origin::S3 {
             return SourceTier::Origin;
@@ -176,7 +177,7 @@ impl RaceSourceFinder {
         self.served.lock().find(&version, Instant::now()).cloned()
     }
 
-    /// Finds a NAR at its public cache, for a client on this machine, if members are known to have had it.
+    /// Finds a NAR whose holders have gone at the public cache that has signed its path, for a client on this machine.
     pub(crate) async fn find_without_holder(&self, query: &NarQuery) -> Option<RemotePath> {
         let cache = &query.cache;
         let hash = query.path?;

@@ -28,7 +28,6 @@ pub(super) struct LocatorState {
     /// Damaged copies that lookups skip, by chunk, pack and offset.
     hidden_copies: HashSet<(ChunkId, PackId, u32)>,
     next_age: u32,
-    /// Sequence number of the next flush.
     next_flush: u64,
     /// Counts changes that removed entries or runs. If it grew during a lookup that missed, the chunk may have moved.
     removals: u64,
@@ -319,7 +318,6 @@ impl LocatorState {
         }
     }
 
-    /// The runs without a live pack.
     pub(super) fn dead_runs(&self) -> Vec<Arc<SortedRun>> {
         let dead = |run: &&Arc<SortedRun>| !run.tail.packs.iter().any(|pack| self.is_live(pack.id));
         self.runs.iter().filter(dead).cloned().collect()

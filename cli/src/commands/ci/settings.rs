@@ -1,7 +1,7 @@
 //! Adds a CI job's substituters, token and post-build-hook to Nix's settings, and removes them afterwards.
 //!
-//! Both directions lock the machine, edit a copy of its setup (`desired`), and apply the difference. Applying fails
-//! with `LeftToOperator` if a person must do the rest, such as restarting a Nix daemon that was started by hand.
+//! Both directions lock out other commands, edit a description of the machine's setup (`desired`), and apply it. That
+//! fails with `LeftToOperator` if a person must do the rest, such as restarting a Nix daemon that was started by hand.
 
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs};
@@ -58,15 +58,15 @@ fn lock_machine(ui: &Ui) -> Result<LockedMachine<'_>> {
     LockedMachine::lock(changes, scope()?)
 }
 
-/// A cache that the job fetches from.
 pub(super) struct JobPullCache {
     pub(super) name: CacheName,
     pub(super) substituter: Substituter,
     pub(super) is_private: bool,
 }
 
-/// Makes Nix use `caches` and queue its builds. Nix gets the token of `client` if a cache is private. If the machine
-/// also pushes all builds to another cache (`other_pusher`), an *exclusive* hook keeps private builds away from it.
+/// Makes Nix fetch from `caches`, with the token of `client` for private ones, and queue its builds for the job's push.
+/// If the job pushes to a private cache while the machine pushes all builds to another (`other_pusher`), the builds
+/// could leak there. The job's hook is then *exclusive*: it tells the machine's own hook to skip them.
 pub(super) fn add(
     ui: &Ui,
     job: &CiJob,
@@ -119,9 +119,9 @@ pub(super) fn add(
         other_pusher.warn(ui, reason);
     }
     match applied {
-        Err(CliError::LeftToOperator(rest)) => {
+        Err(CliError::LeftToOperator(manual_steps)) => {
             ui.warn(format_args!(
-                "builds may not use the cache, but are pushed: {rest}"
+                "builds may not use the cache, but are pushed: {manual_steps}"
             ));
             Ok(())
         }
@@ -138,7 +138,8 @@ pub(super) fn remove(ui: &Ui, job: &CiJob) -> Result<()> {
     let mut desired = machine.setup();
     desired.end_job();
     if job.mark.is_none() {
-        // A job record without a `mark` is from an older version, which mixed a job's settings with the machine's own.
+        // Only an older release saves a job without `mark` (a checkpoint of the Nix store). It wrote the job's cache,
+        // hook and token as the machine's own settings, which `end_job` does not remove.
         desired.unuse_cache(&job.cache, url);
         desired.push_hook = HookState::default();
         let data_dir = job.global_args().data_dir;
@@ -147,14 +148,14 @@ pub(super) fn remove(ui: &Ui, job: &CiJob) -> Result<()> {
             desired.remove_token(fs::read_to_string(file).unwrap_or_default().trim());
         }
     }
-    // A daemon that was started by hand before the job has never read the job's lines.
+    // A daemon that was started by hand before the job has never read the job's settings, so it needs no restart.
     let restart = if daemon::is_run_by_hand() && daemon::predates(&job.record_file()) {
         DaemonRestart::Never
     } else {
         DaemonRestart::AfterBuilds
     };
     match machine.apply(&desired, restart) {
-        Err(CliError::LeftToOperator(rest)) => ui.warn(rest),
+        Err(CliError::LeftToOperator(manual_steps)) => ui.warn(manual_steps),
         applied => applied?,
     }
     Ok(())

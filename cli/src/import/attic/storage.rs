@@ -50,7 +50,6 @@ impl AtticStorage {
         open_directory(location).map(Self::Directory)
     }
 
-    /// The file of a chunk, if it is there.
     pub(super) fn find(&self, row: &ChunkRow) -> Result<Option<StoredChunk>> {
         let compression = row.compression.parse::<Compression>();
         let compression = compression.map_err(|error| ImportError::Malformed(error.to_string()))?;

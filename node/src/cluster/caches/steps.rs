@@ -10,8 +10,8 @@ use attic_p2p::ids::CacheId;
 /// One idempotent step that brings a part of this node in line with the directory. Steps run in variant order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ApplyStep {
-    /// Flushes the logs to disk. It is first because local files must not get ahead of the logs, and a member that has
-    /// left cannot send its log again.
+    /// Flushes the logs to disk. It is first so that a crash cannot leave local files with a change that the logs have
+    /// lost. Such a change could not be fetched again if its author has left the cluster.
     SyncLogs,
     /// Applies revocations and rights, which decide which keys and caches this node accepts.
     Members,
@@ -23,25 +23,25 @@ pub(crate) enum ApplyStep {
     Caches,
     /// Installs signing keys. It follows `Caches` because a key is accepted only if the settings name it.
     SigningKeys,
-    /// Writes a configuration that merges concurrent changes, and grants its key.
+    /// Merges the changes that members have made to a cache's settings at the same time, and writes the result.
     MergeConfigs,
     /// Sends members the keys that they are entitled to and do not have yet, each in an encrypted record (a *grant*).
     Grants,
-    /// Remembers the paths and keys of private caches.
+    /// Saves which paths and keys private caches have ever had, so that such a path is never published by accident.
     PrivateHistory,
-    /// Makes `Pins` due for each cache.
+    /// Schedules a `Pins` step for each cache.
     AllPins,
     /// Copies a cache's pins, which protect paths from deletion, to the store. `AllPaths` depends on them.
     Pins(CacheId),
-    /// Requests a comparison of all stored paths with their records.
+    /// Starts a background comparison of all stored paths with what the directory says about them.
     AllPaths,
-    /// Reconciles the paths of the caches that this node brings back into the cluster.
+    /// After this node has left the cluster and returned, deletes the paths removed meanwhile and announces new ones.
     Rejoin,
 }
 
 pub(crate) type ApplySteps = BTreeSet<ApplyStep>;
 
-/// Returns the steps that a change needs. Changes of single paths and their copies are left to `PathPlanner`.
+/// Returns the steps that a change needs. Events about paths, their build logs or their copies change no cache or key.
 pub(crate) fn steps_for(change: &DirectoryEvent) -> ApplySteps {
     let settings = [
         ApplyStep::SyncLogs,

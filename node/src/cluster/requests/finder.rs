@@ -3,9 +3,10 @@
 //!
 //! Peers are queried if the directory does not have the path, or no *holder* (a member with its NAR) is connected.
 //! Concurrent callers share one query per path, and their queries share one request per peer. At the deadline the
-//! caller gets a miss, but the query continues so that a retry sees its result. A miss does not wait for a distant peer
-//! that is [*quiet*](PushWatchRegistry), which means that it has reported no recent push, so that the directory should have
-//! all its paths. Nor does it wait for a peer that keeps replying late, except just after a push to that peer.
+//! caller gets a miss, but the query continues so that a retry sees its result.
+//!
+//! Distant peers send a [*notice*](PushWatchRegistry) when paths are pushed to them. One without a recent notice is
+//! *quiet*: the directory should have all its paths, so a miss is reported without waiting for its reply.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -49,14 +50,13 @@ pub(crate) struct PathFinder {
 pub(crate) struct FinderState {
     /// The lookups in flight. Each closes its channel when it is over.
     queries: BTreeMap<PathKey, watch::Receiver<Option<Arc<PathRecord>>>>,
-    /// The queries that are not sent yet.
     unsent: Vec<PathQuery>,
     is_sending: bool,
     /// Peer replies that the directory may not reflect yet, newest last.
     results: VecDeque<CachedPeerRecord>,
     /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<PathKey, Instant>,
-    /// The NARs that a connected peer has failed to deliver to a waiting client. A peer's next hit clears its entries.
+    /// When a connected peer failed to deliver a NAR to a client. Its entries go once it returns a path to any query.
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
     /// The offline holders for which a client has waited in vain, and when. This uses the wall clock, which also counts
     /// the time that this machine sleeps, after which they may be reachable.
@@ -217,11 +217,12 @@ impl PathFinder {
         !self.filter_responsive(nar, self.holders(nar)).is_empty()
     }
 
-    /// Returns the holders to dial in a cluster too large for a full mesh. Those on Wi-Fi or in `share pause` go last.
+    /// Returns the holders to dial in a cluster too large for a full mesh. Those on Wi-Fi or paused by a user go last.
     /// Each node ranks them in its own fixed order, so a closure needs few connections, and the load is spread.
     pub(crate) fn holders_to_dial(&self, nar: &NarHash) -> Vec<NodeId> {
         let context = &self.context;
         let mut holders = self.filter_responsive(nar, context.view.holders(nar));
+        // This drops the holders whose existing connection cannot carry NARs.
         holders.retain(|node| context.is_connected(node) || !context.is_open(node));
         // A popular NAR has many holders. If two are connected, ranking all the others would be wasted work.
         let connected = holders.iter().filter(|node| context.is_connected(node));
@@ -246,8 +247,8 @@ impl PathFinder {
         holders
     }
 
-    /// Records that a client received nothing from a NAR's holders. Until they reply again, the NAR counts as a miss,
-    /// and so does every NAR that only a silent holder has. This keeps further clients from waiting too.
+    /// Records that a client received nothing from a NAR's holders. To keep further clients from waiting too, these
+    /// holders are skipped for a while: for this NAR, and for all NARs if their link has stalled.
     pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
         let holders = self.holders(nar);
         if holders.is_empty() {
@@ -358,7 +359,7 @@ impl PathFinder {
         state.queries.insert(key, result.clone());
         state.unsent.push(PathQuery {
             key,
-            open: Vec::new(),
+            awaited: Vec::new(),
             is_announced: false,
             done: Some(done),
         });
@@ -378,8 +379,8 @@ impl PathFinder {
 /// A query for one path to several peers at once. The first valid reply wins.
 struct PathQuery {
     key: PathKey,
-    /// The peers whose reply is still awaited.
-    open: Vec<NodeId>,
+    /// The peers that have not replied yet.
+    awaited: Vec<NodeId>,
     /// Whether the directory has the path. If so, even a quiet peer may have fetched a copy and not announced it yet.
     is_announced: bool,
     /// This is taken when the callers get their result.
@@ -413,7 +414,7 @@ impl QuerySender {
         let mut batch = blocking(move || assign_peers(&context, batch)).await;
         let mut hashes = BTreeMap::<NodeId, Vec<StorePathHash>>::new();
         for query in &batch {
-            for node in &query.open {
+            for node in &query.awaited {
                 hashes.entry(*node).or_default().push(query.key.1);
             }
         }
@@ -433,8 +434,8 @@ impl QuerySender {
         let mut timer = pin!(sleep(self.late_after));
         let mut is_late = false;
         loop {
-            let open = self.resolve_misses(&mut batch, &quiet);
-            if open.is_empty() {
+            let awaited = self.resolve_misses(&mut batch, &quiet);
+            if awaited.is_empty() {
                 return;
             }
             tokio::select! {
@@ -446,7 +447,7 @@ impl QuerySender {
                 }
                 () = &mut timer, if !is_late => {
                     is_late = true;
-                    for node in open {
+                    for node in awaited {
                         context.network.link(node).record_late_lookup(self.late_after);
                     }
                 }
@@ -460,18 +461,19 @@ impl QuerySender {
         batch: &mut [PathQuery],
         quiet: &BTreeSet<NodeId>,
     ) -> BTreeSet<NodeId> {
-        let mut open = BTreeSet::new();
+        let mut awaited = BTreeSet::new();
         for query in batch {
-            if query.open.iter().all(|node| {
+            if query.awaited.iter().all(|node| {
                 (quiet.contains(node) && !query.is_announced) || self.is_too_late(*node)
             }) {
                 self.state.lock().resolve_query(query, None);
             }
-            open.extend(&query.open);
+            awaited.extend(&query.awaited);
         }
-        open
+        awaited
     }
 
+    /// Returns whether a peer keeps replying late. After a notice it is awaited anyway, if it can meet the deadline.
     fn is_too_late(&self, node: NodeId) -> bool {
         self.context.network.link(node).is_always_late() && !self.notices.should_await(node)
     }
@@ -481,14 +483,14 @@ impl QuerySender {
             .into_iter()
             .map(|record| (key_of(&record), record))
             .collect();
-        for query in batch.iter_mut().filter(|query| query.open.contains(&from)) {
-            query.open.retain(|node| *node != from);
+        for query in batch.iter_mut().filter(|it| it.awaited.contains(&from)) {
+            query.awaited.retain(|node| *node != from);
             let Some(record) = records.remove(&query.key) else {
                 continue;
             };
             let view = self.context.view.clone();
             if let Some(record) = blocking(move || verify_record(&view, record)).await {
-                query.open.clear();
+                query.awaited.clear();
                 let mut state = self.state.lock();
                 state.remember(from, Arc::clone(&record));
                 state.resolve_query(query, Some(record));
@@ -503,8 +505,8 @@ fn assign_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<Path
     peers.retain(|peer| peer.supports_bulk);
     peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
     for query in &mut batch {
-        query.open = context.audience(query.key, peers.iter().map(|peer| peer.node).collect());
-        query.open.truncate(QUERIED_PEERS_MAX);
+        query.awaited = context.audience(query.key, peers.iter().map(|peer| peer.node).collect());
+        query.awaited.truncate(QUERIED_PEERS_MAX);
         query.is_announced = context.view.is_announced(query.key.0, &query.key.1);
     }
     batch

@@ -1,7 +1,6 @@
-//! Decides when to count the paths that have too few copies, and when to repair them.
-//!
-//! Both scan all paths, so each is followed by a *rest* that grows with the time that it took. While no member accepts
-//! the missing copies, repairs become rare.
+//! Schedules *counts*, which find the paths with too few copies in the cluster, and *repairs*, which ask members to
+//! copy them. Both scan all paths, so they are followed by a *rest* that grows with the time that they took. While no
+//! member accepts the missing copies, repairs become rare.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,12 +17,12 @@ pub(super) struct RepairSchedule {
     count_at: Instant,
     repair_at: Instant,
     /// The end of the rest. A change cannot move the count or the repair before this time.
-    rested_at: Instant,
+    rest_ends_at: Instant,
     /// The time of the next count during a repair. Such a count only shows progress, and must not slow the copies.
     progress_at: Instant,
-    /// The earliest time of the next count of paths without any copy, which is never urgent.
+    /// The earliest time of the next count of paths without any copy. It is never urgent, and gets 0.5 % of the time.
     loss_count_at: Instant,
-    /// The number of consecutive repairs that have achieved nothing. It starts at one.
+    /// The number of consecutive repairs that have achieved nothing. Each doubles the backoff. It starts at one.
     failures: u32,
     members: BTreeSet<NodeId>,
     /// Rests are short until this time, because a new member may be waiting for its first copies.
@@ -36,7 +35,7 @@ impl RepairSchedule {
         Self {
             count_at: settled_at,
             repair_at: settled_at,
-            rested_at: settled_at,
+            rest_ends_at: settled_at,
             progress_at: settled_at,
             loss_count_at: settled_at,
             failures: 1,
@@ -54,7 +53,7 @@ impl RepairSchedule {
     }
 
     fn earliest_start(&self) -> Instant {
-        self.rested_at.max(Instant::now() + SETTLE_DELAY)
+        self.rest_ends_at.max(Instant::now() + SETTLE_DELAY)
     }
 
     pub(super) fn bring_forward(&mut self) {
@@ -72,14 +71,14 @@ impl RepairSchedule {
     /// Updates the members that may keep copies. A new member ends the rest.
     pub(super) fn set_members(&mut self, members: BTreeSet<NodeId>) {
         if !members.is_subset(&self.members) {
-            self.rested_at = Instant::now();
+            self.rest_ends_at = Instant::now();
             self.hurried_until = Instant::now() + HURRIED_FOR;
             self.bring_forward();
         }
         self.members = members;
     }
 
-    /// Rests until the work that `took` so long is only `share` of the processor's time, or half of it while hurried.
+    /// Rests so long that the work is only `share` of the time (`Awaited` 10 %, `Unhurried` 5 %), or half if hurried.
     fn extend_rest(&mut self, share: CpuShare, took: Duration) {
         let now = Instant::now();
         let rest = if now < self.hurried_until {
@@ -87,7 +86,7 @@ impl RepairSchedule {
         } else {
             share.pause_after(took)
         };
-        self.rested_at = self.rested_at.max(now + rest);
+        self.rest_ends_at = self.rest_ends_at.max(now + rest);
     }
 
     /// Schedules the next counts, so that progress counts take at most 0.5 % of the time, and routine ones 0.1 %.
@@ -108,13 +107,14 @@ impl RepairSchedule {
 
     /// Moves the next count forward to the time of the next repair, because a repair starts only after a count.
     pub(super) fn schedule_count_before_repair(&mut self) {
-        self.count_at = self.count_at.min(self.repair_at.max(self.rested_at));
+        self.count_at = self.count_at.min(self.repair_at.max(self.rest_ends_at));
     }
 
     pub(super) fn schedule_progress_count(&mut self) {
         self.count_at = self.count_at.min(self.progress_at);
     }
 
+    /// Schedules the next repair: soon if a member is fetching any path (`is_in_transfer`), and else with backoff.
     pub(super) fn after_repair(&mut self, result: &RepairResult) {
         self.count_at = self.count_at.min(self.earliest_start());
         if result.is_in_transfer {
@@ -128,7 +128,7 @@ impl RepairSchedule {
     }
 }
 
-/// This delay gives copies time to arrive, and a new member time to fetch the logs.
+/// This delay gives copies time to arrive, and a new member time to fetch the cluster's state.
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
 const HURRIED_FOR: Duration = Duration::from_secs(60);
 /// The backoff between repairs that achieve nothing.
@@ -136,7 +136,7 @@ const RETRY: Backoff = Backoff {
     first: Duration::from_secs(4),
     max: Duration::from_secs(5 * 60),
 };
-/// Counts run this often even without events, as a member's copies can stop counting without one.
+/// Counts run this often even without events, since the copies of a long-absent member expire without any event.
 const COUNT_INTERVAL: Duration = Duration::from_secs(20);
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::source::chunks::base::ChunkDeltaBase;
 use crate::source::chunks::context::ChunkTransferContext;
 use crate::sys::random::random;
 
-/// Requests the chunks of one NAR. Its transfer feeds it events, and drains `arrivals`, `gained` and `intent`.
+/// Requests the chunks of one NAR. Its transfer passes it the peers' replies, and collects the results from its fields.
 pub(super) struct ChunkScheduler {
     download: Arc<Download>,
     object: ChunkedNarId,
@@ -32,17 +32,18 @@ pub(super) struct ChunkScheduler {
     /// A similar local NAR. Peers on slow links send only their chunks' differences from it.
     pub(super) base: Option<Arc<ChunkDeltaBase>>,
     context: Arc<ChunkTransferContext>,
-    listener: ReplySender,
+    reply_sender: ReplySender,
     pub(super) fetch: FetchScheduler,
     /// The open requests, each with the number of chunks that are still to come.
     requests: BTreeMap<RequestId, (PendingCall, u32)>,
-    /// Maps the link's call ids to requests. An entry outlives a cancelled request, so that late replies count.
+    /// Maps the call id in a reply to its request. A cancelled request stays here, so that its late chunks are used.
     calls: BTreeMap<CallId, RequestId>,
     /// The frames that wait to be verified. The memory budget that all links share bounds them.
     pub(super) arrivals: VecDeque<UncheckedFrame>,
-    /// The completed sections (runs of chunks) that the transfer has not reported yet.
+    /// The newly completed *sections* (runs of chunks), which the transfer has yet to announce to other peers.
     pub(super) gained: Vec<u32>,
-    /// The sections on their way from a far source, until the neighbours are told that they need not fetch them too.
+    /// The sections that are being fetched from outside the local network. The transfer takes this list and sends it to
+    /// the peers on the local network, so that they wait for this node and do not fetch the same sections.
     pub(super) intent: Option<Vec<u32>>,
     /// Whether the state machine has asked the transfer to search for more peers.
     pub(super) needs_sources: bool,
@@ -57,13 +58,13 @@ impl ChunkScheduler {
         object: ChunkedNarId,
         map: Arc<ChunkMap>,
         context: Arc<ChunkTransferContext>,
-        listener: ReplySender,
+        reply_sender: ReplySender,
     ) -> Self {
         let options = FetchOptions {
             me: context.exchange.me(),
             nar: object.nar,
             layout: Arc::clone(&map.layout),
-            // Chunks that go to disk cost no memory while a client is slow.
+            // A pass-through holds its chunks in memory until the reader takes them. Stored chunks need no such limit.
             read_ahead: if download.is_pass_through() {
                 PASS_THROUGH_AHEAD_MAX
             } else {
@@ -78,7 +79,7 @@ impl ChunkScheduler {
             map,
             base: None,
             context,
-            listener,
+            reply_sender,
             fetch,
             requests: BTreeMap::new(),
             calls: BTreeMap::new(),
@@ -114,7 +115,6 @@ impl ChunkScheduler {
         }
     }
 
-    /// Returns the time until the next tick is due.
     pub(super) fn until_tick(&self) -> Duration {
         let now = self.context.exchange.with_peers(|now, _| now);
         let wake = self.fetch.next_wake().unwrap_or(now);
@@ -129,7 +129,6 @@ impl ChunkScheduler {
         }
         let chunk = self.download.first_needed_chunk();
         if self.download.is_pass_through() && chunk > self.skipped_until {
-            // The only reader is past these chunks.
             self.fetch.mark_stored(self.skipped_until..chunk);
             self.skipped_until = chunk;
         }
@@ -175,7 +174,8 @@ impl ChunkScheduler {
                 self.end_request(request);
                 self.step(FetchEvent::Error { node, request });
             }
-            // The transfer learns of the disconnect from its own query to that peer, and reports it then.
+            // The peer has disconnected. That also ends the transfer's standing query for the peer's sections, upon
+            // which the transfer passes `SourceGone` to the state machine.
             ReplyContent::Gone => self.end_request(request),
             ReplyContent::Have(_)
             | ReplyContent::Gained(_)
@@ -260,7 +260,7 @@ impl ChunkScheduler {
                     },
                     deadline,
                 };
-                let Some(call) = self.context.send(node, chunks, &self.listener) else {
+                let Some(call) = self.context.send(node, chunks, &self.reply_sender) else {
                     return Some(FetchEvent::SourceGone { node });
                 };
                 self.calls.insert(call.id, request);
@@ -268,7 +268,7 @@ impl ChunkScheduler {
             }
             FetchAction::Cancel { request, .. } => {
                 self.requests.remove(&request);
-                // The call stays known, so that a late reply counts. Beyond the limit, the oldest such call is dropped.
+                // The entry in `calls` stays for late chunks. If there are too many such entries, the oldest goes.
                 let mut calls = self.calls.iter();
                 if self.calls.len() > self.requests.len() + LATE_CALLS_MAX
                     && let Some((&oldest, _)) =
