@@ -1,7 +1,6 @@
 //! Parsers for arguments that name files. They expand `~/` in the same way as the configuration file.
 //!
-//! A shell does not expand `~` in `--option=~/x` or in quotes, and neither does a service manager
-//! in a variable.
+//! A shell does not expand `~` in `--option=~/x` or in quotes, and neither does a service manager in a variable.
 
 use std::env;
 use std::ffi::OsString;
