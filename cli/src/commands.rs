@@ -1,6 +1,6 @@
 //! Dispatches the subcommands. Each module is named after its subcommand, calls the node, and prints the result.
 //!
-//! `redirect_to_job` points a command at the node of a CI job that is running on this machine, if there is one, and
+//! `for_ci_job` points a command at the node of a CI job that is running on this machine, if there is one, and
 //! `RequiredNodeApi` says what the command needs of that node. `interruptible` makes Ctrl-C cancel a command.
 
 use crate::args::CliCommand;
@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::path_filter::FilterArgs;
 use crate::signals::interruptible;
-use crate::unattended::job::node::{RequiredNodeApi, redirect_to_job};
+use crate::unattended::job::node::{RequiredNodeApi, for_ci_job};
 
 mod admin;
 mod build_once;
@@ -63,11 +63,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Install(args) => install::run(&context, &args).await,
         CliCommand::Uninstall(args) => uninstall::run(&context, &args).await,
         CliCommand::Doctor(args) => {
-            doctor::run(
-                &redirect_to_job(context, RequiredNodeApi::Caches).await,
-                &args,
-            )
-            .await
+            doctor::run(&for_ci_job(context, RequiredNodeApi::Caches).await, &args).await
         }
         CliCommand::Man { dir } => completions::write_man_pages(&dir),
         CliCommand::Stopped => {
@@ -79,7 +75,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Demo(args) => demo::run(&context.ui, args).await,
         CliCommand::Up(args) => up::run(context, args).await,
         CliCommand::Push(args) => {
-            let context = redirect_to_job(context, RequiredNodeApi::Changes).await;
+            let context = for_ci_job(context, RequiredNodeApi::Changes).await;
             interruptible(push::run(&context, args)).await
         }
         CliCommand::Exec(args) => exec::run(&context, &args).await,
@@ -102,7 +98,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Quarantine(args) => rm::quarantine(&context, &args).await,
         CliCommand::Pin(subcommand) => {
             pin::run(
-                &redirect_to_job(context, RequiredNodeApi::Changes).await,
+                &for_ci_job(context, RequiredNodeApi::Changes).await,
                 subcommand,
             )
             .await
@@ -110,11 +106,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Gc(args) => gc::run(&context, &args).await,
         CliCommand::Verify(args) => verify::run(&context, &args).await,
         CliCommand::Status(args) => {
-            status::run(
-                &redirect_to_job(context, RequiredNodeApi::Status).await,
-                args,
-            )
-            .await
+            status::run(&for_ci_job(context, RequiredNodeApi::Status).await, args).await
         }
         CliCommand::Cluster(subcommand) => cluster::run(&context, subcommand).await,
         CliCommand::S3(subcommand) => s3::run(&context, subcommand).await,
@@ -124,11 +116,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Share(subcommand) => share::run(&context, subcommand).await,
         CliCommand::BuildOnce(subcommand) => build_once::run(&context, subcommand).await,
         CliCommand::Peers(args) => {
-            peers::run(
-                &redirect_to_job(context, RequiredNodeApi::Status).await,
-                args,
-            )
-            .await
+            peers::run(&for_ci_job(context, RequiredNodeApi::Status).await, args).await
         }
         CliCommand::Revoke(args) => revoke::run(&context, &args).await,
         CliCommand::Ticket(subcommand) => ticket::run(&context, subcommand).await,

@@ -109,21 +109,21 @@ impl BatchUploader {
             let failure = match self.run_round(batch, &mut todo).await {
                 // If paths are left after a successful round, the commit has found chunks of them missing.
                 Ok(()) => "the node keeps losing chunks".to_owned(),
-                Err(UploadAttemptError::Unreadable(UnreadablePath { path, source })) => {
+                Err(AttemptError::Unreadable(UnreadablePath { path, source })) => {
                     self.fail(todo.remove(path), &chain(&source));
                     continue;
                 }
-                Err(UploadAttemptError::SessionLost) => SESSION_LOST.to_owned(),
-                Err(UploadAttemptError::SharedChunkLost) => {
+                Err(AttemptError::SessionLost) => SESSION_LOST.to_owned(),
+                Err(AttemptError::SharedChunkLost) => {
                     "chunks sent for another path did not arrive".to_owned()
                 }
-                Err(UploadAttemptError::Stopped(reason)) => {
+                Err(AttemptError::Stopped(reason)) => {
                     for at in todo.drain(..) {
                         self.fail(at, &reason);
                     }
                     return;
                 }
-                Err(UploadAttemptError::Client(error)) => {
+                Err(AttemptError::Client(error)) => {
                     match scope_of(&error) {
                         ErrorScope::Round => {}
                         ErrorScope::Batch => rounds = ROUNDS_MAX,
@@ -152,9 +152,9 @@ impl BatchUploader {
         self: &Arc<Self>,
         batch: &UploadBatch,
         todo: &mut Vec<usize>,
-    ) -> Result<(), UploadAttemptError> {
+    ) -> Result<(), AttemptError> {
         if let Some(reason) = self.state.stop_reason() {
-            return Err(UploadAttemptError::Stopped(reason));
+            return Err(AttemptError::Stopped(reason));
         }
         let Some(session) = self.sessions.current().await? else {
             // The cache has all paths: an earlier round whose response was lost has committed them, or another client.
@@ -164,7 +164,7 @@ impl BatchUploader {
             return Ok(());
         };
         let result = self.run_round_in(&session, batch, todo).await;
-        if matches!(result, Err(UploadAttemptError::SessionLost)) {
+        if matches!(result, Err(AttemptError::SessionLost)) {
             self.sessions.replace(session.generation);
         }
         result
@@ -175,7 +175,7 @@ impl BatchUploader {
         session: &Arc<UploadSession>,
         batch: &UploadBatch,
         todo: &mut Vec<usize>,
-    ) -> Result<(), UploadAttemptError> {
+    ) -> Result<(), AttemptError> {
         let mut uploads = todo.iter().map(|_| PathUpload::new()).collect();
         self.leave_out_dangling(todo, &mut uploads);
         let transferred = self.transfer(session, todo, &mut uploads).await;
@@ -226,16 +226,16 @@ impl BatchUploader {
         session: &Arc<UploadSession>,
         todo: &[usize],
         uploads: &mut [PathUpload],
-    ) -> Result<(), UploadAttemptError> {
+    ) -> Result<(), AttemptError> {
         let mut sending = JoinSet::new();
         let transferred = self.send_chunks(&mut sending, session, todo, uploads).await;
         match transferred {
-            Err(UploadAttemptError::SessionLost) => Err(cause_of_loss(sending).await),
-            Err(UploadAttemptError::Client(error)) if is_full(&error) => {
+            Err(AttemptError::SessionLost) => Err(cause_of_loss(sending).await),
+            Err(AttemptError::Client(error)) if is_full(&error) => {
                 self.state.stop_as_full(chain(&error));
                 // Requests in flight may still fit.
                 sending.join_all().await;
-                Err(UploadAttemptError::Client(error))
+                Err(AttemptError::Client(error))
             }
             transferred => transferred,
         }
@@ -245,11 +245,11 @@ impl BatchUploader {
     /// failure, the requests in flight remain in `sending`.
     async fn send_chunks(
         self: &Arc<Self>,
-        sending: &mut JoinSet<Result<(), UploadAttemptError>>,
+        sending: &mut JoinSet<Result<(), AttemptError>>,
         session: &Arc<UploadSession>,
         todo: &[usize],
         uploads: &mut [PathUpload],
-    ) -> Result<(), UploadAttemptError> {
+    ) -> Result<(), AttemptError> {
         let paths: Vec<_> = todo.iter().map(|&at| Arc::clone(&self.paths[at])).collect();
         for &at in todo {
             self.meter.restart(at);
@@ -259,7 +259,7 @@ impl BatchUploader {
         let mut windows = read(paths, nars, observer, self.params, self.windows.clone());
         let mut already_sent = HashSet::new();
         while let Some(window) = windows.recv().await {
-            let window = Arc::new(window.map_err(UploadAttemptError::Unreadable)?);
+            let window = Arc::new(window.map_err(AttemptError::Unreadable)?);
             // The hint names the window's middle path, in which the node looks for the chunks in its own Nix store. A
             // local node gets no hint, since sending it the bytes costs less than that search.
             let middle = if self.client.endpoint().is_loopback() {
@@ -296,7 +296,7 @@ impl BatchUploader {
         if session.sent_chunks.wait_until_received(&already_sent).await {
             Ok(())
         } else {
-            Err(UploadAttemptError::SharedChunkLost)
+            Err(AttemptError::SharedChunkLost)
         }
     }
 
@@ -306,15 +306,15 @@ impl BatchUploader {
     /// **Errors**: `failure` itself, if it has another cause.
     async fn keep_complete_paths(
         &self,
-        failure: UploadAttemptError,
+        failure: AttemptError,
         session: &UploadSession,
         todo: &mut Vec<usize>,
         uploads: &mut Vec<PathUpload>,
-    ) -> Result<(), UploadAttemptError> {
+    ) -> Result<(), AttemptError> {
         let no_space = self.state.is_node_full()
             && matches!(
                 failure,
-                UploadAttemptError::Client(_) | UploadAttemptError::SharedChunkLost
+                AttemptError::Client(_) | AttemptError::SharedChunkLost
             );
         let reason = match self.state.stop_reason() {
             Some(reason) if no_space => reason,
@@ -342,7 +342,7 @@ impl BatchUploader {
         session: &UploadSession,
         hint: Option<&StorePath>,
         window: &ChunkWindow,
-    ) -> Result<(Vec<ChunkAction>, AssignedChunks), UploadAttemptError> {
+    ) -> Result<(Vec<ChunkAction>, AssignedChunks), AttemptError> {
         let ids = || window.chunks.iter().map(|chunk| &chunk.id);
         let unknown = session.sent_chunks.unknown(ids());
         let mut missing_ids = HashSet::new();
@@ -403,10 +403,10 @@ impl BatchUploader {
         to_send: Vec<WindowChunk>,
         chunks: Vec<(usize, u64)>,
         assignment: AssignedChunks,
-    ) -> Result<(), UploadAttemptError> {
+    ) -> Result<(), AttemptError> {
         let encoded = self.encoders.encode(&window, to_send, self.body_max).await;
-        let bodies = encoded
-            .map_err(|_| UploadAttemptError::Stopped("the program is stopping".to_owned()))?;
+        let bodies =
+            encoded.map_err(|_| AttemptError::Stopped("the program is stopping".to_owned()))?;
         let written: Vec<_> = bodies.iter().map(|_| BytesWritten::default()).collect();
         let transfer = self.meter.begin(ChunkBatchUpload {
             chunks,
@@ -427,11 +427,11 @@ impl BatchUploader {
         session: &UploadSession,
         body: Vec<Bytes>,
         written: BytesWritten,
-    ) -> Result<(), UploadAttemptError> {
+    ) -> Result<(), AttemptError> {
         let _reservation = self.in_flight.reserve(&body).await;
         let _permit = self.permit().await;
         if session.lost.load(Ordering::Relaxed) {
-            return Err(UploadAttemptError::SessionLost);
+            return Err(AttemptError::SessionLost);
         }
         let sent = self.client.put_chunks(&session.id, body, written).await;
         let lost = sent.as_ref().is_err_and(ClientError::is_not_found);
@@ -446,7 +446,7 @@ impl BatchUploader {
         session: &UploadSession,
         todo: &[usize],
         uploads: &[PathUpload],
-    ) -> Result<Vec<CommitOutcome>, UploadAttemptError> {
+    ) -> Result<Vec<CommitOutcome>, AttemptError> {
         let mut paths = Vec::new();
         let mut ids = Vec::new();
         for (&at, upload) in todo.iter().zip(uploads) {
@@ -551,9 +551,7 @@ fn prove(session: &UploadSession, window: &ChunkWindow, ids: &[ChunkId]) -> Vec<
     ids.iter().map(prove).collect()
 }
 
-async fn join(
-    sending: &mut JoinSet<Result<(), UploadAttemptError>>,
-) -> Result<(), UploadAttemptError> {
+async fn join(sending: &mut JoinSet<Result<(), AttemptError>>) -> Result<(), AttemptError> {
     match sending.join_next().await {
         Some(sent) => sent.expect("senders do not panic"),
         None => Ok(()),
@@ -562,18 +560,16 @@ async fn join(
 
 /// Looks for the cause of a lost session among the requests in flight. The node may end the session
 /// when it permanently refuses a body; the other requests then only see a missing session.
-async fn cause_of_loss(mut sending: JoinSet<Result<(), UploadAttemptError>>) -> UploadAttemptError {
+async fn cause_of_loss(mut sending: JoinSet<Result<(), AttemptError>>) -> AttemptError {
     while let Some(sent) = sending.join_next().await {
         match sent.expect("senders do not panic") {
-            Err(UploadAttemptError::Client(error))
-                if !matches!(scope_of(&error), ErrorScope::Round) =>
-            {
-                return UploadAttemptError::Client(error);
+            Err(AttemptError::Client(error)) if !matches!(scope_of(&error), ErrorScope::Round) => {
+                return AttemptError::Client(error);
             }
             Ok(()) | Err(_) => {}
         }
     }
-    UploadAttemptError::SessionLost
+    AttemptError::SessionLost
 }
 
 /// State of one path in a round.
@@ -602,7 +598,7 @@ impl PathUpload {
 }
 
 /// Why a round ended early.
-enum UploadAttemptError {
+enum AttemptError {
     /// A path cannot be read; the others can.
     Unreadable(UnreadablePath),
     /// The node does not know the session.
@@ -615,7 +611,7 @@ enum UploadAttemptError {
     Client(ClientError),
 }
 
-impl From<ClientError> for UploadAttemptError {
+impl From<ClientError> for AttemptError {
     /// A 404 means a lost session, since the requests of an upload name nothing else that could be unknown.
     fn from(error: ClientError) -> Self {
         if error.is_not_found() {

@@ -64,7 +64,7 @@ pub(crate) enum RequiredNodeApi {
 
 /// Redirects `given` to the CI job's node if the command is a step of that job, or if no other node runs. Options that
 /// select a node always win.
-pub(crate) async fn redirect_to_job(given: Context, access: RequiredNodeApi) -> Context {
+pub(crate) async fn for_ci_job(given: Context, access: RequiredNodeApi) -> Context {
     let args = given.global_args();
     if args.endpoint.is_some() || args.data_dir.is_some() || args.config.is_some() {
         return given;
