@@ -24,8 +24,8 @@ use tokio::task::JoinSet;
 use crate::bucket::runs::{MergedRangeRead, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
 use crate::exchange::link::{
-    DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyContent, ReplyRecipient,
-    ReplySender, matches_entry,
+    DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyData, ReplyRecipient, ReplySender,
+    matches_entry,
 };
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::log::chain;
@@ -78,7 +78,7 @@ impl BucketChunkSource {
             if let Err(error) = source.respond(request, &caller).await {
                 tracing::debug!(cause = chain(&error), "the bucket does not answer");
                 source.shared.refresh_due.notify_one();
-                caller.send(ReplyContent::Busy(RETRY_AFTER)).await;
+                caller.send(ReplyData::Busy(RETRY_AFTER)).await;
             }
         });
         PendingCall::from_task(call, task.abort_handle())
@@ -116,7 +116,7 @@ impl BucketChunkSource {
         drop(listener);
         let mut frames = BTreeMap::new();
         while let Some(response) = responses.recv().await {
-            if let ReplyContent::Chunk { chunk, bytes } = response.body {
+            if let ReplyData::Chunk { chunk, bytes } = response.body {
                 frames.insert(chunk, bytes.bytes.clone());
             }
         }
@@ -133,11 +133,11 @@ impl BucketChunkSource {
         | DataRequest::SmallNar(object)
         | DataRequest::Chunks { object, .. }) = request;
         let body = match (request, self.locate(object).await?) {
-            (DataRequest::Have(_), None) => ReplyContent::Have(SectionAvailability::Nothing),
+            (DataRequest::Have(_), None) => ReplyData::Have(SectionAvailability::Nothing),
             // `SmallNar` requests a manifest together with all its chunks. Only peers support that shortcut.
-            (_, None) | (DataRequest::SmallNar(_), _) => ReplyContent::NotFound(None),
-            (DataRequest::Have(_), Some(located)) => ReplyContent::Have(located.have.clone()),
-            (DataRequest::Manifest(_), Some(located)) => ReplyContent::Manifest {
+            (_, None) | (DataRequest::SmallNar(_), _) => ReplyData::NotFound(None),
+            (DataRequest::Have(_), Some(located)) => ReplyData::Have(located.have.clone()),
+            (DataRequest::Manifest(_), Some(located)) => ReplyData::Manifest {
                 offset: 0,
                 total: located.encoded.len() as u32,
                 bytes: located.encoded.clone(),
@@ -163,7 +163,7 @@ impl BucketChunkSource {
         for chunk in requested {
             match located.locations.get(chunk as usize) {
                 Some(Some(location)) => found.push((chunk, *location)),
-                Some(None) | None => caller.send(ReplyContent::NotFound(Some(chunk))).await,
+                Some(None) | None => caller.send(ReplyData::NotFound(Some(chunk))).await,
             }
         }
         let mut reading = JoinSet::new();
@@ -210,7 +210,7 @@ impl BucketChunkSource {
                 return Ok(());
             };
             let bytes = ReceivedFrame::from_bucket(frame, memory);
-            caller.send(ReplyContent::Chunk { chunk, bytes }).await;
+            caller.send(ReplyData::Chunk { chunk, bytes }).await;
         }
         if !missing.is_empty() {
             self.located.lock().remove(&located.object);
@@ -218,7 +218,7 @@ impl BucketChunkSource {
             self.locate(located.object).await?;
         }
         for chunk in missing {
-            caller.send(ReplyContent::NotFound(Some(chunk))).await;
+            caller.send(ReplyData::NotFound(Some(chunk))).await;
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! its chunks, and each chunk travels as one zstd frame, or as a *delta* against a *base* that this node has.
 //!
 //! A link numbers its requests and routes each reply to its caller. It never retries: when it ends, waiting callers
-//! receive [`ReplyContent::Gone`] and retry on another link or peer.
+//! receive [`ReplyData::Gone`] and retry on another link or peer.
 //!
 //! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
 //! peer's *credit* (the bytes that it is allowed to send) are [`ProtocolViolation`]s and end the link. Credit is
@@ -76,7 +76,7 @@ impl ReplyRecipient {
         }
     }
 
-    pub(crate) async fn send(&self, body: ReplyContent) {
+    pub(crate) async fn send(&self, body: ReplyData) {
         let node = self.node;
         let call = self.call;
         // A caller that stopped listening has dropped its `PendingCall` or is about to.
@@ -88,10 +88,10 @@ impl ReplyRecipient {
 pub(crate) struct ReplyEnvelope {
     pub(crate) node: NodeId,
     pub(crate) call: CallId,
-    pub(crate) body: ReplyContent,
+    pub(crate) body: ReplyData,
 }
 
-pub(crate) enum ReplyContent {
+pub(crate) enum ReplyData {
     Have(SectionAvailability),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
@@ -306,7 +306,7 @@ impl RequestLink {
         self.routes.lock().is_closed = true;
         let waiting = std::mem::take(&mut self.routes.lock().open);
         for route in waiting.into_values() {
-            route.caller.send(ReplyContent::Gone).await;
+            route.caller.send(ReplyData::Gone).await;
         }
         outcome
     }
@@ -375,7 +375,7 @@ impl RequestLink {
             let Some(caller) = self.routes.lock().route(number, &reply, is_final)? else {
                 continue;
             };
-            if let ReplyContent::Chunk { bytes: frame, .. } = &mut reply {
+            if let ReplyData::Chunk { bytes: frame, .. } = &mut reply {
                 let sample = TransferSample {
                     len: frame.bytes.len() as u64,
                     is_delta: frame.is_delta,
@@ -438,7 +438,7 @@ impl ReplyRoutes {
     fn route(
         &mut self,
         number: RequestNumber,
-        reply: &ReplyContent,
+        reply: &ReplyData,
         is_final: bool,
     ) -> Result<Option<ReplyRecipient>, ProtocolViolation> {
         self.used_at = Instant::now();
@@ -451,7 +451,7 @@ impl ReplyRoutes {
             return Err(ProtocolViolation::Unsolicited);
         }
         // The peer repeats an `Intent` for as long as its download takes, so those do not count against the limit.
-        if !matches!(reply, ReplyContent::Intent(_)) {
+        if !matches!(reply, ReplyData::Intent(_)) {
             route.replies_left -= 1;
         }
         let recipient = route.caller.clone();
@@ -459,7 +459,7 @@ impl ReplyRoutes {
             matches!(route.request, DataRequest::Chunks { .. }) && route.replies_left == 0;
         let chunks_follow = matches!(
             (&route.request, reply),
-            (DataRequest::SmallNar(_), ReplyContent::Manifest { .. })
+            (DataRequest::SmallNar(_), ReplyData::Manifest { .. })
         );
         if (is_final && !chunks_follow) || all_chunks {
             self.open.remove(&number);
@@ -472,13 +472,13 @@ impl ReplyRoutes {
 fn split(
     frame: Frame,
     consumed: &Arc<UnreturnedCredit>,
-) -> Option<(RequestNumber, ReplyContent, bool)> {
+) -> Option<(RequestNumber, ReplyData, bool)> {
     let is_delta = matches!(frame, Frame::Delta { .. });
     Some(match frame {
-        Frame::Have { req, have } => (req, ReplyContent::Have(have), false),
-        Frame::HaveDelta { req, sections } => (req, ReplyContent::Gained(sections), false),
-        Frame::Intent { req, sections } => (req, ReplyContent::Intent(sections), false),
-        Frame::Others { req, nodes } => (req, ReplyContent::Downloaders(nodes), false),
+        Frame::Have { req, have } => (req, ReplyData::Have(have), false),
+        Frame::HaveDelta { req, sections } => (req, ReplyData::Gained(sections), false),
+        Frame::Intent { req, sections } => (req, ReplyData::Intent(sections), false),
+        Frame::Others { req, nodes } => (req, ReplyData::Downloaders(nodes), false),
         Frame::Data {
             req,
             chunk,
@@ -497,11 +497,11 @@ fn split(
                 consumed: Arc::clone(consumed),
                 memory: None,
             };
-            (req, ReplyContent::Chunk { chunk, bytes }, last)
+            (req, ReplyData::Chunk { chunk, bytes }, last)
         }
-        Frame::Busy { req, retry } => (req, ReplyContent::Busy(retry), true),
-        Frame::NotFound { req, chunk } => (req, ReplyContent::NotFound(chunk), chunk.is_none()),
-        Frame::Error { req, .. } => (req, ReplyContent::Error, true),
+        Frame::Busy { req, retry } => (req, ReplyData::Busy(retry), true),
+        Frame::NotFound { req, chunk } => (req, ReplyData::NotFound(chunk), chunk.is_none()),
+        Frame::Error { req, .. } => (req, ReplyData::Error, true),
         Frame::Manifest {
             req,
             offset,
@@ -509,7 +509,7 @@ fn split(
             bytes,
         } => {
             let last = u64::from(offset) + bytes.len() as u64 >= u64::from(total);
-            let part = ReplyContent::Manifest {
+            let part = ReplyData::Manifest {
                 offset,
                 total,
                 bytes,
@@ -522,30 +522,29 @@ fn split(
 
 impl DataRequest {
     /// Returns whether an honest peer may send `reply` for this request.
-    fn accepts(&self, reply: &ReplyContent) -> bool {
+    fn accepts(&self, reply: &ReplyData) -> bool {
         let has_base = matches!(self, Self::Chunks { base: Some(_), .. });
         match *reply {
-            ReplyContent::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
-            ReplyContent::Chunk { chunk, .. } | ReplyContent::NotFound(Some(chunk)) => match self {
+            ReplyData::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
+            ReplyData::Chunk { chunk, .. } | ReplyData::NotFound(Some(chunk)) => match self {
                 Self::Chunks { ranges, .. } => ranges
                     .iter()
                     .any(|range| chunk >= range.first && chunk - range.first < range.count),
                 Self::SmallNar(_) => true,
                 Self::Have(_) | Self::Manifest(_) => false,
             },
-            ReplyContent::Have(_)
-            | ReplyContent::Gained(_)
-            | ReplyContent::Intent(_)
-            | ReplyContent::Downloaders(_) => {
+            ReplyData::Have(_)
+            | ReplyData::Gained(_)
+            | ReplyData::Intent(_)
+            | ReplyData::Downloaders(_) => {
                 matches!(self, Self::Have(_))
             }
-            ReplyContent::Manifest { .. } => {
+            ReplyData::Manifest { .. } => {
                 matches!(self, Self::Manifest(_) | Self::SmallNar(_))
             }
-            ReplyContent::Busy(_)
-            | ReplyContent::NotFound(None)
-            | ReplyContent::Error
-            | ReplyContent::Gone => true,
+            ReplyData::Busy(_) | ReplyData::NotFound(None) | ReplyData::Error | ReplyData::Gone => {
+                true
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::cluster::network::request::JoinSpeedTestQueue;
-use crate::exchange::link::{DataRequest, ReplyContent};
+use crate::exchange::link::{DataRequest, ReplyData};
 use crate::tests::member::{TestMember, founder_reader_outsider};
 use crate::tests::world::{ServingMode, noise};
 use crate::tests::{adversaries, client_and_holders};
@@ -77,7 +77,7 @@ async fn a_queued_request_is_served_after_hundreds_of_other_nars_were_opened() {
     }
     for _ in 0..count {
         let reply = chunks.recv().await.unwrap();
-        assert!(matches!(reply.body, ReplyContent::Chunk { .. }));
+        assert!(matches!(reply.body, ReplyData::Chunk { .. }));
     }
 }
 

@@ -19,7 +19,7 @@ use crate::caches::samples::nar_of_file;
 use crate::cluster::requests::delta_bases::DeltaBaseOpener;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
-use crate::exchange::link::{DataRequest, ReplyContent};
+use crate::exchange::link::{DataRequest, ReplyData};
 use crate::local::delta_base::DeltaBase;
 use crate::provider::deltas::DeltaEncoder;
 use crate::source::deltas::DeltaDecoder;
@@ -307,7 +307,7 @@ pub(super) async fn first_chunk(
         .exchange
         .send(peer, request, &listener)
         .unwrap();
-    let ReplyContent::Chunk { bytes: frame, .. } = replies.recv().await.unwrap().body else {
+    let ReplyData::Chunk { bytes: frame, .. } = replies.recv().await.unwrap().body else {
         panic!("the chunk is refused");
     };
     (frame.is_delta, frame.bytes.clone())

@@ -9,7 +9,7 @@ use attic_p2p::link::LinkTable;
 use attic_p2p::progress::RATE_SPAN;
 use tokio::time::Instant;
 
-use crate::exchange::link::{PendingCall, ReplyContent, ReplyEnvelope};
+use crate::exchange::link::{PendingCall, ReplyData, ReplyEnvelope};
 use crate::source::chunks::manifest::ManifestAssembler;
 
 /// Tracks the open and refused requests for one manifest. The transfer sends the requests, at most one to each peer.
@@ -115,7 +115,7 @@ impl ManifestRequests {
         let open = self.open.get_mut(&response.node);
         let open = open.filter(|open| open.request.id == response.call)?;
         open.active_at = Instant::now();
-        if matches!(response.body, ReplyContent::Busy(_))
+        if matches!(response.body, ReplyData::Busy(_))
             && !self.best_progress.contains_key(&response.node)
         {
             self.deferred_at = open.active_at;

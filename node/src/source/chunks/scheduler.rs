@@ -17,7 +17,7 @@ use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::BanCause;
 use crate::exchange::link::{
-    CallId, DataRequest, PendingCall, ReplyContent, ReplyEnvelope, ReplySender,
+    CallId, DataRequest, PendingCall, ReplyData, ReplyEnvelope, ReplySender,
 };
 use crate::source::chunks::arrival::UncheckedFrame;
 use crate::source::chunks::base::ChunkDeltaBase;
@@ -141,7 +141,7 @@ impl ChunkScheduler {
             return;
         };
         match body {
-            ReplyContent::Chunk { chunk, bytes } => {
+            ReplyData::Chunk { chunk, bytes } => {
                 self.count_reply(request);
                 self.arrivals.push_back(UncheckedFrame {
                     node,
@@ -150,7 +150,7 @@ impl ChunkScheduler {
                     frame: bytes,
                 });
             }
-            ReplyContent::Busy(retry) => {
+            ReplyData::Busy(retry) => {
                 self.end_request(request);
                 self.step(FetchEvent::Busy {
                     node,
@@ -159,7 +159,7 @@ impl ChunkScheduler {
                 });
             }
             // The peer is missing one chunk or, with `None`, the entire NAR.
-            ReplyContent::NotFound(chunk) => {
+            ReplyData::NotFound(chunk) => {
                 match chunk {
                     Some(_) => self.count_reply(request),
                     None => self.end_request(request),
@@ -170,18 +170,18 @@ impl ChunkScheduler {
                     chunk,
                 });
             }
-            ReplyContent::Error => {
+            ReplyData::Error => {
                 self.end_request(request);
                 self.step(FetchEvent::Error { node, request });
             }
             // The peer has disconnected. That also ends the transfer's standing query for the peer's sections, upon
             // which the transfer passes `SourceGone` to the state machine.
-            ReplyContent::Gone => self.end_request(request),
-            ReplyContent::Have(_)
-            | ReplyContent::Gained(_)
-            | ReplyContent::Intent(_)
-            | ReplyContent::Downloaders(_)
-            | ReplyContent::Manifest { .. } => {}
+            ReplyData::Gone => self.end_request(request),
+            ReplyData::Have(_)
+            | ReplyData::Gained(_)
+            | ReplyData::Intent(_)
+            | ReplyData::Downloaders(_)
+            | ReplyData::Manifest { .. } => {}
         }
     }
 

@@ -26,7 +26,7 @@ use crate::download::remote::NarTransfer;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{
-    DataRequest, PendingCall, ReplyContent, ReplyEnvelope, ReplySender, matches_entry,
+    DataRequest, PendingCall, ReplyData, ReplyEnvelope, ReplySender, matches_entry,
 };
 use crate::source::chunks::arrival::verify_frames;
 use crate::source::chunks::base::ChunkDeltaBase;
@@ -226,7 +226,7 @@ impl RunningChunkTransfer {
         response: ReplyEnvelope,
     ) -> Result<Option<Bytes>, Duration> {
         match response.body {
-            ReplyContent::Manifest {
+            ReplyData::Manifest {
                 offset,
                 total,
                 bytes,
@@ -240,7 +240,7 @@ impl RunningChunkTransfer {
                     Err(RETRY_AFTER_FAILURE)
                 }
             },
-            ReplyContent::Busy(retry) => Err(retry),
+            ReplyData::Busy(retry) => Err(retry),
             _ => Err(RETRY_AFTER_FAILURE),
         }
     }
@@ -492,7 +492,7 @@ impl RunningChunkTransfer {
         if let Some(peer) = &mut known
             && scheduler.is_some()
         {
-            peer.has_lost_chunk |= matches!(response.body, ReplyContent::NotFound(_));
+            peer.has_lost_chunk |= matches!(response.body, ReplyData::NotFound(_));
         }
         let Some(peer) = known.filter(|peer| peer.query.id == response.call) else {
             if let Some(scheduler) = scheduler {
@@ -501,7 +501,7 @@ impl RunningChunkTransfer {
             return;
         };
         peer.has_replied = true;
-        if peer.is_holder && matches!(response.body, ReplyContent::Gone) {
+        if peer.is_holder && matches!(response.body, ReplyData::Gone) {
             let entry = self.stream_broke_at.entry(node);
             entry.or_insert_with(Instant::now);
         } else {
@@ -509,15 +509,15 @@ impl RunningChunkTransfer {
         }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would mistake a repeated reply for progress.
-            (ReplyContent::Have(have), Some(known)) if have == *known => return,
-            (ReplyContent::Have(have), _) => return peer.set_have(have),
-            (ReplyContent::Intent(sections), _) => return peer.set_intent(sections),
-            (ReplyContent::Gained(sections), Some(SectionAvailability::Partial(have))) => {
+            (ReplyData::Have(have), Some(known)) if have == *known => return,
+            (ReplyData::Have(have), _) => return peer.set_have(have),
+            (ReplyData::Intent(sections), _) => return peer.set_intent(sections),
+            (ReplyData::Gained(sections), Some(SectionAvailability::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
                 FetchEvent::SectionsGained { node, sections }
             }
             // The peer has started fetching.
-            (ReplyContent::Gained(sections), Some(SectionAvailability::Nothing)) => {
+            (ReplyData::Gained(sections), Some(SectionAvailability::Nothing)) => {
                 let Some(map) = self.download.chunk_map() else {
                     // The section count is still unknown, so query the peer again later.
                     self.peers.remove(&node);
@@ -527,24 +527,16 @@ impl RunningChunkTransfer {
                 insert_all(&mut have, sections);
                 return peer.set_have(SectionAvailability::Partial(have));
             }
-            (ReplyContent::Downloaders(nodes), _) => return self.add_downloaders(nodes),
+            (ReplyData::Downloaders(nodes), _) => return self.add_downloaders(nodes),
             // The next search for sources queries this peer again.
             (
-                ReplyContent::Gone
-                | ReplyContent::NotFound(_)
-                | ReplyContent::Error
-                | ReplyContent::Busy(_),
+                ReplyData::Gone | ReplyData::NotFound(_) | ReplyData::Error | ReplyData::Busy(_),
                 _,
             ) => {
                 self.peers.remove(&node);
                 FetchEvent::SourceGone { node }
             }
-            (
-                ReplyContent::Gained(_)
-                | ReplyContent::Chunk { .. }
-                | ReplyContent::Manifest { .. },
-                _,
-            ) => {
+            (ReplyData::Gained(_) | ReplyData::Chunk { .. } | ReplyData::Manifest { .. }, _) => {
                 return;
             }
         };

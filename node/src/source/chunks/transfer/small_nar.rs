@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::exchange::BanCause;
-use crate::exchange::link::{CallId, DataRequest, PendingCall, ReplyContent};
+use crate::exchange::link::{CallId, DataRequest, PendingCall, ReplyData};
 use crate::source::chunks::arrival::{UncheckedFrame, verify_frames};
 use crate::source::chunks::crowd::SMALL_LEN;
 use crate::source::chunks::manifest_requests::ManifestRequests;
@@ -89,7 +89,7 @@ impl RunningChunkTransfer {
             let response = link.wait(STALLED_AFTER, self.inbox.recv()).await.ok()??;
             if response.call != call.id {
                 self.on_reply(response, None);
-            } else if let ReplyContent::Chunk { chunk, bytes } = response.body
+            } else if let ReplyData::Chunk { chunk, bytes } = response.body
                 && chunk as usize == frames.len()
             {
                 // No scheduler has made this request, so any id will do.
