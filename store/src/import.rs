@@ -104,7 +104,7 @@ impl Store {
                 return outcome;
             };
             outcome = outcome.and(checked.and_then(|checked| {
-                if let Some(CompressedChunk { entry, frame }) = checked {
+                if let Some(ZstdChunk { entry, frame }) = checked {
                     appender.chunk(lease, &entry, &frame, CapEnforcement::Enforced)?;
                 }
                 Ok(())
@@ -200,12 +200,8 @@ impl NarImportState {
         Ok(())
     }
 
-    fn add(
-        &mut self,
-        framed: &CompressedChunk,
-        stored: ChunkWriteOutcome,
-    ) -> Result<(), ImportError> {
-        let CompressedChunk { entry, frame } = framed;
+    fn add(&mut self, framed: &ZstdChunk, stored: ChunkWriteOutcome) -> Result<(), ImportError> {
+        let ZstdChunk { entry, frame } = framed;
         if self.entries.len() == CHUNKS_MAX {
             return Err(ManifestError::Chunks(CHUNKS_MAX + 1).into());
         }
@@ -232,12 +228,12 @@ impl NarImportState {
 }
 
 /// A compressed chunk with its manifest entry. The store reads a frame as a pair of its bytes and their checksum.
-struct CompressedChunk {
+struct ZstdChunk {
     entry: ManifestEntry,
     frame: Vec<u8>,
 }
 
-impl CompressedChunk {
+impl ZstdChunk {
     fn new(id: ChunkId, raw_len: u32, (frame, frame_check): (Vec<u8>, u64)) -> Self {
         let entry = ManifestEntry {
             id,
@@ -306,7 +302,7 @@ struct StreamingImport<'a> {
 }
 
 /// A chunk's frame and the location it was read from; `None` if it was newly encoded.
-type PreparedChunk = (CompressedChunk, Option<ChunkLocation>);
+type PreparedChunk = (ZstdChunk, Option<ChunkLocation>);
 
 impl StreamingImport<'_> {
     fn read(&mut self, nar: &mut dyn Read) -> Result<(), ImportError> {
@@ -366,7 +362,7 @@ impl StreamingImport<'_> {
             && read_at != Some(at)
             && let Some(there) = self.store.read_leased_frame(self.lease, &id, at)?
         {
-            framed = CompressedChunk::new(id, raw_len, there);
+            framed = ZstdChunk::new(id, raw_len, there);
         }
         self.state.add(&framed, stored)
     }
@@ -380,14 +376,14 @@ fn check_frame(
     raw_len: u32,
     frame: &[u8],
     codecs: &mut WorkerCodecs,
-) -> Result<Option<CompressedChunk>, ImportError> {
+) -> Result<Option<ZstdChunk>, ImportError> {
     let decoded = codecs.decoder.decode(frame, raw_len as usize);
     let chunk = decoded.map_err(|source| ImportError::Frame { id, source })?;
     if ChunkId::of(&chunk) != id {
         return Err(ImportError::WrongChunk(id));
     }
     let is_new = store.locate(lease, &id)?.is_none();
-    Ok(is_new.then(|| CompressedChunk::encode(&mut codecs.encoder, id, &chunk)))
+    Ok(is_new.then(|| ZstdChunk::encode(&mut codecs.encoder, id, &chunk)))
 }
 
 /// The frame of a chunk. A stored frame is preferred, since the manifest must have the checksum of the served bytes.
@@ -401,15 +397,9 @@ fn prepare_chunk(
     if let Some(at) = store.locate(lease, &id)?
         && let Some(stored) = store.read_frame(&id, &at)?
     {
-        return Ok((
-            CompressedChunk::new(id, chunk.len() as u32, stored),
-            Some(at),
-        ));
+        return Ok((ZstdChunk::new(id, chunk.len() as u32, stored), Some(at)));
     }
-    Ok((
-        CompressedChunk::encode(&mut codecs.encoder, id, chunk),
-        None,
-    ))
+    Ok((ZstdChunk::encode(&mut codecs.encoder, id, chunk), None))
 }
 
 impl StoreInner {
@@ -449,17 +439,14 @@ impl StoreInner {
         id: &ChunkId,
         at: ChunkLocation,
         codecs: &mut WorkerCodecs,
-    ) -> Result<Option<(CompressedChunk, Vec<u8>)>> {
+    ) -> Result<Option<(ZstdChunk, Vec<u8>)>> {
         let mut at = Some(at);
         for _ in 0..COPIES_MAX {
             let Some(here) = at else { return Ok(None) };
             if let Some(stored) = self.read_frame(id, &here)? {
                 match codecs.decoder.decode(&stored.0, here.raw_len as usize) {
                     Ok(chunk) => {
-                        return Ok(Some((
-                            CompressedChunk::new(*id, here.raw_len, stored),
-                            chunk,
-                        )));
+                        return Ok(Some((ZstdChunk::new(*id, here.raw_len, stored), chunk)));
                     }
                     Err(_) => self.quarantine(id, &here)?,
                 }
@@ -498,8 +485,8 @@ impl StoreInner {
         let mut appender = RecordAppender::new(self);
         let mut entries = Vec::new();
         let mut store = |chunk: &[u8]| {
-            let CompressedChunk { entry, frame } =
-                CompressedChunk::encode(&mut encoder, ChunkId::of(chunk), chunk);
+            let ZstdChunk { entry, frame } =
+                ZstdChunk::encode(&mut encoder, ChunkId::of(chunk), chunk);
             entries.push(appender.chunk(lease, &entry, &frame, cap).map(|_| entry));
         };
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);

@@ -57,12 +57,12 @@ impl<R: Read> NixWireReader<R> {
 
 /// Builds a message.
 #[derive(Clone, Debug, Default)]
-pub struct NixWireMessageBuilder {
+pub struct NixMessage {
     /// The message so far.
     pub bytes: Vec<u8>,
 }
 
-impl NixWireMessageBuilder {
+impl NixMessage {
     /// Appends a number.
     #[must_use]
     pub fn number(mut self, number: u64) -> Self {
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_text_is_padded_to_whole_words() {
-        let message = NixWireMessageBuilder::default().number(258).text("try");
+        let message = NixMessage::default().number(258).text("try");
         assert_eq!(
             message.bytes,
             b"\x02\x01\0\0\0\0\0\0\x03\0\0\0\0\0\0\0try\0\0\0\0\0"
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_claimed_length_costs_nothing() {
-        let bytes = NixWireMessageBuilder::default().number(u64::MAX).bytes;
+        let bytes = NixMessage::default().number(u64::MAX).bytes;
         let reader = || NixWireReader::new(&bytes[..], u32::MAX);
         assert_eq!(
             reader().read_text().unwrap_err().kind(),
@@ -124,7 +124,7 @@ mod tests {
 
         #[test]
         fn a_message_is_read_completely_or_not_at_all(texts in prop::collection::vec(".{0,20}", 0..5)) {
-            let bytes = NixWireMessageBuilder::default().texts(&texts).bytes;
+            let bytes = NixMessage::default().texts(&texts).bytes;
             let mut reader = NixWireReader::new(&bytes[..], 100);
             prop_assert_eq!(reader.read_texts().unwrap(), texts);
             prop_assert!(reader.source.is_empty());

@@ -120,7 +120,7 @@ const TEXT_LEN_MAX: u32 = 16 << 20;
 
 #[cfg(test)]
 mod tests {
-    use attic_store::nix_wire::NixWireMessageBuilder;
+    use attic_store::nix_wire::NixMessage;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -128,14 +128,11 @@ mod tests {
 
     /// Words of digits become numbers.
     fn encode(words: &str) -> Vec<u8> {
-        let append = |message: NixWireMessageBuilder, word: &str| match word.parse() {
+        let append = |message: NixMessage, word: &str| match word.parse() {
             Ok(number) => message.number(number),
             Err(_) => message.text(word),
         };
-        words
-            .split(' ')
-            .fold(NixWireMessageBuilder::default(), append)
-            .bytes
+        words.split(' ').fold(NixMessage::default(), append).bytes
     }
 
     #[test]
@@ -188,7 +185,7 @@ mod tests {
             features in prop::collection::vec(".{0,9}", 0..3),
             damage in any::<(prop::sample::Index, u8)>(),
         ) {
-            let settings = NixWireMessageBuilder::default().number(1).text("system").text(&system).number(0);
+            let settings = NixMessage::default().number(1).text("system").text(&system).number(0);
             let request = settings.text("try").number(has_free_slot.into());
             let mut bytes = request.text(&system).text(&derivation).texts(&features).bytes;
             let mut input = HookInput::new(&bytes[..]);

@@ -221,7 +221,7 @@ const TEXT_LEN_MAX: u32 = 4096;
 
 #[cfg(test)]
 mod tests {
-    use attic_store::nix_wire::NixWireMessageBuilder;
+    use attic_store::nix_wire::NixMessage;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -319,7 +319,7 @@ mod tests {
             builds in prop::collection::vec((".{0,40}", "/[a-z]{1,40}\\.drv"), 0..5),
             part_len in 1..100usize,
         ) {
-            let mut message = NixWireMessageBuilder::default();
+            let mut message = NixMessage::default();
             for (id, (line, path)) in (0..).zip(&builds) {
                 message = message.number(START_ACTIVITY).number(id).number(3).number(BUILD);
                 message = message.text(line).number(1).number(1).text(path).number(0);

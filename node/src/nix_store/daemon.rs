@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use attic_store::StorePathHash;
-use attic_store::nix_wire::{NixWireMessageBuilder, NixWireReader};
+use attic_store::nix_wire::{NixMessage, NixWireReader};
 
 use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry};
 
@@ -35,18 +35,13 @@ impl NixDaemon {
 impl<S: Read + Write> NixDaemon<S> {
     fn handshake(stream: S) -> io::Result<NixDaemon<S>> {
         let mut daemon = NixDaemon(NixWireReader::new(BufReader::new(stream), TEXT_LEN_MAX));
-        daemon.send(NixWireMessageBuilder::default().number(CLIENT_MAGIC))?;
+        daemon.send(NixMessage::default().number(CLIENT_MAGIC))?;
         if daemon.0.read_number()? != DAEMON_MAGIC {
             return Err(io::Error::other("not a Nix daemon"));
         }
         let version = daemon.0.read_number()?;
         // The zeros decline two obsolete options.
-        daemon.send(
-            NixWireMessageBuilder::default()
-                .number(VERSION)
-                .number(0)
-                .number(0),
-        )?;
+        daemon.send(NixMessage::default().number(VERSION).number(0).number(0))?;
         if version >= SENDS_RELEASE {
             daemon.0.read_text()?;
         }
@@ -64,7 +59,7 @@ impl<S: Read + Write> NixDaemon<S> {
     }
 
     pub(super) fn all_paths(&mut self) -> io::Result<Vec<String>> {
-        self.send(NixWireMessageBuilder::default().number(QUERY_ALL_VALID_PATHS))?;
+        self.send(NixMessage::default().number(QUERY_ALL_VALID_PATHS))?;
         self.skip_log()?;
         self.0.read_texts()
     }
@@ -114,15 +109,11 @@ impl<S: Read + Write> NixDaemon<S> {
     }
 
     fn call(&mut self, operation: u64, argument: &str) -> io::Result<()> {
-        self.send(
-            NixWireMessageBuilder::default()
-                .number(operation)
-                .text(argument),
-        )?;
+        self.send(NixMessage::default().number(operation).text(argument))?;
         self.skip_log()
     }
 
-    fn send(&mut self, message: NixWireMessageBuilder) -> io::Result<()> {
+    fn send(&mut self, message: NixMessage) -> io::Result<()> {
         self.0.source.get_mut().write_all(&message.bytes)
     }
 
@@ -204,11 +195,11 @@ mod tests {
         ) {
             let path = format!("/nix/store/{}-{name}", "0".repeat(32));
             let paths = std::slice::from_ref(&path);
-            let reply = |message: NixWireMessageBuilder| {
+            let reply = |message: NixMessage| {
                 let logged = log.iter().fold(message, |message, line| message.number(LOG_LINE).text(line));
                 logged.number(LOG_END)
             };
-            let mut message = NixWireMessageBuilder::default().number(DAEMON_MAGIC).number(256 + minor);
+            let mut message = NixMessage::default().number(DAEMON_MAGIC).number(256 + minor);
             if minor >= 33 {
                 message = message.text("2.18.1");
             }
