@@ -295,7 +295,7 @@ fn write_address(local: &LocalNode, address: SocketAddr) {
     let path = local.data.address();
     let text = format!("{address}\n");
     let replaced = local.write_with_reserve(|| replace_file(&path, &text, FileMode::Public));
-    // Replacing needs space, which may be missing even with the store's reserve. Overwriting in place needs none.
+    // On a full disk, replacing may fail even with the store's emergency space. Overwriting in place needs no space.
     if let Err(error) = replaced
         && overwrite_file(&path, &text).is_err()
     {
@@ -405,7 +405,7 @@ fn raise_open_files() -> Option<u64> {
     }
 }
 
-/// Returns how many connections each of two listeners may have while leaving enough descriptors for the store.
+/// Returns how many connections a listener may have, so that two full ones leave enough descriptors for the store.
 fn connection_limit(open_files: Option<u64>) -> usize {
     let files = usize::try_from(open_files.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
     (files.saturating_sub(RESERVED_DESCRIPTORS) / 2).max(16)

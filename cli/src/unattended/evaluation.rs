@@ -1,10 +1,10 @@
-//! The decisions on which paths of one batch an automatic push may send, and their explanations for the user.
+//! The decisions on which paths of one batch from the push queue may be sent, and their explanations for the user.
 //!
 //! A path is *held back* (it stays queued) if it refers to, or was built with, a path that is *private* (from a private
-//! cache) or *quarantined* (removed as bad). *Tooling* is a small generated text, such as a wrapper script, which holds
-//! back no build even if it is private. A path that an *upstream* (a public cache) has signed is not private. A
-//! *package* is a build of source code; any other build, such as a dotfile, may contain secrets. So may a *shell*, the
-//! variables that `nix develop` records. A *batch* is the paths that are taken from the push queue for one push.
+//! cache) or *quarantined* (removed as bad). A path that an *upstream* (a public cache) has signed is not private.
+//! *Tooling* is a small text, such as a wrapper script, made only from public paths and other tooling. Many projects
+//! share it, so being built with private tooling holds nothing back. A *package* is a build of source code. Any other
+//! build, such as a dotfile, may contain secrets, and so may a *shell*, the variables that `nix develop` records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,8 +52,7 @@ impl BatchPushDecisions {
             .collect()
     }
 
-    /// Returns the paths that are worth looking up in the upstreams, since finding them there would unblock others: the
-    /// private paths that block a push, and their deleted inputs, which must be public for them to count as tooling.
+    /// Returns the private paths that block others. An upstream may turn out to have them, which makes them public.
     pub(super) fn upstream_candidates(&self) -> BTreeSet<usize> {
         let kept_out = (0..self.planned.len()).filter(|index| {
             matches!(
@@ -85,6 +84,7 @@ impl BatchPushDecisions {
             {
                 candidates.insert(index);
                 let attributes = &self.at(index).attributes;
+                // It is tooling if its inputs are public. For a deleted input, only an upstream can still show that.
                 if attributes.may_be_tooling {
                     let inputs = attributes.inputs.iter();
                     candidates.extend(inputs.filter(|input| self.at(**input).valid.is_none()));
@@ -142,8 +142,8 @@ impl BatchPushDecisions {
         Some((status, format!("{reason}, and {hint}")))
     }
 
-    /// Suggests one command that publishes all private inputs of a build. Of the inputs of those inputs, it names only
-    /// downloads, so that no private source tree is published. Returns `None` if Nix has collected one of the inputs.
+    /// Suggests one command that publishes a build's private inputs. Of their own inputs it names only downloads, so
+    /// that no private source tree is published. `None` if Nix has deleted one, or the advice would be too long.
     fn advice_on_inputs(
         &self,
         build: usize,

@@ -28,20 +28,21 @@ struct SearchProgress {
 }
 
 impl MissedBuildFinder {
-    /// Queues the builds since the last call.
+    /// Queues the builds since the last call. It runs during the job, as queuing protects a build from Nix's collector.
     pub(crate) fn queue_new(&self) -> Result<()> {
         self.search().map(drop)
     }
 
-    /// Queues all builds since the job's start. It reads every row (the `true` below), in case the database has been
-    /// replaced. Builds that were garbage-collected before a search found them are *lost*, which fails the job.
+    /// The final search, which queues all builds since the job's `start`. Ids mislead if the database was replaced, so
+    /// it also goes by registration time (the `true` below). Builds that Nix deleted unseen are *lost*: the job fails.
     pub(crate) fn queue_all(&self) -> Result<()> {
         let has_gaps = self.search()?.has_gaps;
         let built = self.store.built_since(self.start, true)?;
         let mut found_derivations = self.run.seen_derivations()?;
         found_derivations.extend(built.values().flatten().cloned());
         self.run.add(&self.store, &self.run.never_queued(built)?)?;
-        // A derivation with a build log but no outputs has failed, unless paths were deleted: then it counts as lost.
+        // A derivation with a build log but no known output has either failed, or had its outputs deleted. The two look
+        // the same, so all such derivations count as lost if Nix has deleted any path unseen.
         if has_gaps {
             let logged = self.store.logged_since(self.start);
             for derivation in logged.difference(&found_derivations) {
@@ -52,6 +53,7 @@ impl MissedBuildFinder {
         Ok(())
     }
 
+    /// Queues the builds with an id above the saved mark's, and saves a new mark.
     fn search(&self) -> Result<SearchProgress> {
         let file = self.file();
         // A slower search must not put its older mark over a newer one.

@@ -28,8 +28,8 @@ use crate::sys::file::{FileError, FileMode};
 pub(crate) struct PrivatePathHistory {
     file: PathBuf,
     caches: RwLock<BTreeMap<PrivateCacheId, CacheHistory>>,
-    /// The paths that this machine has pushed to any private cache. A tenant's cache that this machine's Nix does not
-    /// use makes only these paths private.
+    /// The paths that this machine has pushed to any private cache. These are always private here, whereas a path is
+    /// not private merely because a tenant has it in a cache that this machine's Nix does not use.
     own_paths: RwLock<HashSet<u64>>,
     /// The lines that could not be written yet. The lock is held while the file is written.
     unsaved: Mutex<String>,

@@ -99,8 +99,8 @@ fn add_replica(
         return Ok(());
     }
     if !is_announced {
-        // The record came from a query, so this entry keeps the planner from deleting the path until gossip brings it.
-        // It is withdrawn if the view has a record or a removal by now. Adding it before that check avoids a race.
+        // Only a query has found the record, so the planner must spare the path until gossip brings it. The wait ends
+        // if the view has a record or a removal on request by now. Checking after the `add` misses none in between.
         planner.expected_records.add((id, *hash));
         let status = view.status((id, *hash), nar, record.pushed_at());
         if !matches!(status, PathStatus::Unrecorded | PathStatus::Expired) {
@@ -112,8 +112,8 @@ fn add_replica(
         used_at,
     };
     let mut replaced = None;
-    // `keep` stores the path. The closure decides whether it replaces another stored version: only if this node is not
-    // about to announce that one, and the cluster's records prefer the new one.
+    // `keep` stores the path, with no push of this node (`None`). The closure lets it replace another stored version
+    // only if this node is not about to announce that one, and the cluster's records prefer the new one.
     let is_new = local.publisher.keep(cache, info, (times, None), |other| {
         replaced = Some(other.clone());
         !planner.announcer.is_pending(id, hash)

@@ -1,11 +1,10 @@
-//! Finds the *live* records of a node's own log: those that still have an effect. A *checkpoint* compacts the log by
-//! *restating* (copying) only these. A record that is a list is shortened to its live items, unless it is *sealed*
-//! (encrypted for a private cache). A *dot* is a record's id, and a *tag* is a short hash of a NAR or a promised path.
+//! Finds the *live* records of a node's own log: those that still affect the *directory*, the cluster state that is
+//! derived from all members' logs. A *checkpoint* compacts the log by *restating* (copying) only these. A record that
+//! is a list is shortened to its live items, unless it is *sealed* (encrypted for a private cache).
 //!
-//! `Have` and `Release` add to and remove from the NARs that the node stores. `Promise` and `Withdraw` do the same for
-//! the paths that it promises to keep. `Touch` reports reads, `Notes` add signatures, and `Durable` names bucket data.
-//! `Tombstones` name removed paths, `Presence` is a heartbeat, and a `Pin` keeps a path from expiring. A *segment* is a
-//! numbered (`seq`) batch of records, and the *directory* is the cluster state that is derived from all logs.
+//! `Have` and `Release` records add to and remove from the NARs that the node stores. `Promise` and `Withdraw` do the
+//! same for the paths that it promises to keep. All four list *tags*, which are short hashes. A log is stored in
+//! numbered (`seq`) batches of records, called *segments*, and a *dot* is a record's id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,10 +79,9 @@ impl LiveNarTags {
 }
 
 impl Directory {
-    /// Reads the whole log of `node`, which should be this node, and returns its live records other than certificates.
+    /// Reads the whole log of `node`, which should be this node. Returns its live records, with the certificates apart.
     ///
-    /// **Errors**: the log cannot be read or a segment is damaged. A checkpoint without that
-    /// segment's records would retract them.
+    /// **Errors**: a segment is unreadable or damaged. A checkpoint without that segment's records would retract them.
     pub fn live_records<L: LogStore>(
         &self,
         node: NodeId,
@@ -115,7 +113,7 @@ impl Directory {
             let segment = log.segment(node, seq)?.ok_or_else(damaged)?;
             scan.live.log_bytes += segment.bytes().len();
             for (number, entry) in (0..=u16::MAX).zip(segment.entries()) {
-                // Skip the copies in an unfinished checkpoint: a record counts only in the segment that is in force.
+                // An unfinished checkpoint leaves duplicates. Only the copy that `segment_of` points to is restated.
                 if let Some(position) = RecordPosition::of(&entry.dot(node))
                     && log_state.segment_of(position) == Some(seq)
                     && let Some(encoded) = scan.restate(position, entry.record)?
@@ -160,6 +158,7 @@ impl Directory {
                 let verified = self.grants(grant.cache, grant.node, grant.right);
                 verified.first().is_none_or(|newest| *newest == signed)
             }
+            // A pin keeps a path from expiring, a touch reports reads, and a presence is a heartbeat.
             Record::Pin(pin) => !is_removed(position, pin.cache),
             Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
             Record::Attachment(attachment) => self.is_live_attachment(author, position, attachment),
@@ -196,6 +195,7 @@ impl LiveRecordScan<'_> {
                 dots.len()
             }
             Record::Durable(dots) => {
+                // This says that the data of these records is in the S3 bucket, which matters only while they exist.
                 for dot in std::mem::take(dots) {
                     if self.is_in_its_log(&dot)? {
                         dots.push(dot);
@@ -208,9 +208,9 @@ impl LiveRecordScan<'_> {
                 tags.len()
             }
             Record::Promise(promises) => {
-                let set = self.promised.entry(promises.cache).or_default();
+                let promised = self.promised.entry(promises.cache).or_default();
                 let versions = &mut promises.versions;
-                versions.retain(|version| set.missing.remove(&version.0));
+                versions.retain(|version| promised.missing.remove(&version.0));
                 versions.len()
             }
             Record::Tombstones(tombstones) => {
@@ -268,10 +268,11 @@ impl LiveRecordScan<'_> {
         Ok(self.directory.open_dot(dot, self.log)?.is_some())
     }
 
-    /// The `dots` whose removal must be restated, because their records are still in their authors' logs, or not here
-    /// yet. A removal is omitted if its record was dropped by its author's checkpoint (`base`), or with the whole log
-    /// of an ended CI job. Members must then apply the checkpoint that drops it before this one, or the record would
-    /// come back. An author that has *forked* (signed two conflicting logs) has no valid records to remove.
+    /// The `dots` whose removal must be restated: their records have not arrived yet, or are still in their logs.
+    ///
+    /// The other records are gone, with the whole log of an ended CI job or by their author's checkpoint (`base`). A
+    /// member that has not seen this yet would revive them, so the new checkpoint gets a dependency on what drops them.
+    /// An author that has *forked* (signed two conflicting logs) has no valid records to remove.
     fn needed_removals(&mut self, dots: &[RecordId]) -> Result<Vec<RecordId>, LogError> {
         let directory = self.directory;
         let mut needed = Vec::new();

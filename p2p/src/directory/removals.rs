@@ -124,7 +124,7 @@ impl Directory {
         self.quarantined_at(cache, hash).unwrap_or(UnixTime(0))
     }
 
-    /// Tells a member whether the cache still has a path that it stores with `nar`, and if not, why.
+    /// Whether the cache still has a path that a member stores with `nar` since a push at `pushed_at`, and if not, why.
     pub fn status<L: LogStore>(
         &self,
         log: &L,
@@ -141,13 +141,13 @@ impl Directory {
         if self.is_version_quarantined(log, cache, hash, nar)? {
             return Ok(PathStatus::Removed);
         }
-        // The path may have been stored before a removal, and pushed again since.
+        // The path may have been pushed again, with any NAR. `is_removed` says that a removal follows all its pushes.
         let last_push = pushed_at.max(self.last_push(log, cache, hash)?);
         let is_removed = self.removed_since(cache, hash, last_push).is_some();
         if let Some((dot, record)) = winner {
-            // The cache serves another version, the `winner`. The stored one counts as removed only if a removal came
-            // after its push, no valid record publishes it, and it is not needed as a fallback. It is needed while no
-            // member has promised to keep the winner, because the members may have dropped that in favour of this one.
+            // The cache serves another version, the `winner`. The stored one is `Removed` if a removal came after its
+            // own push and no valid record publishes it, with one exception. If a later push has outlived the removal
+            // and no member promises to keep the winner, the stored NAR may be the path's last copy, so it must stay.
             let winning = VersionTag::new(&hash, NarTag::of(&record.info.nar_hash));
             let is_needless = is_removed || self.promisers(cache, winning).next().is_some();
             if is_needless
@@ -158,7 +158,7 @@ impl Directory {
             }
             return Ok(PathStatus::Replaced(dot, Box::new(record)));
         }
-        // A live record that is not stale is left. It is not served, perhaps because its key has not arrived yet.
+        // Nothing is served, yet a record is left that no removal has ended. The key to verify it may still arrive.
         if self.live_dots(cache, hash).len() > self.stale_renewals(log, cache, hash)?.len() {
             return Ok(PathStatus::Unverified);
         }
@@ -176,8 +176,8 @@ impl Directory {
         })
     }
 
-    /// Whether the path has a quarantine that no record of this version lifts. Once the version is no longer published,
-    /// a record lifts it only if its push is also later than the quarantine.
+    /// Whether the path has a quarantine that no record of this version lifts, so that a faulty build stays out even if
+    /// its records have expired or left the logs. An unpublished version also needs a push later than the quarantine.
     fn is_version_quarantined<L: LogStore>(
         &self,
         log: &L,
@@ -201,7 +201,7 @@ impl Directory {
         quarantine.is_some_and(|at| record.is_ended_by_quarantine(at))
     }
 
-    /// Whether a record that a peer has sent may be served before the directory has it.
+    /// Whether a record from a peer's reply may be served before its author's log has brought it here.
     pub fn may_serve_peer_record(&self, record: &PathRecord) -> bool {
         let hash = *record.info.path.hash();
         if self.is_under_quarantine(record) {
@@ -339,7 +339,8 @@ impl Directory {
         for row in self.path_rows(number, hash) {
             for removal in self.removals_of(row.author, row.position, &config.genesis.name) {
                 let remover = self.nodes.name(removal.by);
-                // A member without a heartbeat (`presence`) runs an older program.
+                // A removal may lack its tombstone if the path has none at all, or if the remover runs an older
+                // program, which shows in its having no heartbeat (`presence`). `hlc` is its log's latest time, in ms.
                 if self.presence(remover).is_none() || self.tombstone(cache, hash).is_none() {
                     at = at.max(Some(UnixTime(self.hlc(remover) / 1000)));
                 }
@@ -414,6 +415,7 @@ impl Directory {
         path: &PathRecord,
     ) -> Result<Option<RemovalReason>, LogError> {
         let hash = *path.info.path.hash();
+        // A renewal ends when all the pushes that it renews have been removed.
         if let Some(config) = self.cache(path.cache)
             && let Some(reason) = self.common_removal_reason(&path.renews, &config.genesis.name)
         {
@@ -438,9 +440,9 @@ impl Directory {
                 }
             }
             OriginalPush::Unstated => {
-                // An older program's renewal stands while the author of a renewed push has another live record. If it
-                // renews its own author's push, it has replaced that record, and ends only if the tombstone is no older
-                // than the push. Otherwise the renewed pushes have been removed.
+                // An older program's renewal states no push time, so it is judged by the pushes that it renews. If the
+                // author of one still has another live record, that push has survived. If one was by the renewal's own
+                // author, the renewal itself has superseded it, so the times decide. Otherwise they were all removed.
                 let live = self.live_dots(path.cache, hash);
                 let is_live = |push: &RecordId| {
                     live.iter()

@@ -61,7 +61,6 @@ impl ChunkSource {
     }
 }
 
-/// All sources of one NAR, at most [`SOURCES_MAX`].
 #[derive(Debug)]
 pub(super) struct SourceTable {
     nar: NarHash,
@@ -229,13 +228,13 @@ impl SourceTable {
         self.fetching_counts.get(section as usize) == Some(&0)
     }
 
-    /// Whether there are complete sources, and the crowd is at least as large or shares a line to them. Each node then
-    /// takes different sections from those sources, and gets the rest from the crowd.
+    /// Whether each node should take different sections from the complete sources, and the rest from the crowd. That
+    /// pays if there are some, but no more than nodes in the crowd, or if neighbours share a line to them.
     pub(super) fn should_divide_work(&self) -> bool {
         (1..=self.crowd().count()).contains(&self.complete_sources().count()) || self.shares_line()
     }
 
-    /// Whether a source has the tier `Crowded`: it is local, but serves so many nodes that its replies are queued.
+    /// Whether a source is local but overloaded by the many nodes that it serves. `Crowded` is unrelated to the crowd.
     pub(super) fn has_crowded_holder(&self) -> bool {
         let mut sources = self.map.values();
         sources.any(|source| source.tier == SourceTier::Crowded)

@@ -89,8 +89,7 @@ impl PathAnnouncer {
         }
     }
 
-    /// Adds paths to the outbox. Call this before committing them or looking them up. Returns the
-    /// paths with no announcement in flight.
+    /// Adds paths to the outbox, before they are committed or looked up. Returns those with no announcement in flight.
     ///
     /// **Errors**: the outbox cannot be written; the paths must not be committed.
     pub(crate) fn add_to_outbox(
@@ -188,8 +187,8 @@ impl PathAnnouncer {
         };
         if cause == AnnounceCause::Pushed {
             let at = self.view.push_time(cache.id, hash, now());
-            // If a `Push` record names no `pushers`, members take this node for the pusher. That is right only for a
-            // path from an upstream cache. Any other such path is marked `Repeat`, which implies no pusher.
+            // Members credit a `Push` record without `pushers` to its author, which is right only if this node took the
+            // path from an upstream cache. Otherwise the push is written as a `Repeat`, which credits nobody.
             let is_of_unknown_member =
                 record.pushers.is_empty() && !is_upstream(&self.local, cache, &record.info);
             record.origin = if is_of_unknown_member {
@@ -299,7 +298,8 @@ impl PathAnnouncer {
         }))
     }
 
-    /// Returns the time of the quarantine that a push of this path has lifted, or 0. Only a later one ends its record.
+    /// Returns the time of the quarantine that this path's push has lifted, or 0. Members ignore a record that states
+    /// an earlier time than the path's latest quarantine. A path that is stored and not `Removed` has lifted it before.
     fn seen_quarantine(&self, cache: CacheId, row: &PathRow) -> UnixTime {
         let hash = row.info.path.hash();
         if let Some(seen) = self.pending.read().seen_quarantine(cache, hash) {
@@ -338,7 +338,6 @@ impl PathAnnouncer {
         self.oversized.lock().len() as u64
     }
 
-    /// Returns whether the path's record is too long to announce.
     pub(crate) fn is_unannounceable(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.oversized.lock().contains(&(cache, *hash))
     }
@@ -348,7 +347,7 @@ impl PathAnnouncer {
         self.pending.read().contains(cache, hash)
     }
 
-    /// Returns the cause in a path's own outbox entry. A path that is pending only with its entire cache has none.
+    /// Returns the cause in a path's own outbox entry. One entry, with no cause, can cover a whole newly shared cache.
     pub(crate) fn pending_cause(
         &self,
         cache: CacheId,
@@ -390,7 +389,7 @@ impl PathAnnouncer {
         Ok(())
     }
 
-    /// Returns whether the path has its own outbox entry: it was pushed here and may not be logged yet.
+    /// Returns whether the path can be announced and has an outbox entry of its own, not just that of its whole cache.
     pub(crate) fn has_own_outbox_entry(&self, cache: CacheId, hash: &StorePathHash) -> bool {
         self.pending.read().added_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
     }

@@ -39,7 +39,6 @@ pub(crate) struct LeaveReport {
     pub(crate) left: u64,
 }
 
-/// A path that needs a successor.
 #[derive(Clone, Copy)]
 struct PathToTransfer {
     version: PathVersion,
@@ -153,6 +152,7 @@ pub(crate) async fn hand_over_attachments(
     }
 }
 
+/// Removes from `transfers` the announced paths that a fresh check (`confirm`) finds in the bucket.
 async fn drop_paths_in_bucket(
     promises: &PromiseLedger,
     announcer: &PathAnnouncer,
@@ -204,7 +204,7 @@ fn only_in_bucket(promises: &PromiseLedger) -> TransfersByCache {
     transfers
 }
 
-/// Lists the stored paths that this node has promised, or that no connected member has promised. It also counts the
+/// Lists the stored paths that this node must keep, or that no connected member has promised. It also counts the
 /// promised paths that no member can take over, because their record is missing although nobody has removed them.
 fn list_transfers(
     promises: &PromiseLedger,

@@ -117,7 +117,6 @@ pub(crate) struct ExpireOptions {
     pub(crate) by_turn: bool,
 }
 
-/// The result of an expiry run or its dry run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ExpiryReport {
     pub(crate) paths: Vec<ExpiredPaths>,
@@ -234,7 +233,7 @@ fn expire_shared(
     options: ExpireOptions,
     ahead: Option<Duration>,
 ) -> Result<CacheExpiryOutcome, ExpireError> {
-    // `left` names a cluster that this node has left. After a rejoin, it stays until the stored paths are reconciled.
+    // Nothing expires until the cache is known from the logs and, after a rejoin (`left`), compared with the store.
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
         return Ok(CacheExpiryOutcome::blocked(
             DeletionBlocked::LogsNotCompared,

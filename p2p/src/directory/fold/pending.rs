@@ -1,9 +1,9 @@
-//! Applies *pending* checkpoints. A checkpoint replaces a member's log with the records that still count. It is pending
-//! while all its *segments* (batches of records) are here, but it waits for other logs to be *folded* (applied).
+//! Applies *pending* checkpoints. Each member (*author*, with a `number` as its short id) writes a log in *segments*,
+//! which are batches of records. To *fold* a segment is to add its records to the *directory*, the cluster's state.
 //!
-//! Two checkpoints may depend on each other after their predecessors were deleted everywhere. They must then take
-//! effect together, as the largest set of checkpoints that depend only on folded segments and on each other. The
-//! *directory* is the cluster state that folding builds. An *author* writes a log, and a `number` is its short id.
+//! A checkpoint replaces a log with the records that still count. It is pending while all its segments are here, but it
+//! still waits for other logs. Two checkpoints may wait for each other, if the older segments that would have satisfied
+//! them were deleted everywhere. Such checkpoints are applied together.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -22,8 +22,8 @@ impl Directory {
         while has_advanced {
             self.drop_void_logs(log)?;
             has_advanced = self.apply_pending(log)?;
+            // The `0` keeps all pending checkpoints. Only if nothing else moves may each log skip one for a later one.
             has_advanced |= self.replay_unfolded(log, 0)?;
-            // Only when nothing else moves is a pending checkpoint given up for a later one of the same log.
             if !has_advanced {
                 has_advanced = self.replay_unfolded(log, 1)?;
             }
@@ -37,13 +37,13 @@ impl Directory {
         })
     }
 
-    /// Retries stored segments that could not be folded. In each log, later checkpoints may replace up to `checkpoints`
-    /// pending ones. Returns whether any log moved.
-    fn replay_unfolded(&mut self, log: &dyn LogStore, checkpoints: u32) -> Result<bool, LogError> {
+    /// Retries stored segments that could not be folded. In each log, up to `skips_max` pending checkpoints may be
+    /// skipped in favour of later ones. Returns whether any log moved.
+    fn replay_unfolded(&mut self, log: &dyn LogStore, skips_max: u32) -> Result<bool, LogError> {
         let mut has_advanced = false;
         for node in self.unfolded.clone() {
             let before = self.next_missing_seq(node);
-            self.replay_replacing(node, log, checkpoints)?;
+            self.replay_replacing(node, log, skips_max)?;
             has_advanced |= self.next_missing_seq(node) > before;
             if self.next_missing_seq(node) > log.last_seq(node) {
                 self.unfolded.remove(&node);
@@ -57,8 +57,8 @@ impl Directory {
             .is_some_and(|author| author.pending_checkpoint().is_some())
     }
 
-    /// Applies the checkpoints that wait for nothing but each other, and folds the segments after
-    /// them. Returns whether there were any.
+    /// Applies the checkpoints that wait only for each other, if any, and folds the later segments (`resume`).
+    /// Returns whether it has applied one.
     pub(super) fn apply_pending(&mut self, log: &dyn LogStore) -> Result<bool, LogError> {
         self.pending_checkpoints.retain(|number| {
             let author = self.authors.get(number);
@@ -84,7 +84,8 @@ impl Directory {
         numbers: &[u32],
         log: &dyn LogStore,
     ) -> Result<(), LogError> {
-        // All checkpoints are applied before any is folded, because they depend on each other.
+        // First every log switches to its checkpoint, because the records of one may refer to those of another. Only
+        // then is each author's old state cleared, and rebuilt by folding the checkpoint's segments.
         for number in numbers {
             if let Some(author) = self.authors.get_mut(number) {
                 author.apply_checkpoint();
@@ -103,13 +104,15 @@ impl Directory {
         Ok(())
     }
 
-    /// Whether the dependencies of an author's pending checkpoint are met once the checkpoints of the authors in
-    /// the sorted `applied_with` take effect too. Another log must be `received` up to the records that the checkpoint
-    /// removes. It must be `folded` up to where it dropped the records whose removals the checkpoint now omits.
+    /// Whether an author's pending checkpoint may be applied together with those of the sorted authors `applied_with`.
+    ///
+    /// It can depend on another log in two ways. If it removes a record of that log, the record must be `received`. If
+    /// it omits a removal because that log's checkpoint has dropped the record, the record would come back without
+    /// that checkpoint. So that one must be `folded` already, or be applied along with this one.
     pub(super) fn may_apply_checkpoint(&self, number: u32, applied_with: &[u32]) -> bool {
         let pending = |number: u32| self.authors.get(&number)?.pending_checkpoint();
-        pending(number).is_some_and(|run| {
-            run.needs.iter().all(|(node, dependency)| {
+        pending(number).is_some_and(|checkpoint| {
+            checkpoint.needs.iter().all(|(node, dependency)| {
                 let is_applied_too = |other: &u32| applied_with.binary_search(other).is_ok();
                 let other = self.nodes.number(node).filter(is_applied_too);
                 let end = other.and_then(pending).map(CheckpointParts::end);
